@@ -219,8 +219,8 @@ counts: tools-nightly release everything
 
 ## make scale [FILTER=name]: what 50,000 images, 40 nodes and 1,000 file systems cost, and the time of every route of the API.
 .PHONY: scale
-scale: release
-	$(CARGO) test --release -p testbed-system --test scale -- --nocapture --test-threads=1 $(FILTER)
+scale: release tools-page
+	DRYSTONE_SCALE_PAGE_TOOLS=$(PAGE_TOOLS) $(CARGO) test --release -p testbed-system --test scale -- --nocapture --test-threads=1 $(FILTER)
 
 ## make sim [FRESH=300]: seeds of the past, 300 others, and the proof that the simulator sees; then fresh seeds for this
 ## many seconds.

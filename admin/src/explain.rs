@@ -59,7 +59,12 @@ pub struct Explanation {
 }
 
 pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, Error> {
-    let state = ClusterState::with_problems(cluster)?;
+    let state = match subject {
+        // Any image may have parts in a placement group.
+        Subject::Pg(Some(_)) | Subject::Image(_) => ClusterState::with_problems(cluster)?,
+        Subject::Slow => ClusterState::summary_with(cluster, Some(meta::selection::ImageSet::Limited))?,
+        _ => ClusterState::summary(cluster)?,
+    };
     let problems = problems::list(&state.facts());
     let mut explainer = Explainer {
         state: &state,

@@ -12,7 +12,7 @@ pub use schedule::ScheduleRule;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use meta::selection::ImageSet;
+use meta::selection::{ImageSet, NUMBERS_MAX, of_numbers};
 use meta::txn::{Keys, some_of};
 use placement::layers::{self, Layers, Snapshot};
 use placement::{Image, key};
@@ -64,14 +64,14 @@ impl SnapshotDetails {
         )
     }
 
-    /// The snapshot's flags, for tables.
-    pub fn notes(&self) -> Vec<String> {
+    /// The snapshot's flags, for tables. A key that does not see all clones cannot tell whether a hidden snapshot is still needed.
+    pub fn notes(&self, sees_all_clones: bool) -> Vec<String> {
         let mut notes = Vec::new();
         if self.protected {
             notes.push("protected".to_owned());
         }
         if self.hidden {
-            let note = if self.clones.is_empty() { "being removed" } else { "hidden" };
+            let note = if sees_all_clones && self.clones.is_empty() { "being removed" } else { "hidden" };
             notes.push(note.to_owned());
         }
         if self.period_s.is_some() {
@@ -109,6 +109,12 @@ impl CloneGraph {
     pub fn read_family(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         let family = ImageSet::Family(image);
         Self::new(&cluster.keys(&[layers::LAYERS, key::IMAGES].map(|table| family.in_table(table)))?)
+    }
+
+    /// Reads at least the part with these images.
+    pub fn read_some(cluster: &mut Cluster, images: &[ImageId]) -> Result<Self, Error> {
+        let tables = |some| [layers::LAYERS, key::IMAGES].map(|table| of_numbers(some, table));
+        Self::new(&cluster.keys(&Vec::from_iter(images.chunks(NUMBERS_MAX).flat_map(tables)))?)
     }
 
     /// Reads at least the part with the images of these snapshots, and their descendants.

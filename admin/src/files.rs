@@ -24,7 +24,7 @@ pub(crate) use mounts::add_unpublished_mounts;
 pub use names::{check_disk, fs_image_name, strip_volume_prefix, volume_image_name};
 pub use ports::ReservedPorts;
 pub(crate) use ports::check_store_port;
-pub use readiness::wait_until_served;
+pub use readiness::{advice_without_leader, wait_until_served};
 pub(crate) use removal::{OBJECT_LOCK_WARNING, check_removable, wait_until_closed, with_volume_stopped};
 pub(crate) use services::reads_serving;
 pub use services::{FilesStatus, ServiceDetails, Services};

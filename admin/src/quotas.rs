@@ -3,27 +3,49 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::state::ClusterState;
+use meta::selection::owners_of;
 use meta::space::PoolSpace;
-use meta::txn::quotas;
-use meta::usage::{AccountUsage, UsageReport};
+use meta::txn::{access, quotas};
+use meta::usage::{AccountUsage, UsageQuery, UsageReport};
 use meta::view::View;
-use placement::access::{KEYS, KeyRecord, key_of};
 use placement::quotas::{ASK_USAGE, USAGE, owns};
 use placement::{Feature, Image, Pool, key};
 use wire::ImageId;
 
-pub use meta::usage::{amount, used_of_limit};
+pub use meta::usage::{KeyScope, amount, used_of_limit};
+
+/// The node's report on at least the keys of a scope. `None` from a node that knows no quotas.
+pub(crate) fn read_report(cluster: &mut Cluster, scope: KeyScope) -> Result<Option<UsageReport>, Error> {
+    let first = UsageQuery::first(scope);
+    let Some(mut report) = cluster.value::<UsageReport>(&first.prefix())? else {
+        return cluster.value(ASK_USAGE);
+    };
+
+    let mut next = first.next(&report);
+    while let Some(query) = next {
+        // A page that no node gives leaves the report incomplete.
+        let page: UsageReport = cluster.value(&query.prefix())?.unwrap_or_default();
+        next = query.next(&page);
+        report.add_page(page);
+    }
+    Ok(Some(report))
+}
 
 /// The usage of all keys and pools that the caller may see.
 pub fn usage(cluster: &mut Cluster) -> Result<UsageReport, Error> {
-    let Some(mut report) = cluster.value::<UsageReport>(ASK_USAGE)? else {
+    usage_in(cluster, KeyScope::All)
+}
+
+/// Like [`usage`], with at least the keys of a scope.
+pub fn usage_in(cluster: &mut Cluster, scope: KeyScope) -> Result<UsageReport, Error> {
+    let Some(mut report) = read_report(cluster, scope)? else {
         cluster.keys(&quotas::READS.map(str::to_owned))?.require(Feature::Tenants)?;
         return Err(Error::refused("show the usage", "the node that was asked runs an older release"));
     };
 
     // Without a quota or a tenant's key, nodes report the bytes of whole placement groups only.
-    if report.keys.is_empty() && cluster.range(USAGE)?.is_empty() {
-        let ClusterState { view, reports, .. } = ClusterState::read(cluster)?;
+    if report.keys.is_empty() && !cluster.rights()?.role.is_tenant() && !cluster.has_keys_below(USAGE)? {
+        let ClusterState { view, reports, .. } = ClusterState::of_hardware(cluster)?;
         for (pool, space) in view.pools().values().zip(PoolSpace::of_all(&view, &reports).into_values()) {
             if let Some(row) = report.pools.iter_mut().find(|row| row.name == pool.name) {
                 row.used.bytes = space.used_bytes;
@@ -36,10 +58,10 @@ pub fn usage(cluster: &mut Cluster) -> Result<UsageReport, Error> {
 
 /// Like [`usage`]. If a key or a pool is named, all others are left out.
 pub fn usage_of(cluster: &mut Cluster, key: Option<&str>, pool: Option<&str>) -> Result<UsageReport, Error> {
-    let mut report = usage(cluster)?;
     if key.is_none() && pool.is_none() {
-        return Ok(report);
+        return usage(cluster);
     }
+    let mut report = usage_in(cluster, KeyScope::Named(key.unwrap_or_default().to_owned()))?;
 
     let pool_kind = if cluster.is_restricted()? { "wholly owned pool" } else { "pool" };
     for (kind, name, rows) in [("tenant's key", key, &mut report.keys), (pool_kind, pool, &mut report.pools)]
@@ -62,26 +84,30 @@ pub fn is_at_quota(cluster: &mut Cluster, image: &Image) -> Result<bool, Error> 
 pub(crate) fn owners(cluster: &mut Cluster, view: &View, image: ImageId) -> Result<Vec<String>, Error> {
     let Some((_, pool, name)) = view.names_of(image) else { return Ok(Vec::new()) };
 
-    let keys: Vec<KeyRecord> = cluster.list(KEYS)?;
-    Ok(keys.into_iter().filter(|key| owns(&key.rights, pool, name)).map(|key| key.name).collect())
+    owners_by_name(cluster, pool, name)
+}
+
+fn owners_by_name(cluster: &mut Cluster, pool: &str, image: &str) -> Result<Vec<String>, Error> {
+    let keys = cluster.keys(&[owners_of(image)])?;
+    Ok(access::records(&keys).filter(|key| owns(&key.rights, pool, image)).map(|key| key.name).collect())
 }
 
 /// What the tightest quota that the caller can see leaves to an image of this name in this pool.
 pub(crate) fn bytes_left(cluster: &mut Cluster, pool: &Pool, image: &str) -> Result<Option<u64>, Error> {
-    let UsageReport { keys, pools, .. } = cluster.value(ASK_USAGE)?.unwrap_or_default();
-    let mut accounts = Vec::from_iter(pools.iter().filter(|row| row.name == pool.name));
+    // A tenant cannot read its key's record, and the report has no other key.
+    let rights = cluster.rights()?;
+    let scope = if rights.role.is_tenant() { KeyScope::All } else { KeyScope::Named(String::new()) };
+    let UsageReport { keys, pools, .. } = read_report(cluster, scope)?.unwrap_or_default();
 
-    for row in keys.iter().filter(|row| row.quota.bytes.is_some()) {
-        // A tenant cannot read its key's record.
-        let rights = match cluster.value::<KeyRecord>(&key_of(&row.name))? {
-            Some(record) => record.rights,
-            None => cluster.rights()?,
-        };
-        if owns(&rights, &pool.name, image) {
-            accounts.push(row);
-        }
+    let mut accounts = Vec::from_iter(pools.into_iter().filter(|row| row.name == pool.name));
+    if owns(&rights, &pool.name, image) {
+        accounts.extend(keys);
     }
-    Ok(accounts.into_iter().filter_map(AccountUsage::bytes_left).min())
+    for owner in owners_by_name(cluster, &pool.name, image)? {
+        let report = read_report(cluster, KeyScope::Named(owner.clone()))?.unwrap_or_default();
+        accounts.extend(report.keys.into_iter().filter(|row| row.name == owner));
+    }
+    Ok(accounts.iter().filter_map(AccountUsage::bytes_left).min())
 }
 
 /// A sentence for each quota that is nearly or wholly used.

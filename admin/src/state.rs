@@ -17,7 +17,6 @@ use meta::txn::votes::Roster;
 use meta::txn::{AdminError, Keys, reads_map};
 use meta::usage::UsageReport;
 use meta::view::{ImageTotals, View};
-use placement::quotas::{ASK_USAGE, POOL_QUOTAS};
 use placement::{Image, Node, PgRecord, PgStat, PgWord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -35,7 +34,7 @@ pub struct ClusterState {
     pub images: Vec<Image>,
     /// The metadata voters.
     pub roster: Roster,
-    /// What keys and pools take of their quotas. Only `with_problems` reads it.
+    /// What pools take of their quotas, and the keys that are near theirs. Only `with_problems` reads it.
     pub usage: UsageReport,
 }
 
@@ -61,9 +60,14 @@ fn date_ms(keys: &Keys) -> u64 {
     ClockReading::of(keys, support_os::deadline::wall_ms()).map_or(0, |time| time.date_ms)
 }
 
-fn without_images(mut prefixes: Vec<String>) -> Vec<String> {
+pub(crate) fn without_images(mut prefixes: Vec<String>) -> Vec<String> {
     prefixes.retain(|prefix| !IMAGE_TABLES.contains(&prefix.as_str()));
     prefixes
+}
+
+/// The prefixes that `ClusterState::summary` reads whole.
+pub(crate) fn reads_summary() -> Vec<String> {
+    without_images([reads_map(), problems::reads()].concat())
 }
 
 impl ClusterState {
@@ -80,14 +84,21 @@ impl ClusterState {
     /// Like `with_problems`, but of the images it may have only those that the list of problems depends on. The view has the sums
     /// over all.
     pub(crate) fn summary(cluster: &mut Cluster) -> Result<Self, Error> {
+        Self::summary_with(cluster, None)
+    }
+
+    /// Like `summary`, with the images of a further set.
+    pub(crate) fn summary_with(cluster: &mut Cluster, further: Option<ImageSet>) -> Result<Self, Error> {
         // Older nodes know neither sums nor selections, and a mirror has all images at hand.
         let totals: Option<ImageTotals> =
             if cluster.reads_mirror() { None } else { cluster.value(ASK_IMAGE_TOTALS)? };
         let Some(totals) = totals else { return Self::with_problems(cluster) };
 
         require_monitor(cluster)?;
-        let mut keys = cluster.keys(&without_images([reads_map(), problems::reads()].concat()))?;
-        keys.extend(cluster.range(&ImageSet::Notable(date_ms(&keys)).in_table(ALL_TABLES))?);
+        let mut keys = cluster.keys(&reads_summary())?;
+        for set in further.into_iter().chain([ImageSet::Notable(date_ms(&keys))]) {
+            keys.extend(cluster.range(&set.in_table(ALL_TABLES))?);
+        }
 
         let mut state = Self::from_keys(keys, Roster::of(&cluster.voters()?.members))?;
         state.view.set_image_totals(totals);
@@ -101,17 +112,9 @@ impl ClusterState {
 
     fn with_usage(mut self, cluster: &mut Cluster) -> Result<Self, Error> {
         // Nodes of older releases do not answer this, and have no quotas.
-        self.usage = cluster.value(ASK_USAGE)?.unwrap_or_default();
+        self.usage = crate::quotas::read_report(cluster, meta::usage::KeyScope::Tight)?.unwrap_or_default();
         crate::files::add_unpublished_mounts(cluster, &mut self.view)?;
         Ok(self)
-    }
-
-    /// Reads the state together with the keys that tell the quotas of pools and file systems.
-    pub(crate) fn with_quotas(cluster: &mut Cluster) -> Result<Self, Error> {
-        Self::read_with(
-            cluster,
-            [placement::layers::OPTIONS, key::HOLDS, POOL_QUOTAS].map(str::to_owned).to_vec(),
-        )
     }
 
     /// Reads what the caller's key may see, without the voters. A user sees no reports, and only its own pools. Of the images it may

@@ -31,7 +31,7 @@ pub struct ClusterTask {
 }
 
 pub fn list(cluster: &mut Cluster) -> Result<Vec<ClusterTask>, Error> {
-    let state = ClusterState::with_problems(cluster)?;
+    let state = ClusterState::summary_with(cluster, Some(meta::selection::ImageSet::Busy))?;
     let mut collector = TaskCollector { state: &state, tasks: Vec::new() };
 
     collector.add_node_drains();

@@ -170,6 +170,33 @@ pub fn count_in(
     count(cluster, &pools.iter().map(|pool| pool.id).collect(), timeout)
 }
 
+/// Counts the space of these images, one by one. Those that do not exist, or are not in the named pool, are left out.
+pub fn count_each(
+    cluster: &mut Cluster,
+    images: &[ImageId],
+    pool_name: Option<&str>,
+    timeout: Seconds,
+) -> Result<Vec<SpaceUsage>, Error> {
+    let only_pool = pool_name.map(|name| cluster.pool(name)).transpose()?.map(|pool| pool.id);
+    let graph = CloneGraph::read_some(cluster, images)?;
+    let is_wanted =
+        |image: &&Image| images.contains(&image.id) && only_pool.is_none_or(|it| it == image.pool);
+    let found = Vec::from_iter(graph.images.values().filter(is_wanted));
+    let Some(any_image) = found.first() else { return Ok(Vec::new()) };
+
+    let pool_ids = found.iter().flat_map(|image| image.pools().iter()).collect();
+    let scanner = SpaceScanner::start(cluster, any_image, &pool_ids, Feature::Snapshots, timeout)?;
+
+    let mut usage = Vec::new();
+    for image in found {
+        let pool = cluster.pool_of(image)?;
+        let options = cluster.value::<ImageOptions>(&layers::key_of(layers::OPTIONS, image.id))?;
+        let space = scanner.scan(cluster, image.pool, image.id, Question::Space)?.space();
+        usage.push(SpaceUsage::new(&graph, &pool, image.id, options.as_ref(), &space));
+    }
+    Ok(usage)
+}
+
 /// Counts all images of a pool with a single scan. A volume in two pools is counted whole under that of its data. Only where that one
 /// is not `listed` are its names counted by themselves.
 fn scan_whole_pool(

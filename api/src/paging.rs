@@ -6,6 +6,7 @@ use crate::answer::ApiError;
 use admin::Error;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use meta::image_order::{ImageSearch, SortValue};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -41,6 +42,50 @@ pub(crate) struct Paging {
     search: Option<String>,
     /// The field to sort by. Put `-` in front of it for descending order.
     sort: Option<String>,
+}
+
+impl Paging {
+    fn limit(&self) -> Result<usize, ApiError> {
+        let limit = self.limit.unwrap_or(DEFAULT_PAGE_ITEMS);
+        if !(1..=PAGE_ITEMS_MAX).contains(&limit) {
+            return Err(ApiError::invalid(format!("limit is a number from 1 to {PAGE_ITEMS_MAX}")));
+        }
+        Ok(limit)
+    }
+
+    fn search_text(&self) -> String {
+        self.search.as_deref().unwrap_or("").to_lowercase()
+    }
+
+    /// The search by which a node finds this page of the images.
+    pub fn of_images(&self, order: ListingFields) -> Result<ImageSearch, ApiError> {
+        let sort = Sort::parse(order, self.sort.as_deref())?;
+        let field = serde_json::from_value(sort.name.trim_start_matches('-').into()).map_err(Error::from)?;
+
+        let after = match self.after.as_ref().map(|text| Cursor::decode(&sort, text)).transpose()? {
+            None => None,
+            Some(Cursor { key, default_key: SortKey::Text(name), .. }) => match key {
+                SortKey::Number(number) => Some((SortValue::Number(number), name.into())),
+                SortKey::Text(text) => Some((SortValue::Text(text.into()), name.into())),
+                _ => return Err(invalid_cursor()),
+            },
+            Some(_) => return Err(invalid_cursor()),
+        };
+        Ok(ImageSearch {
+            pool: None,
+            labels: Vec::new(),
+            with_trash: false,
+            text: self.search_text(),
+            sort: field,
+            is_descending: sort.is_descending,
+            after,
+            limit: self.limit()?,
+        })
+    }
+}
+
+fn invalid_cursor() -> ApiError {
+    ApiError::invalid("after takes the next of an answer with the same sort")
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -146,13 +191,11 @@ impl Cursor {
     }
 
     fn decode(sort: &Sort<'_>, text: &str) -> Result<Self, ApiError> {
-        let invalid = || ApiError::invalid("after takes the next of an answer with the same sort");
-
-        let json = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| invalid())?;
+        let json = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| invalid_cursor())?;
         let (sort_name, (key, default_key, duplicate_index)): (String, _) =
-            serde_json::from_slice(&json).map_err(|_| invalid())?;
+            serde_json::from_slice(&json).map_err(|_| invalid_cursor())?;
         if sort_name != sort.name {
-            return Err(invalid());
+            return Err(invalid_cursor());
         }
         Ok(Self { key, default_key, duplicate_index })
     }
@@ -162,10 +205,19 @@ impl Cursor {
     }
 }
 
-/// All items of a listing, ready to be paged.
+/// What is known of the other pages of a listing, of which only one was read.
+#[derive(Clone, Copy)]
+pub(crate) struct OtherPages {
+    /// The items on all pages.
+    pub total: usize,
+    pub has_more: bool,
+}
+
+/// The items of a listing, ready to be paged. They are all, unless there are `other_pages`.
 pub(crate) struct Rows {
     order: ListingFields,
     rows: Vec<Row>,
+    pub other_pages: Option<OtherPages>,
 }
 
 impl Rows {
@@ -189,20 +241,17 @@ impl Rows {
                 duplicate_index,
             });
         }
-        Ok(Self { order, rows })
+        Ok(Self { order, rows, other_pages: None })
     }
 
     /// The JSON of one page.
     pub fn page(&self, paging: &Paging) -> Result<String, ApiError> {
-        let limit = paging.limit.unwrap_or(DEFAULT_PAGE_ITEMS);
-        if !(1..=PAGE_ITEMS_MAX).contains(&limit) {
-            return Err(ApiError::invalid(format!("limit is a number from 1 to {PAGE_ITEMS_MAX}")));
-        }
+        let limit = paging.limit()?;
         let sort = Sort::parse(self.order, paging.sort.as_deref())?;
 
-        let search = paging.search.as_deref().unwrap_or("").to_lowercase();
+        let search = paging.search_text();
         let mut rows: Vec<&Row> = self.rows.iter().filter(|row| row.search_text.contains(&search)).collect();
-        let total = rows.len();
+        let total = self.other_pages.map_or(rows.len(), |others| others.total);
 
         if let Some(text) = &paging.after {
             let cursor = Cursor::decode(&sort, text)?;
@@ -210,12 +259,14 @@ impl Rows {
         }
         rows.sort_by(|left, right| sort.compare(sort.position(left), sort.position(right)));
 
-        let next = if rows.len() > limit {
-            Value::String(Cursor::encode(&sort, rows[limit - 1])?)
-        } else {
-            Value::Null
+        let has_more = rows.len() > limit || self.other_pages.is_some_and(|others| others.has_more);
+        rows.truncate(limit);
+
+        let next = match rows.last() {
+            Some(last) if has_more => Value::String(Cursor::encode(&sort, last)?),
+            _ => Value::Null,
         };
-        let items = Vec::from_iter(rows.iter().take(limit).map(|row| row.json.as_str())).join(",");
+        let items = Vec::from_iter(rows.iter().map(|row| row.json.as_str())).join(",");
         Ok(format!(r#"{{"items":[{items}],"total":{total},"next":{next}}}"#))
     }
 }

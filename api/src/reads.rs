@@ -1,23 +1,34 @@
 //! The routes that read. Each responds with what its command prints with `--json`.
 
+use crate::paging::OtherPages;
 use crate::route::{NoFields, Route};
 use admin::Error;
 use admin::audit::{self, LogFilter};
+use admin::cluster::Cluster;
 use admin::context::Unattended;
 use admin::explain::{self, Subject};
 use admin::files::{FsDetails, Services, StoreDetails};
 use admin::health::ClusterStatus;
+use admin::listings::images::{ImageFilter, ListedImage};
 use admin::listings::{self, images};
 use admin::operations::{key, pool, trash};
+use admin::quotas::{self, KeyScope};
 use admin::state::ClusterState;
 use admin::units::Seconds;
+use admin::usage::{self, SpaceUsage};
 use admin::users::QueryScope;
 use admin_volumes::{access_keys, buckets, locks, objects, quota};
+use meta::image_order::{FoundImages, ImageSearch};
+use meta::usage::UsageReport;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::cmp::Reverse;
+use wire::ImageId;
 
 /// How long the nodes may take to count all images. It is shorter than the timeout of a read.
 const USAGE_LIMIT: Seconds = Seconds(25);
+/// The most images that are counted one by one.
+const COUNTED_MAX: usize = 100;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -31,6 +42,65 @@ struct NameQuery {
 struct PoolQuery {
     /// List only what is in this pool.
     pool: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct UsageQuery {
+    /// List only what is in this pool.
+    pool: Option<String>,
+    /// Count only the images with these IDs, separated by commas: 100 at most.
+    ids: Option<String>,
+}
+
+impl UsageQuery {
+    fn count(self, cluster: &mut Cluster) -> Result<Vec<SpaceUsage>, Error> {
+        let pool = self.pool.as_deref();
+        let Some(text) = self.ids else { return usage::count_in(cluster, pool, USAGE_LIMIT) };
+
+        let ids: Result<Vec<ImageId>, _> = text.split(',').map(str::parse).collect();
+        match ids {
+            Ok(ids) if ids.len() <= COUNTED_MAX => usage::count_each(cluster, &ids, pool, USAGE_LIMIT),
+            _ => Err(Error::refused(
+                "use this request",
+                format!("ids: give 1 to {COUNTED_MAX} numbers, separated by commas"),
+            )),
+        }
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct TenantsQuery {
+    /// List only the keys with these names, separated by commas.
+    keys: Option<String>,
+    /// List only the keys whose names contain this text, ignoring case.
+    search: Option<String>,
+    /// List only so many keys: those that store the most, the largest first.
+    largest: Option<usize>,
+}
+
+impl TenantsQuery {
+    fn read(self, cluster: &mut Cluster) -> Result<UsageReport, Error> {
+        let names = self.keys.as_ref().map(|text| Vec::from_iter(text.split(',')));
+        let scope = match names.as_deref() {
+            _ if self.largest == Some(0) => KeyScope::Named(String::new()),
+            Some([name]) => KeyScope::Named((*name).to_owned()),
+            _ => KeyScope::All,
+        };
+        let mut report = quotas::usage_in(cluster, scope)?;
+
+        let search = self.search.unwrap_or_default().to_lowercase();
+        report.keys.retain(|row| {
+            let is_named = names.as_ref().is_none_or(|names| names.contains(&row.name.as_str()));
+            is_named && row.name.to_lowercase().contains(&search)
+        });
+        if let Some(count) = self.largest {
+            report.keys.sort_by_key(|row| Reverse(row.used.bytes));
+            report.keys.truncate(count);
+        }
+        Ok(report)
+    }
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -182,9 +252,11 @@ fn cluster_routes() -> Vec<Route> {
             |cluster, NoFields {}| key::list(cluster, &Unattended),
         )
         .costly(),
-        Route::read("usage/tenants", "What keys and pools use, and their quotas.", |context, NoFields {}| {
-            admin::quotas::usage(context.cluster)
-        }),
+        Route::read(
+            "usage/tenants",
+            "What keys and pools use, and their quotas.",
+            |context, query: TenantsQuery| query.read(context.cluster),
+        ),
         Route::read("settings", "Flags and thresholds.", |context, NoFields {}| context.cluster.settings()),
         Route::read("voters", "The nodes that keep the metadata.", |context, NoFields {}| {
             listings::voters(context.cluster)
@@ -192,16 +264,29 @@ fn cluster_routes() -> Vec<Route> {
     ]
 }
 
+fn list_images(
+    cluster: &mut Cluster,
+    filter: ImageFilter,
+    search: Option<ImageSearch>,
+) -> Result<(Vec<ListedImage>, Option<OtherPages>), Error> {
+    if let Some(search) = search
+        && let Some((page, FoundImages { total, has_more, .. })) = images::search(cluster, &filter, search)?
+    {
+        return Ok((page, Some(OtherPages { total, has_more })));
+    }
+    Ok((images::list(cluster, &filter)?.images, None))
+}
+
 fn image_routes() -> Vec<Route> {
     const SORTS: &[&str] =
         &["name", "id", "pool_name", "disk_bytes", "created_ms", "snapshot_count", "state"];
 
     vec![
-        Route::list(
+        Route::search(
             "images",
             "The images, without file systems and stores.",
             (SORTS, &["name", "labels"]),
-            |cluster, query| Ok(images::list(cluster, &query)?.images),
+            list_images,
         )
         .costly(),
         Route::read(
@@ -229,7 +314,7 @@ fn image_routes() -> Vec<Route> {
             "usage",
             "The space that images take.",
             (&["name", "used_bytes", "provisioned_bytes"], &["name", "was"]),
-            |cluster, PoolQuery { pool }| admin::usage::count_in(cluster, pool.as_deref(), USAGE_LIMIT),
+            |cluster, query: UsageQuery| query.count(cluster),
         )
         .costly(),
         Route::list(

@@ -2,7 +2,7 @@
 
 use crate::answers::{COSTLY_TTL, METADATA_TTL, ReadOutput};
 use crate::fields::{Fields, parse, parse_with, request_schema, schema_of};
-use crate::paging::{ListingFields, Rows};
+use crate::paging::{ListingFields, OtherPages, Rows};
 pub(crate) use crate::service::ReadContext;
 use crate::service::{Service, Work};
 use crate::tasks::TaskResult;
@@ -12,6 +12,7 @@ use admin::cluster::Cluster;
 pub(crate) use admin::operations::Flow;
 use admin::operations::{Definition, Outcome, Response};
 use admin::plan::Plan;
+use meta::image_order::ImageSearch;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -51,7 +52,10 @@ pub(crate) fn prepare(operation: &Definition, fields: &Fields) -> Result<Work<Co
 }
 
 type Prepare = Box<dyn Fn(&Fields) -> Result<Work<Completion>, Error>>;
-type Read = Arc<dyn Fn(&mut ReadContext<'_>, &Fields) -> Result<ReadOutput, Error> + Send + Sync>;
+type Read = Arc<
+    dyn Fn(&mut ReadContext<'_>, &Fields, Option<ImageSearch>) -> Result<ReadOutput, Error> + Send + Sync,
+>;
+type Search<Q, T> = fn(&mut Cluster, Q, Option<ImageSearch>) -> Result<(Vec<T>, Option<OtherPages>), Error>;
 type Instant = Box<dyn Fn(&Service, &CallerIdentity, &Fields) -> Result<Value, Error>>;
 
 /// A route that changes something.
@@ -68,6 +72,8 @@ pub(crate) enum Action {
         read: Read,
         order: Option<ListingFields>,
         lasts: Duration,
+        /// It lists images, and `read` gets the search for the one page that is wanted.
+        is_search: bool,
     },
     /// It answers from the service's memory.
     Instant(Instant),
@@ -125,12 +131,16 @@ impl Route {
         summary: &str,
         read: fn(&mut ReadContext<'_>, Q) -> Result<T, Error>,
     ) -> Self {
-        let read: Read = Arc::new(move |context, fields| {
+        let read: Read = Arc::new(move |context, fields, _| {
             let reply = read(context, parse(fields)?)?;
             let json = serde_json::to_vec(&reply)?;
             Ok(ReadOutput::Json(json.into()))
         });
-        Self::new::<Q, T>(path, summary, Action::Read { read, order: None, lasts: METADATA_TTL })
+        Self::new::<Q, T>(
+            path,
+            summary,
+            Action::Read { read, order: None, lasts: METADATA_TTL, is_search: false },
+        )
     }
 
     /// A route that reads a listing. See [`ListingFields`].
@@ -141,11 +151,36 @@ impl Route {
         list: fn(&mut Cluster, Q) -> Result<Vec<T>, Error>,
     ) -> Self {
         let order = ListingFields { sortable, searchable };
-        let read: Read = Arc::new(move |context, fields| {
+        let read: Read = Arc::new(move |context, fields, _| {
             let items = list(context.cluster, parse(fields)?)?;
             Rows::new(order, items).map(ReadOutput::Listing)
         });
-        Self::new::<Q, T>(path, summary, Action::Read { read, order: Some(order), lasts: METADATA_TTL })
+        Self::new::<Q, T>(
+            path,
+            summary,
+            Action::Read { read, order: Some(order), lasts: METADATA_TTL, is_search: false },
+        )
+    }
+
+    /// A listing of images that reads only the page that is wanted, where the nodes can find it.
+    pub fn search<Q: RequestType, T: Serialize + JsonSchema + 'static>(
+        path: &'static str,
+        summary: &str,
+        (sortable, searchable): (&'static [&'static str], &'static [&'static str]),
+        list: Search<Q, T>,
+    ) -> Self {
+        let order = ListingFields { sortable, searchable };
+        let read: Read = Arc::new(move |context, fields, search| {
+            let (items, other_pages) = list(context.cluster, parse(fields)?, search)?;
+            let mut rows = Rows::new(order, items)?;
+            rows.other_pages = other_pages;
+            Ok(ReadOutput::Listing(rows))
+        });
+        Self::new::<Q, T>(
+            path,
+            summary,
+            Action::Read { read, order: Some(order), lasts: METADATA_TTL, is_search: true },
+        )
     }
 
     /// Marks a read that asks nodes or a leader.

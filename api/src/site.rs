@@ -245,7 +245,7 @@ impl Api {
 
         let mut query = Query::parse(head.uri.query().unwrap_or(""))?;
         match &route.action {
-            Action::Read { read, order, lasts: ttl } => {
+            Action::Read { read, order, lasts: ttl, is_search } => {
                 let caller = self.authenticate(head, MirrorScope::Full).await?;
                 let paging = match order {
                     Some(_) => Some(fields::parse::<Paging>(&query.take(&self.paging_schema)?)?),
@@ -254,11 +254,17 @@ impl Api {
                 let fields = query.take(&route.fields)?;
                 query.end()?;
 
-                let cache_key = request_fingerprint(route, &fields);
+                // An older node cannot search, and all pages then come from one listing.
+                let can_search = *is_search && !caller.view.mirror.holds(placement::key::IMAGES);
+                let page = paging.as_ref().zip(*order).filter(|_| can_search);
+                let search = page.map(|(paging, order)| paging.of_images(order)).transpose()?;
+
+                let mut cache_key = request_fingerprint(route, &fields);
+                cache_key.extend(search.as_ref().map(|search| search.prefix()));
                 let read = read.clone();
                 let output = self
                     .service
-                    .read(&caller, cache_key, *ttl, move |context| read(context, &fields))
+                    .read(&caller, cache_key, *ttl, move |context| read(context, &fields, search))
                     .await?;
 
                 match &*output {

@@ -1,5 +1,5 @@
 //! A *viewer* is a thread for each key in use. It stays connected with that key, so it knows whether the key is valid and
-//! whether the cluster replies. Once the key is used for a read, it also mirrors all metadata that the key may see.
+//! whether the cluster replies. Once the key is used for a read, it also mirrors the metadata that reads need often.
 
 use crate::answer::ApiError;
 use admin::access::lacks_keys;
@@ -54,7 +54,7 @@ pub(crate) struct CallerIdentity {
 pub(crate) enum MirrorScope {
     /// The access policy and the nodes, which is enough to check a key and to connect.
     Minimal,
-    /// All that the key may see, as reads need it.
+    /// What reads need.
     Full,
 }
 
@@ -221,6 +221,9 @@ fn refresh_view(
     if cluster.rights()? != view.identity.rights || scope > view.scope {
         *view = load_view(cluster, key, scope)?;
     }
+    if view.scope == MirrorScope::Full {
+        cluster.poll_image_changes(&view.mirror)?;
+    }
     view.identity.cluster_name = cluster_name(&view.mirror);
     check_access(&view.mirror, key)
 }
@@ -274,11 +277,10 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
     };
     let rights = cluster.rights()?;
 
-    let prefixes: &[&str] = match scope {
-        MirrorScope::Full => &["/"],
-        MirrorScope::Minimal => &[ACCESS, CLUSTER_NAME, key::NODES, key::LIVE],
+    let mirror = match scope {
+        MirrorScope::Full => cluster.start_mirror_for_reads()?,
+        MirrorScope::Minimal => cluster.start_mirror(&[ACCESS, CLUSTER_NAME, key::NODES, key::LIVE])?,
     };
-    let mirror = cluster.start_mirror(prefixes)?;
     cluster.catch_up()?;
     check_access(&mirror, key)?;
 

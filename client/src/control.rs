@@ -464,6 +464,8 @@ impl Control {
         }
 
         let tables = [key::IMAGES, key::HOLDS, key::POOLS, key::PGS, placement::layers::SNAPSHOTS];
+        let has_names = self.wanted.iter().any(|prefix| prefix.starts_with(key::IMAGE_NAMES));
+        let tables = tables.into_iter().chain(has_names.then_some(key::IMAGE_NAMES));
         minimal_cover(self.wanted.iter().cloned().chain(tables.map(str::to_owned)).collect())
     }
 

@@ -29,6 +29,9 @@ pub struct LeaderRecord {
     /// The revision of the last request that a mount has not answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partly_flushed: Option<u64>,
+    /// The date of a store's next work of its own, in milliseconds, or 0 while it has some. Older releases leave this out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub work_due_ms: Option<u64>,
 }
 
 /// Why mounts may still have writes in their buffers.

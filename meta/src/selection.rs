@@ -7,10 +7,11 @@
 
 use crate::key::SEND_HISTORY;
 use crate::view::View;
+use placement::ImageState;
 use placement::access::{self, KEYS};
-use placement::key::{HOLDS, IMAGES};
+use placement::key::{HOLDS, IMAGE_NAMES, IMAGES};
 use placement::layers::{FLATTENING, LAYERS, OPTIONS, SNAPSHOTS, key_of};
-use placement::quotas::{Account, QUOTAS, owns};
+use placement::quotas::{Account, QUOTAS};
 use std::collections::BTreeSet;
 use wire::{ImageId, PoolId};
 
@@ -18,6 +19,12 @@ use wire::{ImageId, PoolId};
 pub const ASK_SELECT: &str = "/ask/select/";
 /// The query for a node's `ImageTotals`.
 pub const ASK_IMAGE_TOTALS: &str = "/ask/image-totals";
+/// The query for a number that changes whenever an image or a snapshot does. Each node counts by itself.
+pub const ASK_IMAGE_CHANGES: &str = "/ask/image-changes";
+/// The selection that tells which of the volumes with lost data on record are gone.
+pub const VOLUMES_WITH_LOSSES: &str = "/ask/select/volumes-with-losses";
+/// The most numbers in one selection, so that it is no longer than a key.
+pub const NUMBERS_MAX: usize = 20;
 /// Stands for all of [`IMAGE_TABLES`].
 pub const ALL_TABLES: &str = "/";
 /// The tables in whose keys an image's number follows the prefix, sorted.
@@ -26,6 +33,9 @@ pub const IMAGE_TABLES: [&str; 7] = [FLATTENING, HOLDS, OPTIONS, IMAGES, LAYERS,
 /// In a query for a further page, this stands before the last key of the page before. No name has it.
 const AFTER: char = '@';
 const OWNERS: &str = "owners/";
+const NUMBERS: &str = "numbers:";
+/// See [`ImageSet::Limited`].
+pub const LIMITED_MAX: usize = 100;
 
 /// Some images. In the table of layers each comes with its ancestors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,6 +49,12 @@ pub enum ImageSet {
     Pool(PoolId),
     /// The clones that are being flattened.
     Flattening,
+    /// The images that are being imported, moved, shrunk, removed, flattened or compacted, and damaged ones.
+    Busy,
+    /// The images in the trash.
+    Trash,
+    /// The first [`LIMITED_MAX`] images that have I/O limits.
+    Limited,
     /// All that the list of problems depends on at this date.
     Notable(u64),
     /// At most this many images, from this number on.
@@ -67,6 +83,9 @@ impl ImageSet {
             Self::Volumes => "volumes".to_owned(),
             Self::Pool(pool) => format!("pool:{pool}"),
             Self::Flattening => "flattening".to_owned(),
+            Self::Busy => "busy".to_owned(),
+            Self::Trash => "trash".to_owned(),
+            Self::Limited => "limited".to_owned(),
             Self::Notable(date_ms) => format!("notable:{date_ms}"),
             Self::Page(first, count) => format!("page:{first}:{count}"),
         };
@@ -80,6 +99,9 @@ impl ImageSet {
             ["volumes"] => Self::Volumes,
             ["pool", pool] => Self::Pool(pool.parse().ok()?),
             ["flattening"] => Self::Flattening,
+            ["busy"] => Self::Busy,
+            ["trash"] => Self::Trash,
+            ["limited"] => Self::Limited,
             ["notable", date_ms] => Self::Notable(date_ms.parse().ok()?),
             ["page", first, count] => Self::Page(first.parse().ok()?, count.parse().ok()?),
             _ => return None,
@@ -88,6 +110,10 @@ impl ImageSet {
 
     fn images(self, view: &View, sight: &Sight<'_>) -> Option<BTreeSet<ImageId>> {
         let records = view.image_records();
+        let irregular = view.irregular_images().iter().copied();
+        let is_trashed =
+            |image: &ImageId| records.get(image).is_some_and(|it| it.state() == ImageState::Trashed);
+
         Some(match self {
             Self::One(image) => BTreeSet::from([image]),
             Self::Family(image) => view.layers().descendants(image).into_iter().chain([image]).collect(),
@@ -96,6 +122,19 @@ impl ImageSet {
                 records.values().filter(|image| image.pool == pool).map(|image| image.id).collect()
             }
             Self::Flattening => view.troubles().flattening().clone(),
+            Self::Busy => {
+                let compacting = view.layers().seen.values().flat_map(|seen| seen.compacting.keys());
+                let with_jobs = compacting.chain(view.troubles().flattening()).copied();
+                irregular
+                    .filter(|image| records.contains_key(image) && !is_trashed(image))
+                    .chain(with_jobs)
+                    .collect()
+            }
+            Self::Trash => irregular.filter(is_trashed).collect(),
+            Self::Limited => {
+                let limited = records.values().filter(|image| !image.limits.is_none()).map(|image| image.id);
+                limited.filter(|image| (sight.is_seen)(*image)).take(LIMITED_MAX).collect()
+            }
             Self::Notable(date_ms) => (sight.notable)(view, date_ms)?,
             Self::Page(first, count) => {
                 let images = records.range(first..).map(|(image, _)| *image);
@@ -103,6 +142,12 @@ impl ImageSet {
             }
         })
     }
+}
+
+/// The selection of at most [`NUMBERS_MAX`] images' keys in one of [`IMAGE_TABLES`], or in [`ALL_TABLES`].
+pub fn of_numbers(images: &[ImageId], table: &str) -> String {
+    let numbers = Vec::from_iter(images.iter().map(ImageId::to_string));
+    format!("{ASK_SELECT}{NUMBERS}{}{table}", numbers.join(","))
 }
 
 /// The selection of the keys and quotas that may set limits for a new image of this name.
@@ -123,11 +168,17 @@ pub fn split_query(query: &str) -> (&str, &str) {
 /// A parsed selection.
 enum Selection<'a> {
     Images(ImageSet, Vec<&'static str>),
+    Numbers(BTreeSet<ImageId>, Vec<&'static str>),
     Owners(&'a str),
+    VolumesWithLosses,
 }
 
 impl<'a> Selection<'a> {
     fn parse(prefix: &'a str) -> Option<Self> {
+        if prefix == VOLUMES_WITH_LOSSES {
+            return Some(Self::VolumesWithLosses);
+        }
+
         let text = prefix.strip_prefix(ASK_SELECT)?;
         if let Some(name) = text.strip_prefix(OWNERS) {
             return Some(Self::Owners(name));
@@ -135,6 +186,10 @@ impl<'a> Selection<'a> {
 
         let (set, wanted) = text.split_at(text.find('/')?);
         let tables = IMAGE_TABLES.into_iter().filter(|table| wanted == ALL_TABLES || *table == wanted);
+        if let Some(numbers) = set.strip_prefix(NUMBERS) {
+            let images: Option<BTreeSet<_>> = numbers.split(',').map(|number| number.parse().ok()).collect();
+            return Some(Self::Numbers(images.filter(|it| it.len() <= NUMBERS_MAX)?, tables.collect()));
+        }
         Some(Self::Images(ImageSet::parse(set)?, tables.collect()))
     }
 }
@@ -142,8 +197,9 @@ impl<'a> Selection<'a> {
 /// The whole tables from which a prefix selects. Any other prefix stands for itself.
 pub fn tables_of(prefix: &str) -> Vec<&str> {
     match Selection::parse(prefix) {
-        Some(Selection::Images(_, tables)) => tables,
+        Some(Selection::Images(_, tables) | Selection::Numbers(_, tables)) => tables,
         Some(Selection::Owners(_)) => vec![KEYS, QUOTAS],
+        Some(Selection::VolumesWithLosses) => vec![IMAGES, IMAGE_NAMES],
         None => vec![prefix],
     }
 }
@@ -152,7 +208,18 @@ pub fn tables_of(prefix: &str) -> Vec<&str> {
 pub fn resolve(prefix: &str, view: &View, sight: &Sight<'_>) -> Option<Vec<String>> {
     match Selection::parse(prefix)? {
         Selection::Images(set, tables) => Some(prefixes_of(view, &set.images(view, sight)?, &tables)),
+        Selection::Numbers(images, tables) => Some(prefixes_of(view, &images, &tables)),
         Selection::Owners(name) => Some(owner_prefixes(view, name)),
+        Selection::VolumesWithLosses => {
+            let losses = &view.files.losses;
+            let mut volumes = losses.volumes();
+            volumes.extend(losses.record().verdicts.into_keys());
+
+            // Only the whole table of names shows that a volume without a record is not gone.
+            let is_clear =
+                |volume: &ImageId| view.image_records().contains_key(volume) || view.is_gone(*volume);
+            volumes.iter().all(is_clear).then(|| prefixes_of(view, &volumes, &[IMAGES]))
+        }
     }
 }
 
@@ -170,11 +237,9 @@ fn prefixes_of(view: &View, images: &BTreeSet<ImageId>, tables: &[&str]) -> Vec<
 
 fn owner_prefixes(view: &View, image_name: &str) -> Vec<String> {
     let mut prefixes = vec![placement::quotas::POOL_QUOTAS.to_owned()];
-    for key in view.access.keys() {
-        if view.pools().values().any(|pool| owns(&key.rights, &pool.name, image_name)) {
-            prefixes.push(access::key_of(&key.name));
-            prefixes.push(Account::Key(key.name.clone()).key());
-        }
+    for key in view.pools().values().flat_map(|pool| view.access.owners.owners(&pool.name, image_name)) {
+        prefixes.push(access::key_of(key));
+        prefixes.push(Account::Key(key.clone()).key());
     }
     wire::subscription::minimal_cover(prefixes)
 }
@@ -192,6 +257,9 @@ mod tests {
             ImageSet::Volumes,
             ImageSet::Pool(PoolId(3)),
             ImageSet::Flattening,
+            ImageSet::Busy,
+            ImageSet::Trash,
+            ImageSet::Limited,
             ImageSet::Notable(5),
             ImageSet::Page(image, 100),
         ];
@@ -203,6 +271,7 @@ mod tests {
             assert_eq!(tables_of(&set.in_table(ALL_TABLES)), IMAGE_TABLES);
             assert_eq!(split_query(&continued(&prefix, "/layers/1")), (prefix.as_str(), "/layers/1"));
         }
+        assert_eq!(tables_of(&of_numbers(&[image, ImageId(9)], LAYERS)), [LAYERS]);
         assert_eq!(tables_of(&owners_of("fs/a")), [KEYS, QUOTAS]);
         assert_eq!(tables_of("/pools/"), ["/pools/"]);
         assert!(IMAGE_TABLES.is_sorted());

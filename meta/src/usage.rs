@@ -5,10 +5,13 @@
 
 mod accounts;
 mod admission;
+mod report;
+mod shards;
 mod stored;
 
 pub use accounts::Accounts;
 pub use admission::{DEFAULT_VOLUMES_MAX, Demand, share_workers};
+pub use report::{KeyScope, UsageQuery};
 
 use crate::rights::image_of_key;
 use placement::files::VOLUME_BYTES;

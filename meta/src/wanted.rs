@@ -1,5 +1,5 @@
 //! Leaders on demand. A service keeps a number of volumes led whether they are used or not: its *warm* leaders. Beyond those it leads
-//! a file system only while that is needed.
+//! a file system or a store only while that is needed.
 //!
 //! A gateway whose calls find no leader says so to its node, which lists the volume in `/wanted/N` under its lease.
 

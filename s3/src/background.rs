@@ -22,6 +22,27 @@ impl State {
         Ok(self.step(Self::expire_uploads)? == Some(true) || self.continue_lifecycle_scan()?)
     }
 
+    /// The date of the next step that has something to do, in milliseconds: 0 if one has now, and `u64::MAX` if none ever will.
+    pub(crate) fn work_due_ms(&self) -> Result<u64> {
+        // Rows on a lost page are no work that could be done.
+        let find = |sql, after| self.db.attempt(|| self.db.query_u64(sql, [after])).map(Option::flatten);
+
+        // A lease outlasts its reservation's last row, and nothing is left to take back then.
+        let has_reservations =
+            !self.leases.is_empty() && find("SELECT min(owner) FROM reserved WHERE owner > ?", 0)?.is_some();
+        if has_reservations
+            || find("SELECT min(id) FROM doomed WHERE id > ?", self.stuck_deletion)?.is_some()
+            || find("SELECT min(bucket) FROM removed WHERE bucket > ?", self.stuck_bucket)?.is_some()
+        {
+            return Ok(0);
+        }
+
+        let scan_ms = find("SELECT min(due) FROM walks WHERE due >= ?", 0)?;
+        let upload_ms = find("SELECT min(address) FROM uploads WHERE address >= ?", 0)?;
+        let due_ms = scan_ms.into_iter().chain(upload_ms).min().unwrap_or(u64::MAX);
+        Ok(if due_ms > self.now_ms() { due_ms } else { 0 })
+    }
+
     pub(crate) fn delete_parts_later(&self, upload: UploadId) -> Result {
         self.db.execute("INSERT INTO doomed VALUES (NULL, ?, ?)", [upload.0, self.now_ms()])?;
         Ok(())

@@ -215,6 +215,11 @@ impl VolumeKind for StoreVolume {
 }
 
 impl StoreVolume {
+    /// The date at which the store needs a leader even without a call, in milliseconds. It is 0 while there is work.
+    pub fn work_due_ms(&self) -> Result<u64> {
+        if self.state.space.garbage_bytes() > 0 { Ok(0) } else { self.state.work_due_ms() }
+    }
+
     pub fn stats(&self) -> StoreStats {
         let limits = self.state.config.limits;
         let usage = self.state.buckets.total;

@@ -34,6 +34,8 @@ pub(crate) struct LeaderStats {
     pub flushed: Option<u64>,
     /// The last one that a mount has not answered.
     pub partly_flushed: Option<u64>,
+    /// The date of a store's next work of its own, or 0 while it has some.
+    pub work_due_ms: Option<u64>,
     /// These are all zero for a file system.
     pub store: StoreStats,
 }
@@ -60,6 +62,9 @@ pub(crate) trait Lead: 'static {
 
     /// Whether the call administers the volume, which a key with the role `client` may not.
     fn is_administrative(call: &CallOf<Self>) -> bool;
+
+    /// Whether the call shows that somebody uses the volume.
+    fn is_use(call: &CallOf<Self>) -> bool;
 
     /// The supervisor describes every volume as a store. This takes what applies to the kind.
     fn config(config: StoreConfig, flush_request: u64) -> <Self::Kind as VolumeKind>::Config;
@@ -90,6 +95,10 @@ impl Lead for files::Leader {
 
     fn is_administrative(call: &CallOf<Self>) -> bool {
         matches!(call.op, Op::SetQuota { .. } | Op::Evict(_) | Op::Free { .. })
+    }
+
+    fn is_use(_: &CallOf<Self>) -> bool {
+        true
     }
 
     fn config(config: StoreConfig, flush_request: u64) -> FileSystemConfig {
@@ -147,6 +156,11 @@ impl Lead for s3::Leader {
         }
     }
 
+    /// Every service keeps asking for the newest key: see `master_key`.
+    fn is_use(call: &CallOf<Self>) -> bool {
+        !matches!(call.op, s3_protocol::Op::StoreKeys(s3_protocol::KeySelection::Newest))
+    }
+
     fn config(config: StoreConfig, _: u64) -> StoreConfig {
         config
     }
@@ -162,6 +176,7 @@ impl Lead for s3::Leader {
             free_bytes: stats.free_bytes.unwrap_or(0),
             files: stats.usage.objects,
             store: stats,
+            work_due_ms: Some(store.work_due_ms()?),
             ..LeaderStats::default()
         })
     }

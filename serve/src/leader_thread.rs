@@ -59,6 +59,8 @@ pub(crate) struct SharedState {
     pub stats: Option<LeaderStats>,
     /// When the leader last had a request, a client or work of its own.
     pub used_at: Mono,
+    /// The requests that have shown a use of the volume.
+    pub uses: u64,
 }
 
 /// How leaders reach a gateway in their own process.
@@ -261,6 +263,7 @@ struct PublishedRecord {
     files: u64,
     has_damaged_names: bool,
     flushed: Option<u64>,
+    work_due_ms: Option<u64>,
 }
 
 struct LeaderLoop<'a, L: Lead> {
@@ -275,6 +278,7 @@ struct LeaderLoop<'a, L: Lead> {
     /// The address at which other gateways reach the leader.
     address: SocketAddr,
     answered: u64,
+    uses: u64,
     tick_at: Mono,
     published: Option<PublishedRecord>,
 }
@@ -314,6 +318,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             pump,
             address,
             answered: 0,
+            uses: 0,
             tick_at: Mono(0),
             published: None,
         })
@@ -383,7 +388,10 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
     fn submit_calls(&mut self) {
         let mut deliver = |event| match (&mut self.leader, event) {
-            (Some(leader), FrontendEvent::Call(origin, call)) => leader.submit(L::request(origin, call)),
+            (Some(leader), FrontendEvent::Call(origin, call)) => {
+                self.uses += u64::from(L::is_use(&call));
+                leader.submit(L::request(origin, call));
+            }
             (Some(leader), FrontendEvent::Disconnected(connection)) => leader.forget(connection),
             (None, FrontendEvent::Call(origin, _)) => self.refused.push(origin.reply_to),
             (None, FrontendEvent::Disconnected(_)) => {}
@@ -466,13 +474,10 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             leader.set_config(L::config(shared.config, shared.flush_request));
         }
 
-        let progress = (self.answered, stats.commits);
-        let has_worked = shared.stats.is_none_or(|before| (before.requests, before.commits) != progress);
-        let has_garbage =
-            stats.retained > 0 || self.leader.as_ref().is_some_and(|leader| leader.has_garbage());
-        if has_worked || has_garbage || stats.backlog + stats.clients + stats.locks + stats.leases > 0 {
+        if self.is_busy(&shared, &stats) {
             shared.used_at = now;
         }
+        shared.uses = self.uses;
         shared.stats = Some(LeaderStats { requests: self.answered, ..stats });
 
         let must_publish = match &self.published {
@@ -482,6 +487,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             Some(last) => {
                 let has_changed = last.used_bytes != stats.used_bytes
                     || last.files != stats.files
+                    || last.work_due_ms != stats.work_due_ms
                     || last.has_damaged_names != stats.has_damaged_names;
                 has_changed && last.at.plus_ms(PUBLISH_MS) <= now
             }
@@ -491,9 +497,25 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         }
     }
 
+    /// Whether the leader has been needed since the last tick, whose figures are in `shared`.
+    fn is_busy(&self, shared: &SharedState, stats: &LeaderStats) -> bool {
+        // The leader of a volume that cannot be read stays, to report the damage.
+        let Some((before, leader)) = shared.stats.zip(self.leader.as_ref()) else { return true };
+
+        let has_worked = shared.uses != self.uses || before.commits != stats.commits;
+        let has_backlog = before.backlog > 0 && stats.backlog > 0;
+        let has_work = stats.retained > 0 || leader.has_garbage() || stats.work_due_ms == Some(0);
+        // The services have to know when the store needs its next leader.
+        let owes_record = self.published.as_ref().is_none_or(|last| last.work_due_ms != stats.work_due_ms);
+
+        has_worked || has_backlog || has_work || owes_record || stats.clients + stats.locks + stats.leases > 0
+    }
+
     fn publish(&mut self, now: Mono, stats: &LeaderStats) {
         let plan = &self.task.plan;
-        let LeaderStats { used_bytes, files, has_damaged_names, flushed, partly_flushed, .. } = *stats;
+        let LeaderStats {
+            used_bytes, files, has_damaged_names, flushed, partly_flushed, work_due_ms, ..
+        } = *stats;
         let leader = placement::files::Leader {
             host: plan.host.clone(),
             address: self.address,
@@ -501,7 +523,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             files,
             has_damaged_names,
         };
-        let record = LeaderRecord { leader, flushed, partly_flushed };
+        let record = LeaderRecord { leader, flushed, partly_flushed, work_due_ms };
         // A record of strings and numbers always has a JSON form.
         let Some(value) = serde_json::to_string(&record).ok().or_bug() else {
             return;
@@ -514,7 +536,8 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             plan.image,
             Write::Put { key: leader_key(plan.image), value, lease },
         );
-        self.published = Some(PublishedRecord { at: now, used_bytes, files, has_damaged_names, flushed });
+        self.published =
+            Some(PublishedRecord { at: now, used_bytes, files, has_damaged_names, flushed, work_due_ms });
     }
 
     fn wait(&self, now: Mono) -> Result<(), Error> {

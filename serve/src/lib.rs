@@ -21,6 +21,7 @@ mod rechecks;
 mod s3_server;
 mod s3_worker;
 mod supervisor;
+mod visits;
 
 pub use s3_server::{BUFFER_BYTES as S3_BUFFER_BYTES, DEFAULT_WORKERS_MAX as S3_DEFAULT_WORKERS_MAX};
 

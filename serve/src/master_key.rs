@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// The answer changes only with a first use, a rotation or a rollback.
-const ASK_INTERVAL: Duration = Duration::from_secs(3);
+pub(crate) const ASK_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Clone)]
 struct Need {
@@ -22,10 +22,11 @@ struct Need {
 pub(crate) struct NeededMasterKey(Arc<Mutex<Option<Need>>>);
 
 impl NeededMasterKey {
-    /// Asks again and again. Without an answer the last one stays.
+    /// Asks again and again. Without an answer the last one stays. An idle store is not woken for it.
     pub(crate) async fn follow(&self, store: Store) {
         loop {
             if let Some(name) = store.name()
+                && store.has_leader()
                 && let Ok(id) = store.master_key_id().await
             {
                 *locked(&self.0) = id.map(|master_key| Need { store: name, master_key });

@@ -3,9 +3,10 @@
 use client::AdminTicket;
 use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, ClockReading, ClusterTime};
 use meta::txn::{Keys, forecast::NodeReports};
-use meta::usage::{AccountUsage, UsageReport};
+use meta::usage::{AccountUsage, KeyScope, UsageQuery, UsageReport};
 use meta::view::View;
-use placement::quotas::{ASK_USAGE, owns};
+use placement::Feature;
+use placement::quotas::ASK_USAGE;
 use reactor::Mono;
 use s3::RunningTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,13 @@ pub(crate) struct ClusterDate {
     pub matches_host_clock: bool,
 }
 
+impl ClusterDate {
+    /// The date at a later moment, in milliseconds.
+    pub(crate) fn at(&self, now: Mono) -> u64 {
+        self.date_ms + now.since(self.read_at) / 1_000_000
+    }
+}
+
 /// The running time at a date. What the cluster has stored is up to an interval old, and only the date tells by how much. A date that
 /// is further away has jumped, or the cluster was down.
 fn running_ms(stored: ClusterTime, date_ms: u64) -> u64 {
@@ -38,10 +46,9 @@ fn running_ms(stored: ClusterTime, date_ms: u64) -> u64 {
 fn quota_left(report: &UsageReport, view: &View, volume: ImageId) -> Option<u64> {
     let image = view.image_records().get(&volume)?;
     let pool = &view.pools().get(&image.pool)?.name;
-    let is_owner =
-        |key: &str| view.access.rights_of(key).is_some_and(|rights| owns(rights, pool, &image.name));
+    let row_of = |key: &String| report.keys.get(report.keys.binary_search_by(|row| row.name.cmp(key)).ok()?);
 
-    let keys = report.keys.iter().filter(|row| row.quota.bytes.is_some() && is_owner(&row.name));
+    let keys = view.access.owners.owners(pool, &image.name).filter_map(row_of);
     let pools = report.pools.iter().filter(|row| row.name == *pool);
     keys.chain(pools).filter_map(AccountUsage::bytes_left).min()
 }
@@ -53,6 +60,25 @@ struct PollRound {
     keys: Keys,
 }
 
+/// The request for a page of usage, and the pages before it.
+struct UsageRequest {
+    ticket: AdminTicket,
+    /// `None` for an older node, which has only one page.
+    query: Option<UsageQuery>,
+    earlier: Vec<AccountUsage>,
+}
+
+impl UsageRequest {
+    fn prefix(query: Option<&UsageQuery>) -> String {
+        query.map_or(ASK_USAGE.to_owned(), UsageQuery::prefix)
+    }
+
+    fn send(event_loop: &mut EventLoop, query: Option<UsageQuery>, earlier: Vec<AccountUsage>) -> Self {
+        let request = MetaRequest::Range { prefix: Self::prefix(query.as_ref()), limit: 1 };
+        Self { ticket: event_loop.with(|client, env| client.meta(env, request)), query, earlier }
+    }
+}
+
 /// The latest readings. A round that fails, or whose records cannot be parsed, leaves them as they are until the next one.
 pub(crate) struct ClusterReadings {
     pub reports: NodeReports,
@@ -61,7 +87,7 @@ pub(crate) struct ClusterReadings {
     pub quota_left: BTreeMap<ImageId, u64>,
     round: Option<PollRound>,
     /// This request is not part of the round, so that the date never waits for it.
-    usage_request: Option<AdminTicket>,
+    usage_request: Option<UsageRequest>,
 }
 
 impl ClusterReadings {
@@ -76,7 +102,7 @@ impl ClusterReadings {
     }
 
     /// Starts a round, unless the last one began less than `interval_ms` ago.
-    pub(crate) fn refresh(&mut self, event_loop: &mut EventLoop, now: Mono, interval_ms: u64) {
+    pub(crate) fn refresh(&mut self, event_loop: &mut EventLoop, view: &View, now: Mono, interval_ms: u64) {
         if self.round.as_ref().is_some_and(|round| now < round.started_at.plus_ms(interval_ms)) {
             return;
         }
@@ -88,23 +114,37 @@ impl ClusterReadings {
         }
         self.round = Some(PollRound { started_at: now, pending, keys: Keys::default() });
 
-        let request = MetaRequest::Range { prefix: ASK_USAGE.to_owned(), limit: 1 };
-        self.usage_request = Some(event_loop.with(|client, env| client.meta(env, request)));
+        let query = view.supports(Feature::ManyKeys).then(|| UsageQuery::first(KeyScope::OwnersOfVolumes));
+        self.usage_request = Some(UsageRequest::send(event_loop, query, Vec::new()));
     }
 
     pub(crate) fn is_usage_request(&self, ticket: AdminTicket) -> bool {
-        self.usage_request == Some(ticket)
+        self.usage_request.as_ref().is_some_and(|request| request.ticket == ticket)
     }
 
     /// Takes the usage of keys and pools. A node of an older release reports none.
-    pub(crate) fn on_usage(&mut self, reply: MetaReply, view: &View, led: impl Iterator<Item = ImageId>) {
+    pub(crate) fn on_usage(
+        &mut self,
+        event_loop: &mut EventLoop,
+        reply: MetaReply,
+        view: &View,
+        led: impl Iterator<Item = ImageId>,
+    ) {
+        let Some(UsageRequest { query, earlier, .. }) = self.usage_request.take() else { return };
         let mut keys = Keys::default();
         if keys.add(reply).is_err() {
             return;
         }
-        let Ok(report) = keys.get::<UsageReport>(ASK_USAGE) else { return };
+        let Ok(report) = keys.get::<UsageReport>(&UsageRequest::prefix(query.as_ref())) else { return };
 
-        let report = report.unwrap_or_default();
+        let mut report = report.unwrap_or_default();
+        let next = query.and_then(|query| query.next(&report));
+        report.keys.splice(..0, earlier);
+        if next.is_some() {
+            self.usage_request = Some(UsageRequest::send(event_loop, next, report.keys));
+            return;
+        }
+
         self.quota_left =
             led.filter_map(|volume| Some((volume, quota_left(&report, view, volume)?))).collect();
     }

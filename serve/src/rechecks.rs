@@ -160,6 +160,11 @@ impl Rechecks {
         });
     }
 
+    /// Whether a damaged volume has not been checked under its present leader.
+    pub(crate) fn is_pending(&self, volume: ImageId) -> bool {
+        self.schedules.get(&volume).is_some_and(|schedule| schedule.checked_commits.is_none())
+    }
+
     /// Reports that checks keep failing. It has no names, as the service's record is not the volume's owner's alone.
     pub(crate) fn failure(&self) -> Option<PartFailure> {
         let is_failing = self.schedules.values().any(|schedule| schedule.thread.lasting_failure().is_some());

@@ -7,19 +7,21 @@ use crate::metrics::{MetricsSnapshot, VolumeStats};
 use crate::parts::Parts;
 use crate::readings::ClusterReadings;
 use crate::rechecks::Rechecks;
-use crate::{Settings, client_error, locked};
+use crate::visits::{Leadership, Visits};
+use crate::{Settings, client_error, locked, master_key};
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
 use admin::files::ReservedPorts;
 use client::{AdminDone, AdminError, AdminTicket};
-use meta::view::View;
+use meta::view::{View, ViewChange};
 use placement::files::{self as records, FsOptions, Kind, Network, S3Service, Service};
 use placement::{Image, ImageState, access, key, layers};
 use reactor::backend::available_memory;
 use reactor::{ConnId, Env, Event, Mono, Planted};
 use serve_election::{
-    Demand, Election, Formats, Host, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume, Volumes,
+    Demand, Election, Formats, Host, LEADS_MAX, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume,
+    Volumes,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -44,6 +46,10 @@ const NFS_DRAIN_MS: u64 = 2_000;
 const SPACE_POLL_MS: u64 = 3_000;
 /// How often a service that leads nothing reads the date.
 const DATE_POLL_MS: u64 = 60_000;
+/// How long a leader that nobody has used stays after its own work. In that time every service learns its store's master key.
+const UNUSED_IDLE_MS: u64 = master_key::ASK_INTERVAL.as_millis() as u64 + 1_000;
+/// While so many leaders beyond the warm ones are there only for their own work, no further store is visited.
+const UNUSED_LEADERS_MAX: usize = 64;
 /// The caches of all leaders together get the memory divided by this. A node on the same host counts on half of the memory.
 const CACHE_DIVISOR: u64 = 8;
 
@@ -92,12 +98,17 @@ struct Supervisor {
     has_metadata: bool,
     /// `None` while this service may not lead.
     keyring: Option<Arc<Keyring>>,
+    /// The keyring before the keys of the metadata were added to it.
+    own_keyring: Option<Keyring>,
+    are_keys_stale: bool,
     readings: ClusterReadings,
     parts: Parts,
     leaders: BTreeMap<ImageId, LeaderThread>,
     rechecks: Rechecks,
     cache_budget_bytes: u64,
     idle_after_ms: u64,
+    warm_leaders: usize,
+    visits: Visits,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
     renewals: BTreeSet<AdminTicket>,
@@ -131,11 +142,15 @@ pub(crate) fn run(
         view: View::default(),
         has_metadata: false,
         keyring: None,
+        own_keyring: None,
+        are_keys_stale: true,
         readings: ClusterReadings::new(),
         parts,
         leaders: BTreeMap::new(),
         rechecks: Rechecks::new(contact),
         idle_after_ms: settings.idle_after.as_millis() as u64,
+        warm_leaders: settings.warm_leaders,
+        visits: Visits::default(),
         cache_budget_bytes: memory_bytes / CACHE_DIVISOR,
         address: ServiceAddress::default(),
         renewals: BTreeSet::new(),
@@ -226,6 +241,7 @@ impl Supervisor {
         let now = self.event_loop.mono();
         let volumes = self.volumes(now);
         self.reconcile_stores(&volumes);
+        self.plan_visits(&volumes, now);
 
         // Starting a part takes time, and the lease must be judged by the time after that.
         let now = self.event_loop.mono();
@@ -263,7 +279,7 @@ impl Supervisor {
 
     fn on_changes(&mut self, changes: &[Change], election: &mut Election) {
         for change in changes {
-            self.view.apply(change);
+            self.are_keys_stale |= matches!(self.view.apply(change), ViewChange::Access);
             let (name, item) = key_and_item(change);
             election.on_change(name, item);
         }
@@ -287,7 +303,7 @@ impl Supervisor {
         let is_renewal = self.renewals.remove(&ticket);
         match result {
             Ok(reply) if self.readings.is_usage_request(ticket) => {
-                self.readings.on_usage(reply, &self.view, self.leaders.keys().copied());
+                self.readings.on_usage(&mut self.event_loop, reply, &self.view, self.leaders.keys().copied());
                 Ok(())
             }
             Ok(reply) => {
@@ -304,29 +320,34 @@ impl Supervisor {
     }
 
     fn update_keyring(&mut self) {
-        let keyring = self.load_keyring();
+        let own = self.load_own_keyring();
+        if !std::mem::take(&mut self.are_keys_stale) && own == self.own_keyring {
+            return;
+        }
+        self.own_keyring.clone_from(&own);
+
+        let keyring = own.map(|own| if own.is_open() { own } else { self.with_keys(own) });
         if self.keyring.as_deref() != keyring.as_ref() {
             self.keyring = keyring.map(Arc::new);
         }
     }
 
     /// Returns `None` if this service may not lead. In a cluster with keys a leader needs the cluster's secret to authenticate callers.
-    fn load_keyring(&self) -> Option<Keyring> {
+    fn load_own_keyring(&self) -> Option<Keyring> {
         let client = self.event_loop.client();
         let secrets = client.cluster().and_then(|cluster| self.setup.key.node_secrets(cluster));
-        let mut keyring = Keyring::of(secrets.as_ref());
 
-        if secrets.is_none() {
-            let is_keyless_cluster = self.view.access.policy.is_none() && !client.is_restricted();
-            return if is_keyless_cluster { Some(keyring) } else { None };
-        }
+        let is_keyless_cluster = self.view.access.policy.is_none() && !client.is_restricted();
+        (secrets.is_some() || is_keyless_cluster).then(|| Keyring::of(secrets.as_ref()))
+    }
 
+    fn with_keys(&self, mut keyring: Keyring) -> Keyring {
         keyring.accepted = self.view.access.secrets().chain(keyring.accepted).collect();
         if let Some((policy, _)) = self.view.access.policy {
             keyring.policy = policy;
         }
         keyring.is_complete = true;
-        Some(keyring)
+        keyring
     }
 
     /// Polls what no watch reports.
@@ -363,7 +384,7 @@ impl Supervisor {
         if !self.leaders.is_empty() || may_lead_store {
             let is_urgent = !self.leaders.is_empty() || self.readings.date.is_none();
             let interval_ms = if is_urgent { SPACE_POLL_MS } else { DATE_POLL_MS };
-            self.readings.refresh(&mut self.event_loop, now, interval_ms);
+            self.readings.refresh(&mut self.event_loop, &self.view, now, interval_ms);
         }
     }
 
@@ -459,16 +480,35 @@ impl Supervisor {
     fn demand(&self, volume: ImageId, now: Mono) -> Demand {
         let is_idle = |leader: &LeaderThread| {
             let shared = locked(&leader.shared);
-            shared.stats.is_some() && now >= shared.used_at.plus_ms(self.idle_after_ms)
+            let idle_ms =
+                if shared.uses > 0 { self.idle_after_ms } else { self.idle_after_ms.min(UNUSED_IDLE_MS) };
+            shared.stats.is_some()
+                && now >= shared.used_at.plus_ms(idle_ms)
+                && !self.rechecks.is_pending(volume)
         };
 
-        if self.view.is_needed(volume) {
+        if self.view.is_needed(volume) || self.visits.is_waiting(volume) {
             Demand::Needed
         } else if self.leaders.get(&volume).is_some_and(is_idle) {
             Demand::Idle
         } else {
             Demand::Unknown
         }
+    }
+
+    fn plan_visits(&mut self, volumes: &Volumes, now: Mono) {
+        let Some(date) = self.readings.date else { return };
+
+        let files = &self.view.files;
+        let leadership = |store| match files.work_due_ms.get(store) {
+            None if !files.leaders.contains_key(store) => Leadership::Vacant,
+            due_ms => Leadership::Led { work_due_ms: due_ms.copied().unwrap_or(0) },
+        };
+        let stores = volumes.iter().filter(|(_, it)| it.kind == Kind::Store && !it.options.stopped);
+
+        let unused = self.leaders.values().filter(|leader| locked(&leader.shared).uses == 0).count();
+        let has_room = unused < self.warm_leaders + UNUSED_LEADERS_MAX && self.leaders.len() < LEADS_MAX;
+        self.visits.step(stores.map(|(store, _)| (*store, leadership(store))), now, date.at(now), has_room);
     }
 
     fn reconcile_stores(&mut self, volumes: &Volumes) {

@@ -1,6 +1,6 @@
 //! Reads, watches and compare-and-swap transactions on the metadata store.
 
-use super::{CATCH_UP_TIMEOUT, Cluster, Mirror, POLL_INTERVAL};
+use super::{CATCH_UP_TIMEOUT, Cluster, POLL_INTERVAL};
 use crate::Error;
 use client::{AdminDone, AdminError};
 use meta::selection::{self, ASK_SELECT};
@@ -94,7 +94,7 @@ impl Cluster {
 
     /// Reads a selection, page by page. `None` if the node does not answer it.
     fn select(&mut self, selection: &str) -> Result<Option<Vec<KeyValue>>, Error> {
-        // A mirror has the whole tables, and can be read without a majority of the voters.
+        // Such a mirror has the whole tables, and can be read without a majority of the voters.
         if self.reads_mirror() {
             return Ok(None);
         }
@@ -131,7 +131,7 @@ impl Cluster {
         }
 
         if let Some(source) = &self.mirror_source
-            && Mirror::holds(prefix)
+            && source.mirror.holds(prefix)
         {
             // A mirror has no frame size to respect, so only the lookup of a single key is limited.
             let limit = if limit == 1 { 1 } else { usize::MAX };

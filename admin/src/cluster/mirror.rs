@@ -1,9 +1,11 @@
 //! A local copy of the metadata, for programs that read it often. One client keeps it up to date through a watch, and others, on
-//! any thread, read it instead of asking the nodes. It holds what the key of the watching client may see.
+//! any thread, read it instead of asking the nodes. It holds what the key of the watching client may see below some prefixes. All else
+//! is still read from the nodes.
 
 use super::{CATCH_UP_TIMEOUT, Cluster, POLL_INTERVAL};
 use crate::Error;
 use client::{AdminDone, AdminTicket};
+use meta::selection::ASK_IMAGE_CHANGES;
 use placement::{USERS, access, key, layers, users_of};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,6 +14,7 @@ use support_os::deadline::Deadline;
 use wire::ImageId;
 use wire::access::Rights;
 use wire::control::{Change, KeyValue};
+use wire::subscription::{is_covered, minimal_cover};
 
 /// The prefixes that change only when somebody acts, or a node comes or goes. Reports are left out: they change all the time.
 const EVENT_PREFIXES: [&str; 8] = [
@@ -30,7 +33,10 @@ const LAG_PAUSE: Duration = Duration::from_millis(5);
 #[derive(Default)]
 struct MirrorState {
     items: BTreeMap<String, KeyValue>,
+    prefixes: Vec<String>,
     events: u64,
+    /// The last answer to `ASK_IMAGE_CHANGES`.
+    image_changes: Option<u64>,
     is_filled: bool,
 }
 
@@ -55,9 +61,10 @@ impl Mirror {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a prefix names stored keys. The other prefixes are queries that a node answers.
-    pub(super) fn holds(prefix: &str) -> bool {
-        !prefix.starts_with(access::ASK) && !prefix.starts_with(USERS)
+    /// Whether it has all keys with a prefix. Some prefixes name no stored keys, but are queries that a node answers.
+    pub fn holds(&self, prefix: &str) -> bool {
+        let is_query = prefix.starts_with(access::ASK) || prefix.starts_with(USERS);
+        !is_query && is_covered(prefix, &self.contents().prefixes)
     }
 
     /// Returns the first `limit` keys with a prefix.
@@ -108,6 +115,8 @@ impl Cluster {
     /// Mirrors the keys with these prefixes, replacing any earlier mirror. It stays up to date while this client is polled.
     pub fn start_mirror(&mut self, prefixes: &[&str]) -> Result<Mirror, Error> {
         let mirror = Mirror::default();
+        mirror.contents().prefixes =
+            minimal_cover(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());
         let deadline = Deadline::after(CATCH_UP_TIMEOUT);
         let ticket = self.client.watch(prefixes);
         self.mirror_feed = Some(MirrorFeed { ticket, mirror: mirror.clone() });
@@ -119,6 +128,31 @@ impl Cluster {
             self.poll_mirror(POLL_INTERVAL)?;
         }
         Ok(mirror)
+    }
+
+    /// Mirrors what is read often, which is not the images: nodes select and search those. Where they cannot, it mirrors everything.
+    pub fn start_mirror_for_reads(&mut self) -> Result<Mirror, Error> {
+        if self.value::<u64>(ASK_IMAGE_CHANGES)?.is_none() {
+            return self.start_mirror(&["/"]);
+        }
+
+        let of_state = crate::state::reads_summary();
+        let others =
+            [key::CLUSTER, meta::CLUSTER_NAME, access::KEYS, access::KEY_USES, placement::quotas::QUOTAS];
+        self.start_mirror(&Vec::from_iter(of_state.iter().map(String::as_str).chain(others)))
+    }
+
+    /// Counts an event of the mirror if any image has changed since the last call, although the mirror may not hold images.
+    pub fn poll_image_changes(&mut self, mirror: &Mirror) -> Result<(), Error> {
+        if mirror.holds(key::IMAGES) {
+            return Ok(());
+        }
+
+        let changes = self.value(ASK_IMAGE_CHANGES)?;
+        let mut contents = mirror.contents();
+        contents.events += u64::from(changes.is_none() || changes != contents.image_changes);
+        contents.image_changes = changes;
+        Ok(())
     }
 
     /// Waits at most `wait` for changes, and applies those that have arrived.
@@ -144,12 +178,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether reads are served from a mirror.
+    /// Whether images are read from a mirror.
     pub(crate) fn reads_mirror(&self) -> bool {
-        self.mirror_source.is_some()
+        self.mirror_source.as_ref().is_some_and(|source| source.mirror.holds(key::IMAGES))
     }
 
-    /// Serves later reads from a mirror of all keys, which is filled with `rights`. The client must then make no changes.
+    /// Serves later reads from a mirror, which is filled with `rights`. The client must then make no changes.
     pub fn read_from(&mut self, mirror: Mirror, rights: Rights) {
         self.mirror_source = Some(MirrorSource { mirror, rights });
     }

@@ -45,7 +45,8 @@ pub fn look_in_trash(contact: &Contact, error: Error) -> Error {
 }
 
 fn find_in_trash(contact: &Contact, former_name: &str) -> Result<Option<ImageId>, Error> {
-    let all_options: Vec<ImageOptions> = contact.connect()?.list(layers::OPTIONS)?;
+    let all_options: Vec<ImageOptions> =
+        contact.connect()?.list(&meta::selection::ImageSet::Trash.in_table(layers::OPTIONS))?;
     for options in all_options.iter().rev() {
         if options.trashed.as_ref().is_some_and(|trashed| trashed.name == former_name) {
             return Ok(Some(options.image));

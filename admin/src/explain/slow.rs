@@ -7,6 +7,7 @@ use crate::operations::image::describe_limits;
 use crate::state::describe_forecast;
 use crate::units::format_millis;
 use meta::problems::{Problem, ProblemKind};
+use meta::selection::LIMITED_MAX;
 use meta::txn::counted;
 use placement::PgWord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,9 +83,13 @@ impl Explainer<'_> {
     }
 
     fn report_rate_limits(&mut self) {
-        for image in self.state.images.iter().filter(|image| !image.limits.is_none()) {
+        let limited = self.state.images.iter().filter(|image| !image.limits.is_none());
+        for image in limited.clone().take(LIMITED_MAX) {
             self.report(format!("image {} is limited to {}", image.name, describe_limits(&image.limits)));
             self.advise("`drystone image set` changes limits");
+        }
+        if limited.count() >= LIMITED_MAX {
+            self.report("further images may have limits: `drystone image info` shows those of one");
         }
     }
 

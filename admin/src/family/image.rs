@@ -4,7 +4,7 @@ use super::{Progress, ScheduleRule, name_of};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::units::ByteSize;
-use meta::selection::ImageSet;
+use meta::selection::{ImageSet, NUMBERS_MAX, of_numbers};
 use meta::txn::{Keys, clones, images};
 use placement::files::is_volume;
 use placement::layers::{self, Layers, Trashed, key_of};
@@ -29,6 +29,8 @@ pub struct ParentSnapshot {
     id: Layer,
     /// Whether the snapshot or its image was removed.
     pub hidden: bool,
+    /// Whether the caller's key may not read the snapshot. The names are then only numbers, and `hidden` says nothing.
+    pub unreadable: bool,
 }
 
 impl ParentSnapshot {
@@ -38,16 +40,28 @@ impl ParentSnapshot {
         let layers = cluster.layers(image_id)?;
 
         let hidden = image.is_none() || snapshot.as_ref().is_none_or(|snapshot| snapshot.hidden);
+        let unreadable = snapshot.is_none() && !cluster.sees_all_images()?;
         let name = match snapshot {
             Some(snapshot) => snapshot.name,
             None => format!("number {id}"),
         };
-        Ok(Self { image: name_of(image_id, image.as_ref(), layers.as_ref()), image_id, name, id, hidden })
+        Ok(Self {
+            image: name_of(image_id, image.as_ref(), layers.as_ref()),
+            image_id,
+            name,
+            id,
+            hidden,
+            unreadable,
+        })
     }
 }
 
 impl fmt::Display for ParentSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.unreadable {
+            return f.write_str("a snapshot that this key may not read");
+        }
+
         let remark = if self.hidden { " (hidden)" } else { "" };
         write!(f, "{}@{}{remark}", self.image, self.name)
     }
@@ -117,8 +131,14 @@ impl ImageDetails {
         details.ok_or_else(|| Error::not_found("image", format!("number {image}")))
     }
 
-    pub fn read_all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
-        Self::read_matching(cluster, None, |_| true)
+    /// Reads those of these images that exist, in any order.
+    pub(crate) fn read_each(cluster: &mut Cluster, images: &[ImageId]) -> Result<Vec<Self>, Error> {
+        let mut details = Vec::new();
+        for some in images.chunks(NUMBERS_MAX) {
+            let narrowed = |table: &str| of_numbers(some, table);
+            details.extend(Self::read_narrowed(cluster, narrowed, |image| some.contains(&image.id))?);
+        }
+        Ok(details)
     }
 
     /// Reads the images that `is_wanted` accepts, in the order of their numbers. All of them must be in the set, if there is one.
@@ -132,7 +152,15 @@ impl ImageDetails {
             Some(set) => set.in_table(table),
             None => table.to_owned(),
         };
+        Self::read_narrowed(cluster, narrowed, is_wanted)
+    }
 
+    /// `narrowed` gives the prefix that is read in the place of a table.
+    fn read_narrowed(
+        cluster: &mut Cluster,
+        narrowed: impl Fn(&str) -> String,
+        is_wanted: impl FnMut(&Image) -> bool,
+    ) -> Result<Vec<Self>, Error> {
         let mut images: Vec<Image> = cluster.list(&narrowed(key::IMAGES))?;
         images.retain(is_wanted);
         let keys = cluster.keys(&[

@@ -1,9 +1,11 @@
 //! Waits for a file system, as a mount has to when its host starts together with the cluster.
 
 use super::{FsDetails, VolumeState};
-use crate::cluster::Contact;
+use crate::cluster::{Cluster, Contact};
 use crate::error::Kind;
 use crate::{Error, Failure};
+use placement::files::SERVICES;
+use placement::{Image, PgRecord, key};
 use std::time::Duration;
 use support_os::deadline::Deadline;
 
@@ -24,6 +26,24 @@ pub fn wait_until_served(contact: &Contact, name: &str, timeout: Duration) -> Re
         }
         std::thread::park_timeout(POLL);
     }
+}
+
+/// The likeliest reason for which a volume gets no leader, and what to do about it.
+pub fn advice_without_leader(cluster: &mut Cluster, volume: &Image) -> Result<String, Error> {
+    for pool in cluster.pools()?.iter().filter(|pool| volume.pools().contains(pool.id)) {
+        let records: Vec<PgRecord> = cluster.list(&key::pgs_of(pool.id))?;
+        if records.iter().any(|record| record.primary_session.is_none()) {
+            return Ok(format!("parts of its pool {} are down: `drystone explain pg` says why", pool.name));
+        }
+    }
+
+    Ok(if cluster.has_keys_below(SERVICES)? {
+        format!("`drystone explain image {}` says why", meta::txn::last_word(&volume.name))
+    } else {
+        "is `drystone serve` running on some host? `systemctl enable --now drystone-serve` starts it, and \
+         `drystone status` says more"
+            .to_owned()
+    })
 }
 
 fn why_unserved(contact: &Contact, name: &str) -> Result<Option<String>, Error> {

@@ -104,6 +104,8 @@ pub struct FilesStatus {
     pub stores: usize,
     /// The number of stores that have a leader.
     pub stores_served: usize,
+    /// The number of stores that have no leader because nobody uses them.
+    pub stores_idle: usize,
     #[serde(flatten)]
     pub services: Services,
 }
@@ -113,12 +115,10 @@ impl FilesStatus {
         Self {
             file_systems: view.volumes(Kind::FileSystem).count(),
             served: count_served(view, Kind::FileSystem),
-            idle: view
-                .file_systems()
-                .filter(|(image, options)| !options.stopped && view.is_idle(image.id))
-                .count(),
+            idle: count_idle(view, Kind::FileSystem),
             stores: view.volumes(Kind::Store).count(),
             stores_served: count_served(view, Kind::Store),
+            stores_idle: count_idle(view, Kind::Store),
             services: Services::new(&view.files),
         }
     }
@@ -148,6 +148,9 @@ impl FilesStatus {
                 self.stores_served
             ));
         }
+        if self.stores_idle > 0 {
+            parts.push(format!("{} idle", self.stores_idle));
+        }
 
         if services.is_empty() {
             parts.push("no `drystone serve` runs".to_owned());
@@ -167,4 +170,8 @@ impl FilesStatus {
 
 fn count_served(view: &View, kind: Kind) -> usize {
     view.volumes(kind).filter(|(image, _)| view.files.leaders.contains_key(&image.id)).count()
+}
+
+fn count_idle(view: &View, kind: Kind) -> usize {
+    view.volumes(kind).filter(|(image, options)| !options.stopped && view.is_idle(image.id)).count()
 }

@@ -75,7 +75,7 @@ impl StoreDetails {
 
         let can_be_served = matches!(volume.status.state, VolumeState::Served | VolumeState::Unserved)
             && volume.status.unserved_because.is_none();
-        let awaits_leader = can_be_served && volume.status.leader.is_none();
+        let awaits_leader = can_be_served && volume.status.state == VolumeState::Unserved;
         let mut awaits_listener = false;
         let mut is_port_in_use = false;
         let mut listen_problem = None;

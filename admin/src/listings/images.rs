@@ -7,6 +7,7 @@ use crate::family::{CloneDepth, CloneGraph, ImageDetails, SnapshotDetails};
 use crate::units::Seconds;
 use crate::usage::ImageSpace;
 use crate::users::{self, QueryScope, UserReport};
+use meta::image_order::{FoundImages, ImageSearch, has_label};
 use meta::selection::ImageSet;
 use meta::txn::last_word;
 use placement::files::Kind;
@@ -14,7 +15,7 @@ use placement::layers::{self, Snapshot};
 use placement::{Image, ImageState, ImageUser};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::slice;
 use wire::ImageId;
 
@@ -95,14 +96,6 @@ pub struct ImageListing {
     pub silent: Vec<SilentNode>,
 }
 
-/// `selector` is `KEY` or `KEY=VALUE`.
-fn has_label(labels: &BTreeMap<String, String>, selector: &str) -> bool {
-    match selector.split_once('=') {
-        Some((key, wanted)) => labels.get(key).is_some_and(|value| value == wanted),
-        None => labels.contains_key(selector),
-    }
-}
-
 /// Lists the images that are disks. File systems and stores are only counted.
 pub fn list(cluster: &mut Cluster, filter: &ImageFilter) -> Result<ImageListing, Error> {
     list_page(cluster, filter, None)
@@ -120,6 +113,10 @@ pub struct ImagePage {
 impl ImageFilter {
     fn has_labels(&self, details: &ImageDetails) -> bool {
         self.label.iter().all(|selector| has_label(&details.labels, selector))
+    }
+
+    fn query_users(&self, cluster: &mut Cluster) -> Result<UserReport, Error> {
+        users::query(cluster, None, if self.no_users { QueryScope::NoNodes } else { QueryScope::LiveNodes })
     }
 
     /// Whether an image that matches is listed, and not only counted.
@@ -181,10 +178,24 @@ pub fn list_page(
         trashed = images.extract_if(.., |details| details.image.state() == ImageState::Trashed).count();
     }
 
-    let scope = if filter.no_users { QueryScope::NoNodes } else { QueryScope::LiveNodes };
-    let report = users::query(cluster, None, scope)?;
+    let report = filter.query_users(cluster)?;
     let images = images.into_iter().map(|details| ListedImage::new(details, &report)).collect();
     Ok(ImageListing { images, volumes, trashed, silent: report.silent })
+}
+
+/// Has a node find a page of the images that match both the filter and the search. `None` if the node cannot.
+pub fn search(
+    cluster: &mut Cluster,
+    filter: &ImageFilter,
+    search: ImageSearch,
+) -> Result<Option<(Vec<ListedImage>, FoundImages)>, Error> {
+    let pool = filter.pool.as_ref().map(|name| cluster.pool(name)).transpose()?.map(|pool| pool.id);
+    let search = ImageSearch { pool, labels: filter.label.clone(), with_trash: filter.all, ..search };
+    let Some(found) = cluster.value::<FoundImages>(&search.prefix())? else { return Ok(None) };
+
+    let images = ImageDetails::read_each(cluster, &found.images)?;
+    let report = filter.query_users(cluster)?;
+    Ok(Some((images.into_iter().map(|details| ListedImage::new(details, &report)).collect(), found)))
 }
 
 /// An image with its users, its snapshots and the space that they take.
@@ -251,6 +262,8 @@ pub struct CountedSnapshot {
     /// The bytes that removing the snapshot would free: `unique_bytes`, or 0 while clones need it. Null if space was not
     /// counted, or if there may be clones that the caller cannot see.
     pub frees_bytes: Option<u64>,
+    #[serde(skip)]
+    pub sees_all_clones: bool,
 }
 
 /// Describes the named snapshot, or else all snapshots of the image.
@@ -287,7 +300,7 @@ fn add_snapshot_space(
             Some(bytes) if sees_all_clones => Some(bytes),
             _ => None,
         };
-        counted.push(CountedSnapshot { details, unique_bytes, frees_bytes });
+        counted.push(CountedSnapshot { details, unique_bytes, frees_bytes, sees_all_clones });
     }
     Ok(counted)
 }

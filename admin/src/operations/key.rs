@@ -4,7 +4,7 @@ mod edit;
 mod rights;
 
 pub use edit::Edit;
-pub use rights::{RightsArgs, Set, read_keys};
+pub use rights::{RightsArgs, Set, read_key};
 
 use super::{ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done};
 use crate::Error;
@@ -17,16 +17,16 @@ use crate::context::Context;
 use crate::operations::quota_settings::{QuotaSettings, note_warnings};
 use crate::plan::{Plan, warning};
 use clap::Args;
-use meta::txn::access::{self, AccessRefusal, find_key, reads_keys};
+use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
 use meta::txn::{AdminError, Keys, counted, quotas};
 use placement::Limits;
 use placement::access::{
-    ACCESS, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
+    ACCESS, ASK_KEY_COUNT, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
 };
 use placement::quotas::{Account, KEY_QUOTAS, Quota, QuotaRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use wire::access::{Key, KeyRole, Rights, SecretId};
 use wire::control::MetaRequest;
@@ -84,6 +84,13 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
         context.note(&gap);
     }
 
+    let mut clients_by_key: BTreeMap<String, Vec<Connected>> = BTreeMap::new();
+    for client in clients.other_processes(|_| true) {
+        if let Some(key) = client.key.clone() {
+            clients_by_key.entry(key).or_default().push(client);
+        }
+    }
+
     let mut listed = Vec::new();
     for item in &items {
         let name = item.key.trim_start_matches(KEYS).to_owned();
@@ -99,7 +106,7 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
             .iter()
             .map(|secret| ListedSecret { id: secret.verifier.id, created_ms: secret.created_ms })
             .collect();
-        let connected = clients.other_processes(|client| client.key.as_ref() == Some(&name));
+        let connected = clients_by_key.remove(&name).unwrap_or_default();
         listed.push(ListedKey { name, rights, quota, limits, secrets, last_use, connected });
     }
     Ok(listed)
@@ -183,11 +190,12 @@ impl NewSecret {
     fn commit(
         self,
         cluster: &mut Cluster,
+        reads: &[String],
         plan: impl Fn(&Keys, KeySecret) -> Result<(KeyRecord, MetaRequest), AdminError>,
     ) -> Result<Outcome<IssuedKey>, Error> {
         let staged = self.output.as_ref().map(|output| output.file.stage(self.key)).transpose()?;
         let KeyRecord { name, rights, .. } =
-            cluster.change("the key", &reads_keys(), |keys| plan(keys, self.record))?;
+            cluster.change("the key", reads, |keys| plan(keys, self.record))?;
         if let Some(staged) = staged {
             staged.publish()?;
         }
@@ -224,6 +232,14 @@ pub struct Create {
 }
 
 impl Create {
+    fn reads(&self, cluster: &mut Cluster) -> Result<Vec<String>, Error> {
+        check_administrator(cluster)?;
+
+        // An older node does not count the keys.
+        let counted = if cluster.value::<usize>(ASK_KEY_COUNT)?.is_some() { ASK_KEY_COUNT } else { KEYS };
+        Ok([reads_key(&self.name), vec![counted.to_owned()]].concat())
+    }
+
     fn txn(&self, keys: &Keys, secret: KeySecret) -> Result<(KeyRecord, MetaRequest), AdminError> {
         let (record, creation) =
             access::create_key(keys, &self.name, &self.rights.to_rights(KeyRole::User), secret)?;
@@ -240,7 +256,8 @@ impl Operation for Create {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let new_secret = NewSecret::new(cluster, self.output.as_ref())?;
-        let (KeyRecord { rights, .. }, _) = self.txn(&read_keys(cluster)?, new_secret.record)?;
+        let reads = self.reads(cluster)?;
+        let (KeyRecord { rights, .. }, _) = self.txn(&cluster.keys(&reads)?, new_secret.record)?;
         if !matches!(new_secret.file_contents(), KeyFileContents::Nothing) {
             return Err(new_secret.overwrite_refusal("it exists"));
         }
@@ -253,7 +270,8 @@ impl Operation for Create {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, new_secret: NewSecret) -> ApplyResult<Self> {
-        new_secret.commit(cluster, |keys, secret| self.txn(keys, secret))
+        let reads = self.reads(cluster)?;
+        new_secret.commit(cluster, &reads, |keys, secret| self.txn(keys, secret))
     }
 }
 
@@ -304,13 +322,13 @@ impl Operation for Change {
     type Reply = IssuedKey;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let keys = read_keys(cluster)?;
+        let keys = read_key(cluster, &self.name)?;
         let record = find_key(&keys, &self.name)?;
         let new_secret = NewSecret::new(cluster, self.output.as_ref())?;
         let in_file = new_secret.replaced_secret()?;
         if let Some(id) = in_file
-            && let Some(owner) = access::owner_of(&keys, id)
-            && owner != self.name
+            && !record.secrets.iter().any(|own| own.verifier.id == id)
+            && let Some(owner) = access::owner_of(&cluster.keys(&[KEYS.to_owned()])?, id)
         {
             return Err(new_secret.overwrite_refusal(&format!("it holds key {owner}")));
         }
@@ -330,8 +348,9 @@ impl Operation for Change {
         Rotation { new_secret, unused }: Self::Subject,
     ) -> ApplyResult<Self> {
         let name = &self.name;
-        let mut outcome =
-            new_secret.commit(cluster, |keys, secret| access::add_secret(keys, name, secret, &unused))?;
+        let mut outcome = new_secret.commit(cluster, &reads_key(name), |keys, secret| {
+            access::add_secret(keys, name, secret, &unused)
+        })?;
         if !unused.is_empty() {
             outcome.notes.push(format!("a key has {KEY_SECRETS_MAX} secrets at most: the oldest that nobody is connected with was dropped"));
         }
@@ -375,7 +394,7 @@ impl Operation for Finish {
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let KeyRecord { name, secrets, .. } = find_key(&read_keys(cluster)?, &self.name)?;
+        let KeyRecord { name, secrets, .. } = find_key(&read_key(cluster, &self.name)?, &self.name)?;
         let [older @ .., _, newest] = secrets.as_slice() else {
             return done(format!("key {name} has only one secret")).map(Planned::unchanged);
         };
@@ -405,7 +424,9 @@ impl Operation for Finish {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, newest: SecretId) -> ApplyResult<Self> {
-        cluster.change("the key", &reads_keys(), |keys| access::keep_newest(keys, &self.name, newest))?;
+        cluster.change("the key", &reads_key(&self.name), |keys| {
+            access::keep_newest(keys, &self.name, newest)
+        })?;
         done(format!("key {} has only its newest secret", self.name))
     }
 }

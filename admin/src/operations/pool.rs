@@ -100,7 +100,7 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<ListedPool>, Error> {
         return Ok(listed);
     }
 
-    let ClusterState { view, reports, .. } = ClusterState::with_quotas(cluster)?;
+    let ClusterState { view, reports, .. } = ClusterState::summary(cluster)?;
     let spaces = PoolSpace::of_all(&view, &reports).into_values();
     for (pool, space) in view.pools().values().zip(spaces) {
         let spread = view.layout.pools.get(&pool.id).cloned().unwrap_or_default();

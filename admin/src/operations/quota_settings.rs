@@ -5,12 +5,12 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
-use crate::quotas::{amount, usage};
+use crate::quotas::{amount, usage_in};
 use crate::units::typed::from_text;
 use crate::units::{ByteSize, SizeError};
 use clap::Args;
 use meta::txn::{AdminError, Keys, quotas, some_of};
-use meta::usage::{Resource, Usage};
+use meta::usage::{KeyScope, Resource, Usage};
 use placement::access::{KEYS, KeyRecord};
 use placement::quotas::{Account, Quota, QuotaRecord, owns};
 use placement::{Limits, Pool, key};
@@ -171,7 +171,7 @@ impl QuotaSettings {
             "only the roles user and client own images",
         )?;
 
-        let keys = cluster.keys(&quotas::READS.map(str::to_owned))?;
+        let keys = cluster.keys(&quotas::reads_of(account))?;
         self.txn(&keys, account, false)?;
 
         plan.extend(self.lines());
@@ -227,10 +227,12 @@ fn describe_limits(limits: Limits) -> String {
 }
 
 fn used_by(cluster: &mut Cluster, account: &Account) -> Result<Usage, Error> {
-    let report = usage(cluster)?;
     let (rows, name) = match account {
-        Account::Key(name) => (report.keys, Some(name.clone())),
-        Account::Pool(id) => (report.pools, cluster.value::<Pool>(&key::pool(*id))?.map(|pool| pool.name)),
+        Account::Key(name) => (usage_in(cluster, KeyScope::Named(name.clone()))?.keys, Some(name.clone())),
+        Account::Pool(id) => (
+            usage_in(cluster, KeyScope::Tight)?.pools,
+            cluster.value::<Pool>(&key::pool(*id))?.map(|pool| pool.name),
+        ),
     };
     Ok(rows.into_iter().find(|row| Some(&row.name) == name.as_ref()).map(|row| row.used).unwrap_or_default())
 }

@@ -243,9 +243,9 @@ impl Operation for Purge {
 
 /// The images in the trash.
 pub fn entries(cluster: &mut Cluster) -> Result<Vec<ImageDetails>, Error> {
-    let mut images = ImageDetails::read_all(cluster)?;
-    images.retain(|details| details.image.state() == ImageState::Trashed);
-    Ok(images)
+    ImageDetails::read_matching(cluster, Some(meta::selection::ImageSet::Trash), |image| {
+        image.state() == ImageState::Trashed
+    })
 }
 
 /// The name that an entry had.

@@ -10,13 +10,14 @@ use admin::audit::escape_controls;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::files::{FsDetails, VolumeState, display_name};
-use admin::operations::key::read_keys;
+use admin::operations::key::read_key;
 use admin::operations::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
 };
 use admin::plan::{Plan, warning};
 use clap::Args;
-use meta::txn::access::{self, find_key, reads_keys};
+use meta::selection::{ImageSet, owners_of};
+use meta::txn::access::{self, find_key, reads_key};
 use meta::txn::edit::Edit;
 use meta::txn::files::FsChange;
 use meta::txn::{Keys, some_of};
@@ -62,13 +63,8 @@ fn owned_volumes(cluster: &mut Cluster, keys: &Keys, owner: &KeyRecord) -> Resul
         return Ok(Vec::new());
     }
 
-    let peers = Vec::from_iter(
-        access::records(keys)
-            .filter(|other| other.name != owner.name && retains_access(&other.rights, &owner.rights)),
-    );
-
     let mut volumes = Vec::new();
-    for image in cluster.images()? {
+    for image in cluster.list::<Image>(&ImageSet::Volumes.in_table(key::IMAGES))? {
         let Some(kind) = Kind::of(&image.name) else { continue };
         let Some(pool) = keys.get::<Pool>(&key::pool(image.pool))? else { continue };
         if image.state() != ImageState::Ready || !owns(&owner.rights, &pool.name, &image.name) {
@@ -77,7 +73,10 @@ fn owned_volumes(cluster: &mut Cluster, keys: &Keys, owner: &KeyRecord) -> Resul
 
         let options = cluster.value::<ImageOptions>(&key_of(OPTIONS, image.id))?.unwrap_or_default().fs;
         if kind == Kind::Store || options.is_exported() {
-            let exemption = match peers.iter().find(|peer| owns(&peer.rights, &pool.name, &image.name)) {
+            let owners = cluster.keys(&[owners_of(&image.name)])?;
+            let mut peers = access::records(&owners)
+                .filter(|other| other.name != owner.name && retains_access(&other.rights, &owner.rights));
+            let exemption = match peers.find(|peer| owns(&peer.rights, &pool.name, &image.name)) {
                 Some(peer) => Some(format!("key {} owns it too", peer.name)),
                 None => owner.rights.read_only.then(|| format!("key {} could only read it", owner.name)),
             };
@@ -181,14 +180,14 @@ impl Remove {
         context: &dyn Context,
         planned: &Rights,
     ) -> Result<(), Error> {
-        let record = cluster.change("the key", &reads_keys(), |keys| {
+        let record = cluster.change("the key", &reads_key(&self.name), |keys| {
             if find_key(keys, &self.name)?.rights != *planned {
                 return Err(access::AccessRefusal::Changed(self.name.clone()).into());
             }
             access::set_rights(keys, &self.name, &Rights { suspended: true, ..planned.clone() })
         })?;
 
-        let keys = read_keys(cluster)?;
+        let keys = read_key(cluster, &self.name)?;
         let mut result = Ok(());
         for volume in owned_volumes(cluster, &keys, &record)? {
             if volume.exemption.is_none() {
@@ -218,7 +217,7 @@ impl Operation for Remove {
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
-        let keys = read_keys(cluster)?;
+        let keys = read_key(cluster, &self.name)?;
         access::remove_key(&keys, &self.name)?;
 
         let clients = ConnectedClients::with_key(cluster, &self.name)?;
@@ -272,7 +271,7 @@ impl Operation for Remove {
         if let Some(rights) = &planned.revoked {
             self.revoke_all(cluster, context, rights)?;
         }
-        cluster.apply("the key", &reads_keys(), |keys| access::remove_key(keys, &self.name))?;
+        cluster.apply("the key", &reads_key(&self.name), |keys| access::remove_key(keys, &self.name))?;
 
         for sentence in self.consequences(cluster, &planned.remaining, LISTING_LIMIT) {
             context.note(&sentence);

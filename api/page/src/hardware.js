@@ -188,7 +188,7 @@ function services({ files }) {
       h(
         "p.outlook",
         {},
-        `They serve ${count(files.served)} of ${counted(files.file_systems, "file system")} and ${count(files.stores_served)} of ${counted(files.stores, "store")}.`,
+        `They serve ${count(files.served + files.idle)} of ${counted(files.file_systems, "file system")} and ${count(files.stores_served + files.stores_idle)} of ${counted(files.stores, "store")}.`,
       ),
   ];
 }

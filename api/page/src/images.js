@@ -9,7 +9,7 @@ import { h } from "./dom.js";
 import { asOptions } from "./fields.js";
 import { bandwidth, bytes, count, lastWord, millis, moment, NONE, percent, perSecond, share } from "./format.js";
 import { describeLimits, setLimits } from "./limits.js";
-import { existing, LIST_MAX, live, RARELY_MS, watch } from "./live.js";
+import { existing, live, RARELY_MS, watch } from "./live.js";
 import {
   absent,
   action,
@@ -49,39 +49,26 @@ const hostOf = (user) => user.host ?? user.address;
 const RECOUNT_MS = 10_000;
 /** Counting makes the nodes go through their objects, so a count is kept this many times as long as it took. */
 const COUNT_KEPT_FACTOR = 100;
-/** @type {{expires: number, used: Map<number, number>} | undefined} */
-let lastCount;
+/** @typedef {{ids: string, expires: number, used: Map<number, number>}} Count */
 
-/** The used space of all images, by their IDs. @param {unknown} _ @param {AbortSignal} signal */
-async function usedSpace(_, signal) {
-  if (lastCount && Date.now() < lastCount.expires) return lastCount.used;
+/** The used space of the images on one page, by their IDs. @param {Image[]} images */
+function usedSpace(images) {
+  const ids = images.map(({ id }) => id).join(",");
+  /** @param {Count | undefined} before @param {AbortSignal} signal @returns {Promise<Count>} */
+  const recount = async (before, signal) => {
+    if (before?.ids === ids && Date.now() < before.expires) return before;
 
-  const began = Date.now();
-  /** @type {Map<number, number>} */
-  const used = new Map();
-  /** @type {string | undefined} */
-  let after;
-  do {
-    const page = await get("usage", { limit: LIST_MAX, after }, signal).catch(Failure.of);
-    signal.throwIfAborted();
+    const began = Date.now();
+    const page = await get("usage", { ids }, signal).catch(Failure.of);
     // A count that fails has cost as much, and is kept with its gaps.
-    if (page instanceof Failure) break;
-
-    for (const each of page.items) used.set(each.id, each.used_bytes);
-    after = page.next ?? undefined;
-  } while (after);
-
-  lastCount = { expires: began + Math.min(RARELY_MS, COUNT_KEPT_FACTOR * (Date.now() - began)), used };
-  return used;
+    const used = new Map(page instanceof Failure ? [] : page.items.map((each) => [each.id, each.used_bytes]));
+    return { ids, used, expires: began + Math.min(RARELY_MS, COUNT_KEPT_FACTOR * (Date.now() - began)) };
+  };
+  return watch("used space", RECOUNT_MS, recount, ids).data?.used;
 }
-
-addEventListener("session", () => {
-  lastCount = undefined;
-});
 
 export function imageList() {
   const pool = param("pool");
-  const used = watch("used space", RECOUNT_MS, usedSpace).data;
   return [
     heading(
       "Images",
@@ -110,7 +97,7 @@ export function imageList() {
         },
         { title: "Pool", sort: "pool_name", cell: (image) => image.pool_name },
         { title: "Size", sort: "disk_bytes", look: "number", cell: (image) => bytes(image.disk_bytes) },
-        { title: "Used", look: "number", cell: (image) => bytes(used?.get(image.id)) },
+        { title: "Used", look: "number", cell: (image, page) => bytes(usedSpace(page)?.get(image.id)) },
         {
           title: "Snapshots",
           sort: "snapshot_count",

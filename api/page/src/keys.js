@@ -189,15 +189,21 @@ const removeKey = ({ name, role }) =>
     done: () => go("keys"),
   });
 
+/** @param {Key} key @param {Key[]} page all keys in the view */
+function accountOfKey(key, page) {
+  const names = page.map(({ name }) => name);
+  return accountOf("keys", key.name, names);
+}
+
 /** @param {Key} key */
-const keyState = (key) => (key.suspended ? badge("warning", "suspended") : quotaBadge(accountOf("keys", key.name)));
+const keyState = (key, page = [key]) => (key.suspended ? badge("warning", "suspended") : quotaBadge(accountOfKey(key, page)));
 
 /** @param {Key} key */
 const lastUse = (key) => (key.last_use ? ago(key.last_use.at_ms) : muted("never"));
 
-/** @param {Key} key */
-function usedByKey({ name }) {
-  const own = accountOf("keys", name);
+/** @param {Key} key @param {Key[]} page */
+function usedByKey(key, page) {
+  const own = accountOfKey(key, page);
   return own ? usage(own.used.bytes, own.quota.bytes) : none();
 }
 
@@ -216,7 +222,7 @@ export const keyList = () => [
         title: "Name",
         sort: "name",
         look: "name",
-        cell: (key) => [link("key", { name: key.name }, key.name), " ", keyState(key)],
+        cell: (key, page) => [link("key", { name: key.name }, key.name), " ", keyState(key, page)],
       },
       { title: "Role", sort: "role", cell: (key) => key.role },
       { title: "Rights", cell: describeRights },
@@ -269,7 +275,7 @@ export function keyView() {
       card(
         "Usage",
         h("div", {}, accountActions("key", own)),
-        loaded(accounts(), () => gauges(own)),
+        loaded(accounts({ keys: name }), () => gauges(own)),
       ),
     h(
       "div.columns",

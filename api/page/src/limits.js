@@ -1,7 +1,7 @@
 // Quotas and I/O limits, which keys, pools and images have in common.
 
 /** @import { components } from "openapi" */
-/** @import { Answer, Body } from "./api.js" */
+/** @import { Answer, Body, Query } from "./api.js" */
 /** @import { Request } from "./dialog.js" */
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
@@ -23,10 +23,14 @@ export const RESOURCES = /** @type {const} */ ([
   ["metadata_bytes", "Metadata", bytes],
 ]);
 
-export const accounts = () => live("usage/tenants", undefined, USAGE_MS);
+/** All pools, and the keys that a query selects. @param {Query<"usage/tenants">} [query] */
+export const accounts = (query) => live("usage/tenants", query, USAGE_MS);
 
-/** @param {"keys" | "pools"} kind @param {string} name */
-export const accountOf = (kind, name) => accounts().data?.[kind].find((each) => each.name === name);
+/** @param {"keys" | "pools"} kind @param {string} name @param {string[]} shown the names of all keys in the view */
+export function accountOf(kind, name, shown = [name]) {
+  const source = accounts(kind === "pools" ? { largest: 0 } : { keys: shown.join(",") });
+  return source.data?.[kind].find((each) => each.name === name);
+}
 
 /** @param {Account | undefined} own */
 export const quotaBadge = (own) => Boolean(own?.reached.length) && badge("error", "quota reached");

@@ -125,12 +125,12 @@ export function watch(id, every, load, variant = "") {
 
 /** @template {Read} P @param {P} path @param {Query<P>} [query] @returns {Live<Answer<P>>} */
 export function live(path, query, every = 2000) {
-  const { search, sort, after, pool, ...what } = /** @type {Record<string, unknown>} */ (query ?? {});
+  const { search, sort, after, pool, keys, ...what } = /** @type {Record<string, unknown>} */ (query ?? {});
   return watch(
     path + JSON.stringify(what),
     every,
     (_, signal) => get(path, query, signal),
-    JSON.stringify([search, sort, after, pool]),
+    JSON.stringify([search, sort, after, pool, keys]),
   );
 }
 

@@ -68,7 +68,8 @@ function health(now, isOld) {
       " ",
       h("span", {}, label),
     );
-  const unserved = now.files.file_systems + now.files.stores - now.files.served - now.files.stores_served;
+  const { file_systems: fileSystems, stores, served, idle, stores_served: storesServed, stores_idle: storesIdle } = now.files;
+  const unserved = fileSystems + stores - served - idle - storesServed - storesIdle;
   const about = {
     ok:
       now.pools.length > 0

@@ -117,6 +117,7 @@ function setSchedule(image, schedule) {
 /** @param {Subject["parent"]} parent */
 export function parentLink(parent) {
   if (!parent) return null;
+  if (parent.unreadable) return muted("a snapshot that this key may not read");
   return parent.hidden ? muted(`${parent.image}@${parent.name} (hidden)`) : [imageLink(parent.image), muted(`@${parent.name}`)];
 }
 

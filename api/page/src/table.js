@@ -13,7 +13,7 @@ import { choose, param, route } from "./route.js";
  * @template T
  * @typedef {object} Column
  * @property {string} title none for a column of buttons
- * @property {(row: T) => Child} cell
+ * @property {(row: T, rows: T[]) => Child} cell
  * @property {string} [look] `number`, `wide`, `name`, `roomy`, and `minor` for what a screen of middle width does without
  * @property {boolean} [omit]
  * @property {keyof T & string} [sort] the field that the service sorts by
@@ -36,7 +36,7 @@ function head({ title, look = "", sort }, order) {
 export function table(label, rows, key, all, order = "") {
   const columns = all.filter(({ omit }) => !omit);
   const cells = (/** @type {T} */ row) =>
-    columns.map(({ title, cell, look }) => h("td", { class: title ? look : "buttons", "data-title": title }, cell(row)));
+    columns.map(({ title, cell, look }) => h("td", { class: title ? look : "buttons", "data-title": title }, cell(row, rows)));
   return h(
     "table",
     { "aria-label": label },

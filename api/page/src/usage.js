@@ -19,6 +19,8 @@ import { volumeLink, volumeState } from "./volumes.js";
 
 /** How many things of each kind a tenant's overview lists. */
 const OWN_ROWS = 6;
+/** Other keys are found by the search. */
+const LISTED_KEYS_MAX = 100;
 
 /** @param {Answer<"usage/tenants"> | undefined} report */
 const incomplete = (report) =>
@@ -28,7 +30,7 @@ const incomplete = (report) =>
 function accountTable(kind, all) {
   const words = param("search").toLowerCase();
   const rows = all.filter(({ name }) => name.toLowerCase().includes(words)).sort((a, b) => b.used.bytes - a.used.bytes);
-  if (all.length === 0)
+  if (all.length === 0 && !words)
     return kind === "key" ? empty("No tenants", "Each key of a user or a client is listed here.") : empty("No pools");
   if (rows.length === 0) return empty("Nothing fits this search");
 
@@ -55,13 +57,14 @@ function accountTable(kind, all) {
 }
 
 export function allUsage() {
-  const source = accounts();
+  const source = accounts({ search: param("search"), largest: LISTED_KEYS_MAX });
+  const isCut = source.data?.keys.length === LISTED_KEYS_MAX;
   return [
     heading("Usage", prose("What each tenant and pool takes, against its quota. For billing, use `drystone usage --json`.")),
     incomplete(source.data),
     h("div.tools", {}, search("keys and pools")),
     card(
-      "Keys",
+      isCut ? `The ${LISTED_KEYS_MAX} largest keys` : "Keys",
       null,
       loaded(source, (report) => accountTable("key", report.keys)),
     ),

@@ -7,6 +7,7 @@ import time
 from browser import LISTS, chromium, log_in, new_page, visit
 
 ROUNDS = 5
+SERVER_ERROR = 500
 
 
 def main(link: str) -> None:
@@ -18,6 +19,8 @@ def main(link: str) -> None:
         views: list[tuple[str, dict[str, object]]] = [(view, {}) for view in LISTS]
         views += [("images", {"search": name[1:]}), ("host", {"node": 1}), ("images", {"sort": "-disk_bytes"})]
         views += [("image", {"name": name})]
+        failures: list[str] = []
+        page.on("response", lambda got: failures.append(got.url) if got.status >= SERVER_ERROR else None)
         times: list[list[float]] = [[] for _ in views]
         for _ in range(ROUNDS):
             for (view, params), own in zip(views, times, strict=True):
@@ -27,6 +30,7 @@ def main(link: str) -> None:
         print(f"{'ms':<16}{'first':>7}{'median':>7}{'most':>7}")
         for (view, params), own in zip(views, times, strict=True):
             print(f"{' '.join([view, *params]):<16}{own[0]:7.0f}{statistics.median(own):7.0f}{max(own):7.0f}")
+        assert failures == []
 
 
 if __name__ == "__main__":

@@ -116,10 +116,6 @@ impl Backend {
         let plain = |c: char| c.is_ascii_alphanumeric() || c == ':';
         (text.starts_with(OURS) && text.chars().all(plain)).then(|| Self(text.to_owned()))
     }
-    /// Whether it is the image with this number.
-    pub fn is_of(&self, image: ImageId) -> bool {
-        self.0.ends_with(&format!(":{image}"))
-    }
     /// The image's number; `None` for a snapshot.
     pub fn image(&self) -> Option<ImageId> {
         self.0.rsplit(':').next()?.parse().ok()
@@ -354,7 +350,7 @@ mod tests {
     fn identifiers_are_read_as_written_and_others_are_not_ours() {
         let backend = Backend::of(ClusterId(0xab), ImageId(17));
         let snapshot = Backend::parse(backend.clone().at(Some(Layer(17))).as_str()).unwrap();
-        assert!(backend.is_of(ImageId(17)) && !snapshot.is_of(ImageId(17)));
+        assert_eq!([backend.image(), snapshot.image()], [Some(ImageId(17)), None]);
         assert_eq!(Backend::parse(backend.as_str()), Some(backend));
         assert_eq!(Backend::parse("vm1"), None);
         assert_eq!(Backend::parse("drystone:../../etc/passwd"), None);

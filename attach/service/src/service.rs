@@ -56,6 +56,8 @@ pub struct Settings {
     pub tls_psk: Option<PathBuf>,
     /// The folder for the sockets of vhost-user-blk.
     pub vhost_user: Option<PathBuf>,
+    /// The file that names the images which get such a socket. Without it all do.
+    pub vhost_user_images: Option<PathBuf>,
     /// Where metrics are served.
     pub metrics: Option<SocketAddr>,
     /// The file with the token that requests to that address need.
@@ -217,7 +219,11 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         threads: threads.for_devices(),
         stop: Arc::default(),
     };
-    let machines = args.vhost_user.clone().map(|dir| Machines::start(dir, setup)).transpose()?;
+    let machines = args
+        .vhost_user
+        .clone()
+        .map(|dir| Machines::start(dir, args.vhost_user_images.clone(), setup))
+        .transpose()?;
     Notifier::default().report_serving(&[]);
     context.announce(&format!("serving images at {}", places.join(" and ")))?;
 

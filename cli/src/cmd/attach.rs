@@ -45,6 +45,9 @@ pub struct AttachArgs {
     #[arg(long, env = "DRYSTONE_ATTACH_VHOST_USER", value_name = "DIR", num_args = 0..=1, default_missing_value = MACHINES, require_equals = true)]
     #[arg(conflicts_with_all = ["read_only", "shared"])]
     pub vhost_user: Option<PathBuf>,
+    /// Make those sockets only for the images in this file, which has a name on each line. Changes count within a second
+    #[arg(long, env = "DRYSTONE_ATTACH_VHOST_USER_IMAGES", value_name = "FILE", requires = "vhost_user")]
+    pub vhost_user_images: Option<PathBuf>,
     /// Also serve metrics for Prometheus, at http://IP:PORT/metrics
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub metrics: Option<SocketAddr>,
@@ -166,6 +169,7 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
                 listen: args.listen,
                 tls_psk: args.tls_psk.clone(),
                 vhost_user: args.vhost_user.clone(),
+                vhost_user_images: args.vhost_user_images.clone(),
                 metrics: args.metrics,
                 metrics_token_file: args.metrics_token_file.clone(),
                 mode,

@@ -52,7 +52,7 @@ impl HealthRound {
         let time = ClockReading::of(&Keys::of(mirror, &[CLOCK.to_owned()]), wall.0);
         Self {
             unread: view.live().keys().copied().collect(),
-            usage: mirror.accounts.report(view, None),
+            usage: mirror.accounts.report(view, meta::usage::KeyScope::Tight),
             date_ms: time.map_or(0, |time| time.date_ms),
             evaluation: Evaluation::new(view),
         }

@@ -8,18 +8,21 @@ use crate::units::NS_PER_MS;
 
 use consensus::bounds::NEW_KEYS_LEAVE_PART;
 use engine::ToData;
+use placement::access::FEW_KEYS_MAX;
 use placement::files::VOLUME_BYTES;
-use placement::quotas::{Account, NodeUsage, OVER_QUOTA, USAGE};
+use placement::quotas::{Account, NodeUsage, OVER_QUOTA, USAGE, USAGE_SHARDS, UsageShard};
 use reactor::{Env, Mono, Retry};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::ImageId;
-use wire::control::MetaRequest;
+use wire::control::{MetaRequest, Write};
 
 /// The shortest time between two checks, in milliseconds.
 const POLL_MS: u64 = 20;
 /// The time between two checks if nothing changes, and between two writes that no quota waits for.
 const IDLE_MS: u64 = 1_000;
+/// A check goes over all keys. Both times grow by their length for each so many of those beyond `FEW_KEYS_MAX`.
+const KEYS_PER_PACE: usize = 500;
 /// A node publishes at once when all nodes together might hold back this part of what an account has left.
 const UNPUBLISHED_PART: u64 = 4;
 /// Volumes in one `OVER_QUOTA` value, within the bound of a value.
@@ -66,7 +69,8 @@ impl ControlCore {
         }
 
         self.mirror.accounts.assign(&self.view);
-        if !self.quotas.is_stale && now < self.quotas.polled_at.plus_ms(IDLE_MS) {
+        let pause_ms = if self.quotas.is_stale { POLL_MS * self.quota_pace() } else { IDLE_MS };
+        if now < self.quotas.polled_at.plus_ms(pause_ms) {
             return;
         }
         self.quotas.polled_at = now;
@@ -83,7 +87,11 @@ impl ControlCore {
         let own = NodeUsage { leases, metadata_capacity: self.metadata_capacity(), ..accounts.own_part() };
         self.mirror.accounts.sum_up(&self.view, node, &own, now.0 / NS_PER_MS);
         self.enforce_quotas();
-        self.publish_usage(env, &own);
+        self.publish_usage(env, own);
+    }
+
+    fn quota_pace(&self) -> u64 {
+        1 + (self.mirror.accounts.tenant_count().saturating_sub(FEW_KEYS_MAX) / KEYS_PER_PACE) as u64
     }
 
     fn metadata_capacity(&self) -> Option<u64> {
@@ -111,19 +119,58 @@ impl ControlCore {
         self.feed.replace(|| ToData::OverQuota(images.clone()));
     }
 
-    /// Whether other nodes would misjudge a quota by what this one has published.
-    fn is_urgent(&self, own: &NodeUsage) -> bool {
-        let accounts = &self.mirror.accounts;
-        let Some(published) = accounts.published().get(&self.config.node) else { return true };
+    /// The accounts whose quotas other nodes would misjudge by what this one has published.
+    fn urgent_accounts(&self, own: &NodeUsage) -> Vec<&Account> {
+        let published = self.mirror.accounts.published_by(self.config.node);
         let parts = UNPUBLISHED_PART * self.view.live().len().max(1) as u64;
 
-        let matters = |(account, left): (&Account, u64)| {
-            own.bytes_of(account).abs_diff(published.bytes_of(account)) > left / parts
+        let matters = |(account, left): &(&Account, u64)| {
+            own.bytes_of(account).abs_diff(published.get(*account).copied().unwrap_or(0)) > left / parts
         };
-        own.pgs != published.pgs || own.leases != published.leases || accounts.bytes_left().any(matters)
+        self.mirror.accounts.bytes_left().filter(matters).map(|(account, _)| account).collect()
     }
 
-    fn publish_usage(&mut self, env: &mut dyn Env, own: &NodeUsage) {
+    /// The writes of this node's part that are due, and whether those are all. A shard is written alone if its keys have changed, or
+    /// if one of them is near its quota.
+    fn usage_writes(&self, mut own: NodeUsage, now: Mono) -> (Vec<Write>, bool) {
+        let node = self.config.node;
+        let session = self.registrar.session();
+        let accounts = &self.mirror.accounts;
+        let urgent = self.urgent_accounts(&own);
+        let shards = accounts.take_shards(&mut own);
+
+        let published = accounts.published().get(&node);
+        let is_due = now >= self.quotas.published_at.plus_ms(IDLE_MS * self.quota_pace());
+        // The count of PGs vouches for all shards, and so does a record without keys.
+        let is_whole = is_due
+            || published.is_none_or(|it| it.pgs != own.pgs || it.keys.is_empty() != own.keys.is_empty());
+        let has_other_leases = published.is_some_and(|it| it.leases != own.leases);
+        if !is_whole && !has_other_leases && urgent.is_empty() && shards.is_empty() {
+            return (Vec::new(), false);
+        }
+
+        let urgent_shards = BTreeSet::from_iter(urgent.iter().filter_map(|account| match account {
+            Account::Key(name) => Some(UsageShard::index_of(name)),
+            Account::Pool(_) => None,
+        }));
+        let mut writes = Vec::new();
+        for index in 0..USAGE_SHARDS {
+            let key = UsageShard::key(node, index);
+            let is_urgent = urgent_shards.contains(&index) || !accounts.has_current_shard(node, index);
+            match shards.get(index) {
+                Some(shard) if is_whole || is_urgent => writes.push(put_leased(key, shard, session)),
+                None if self.mirror.get(&key).is_some() => writes.push(Write::Delete { key }),
+                _ => {}
+            }
+        }
+
+        if is_whole || has_other_leases || !urgent.is_empty() {
+            writes.push(put_leased(format!("{USAGE}{:010}", node.0), &own, session));
+        }
+        (writes, is_whole)
+    }
+
+    fn publish_usage(&mut self, env: &mut dyn Env, own: NodeUsage) {
         if self.quotas.retry.is_in_flight() || !self.registrar.is_registered() {
             self.quotas.is_stale = true;
             return;
@@ -131,19 +178,15 @@ impl ControlCore {
 
         let node = self.config.node;
         let session = self.registrar.session();
-        let key_below = |prefix: &str| format!("{prefix}{:010}", node.0);
-        let is_due = env.now() >= self.quotas.published_at.plus_ms(IDLE_MS) || self.is_urgent(own);
-
-        let mut writes = Vec::new();
-        if is_due {
-            writes.push(put_leased(key_below(USAGE), own, session));
-        }
-        writes.push(put_leased(key_below(OVER_QUOTA), &self.quotas.volumes, session));
+        let (mut writes, is_whole) = self.usage_writes(own, env.now());
+        writes.push(put_leased(format!("{OVER_QUOTA}{:010}", node.0), &self.quotas.volumes, session));
         writes.retain(|write| !self.mirror.reflects(write));
 
         if !writes.is_empty() {
             self.quotas.retry.started();
-            self.quotas.published_at = env.now();
+            if is_whole {
+                self.quotas.published_at = env.now();
+            }
             let compares = vec![while_live(node, session)];
             self.submit(env, Requester::Usage, MetaRequest::Txn { compares, writes });
         }

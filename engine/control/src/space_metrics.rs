@@ -47,7 +47,7 @@ impl SpaceMetrics {
 
     /// It names no key, as the endpoint may be open to tenants.
     fn set_quotas(&self, view: &View, mirror: &Mirror) {
-        let report = mirror.accounts.report(view, None);
+        let report = mirror.accounts.report(view, meta::usage::KeyScope::Tight);
         for (kind, rows) in [("key", &report.keys), ("pool", &report.pools)] {
             for resource in Resource::ALL {
                 let count = rows.iter().filter(|row| row.reached.contains(&resource)).count();

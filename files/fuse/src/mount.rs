@@ -75,6 +75,8 @@ pub struct MountOptions {
     pub journal: bool,
     /// How long to wait for the file system's leader.
     pub leader_timeout: Duration,
+    /// What to say if none has come by then.
+    pub leader_advice: String,
 }
 
 /// A client of a file system that has its lease, and can serve the kernel.
@@ -355,8 +357,7 @@ fn ask_leader<T>(
         Ok(Ok(answer)) => return Ok(answer),
         Ok(Err(refusal)) => refusal.to_string(),
         Err(files_gateway::Error::TimedOut) => {
-            let advice = "is `drystone serve` running on some host? `systemctl enable --now drystone-serve` starts it, \
-                          and `drystone status` says more";
+            let advice = &options.leader_advice;
             format!("no service has led it within {} s; {advice}", options.leader_timeout.as_secs())
         }
         Err(error) => error.to_string(),

@@ -14,6 +14,11 @@ pub(super) fn critical_percent(used: u64, limit: Option<u64>) -> Option<u128> {
     (percent >= QUOTA_PERCENT).then_some(percent)
 }
 
+/// Whether so much of a limit is used that it is a problem.
+pub(crate) fn is_near_limit(used: u64, limit: Option<u64>) -> bool {
+    critical_percent(used, limit).is_some()
+}
+
 /// `view` only supplies the numbers of the pools.
 pub fn of_quotas(view: &View, usage: &UsageReport) -> Vec<Problem> {
     let mut problems = Vec::new();

@@ -3,8 +3,8 @@
 use super::join::Grant;
 use super::{AdminError, Keys, NAME_BYTES_MAX, TxnBuilder, check_name, find_pool, put, some_of};
 use placement::access::{
-    ACCESS, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord, KeySecret, SECRET_CHANGE,
-    SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
+    ACCESS, ASK_KEY_COUNT, FEW_KEYS_MAX, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord,
+    KeySecret, SECRET_CHANGE, SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
 };
 use placement::quotas::Account;
 use placement::{Feature, files, key};
@@ -74,9 +74,10 @@ pub enum AccessRefusal {
     Unfinished,
 }
 
-/// What the transactions on keys need to know.
-pub fn reads_keys() -> Vec<String> {
-    [ACCESS, KEYS, key::POOLS].into_iter().chain(super::quotas::READS).map(str::to_owned).collect()
+/// What the transactions on one key need to know.
+pub fn reads_key(name: &str) -> Vec<String> {
+    let own = [ACCESS.to_owned(), key_of(name), key::POOLS.to_owned()];
+    own.into_iter().chain(super::quotas::reads_of(&Account::Key(name.to_owned()))).collect()
 }
 
 /// The prefixes that hold the policy and the progress of a change of the secret.
@@ -207,7 +208,7 @@ fn store(keys: &Keys, record: KeyRecord) -> Result<(KeyRecord, MetaRequest), Adm
     Ok((record, request))
 }
 
-/// Creates a key. Keys that are created at the same moment can exceed [`KEYS_MAX`] together.
+/// Creates a key. It also reads [`ASK_KEY_COUNT`], or else all keys. Keys that are created at the same moment can exceed [`KEYS_MAX`] together.
 pub fn create_key(
     keys: &Keys,
     name: &str,
@@ -220,8 +221,13 @@ pub fn create_key(
     if keys.contains(&key_of(name)) {
         return Err(AdminError::Exists { kind: CLIENT_KEY, name: name.to_owned() });
     }
-    if keys.names(KEYS).count() >= KEYS_MAX {
+
+    let count = keys.get(ASK_KEY_COUNT)?.unwrap_or_else(|| keys.names(KEYS).count());
+    if count >= KEYS_MAX {
         return Err(AccessRefusal::TooManyKeys.into());
+    }
+    if count >= FEW_KEYS_MAX {
+        keys.require(Feature::ManyKeys)?;
     }
 
     store(keys, KeyRecord { name: name.to_owned(), rights: rights.clone(), secrets: vec![secret] })
@@ -343,6 +349,22 @@ mod tests {
 
     fn secret(number: u8) -> KeySecret {
         KeySecret { verifier: Secret::new([number; 32]).verifier(), created_ms: number.into() }
+    }
+
+    #[test]
+    fn keys_are_bounded_and_more_than_a_few_need_new_nodes() {
+        let secured = Keys::default().after(&secure(&Keys::default()).unwrap());
+        let old_node = serde_json::json!({"id": 1, "host": "a", "version": "0.11.0", "control": "127.0.0.1:1", "cores": [], "disks": []});
+        let create = |count: usize, has_old_node: bool| {
+            let mut writes = vec![put(ASK_KEY_COUNT.to_owned(), &count).unwrap()];
+            writes.extend(has_old_node.then(|| put(key::node(NodeId(1)), &old_node).unwrap()));
+            let keys = secured.after(&MetaRequest::Txn { compares: Vec::new(), writes });
+            create_key(&keys, "k", &Rights::default(), secret(1)).err().map(|error| error.to_string())
+        };
+
+        assert_eq!([create(FEW_KEYS_MAX - 1, true), create(KEYS_MAX - 1, false)], [None, None]);
+        assert!(create(FEW_KEYS_MAX, true).unwrap().contains("more than 1,024 keys"));
+        assert_eq!(create(KEYS_MAX, false), Some(AccessRefusal::TooManyKeys.to_string()));
     }
 
     #[test]

@@ -239,11 +239,10 @@ impl Edit {
         match self {
             Self::Create { name, .. }
             | Self::BeginImport { name, .. }
+            | Self::CreateClaimed { name, .. }
+            | Self::BeginMove { name, .. }
             | Self::Clone { new: NewClone { name, .. }, .. } => {
                 vec![crate::selection::owners_of(name)]
-            }
-            Self::CreateClaimed { .. } | Self::BeginMove { .. } => {
-                super::io_limits::READS.map(str::to_owned).to_vec()
             }
             _ => Vec::new(),
         }

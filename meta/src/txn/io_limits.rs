@@ -1,13 +1,10 @@
 //! The I/O limits that pools and keys give to new disks.
 
 use super::{AdminError, Keys};
-use placement::access::{KEYS, KeyRecord, key_of};
+use placement::access::{KeyRecord, key_of};
 use placement::files::is_volume;
 use placement::quotas::{Account, QUOTAS, QuotaRecord, owns};
 use placement::{Limits, Pool};
-
-/// The prefixes that `of_new_image` reads.
-pub(super) const READS: [&str; 2] = [QUOTAS, KEYS];
 
 /// The limits that allow only what both do.
 pub(super) fn strictest(one: Limits, other: Limits) -> Limits {
@@ -26,7 +23,7 @@ pub(super) fn strictest(one: Limits, other: Limits) -> Limits {
     }
 }
 
-/// The strictest limits of the pool and of all keys that own the name, whoever creates the image.
+/// The strictest limits of the pool and of all keys that own the name, whoever creates the image. Reads `selection::owners_of`.
 pub(super) fn of_new_image(keys: &Keys, pool: &Pool, name: &str) -> Result<Limits, AdminError> {
     let mut limits = Limits::default();
     // A volume's I/O passes through gateways that serve other tenants too, so they must not hold it back.

@@ -143,7 +143,7 @@ fn txn_of(keys: &Keys, change: impl FnOnce(&mut Records)) -> Result<MetaRequest,
 }
 
 /// The prefixes that `inherit` and `mark` read. The images come last, so a recorded volume that they lack has been removed.
-pub(super) const READS: [&str; 3] = [VOLUME_LOSSES, key::IMAGES, key::IMAGE_NAMES];
+pub(super) const READS: [&str; 2] = [VOLUME_LOSSES, crate::selection::VOLUMES_WITH_LOSSES];
 
 /// Adds a volume to the records. Removed ones leave, or short-lived clones would in time displace what is known of other volumes.
 fn add_volume(keys: &Keys, add: impl Fn(&mut Records)) -> Result<MetaRequest, AdminError> {

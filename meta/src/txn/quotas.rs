@@ -8,6 +8,11 @@ use wire::control::MetaRequest;
 /// The prefixes that this module reads.
 pub const READS: [&str; 3] = [QUOTAS, key::NODES, key::LIVE];
 
+/// The part of [`READS`] that concerns one account.
+pub fn reads_of(account: &Account) -> Vec<String> {
+    vec![account.key(), key::NODES.to_owned(), key::LIVE.to_owned()]
+}
+
 /// Replaces an account's record. One that sets nothing is deleted.
 pub fn set(keys: &Keys, account: &Account, record: &QuotaRecord) -> Result<MetaRequest, AdminError> {
     let mut txn = TxnBuilder::new(keys);

@@ -1,20 +1,22 @@
 //! The sums of each account. They follow every change, so that no check has to go over all images.
 
 use super::stored::Stored;
-use super::{AccountUsage, Resource, Usage, UsageReport, needs_leader};
+use super::{Usage, needs_leader};
+use crate::owners::OwnerIndex;
 use crate::view::{View, parse};
 use placement::access::{KEYS, KeyRecord};
 use placement::key;
-use placement::quotas::{Account, Quota, QuotaRecord, USAGE, ownership};
+use placement::quotas::{Account, Quota, QuotaRecord, USAGE, UsageShard};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::access::{NamedRights, Right, Rights};
 use wire::control::KeyValue;
 use wire::{ImageId, PoolId};
 
-/// The work of one step of `Accounts::assign`, a few milliseconds. Matching an image against a key counts 1.
+/// The work of one step of `Accounts::assign`, a few milliseconds.
 const STEP_WORK: usize = 65_536;
-/// What an image counts besides.
-const IMAGE_WORK: usize = 64;
+/// What an image counts.
+const IMAGE_WORK: usize = 128;
+/// What each key counts that is tried for it.
+const KEY_WORK: usize = 8;
 
 #[derive(Debug, Default)]
 struct ImageEntry {
@@ -29,8 +31,7 @@ pub struct Accounts {
     pub(super) sums: BTreeMap<Account, Usage>,
     /// Of the whole cluster, with the metadata that belongs to no image.
     pub(super) total: Usage,
-    /// The `ownership` of each tenant's key.
-    keys: BTreeMap<String, Rights>,
+    pub(super) keys: OwnerIndex,
     pub(super) records: BTreeMap<Account, QuotaRecord>,
     /// The images whose own records have changed since they were assigned to accounts. They go before `stale`.
     changed: BTreeSet<ImageId>,
@@ -59,11 +60,13 @@ impl Accounts {
             self.records.remove(&account);
             self.records.extend(new.and_then(parse).map(|record| (account, record)));
         } else if let Some(key) = name.strip_prefix(KEYS) {
-            let own = new.and_then(parse::<KeyRecord>).and_then(|record| ownership(&record.rights));
-            self.are_all_stale |= self.keys.remove(key) != own;
-            self.keys.extend(own.map(|own| (key.to_owned(), own)));
+            let rights = new.and_then(parse::<KeyRecord>).map(|record| record.rights);
+            self.are_all_stale |= self.keys.set(key, rights.as_ref());
+            self.stored.shards.set_member(key, self.keys.contains(key));
         } else if name.starts_with(key::POOL_NAMES) {
             self.are_all_stale = true;
+        } else if let Some((node, index)) = UsageShard::parse_key(name) {
+            self.stored.published_shard(node, index, new.and_then(parse));
         } else if name.starts_with(USAGE)
             && let Some(node) = key::parse_node(name)
         {
@@ -97,12 +100,15 @@ impl Accounts {
             self.stale = self.images.keys().copied().collect();
         }
 
-        for _ in 0..STEP_WORK / (IMAGE_WORK + self.keys.len()) {
+        let mut work = 0;
+        while work < STEP_WORK {
+            work += IMAGE_WORK;
             let Some(image) = self.changed.pop_last().or_else(|| self.stale.pop_last()) else { return };
             let Some(old) = self.images.get(&image).map(|entry| entry.usage) else { continue };
             self.update(Some(image), |sum| sum.minus(old));
 
             let names = view.names_of(image);
+            work += names.map_or(0, |(_, pool, name)| KEY_WORK * self.keys.candidates(pool, name).len());
             let accounts = names.map_or_else(Vec::new, |(id, pool, name)| self.matching(id, pool, name));
             let entry = self.images.entry(image).or_default();
             self.generation += u64::from(entry.accounts != accounts);
@@ -119,8 +125,8 @@ impl Accounts {
 
     /// The accounts of an image with these names. Its pool comes last.
     pub(super) fn matching(&self, pool: PoolId, pool_name: &str, name: &str) -> Vec<Account> {
-        let owners = self.keys.iter().filter(|(_, own)| own.to_image(pool_name, name) == Right::Write);
-        owners.map(|(key, _)| Account::Key(key.clone())).chain([Account::Pool(pool)]).collect()
+        let owners = self.keys.owners(pool_name, name);
+        owners.map(|key| Account::Key(key.clone())).chain([Account::Pool(pool)]).collect()
     }
 
     pub(super) fn of_image(&self, image: ImageId) -> &[Account] {
@@ -134,7 +140,17 @@ impl Accounts {
 
     /// Whether the cluster has a tenant's key or a quota. Only then do nodes publish their usage.
     pub fn are_needed(&self) -> bool {
-        !self.keys.is_empty() || !self.records.is_empty()
+        self.tenant_count() > 0 || !self.records.is_empty()
+    }
+
+    /// The number of tenants' keys.
+    pub fn tenant_count(&self) -> usize {
+        self.keys.names().len()
+    }
+
+    /// Whether every image counts for the accounts that own it now.
+    pub(super) fn are_assigned(&self) -> bool {
+        self.changed.is_empty() && self.stale.is_empty()
     }
 
     pub fn generation(&self) -> u64 {
@@ -165,28 +181,5 @@ impl Accounts {
 
         let counts = |entry: &ImageEntry| entry.accounts.iter().any(|account| accounts.contains(account));
         self.images.iter().filter(|(_, entry)| counts(entry)).map(|(image, _)| *image).collect()
-    }
-
-    /// A tenant learns of its own key, and of the pools whose images are all its own.
-    pub fn report(&self, view: &View, caller: Option<&NamedRights>) -> UsageReport {
-        let tenant = caller.filter(|caller| caller.rights.role.is_tenant());
-        let keys = self.keys.keys().filter(|name| tenant.is_none_or(|tenant| tenant.name == **name));
-        let sees_pool = |name: &str| tenant.is_none_or(|tenant| tenant.rights.sees_all_of(name));
-        let pools = view.pools().values().filter(|pool| sees_pool(&pool.name));
-
-        UsageReport {
-            complete: self.stored.is_complete && self.changed.is_empty() && self.stale.is_empty(),
-            keys: keys.map(|name| self.row(name, &Account::Key(name.clone()))).collect(),
-            pools: pools.map(|pool| self.row(&pool.name, &Account::Pool(pool.id))).collect(),
-        }
-    }
-
-    fn row(&self, name: &str, account: &Account) -> AccountUsage {
-        let QuotaRecord { quota, limits } = self.records.get(account).copied().unwrap_or_default();
-        let used = self.used(account);
-
-        let mut reached = Resource::ALL.to_vec();
-        reached.retain(|resource| resource.limit(&quota).is_some_and(|limit| resource.used(&used) >= limit));
-        AccountUsage { name: name.to_owned(), used, quota, reached, limits }
     }
 }

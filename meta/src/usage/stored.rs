@@ -1,8 +1,10 @@
 //! Stored bytes: this node's part from its primaries' reports, and the cluster's from what all nodes publish.
 
+use super::shards::{NamedShard, Shards};
 use super::{Accounts, Usage};
 use crate::view::View;
-use placement::quotas::{Account, NodeUsage};
+use placement::access::FEW_KEYS_MAX;
+use placement::quotas::{Account, NodeUsage, USAGE_SHARDS, UsageShard};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use wire::{BLOCK_BYTES, ImageId, NodeId, PgId};
@@ -16,7 +18,8 @@ pub(super) struct Stored {
     /// The blocks of each image in the PGs that this node leads, ordered by image.
     pgs: BTreeMap<PgId, Vec<(ImageId, u64)>>,
     nodes: BTreeMap<NodeId, NodeUsage>,
-    /// The sums over `nodes`.
+    pub shards: Shards,
+    /// The sums over `nodes` and `shards`.
     published: BTreeMap<Account, u64>,
     /// The cluster's bytes, as of the last `sum_up`.
     totals: BTreeMap<Account, u64>,
@@ -31,22 +34,47 @@ fn entries(usage: &NodeUsage) -> impl Iterator<Item = (Account, u64)> {
     keys.chain(usage.pools.iter().map(|(pool, bytes)| (Account::Pool(*pool), *bytes)))
 }
 
-/// Replaces one node's part of the sums.
-fn replace(sums: &mut BTreeMap<Account, u64>, old: Option<&NodeUsage>, new: Option<&NodeUsage>) {
-    for (account, bytes) in new.into_iter().flat_map(entries) {
+fn shard_entries(shard: &NamedShard) -> impl Iterator<Item = (Account, u64)> {
+    shard.entries().map(|(name, bytes)| (Account::Key(name.clone()), bytes))
+}
+
+fn add(sums: &mut BTreeMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
+    for (account, bytes) in part.filter(|(_, bytes)| *bytes > 0) {
         let sum = sums.entry(account).or_default();
         *sum = sum.saturating_add(bytes);
     }
-    for (account, bytes) in old.into_iter().flat_map(entries) {
-        sums.entry(account).and_modify(|sum| *sum = sum.saturating_sub(bytes));
+}
+
+fn subtract(sums: &mut BTreeMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
+    for (account, bytes) in part {
+        match sums.get_mut(&account) {
+            Some(sum) if *sum > bytes => *sum -= bytes,
+            _ => drop(sums.remove(&account)),
+        }
     }
-    sums.retain(|_, sum| *sum > 0);
 }
 
 impl Stored {
     pub fn published(&mut self, node: NodeId, usage: Option<NodeUsage>) {
-        replace(&mut self.published, self.nodes.remove(&node).as_ref(), usage.as_ref());
+        add(&mut self.published, usage.iter().flat_map(entries));
+        subtract(&mut self.published, self.nodes.remove(&node).iter().flat_map(entries));
         self.nodes.extend(usage.map(|usage| (node, usage)));
+    }
+
+    pub fn published_shard(&mut self, node: NodeId, index: usize, shard: Option<UsageShard>) {
+        let new = match shard.map(|shard| self.shards.decode(index, shard)) {
+            Some(None) => return,
+            decoded => decoded.flatten(),
+        };
+
+        add(&mut self.published, new.iter().flat_map(shard_entries));
+        subtract(&mut self.published, self.shards.replace(node, index, new).iter().flat_map(shard_entries));
+    }
+
+    /// All that one node has published.
+    fn part_of(&self, node: NodeId) -> impl Iterator<Item = (Account, u64)> {
+        let sharded = self.shards.of_node(node).flat_map(shard_entries);
+        self.nodes.get(&node).into_iter().flat_map(entries).chain(sharded)
     }
 
     pub fn bytes(&self, account: &Account) -> u64 {
@@ -96,16 +124,38 @@ impl Accounts {
         &self.stored.nodes
     }
 
+    /// The stored bytes of each account that one node has published.
+    pub fn published_by(&self, node: NodeId) -> BTreeMap<Account, u64> {
+        self.stored.part_of(node).collect()
+    }
+
+    /// Takes the keys out of a node's part and returns their shards, if the cluster has too many keys for one record.
+    pub fn take_shards(&self, own: &mut NodeUsage) -> Vec<UsageShard> {
+        if self.tenant_count() <= FEW_KEYS_MAX {
+            return Vec::new();
+        }
+        self.stored.shards.encode(&std::mem::take(&mut own.keys)).collect()
+    }
+
+    /// Whether a node has published a shard for the keys that it has now.
+    pub fn has_current_shard(&self, node: NodeId, index: usize) -> bool {
+        self.stored.shards.is_current(node, index)
+    }
+
     /// Adds up the cluster's bytes, with this node's newest part in the place of the one that it has published.
     pub fn sum_up(&mut self, view: &View, node: NodeId, own: &NodeUsage, now_ms: u64) {
         let stored = &mut self.stored;
         let others = stored.nodes.iter().filter(|(other, _)| **other != node);
+        let lacks_shards =
+            |(other, _): (&NodeId, _)| (1..USAGE_SHARDS).contains(&stored.shards.of_node(*other).count());
+        let has_all_shards = !others.clone().any(lacks_shards);
         let parts = others.map(|(_, part)| part).chain([own]);
         let coverage = parts.clone().map(|part| part.pgs).sum::<usize>().cmp(&view.pgs().len());
         let capacity = parts.filter_map(|part| part.metadata_capacity).min();
 
         let mut totals = stored.published.clone();
-        replace(&mut totals, stored.nodes.get(&node), Some(own));
+        add(&mut totals, entries(own));
+        subtract(&mut totals, stored.part_of(node));
 
         match coverage {
             Ordering::Equal => stored.complete_at_ms = Some(now_ms),
@@ -124,7 +174,7 @@ impl Accounts {
         }
 
         stored.totals = totals;
-        stored.is_complete = coverage == Ordering::Equal;
+        stored.is_complete = coverage == Ordering::Equal && has_all_shards;
         stored.metadata_capacity = capacity.or(stored.metadata_capacity);
     }
 }

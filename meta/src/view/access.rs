@@ -1,6 +1,7 @@
 //! The records of `placement::access`, parsed: a part of the `View`.
 
 use super::{View, ViewChange, parse, parse_with_revision, set};
+use crate::owners::OwnerIndex;
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::key;
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ pub struct AccessMap {
     pub change: Option<(SecretChange, Revision)>,
     /// The revision of that change which each node has stored.
     pub kept: BTreeMap<NodeId, Revision>,
+    pub owners: OwnerIndex,
     /// Keys and tokens, by the names of their records.
     principals: BTreeMap<String, Principal>,
 }
@@ -44,8 +46,11 @@ impl AccessMap {
         } else if name.starts_with(access::SECRETS_KEPT) {
             set(&mut self.kept, key::parse_node(name)?, item.and_then(parse));
             return Some(ViewChange::Other);
-        } else if name.starts_with(access::KEYS) {
-            let key = item.and_then(parse).map(|KeyRecord { name, rights, secrets }| {
+        } else if let Some(key_name) = name.strip_prefix(access::KEYS) {
+            let record: Option<KeyRecord> = item.and_then(parse);
+            self.owners.set(key_name, record.as_ref().map(|record| &record.rights));
+
+            let key = record.map(|KeyRecord { name, rights, secrets }| {
                 let valid = if rights.suspended { Vec::new() } else { secrets };
                 let verifiers = valid.iter().map(|secret| secret.verifier).collect();
                 Principal { verifiers, caller: Caller::Key(Arc::new(NamedRights { name, rights })) }

@@ -16,6 +16,7 @@ impl View {
     pub fn apply(&mut self, change: &Change) -> ViewChange {
         let (name, item) = key_and_item(change);
         self.changed_image = None;
+        self.index.count_change(name);
 
         match Key::of(name) {
             Some(Key::Pg(pg)) => self.apply_pg(pg, item),

@@ -1,27 +1,24 @@
-//! Which file systems need a leader: see `wanted`.
+//! Which file systems and stores need a leader: see `wanted`.
 
 use super::View;
 use placement::Feature;
-use placement::files::Kind;
 use wire::ImageId;
 
 impl View {
-    /// Whether a volume is to be led also by a service that has all its warm leaders. A store always is, for its lifecycle rules.
+    /// Whether a volume is to be led also by a service that has all its warm leaders.
     pub fn is_needed(&self, volume: ImageId) -> bool {
-        let kind = self.image_records().get(&volume).and_then(|record| Kind::of(&record.name));
         // Its last leader has died, and may have left clients with locks and buffers.
         let is_abandoned = !self.files.leaders.contains_key(&volume)
             && self.hold(volume).is_some_and(|(_, is_free)| !is_free);
 
-        kind != Some(Kind::FileSystem)
-            || is_abandoned
+        is_abandoned
             || self.files.wanted.values().any(|volumes| volumes.contains(&volume))
             || self.files.mounts.values().any(|node| node.file_systems.contains_key(&volume))
             // An older node would not say that its clients wait. Those that do came with this feature.
             || !self.supports(Feature::Differences)
     }
 
-    /// Whether a file system has no leader only because nobody uses it.
+    /// Whether a volume has no leader only because nobody uses it.
     pub fn is_idle(&self, volume: ImageId) -> bool {
         let mut services = self.files.leads_on_demand().peekable();
         let has_failed = self.files.services.values().any(|service| service.failures.contains_key(&volume));

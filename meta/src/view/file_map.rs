@@ -1,7 +1,7 @@
 //! The records of `placement::files`, parsed: a part of the `View`.
 
 use super::{View, ViewChange, id_after, parse, set};
-use crate::flushes::{FlushError, FlushProgress, FlushRequester};
+use crate::flushes::{FlushError, FlushProgress, FlushRequester, LeaderRecord};
 use crate::mounts::{MOUNTS, NodeMounts};
 use crate::services::Record;
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
@@ -17,6 +17,8 @@ pub struct FileMap {
     pub leaders: BTreeMap<ImageId, Leader>,
     /// Those of them that flush ahead of a snapshot.
     pub flushes: BTreeMap<ImageId, FlushProgress>,
+    /// The date of the next work that the leaders of stores have announced.
+    pub work_due_ms: BTreeMap<ImageId, u64>,
     flush_requests: BTreeMap<(ImageId, FlushRequester), Revision>,
     /// The services that run, by their session as keys have it.
     pub services: BTreeMap<String, Service>,
@@ -43,6 +45,7 @@ impl FileMap {
         if let Some(image) = files::parse_leader_key(name) {
             set(&mut self.leaders, image, item.and_then(parse));
             set(&mut self.flushes, image, item.and_then(FlushProgress::of));
+            set(&mut self.work_due_ms, image, item.and_then(|item| parse::<LeaderRecord>(item)?.work_due_ms));
         } else if let Some(request) = FlushRequester::parse_key(name) {
             set(&mut self.flush_requests, request, item.map(|item| item.mod_revision));
         } else if let Some(session) = name.strip_prefix(files::SERVICES) {

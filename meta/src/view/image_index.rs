@@ -2,7 +2,7 @@
 
 use super::View;
 use placement::files::{Kind, VOLUME_BYTES};
-use placement::{Image, ImageState, key};
+use placement::{Image, ImageState, key, layers};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, PoolId};
@@ -17,6 +17,8 @@ pub(super) struct ImageIndex {
     admitted: BTreeSet<ImageId>,
     /// The number and the total size of each pool's other images.
     disks: BTreeMap<PoolId, (usize, u128)>,
+    /// See `View::image_changes`.
+    changes: u64,
 }
 
 /// Sums over all images, for a view that has the records of only some.
@@ -44,6 +46,12 @@ impl ImageIndex {
         let (count, bytes) = self.disks.entry(image.pool).or_default();
         *count += 1;
         *bytes += u128::from(image.size_bytes);
+    }
+
+    /// Counts the change of a key, if that is of an image or a snapshot.
+    pub(super) fn count_change(&mut self, name: &str) {
+        let tables = [key::IMAGES, layers::LAYERS, layers::SNAPSHOTS, layers::OPTIONS];
+        self.changes += u64::from(tables.iter().any(|table| name.starts_with(table)));
     }
 
     /// Undoes `add`.
@@ -111,6 +119,11 @@ impl View {
     /// The images to which a host is admitted for a migration.
     pub fn admitted_images(&self) -> &BTreeSet<ImageId> {
         &self.index.admitted
+    }
+
+    /// How many changes of images and snapshots this view has applied.
+    pub fn image_changes(&self) -> u64 {
+        self.index.changes
     }
 
     /// The sums over all images.

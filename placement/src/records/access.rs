@@ -37,6 +37,8 @@ pub const SECRETS_KEPT: &str = "/secrets-kept/";
 pub const ASK: &str = "/ask/";
 /// A range: one [`Connected`] for each client of that node. Not for users' keys.
 pub const ASK_CALLERS: &str = "/ask/callers";
+/// A range: the number of keys. Only for administrators.
+pub const ASK_KEY_COUNT: &str = "/ask/key-count";
 /// A range: the node's `NodeSecrets`. Only for a join token.
 pub const ASK_SECRETS: &str = "/ask/secrets";
 /// A range, with an image's number after it: what the caller may do with that image, as [`MayOpen`].
@@ -45,7 +47,9 @@ pub const ASK_IMAGE: &str = "/ask/image/";
 pub const ASK_EDIT: &str = "/ask/edit";
 
 /// Keys of one cluster.
-pub const KEYS_MAX: usize = 1024;
+pub const KEYS_MAX: usize = 16_384;
+/// Keys whose usage fits into one record or reply. A cluster with more needs `Feature::ManyKeys`.
+pub const FEW_KEYS_MAX: usize = 1024;
 /// Secrets of one key that hold side by side.
 pub const KEY_SECRETS_MAX: usize = 4;
 /// Pools and patterns of one key.

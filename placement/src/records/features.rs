@@ -80,6 +80,8 @@ features! {
     /// An older node sends a whole snapshot for each change of a subscription, and takes few prefixes.
     Differences = Row::announced("differences", "differences of subscriptions", Release(0, 12), WhenDown::Ignored)
         .with_hello_bit(FLAG_DIFFERENCES),
+    /// An older node publishes and reports the usage of all keys in one value, and would stop enforcing quotas.
+    ManyKeys = Row::announced("many_keys", "clusters with more than 1,024 keys", Release(0, 12), WhenDown::AsRegistered),
 }
 
 /// The major and minor number of a version.

@@ -4,14 +4,15 @@
 //! |---|---|---|
 //! | `/quotas/keys/NAME`, `/quotas/pools/ID` | [`QuotaRecord`] | the commands that create and change keys and pools |
 //! | `/usage/NODE` | [`NodeUsage`] | that node, under its lease |
+//! | `/usage/NODE/shard-N` | [`UsageShard`], in a cluster with many keys | the same |
 //! | `/over-quota/NODE` | the file systems and stores that it gives no more space | the same |
 
 use super::map::Limits;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use wire::PoolId;
 use wire::access::{Right, Rights};
+use wire::{NodeId, PoolId};
 
 /// Prefix of all [`QuotaRecord`] keys.
 pub const QUOTAS: &str = "/quotas/";
@@ -97,7 +98,7 @@ pub struct QuotaRecord {
 pub struct NodeUsage {
     /// How many PGs it has counted, as their primary.
     pub pgs: usize,
-    /// The stored bytes in those PGs, by key.
+    /// The stored bytes in those PGs, by key. In a cluster with many keys they are in the shards instead.
     pub keys: BTreeMap<String, u64>,
     /// The same by pool.
     pub pools: BTreeMap<PoolId, u64>,
@@ -115,5 +116,38 @@ impl NodeUsage {
             Account::Pool(pool) => self.pools.get(pool),
         };
         bytes.copied().unwrap_or(0)
+    }
+}
+
+/// The number of shards among which the tenants' keys are divided.
+pub const USAGE_SHARDS: usize = 32;
+
+/// What the keys of one shard store in the PGs that a node leads. Their names are left out, since every node has them: with those,
+/// the shards of 50 nodes would fill the memory for ephemeral keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct UsageShard {
+    /// The sum of the CRCs of the keys' names. A shard is ignored unless its reader has the same keys.
+    pub names: u64,
+    /// The blocks of each key, in the order of their names.
+    pub blocks: Vec<u64>,
+}
+
+impl UsageShard {
+    const INFIX: &str = "/shard-";
+
+    /// The shard that has a tenant's key.
+    pub fn index_of(name: &str) -> usize {
+        wire::block_crc(name.as_bytes()) as usize % USAGE_SHARDS
+    }
+
+    /// The key of a node's shard.
+    pub fn key(node: NodeId, index: usize) -> String {
+        format!("{USAGE}{:010}{}{index:02}", node.0, Self::INFIX)
+    }
+
+    /// The inverse of [`UsageShard::key`].
+    pub fn parse_key(key: &str) -> Option<(NodeId, usize)> {
+        let (node, index) = key.strip_prefix(USAGE)?.split_once(Self::INFIX)?;
+        Some((node.parse().ok()?, index.parse().ok().filter(|index| *index < USAGE_SHARDS)?))
     }
 }

@@ -16,7 +16,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, Sleep, sleep};
-use volume_client::{ClientConfig, Hub, Protocol, WaitMode};
+use volume_client::{ClientConfig, Hub, Protocol, VolumeRef, WaitMode};
 use wire::ImageId;
 
 /// How often idle images are closed, and reservations are checked for renewal.
@@ -79,6 +79,10 @@ impl ThreadState {
 
     pub(crate) async fn finish_deferred(&self) {
         self.deferred_running.closed().await;
+    }
+
+    pub(crate) fn has_leader(&self, image: ImageId) -> bool {
+        self.hub.borrow().catalog().leader_address(VolumeRef::live(image)).is_some()
     }
 
     /// The name of a store, unless it is unknown or stopped.

@@ -61,6 +61,11 @@ impl Store {
         self.thread().name_if_running(self.state.image_id)
     }
 
+    /// Whether the metadata names a leader. A call to an idle store gets it one.
+    pub fn has_leader(&self) -> bool {
+        self.thread().has_leader(self.state.image_id)
+    }
+
     pub(crate) fn thread(&self) -> &ThreadState {
         &self.state.thread
     }

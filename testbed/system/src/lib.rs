@@ -16,6 +16,7 @@ pub mod hosts;
 pub mod kept_demo;
 pub mod losing;
 pub mod many_images;
+pub mod many_keys;
 pub mod moving;
 pub mod nbd;
 mod pace;

@@ -43,6 +43,8 @@ pub struct Catalog {
     pub(crate) losses: KnownLosses,
     pub(crate) loss_updates: u64,
     volumes: Option<Rc<[VolumeInfo]>>,
+    /// The index of each image in `volumes`.
+    positions: BTreeMap<ImageId, usize>,
 }
 
 /// A record that this release cannot read counts as absent.
@@ -121,6 +123,7 @@ impl Catalog {
             };
             volumes.push(VolumeInfo { image, name: name.clone(), options });
         }
+        self.positions = volumes.iter().enumerate().map(|(index, volume)| (volume.image, index)).collect();
         self.volumes = Some(volumes.into());
     }
 
@@ -130,7 +133,7 @@ impl Catalog {
     }
 
     pub fn find(&self, image: ImageId) -> Option<&VolumeInfo> {
-        self.volumes()?.iter().find(|volume| volume.image == image)
+        self.volumes()?.get(*self.positions.get(&image)?)
     }
 
     /// Whether the cluster has answered, and does not list this volume.
@@ -147,7 +150,7 @@ impl Catalog {
         self.generations.get(&image).copied()
     }
 
-    pub(crate) fn leader_address(&self, volume: VolumeRef) -> Option<SocketAddr> {
+    pub fn leader_address(&self, volume: VolumeRef) -> Option<SocketAddr> {
         self.leader(volume).map(|leader| leader.address)
     }
 

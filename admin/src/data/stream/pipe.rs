@@ -132,7 +132,7 @@ fn watch_room(contact: Contact, pools: ImagePools, stop: Stop) -> Result<Periodi
 }
 
 fn is_backfillfull(cluster: &mut Cluster, pools: ImagePools) -> Result<bool, Error> {
-    let keys = cluster.keys(&reads_map())?;
+    let keys = cluster.keys(&crate::state::without_images(reads_map()))?;
     let view = &keys.view()?;
     let reports = NodeReports::of(&keys)?;
 

@@ -28,7 +28,7 @@ const ROUNDS_MAX: usize = 3;
 
 /// The staging image of an unfinished move.
 pub fn staging_of(cluster: &mut Cluster, source: ImageId) -> Result<Option<Image>, Error> {
-    for options in cluster.list::<ImageOptions>(layers::OPTIONS)? {
+    for options in cluster.list::<ImageOptions>(&meta::selection::ImageSet::Busy.in_table(layers::OPTIONS))? {
         if options.staging.is_some_and(|staging| staging.source == source) {
             return Ok(Some(cluster.image_by_id(options.image)?));
         }

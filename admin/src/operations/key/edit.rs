@@ -1,6 +1,6 @@
 //! `key edit`, which changes only what it names.
 
-use super::rights::{effects, read_keys, role_parser};
+use super::rights::{effects, read_key, role_parser};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -8,7 +8,7 @@ use crate::operations::quota_settings::QuotaSettings;
 use crate::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done};
 use crate::plan::Plan;
 use clap::Args;
-use meta::txn::access::{self, AccessRefusal, find_key, reads_keys};
+use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
 use meta::txn::{AdminError, Keys, quotas, some_of};
 use placement::access::key_of;
 use placement::quotas::Account;
@@ -191,7 +191,7 @@ impl Operation for Edit {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let name = &self.name;
-        let keys = read_keys(cluster)?;
+        let keys = read_key(cluster, &self.name)?;
         let before = find_key(&keys, name)?.rights;
 
         let what = format!("edit key {name}");
@@ -228,7 +228,7 @@ impl Operation for Edit {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, change: RightsChange) -> ApplyResult<Self> {
-        cluster.apply("the key", &reads_keys(), |keys| self.txn(keys, &change))?;
+        cluster.apply("the key", &reads_key(&self.name), |keys| self.txn(keys, &change))?;
         let text = format!("key {}: {}", self.name, change.after);
         done(self.quotas.lines().fold(text, |text, line| format!("{text}; {line}")))
     }

@@ -10,7 +10,7 @@ use crate::plan::{Effect, Plan, warning};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::Keys;
-use meta::txn::access::{self, find_key, reads_keys};
+use meta::txn::access::{self, find_key, reads_key};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use wire::access::{KeyRole, Rights};
@@ -18,10 +18,10 @@ use wire::access::{KeyRole, Rights};
 /// The most gains that a warning names.
 const GAINS_MAX: usize = 8;
 
-/// Reads what the transactions on keys need, and refuses a caller who may not see it.
-pub fn read_keys(cluster: &mut Cluster) -> Result<Keys, Error> {
+/// Reads what the transactions on a key need, and refuses a caller who may not see it.
+pub fn read_key(cluster: &mut Cluster, name: &str) -> Result<Keys, Error> {
     check_administrator(cluster)?;
-    cluster.keys(&reads_keys())
+    cluster.keys(&reads_key(name))
 }
 
 pub(super) fn role_parser() -> impl TypedValueParser<Value = KeyRole> {
@@ -127,7 +127,7 @@ impl Operation for Set {
         // A request that has lost its fields would give a user everything.
         require(!self.rights.is_empty(), "replace a key's rights", "give some, or a role")?;
 
-        let keys = read_keys(cluster)?;
+        let keys = read_key(cluster, &self.name)?;
         let name = &self.name;
         let before = find_key(&keys, name)?.rights;
         let rights = Rights { suspended: before.suspended, ..self.rights.to_rights(before.role) };
@@ -148,7 +148,7 @@ impl Operation for Set {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, rights: Rights) -> ApplyResult<Self> {
-        let record = cluster.change("the key", &reads_keys(), |keys| {
+        let record = cluster.change("the key", &reads_key(&self.name), |keys| {
             // The key may have been suspended while the plan waited for its confirmation.
             let suspended = find_key(keys, &self.name)?.rights.suspended;
             access::set_rights(keys, &self.name, &Rights { suspended, ..rights.clone() })

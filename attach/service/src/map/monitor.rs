@@ -1,25 +1,40 @@
-//! A thread of `drystone map watch` that never waits for the cluster or a device: it follows the sizes of images, and publishes the
+//! A thread of `drystone map watch` that never waits for the cluster or a device: it follows the sizes of mapped images, and publishes the
 //! metrics of ublk devices for `drystone attach`.
 
 use crate::Error;
 use crate::device::Backend;
 use crate::record::Store;
 use admin::cluster::service_addresses;
-use drystone::{AdminDone, Change, Client, Options};
+use drystone::{AdminDone, AdminTicket, Change, Client, Options};
 use placement::{Image, ImageState, key};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::Deadline;
 use support_os::process::spawn_thread;
+use wire::ImageId;
 
 /// How often metrics are published.
 const TURN: Duration = Duration::from_millis(250);
 
-/// The cluster's images, by their keys.
+#[derive(Default)]
+struct Followed {
+    /// The images that devices use.
+    wanted: BTreeSet<ImageId>,
+    /// Their records, by their keys.
+    images: BTreeMap<String, Image>,
+}
+
 #[derive(Clone, Default)]
-pub struct Monitor(Arc<Mutex<BTreeMap<String, Image>>>);
+pub struct Monitor(Arc<Mutex<Followed>>);
+
+/// A client, and the images that it watches.
+struct Watcher {
+    client: Client,
+    watched: BTreeSet<ImageId>,
+    ticket: Option<AdminTicket>,
+}
 
 impl Monitor {
     /// Starts the thread, for this cluster or else that of the service. It ends with `stop`.
@@ -29,7 +44,7 @@ impl Monitor {
         spawn_thread("monitor", move || {
             let (mut client, mut published) = (None, Vec::new());
             while !stop.is_requested() {
-                client = client.or_else(|| watch(&cluster.clone().or_else(|| store.service_cluster())?));
+                client = client.or_else(|| connect(&cluster.clone().or_else(|| store.service_cluster())?));
                 client = client.and_then(|client| own.follow(client));
                 if client.is_none() {
                     std::thread::park_timeout(TURN);
@@ -43,21 +58,43 @@ impl Monitor {
         Ok(monitor)
     }
 
+    fn followed(&self) -> MutexGuard<'_, Followed> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Follows these images from the next turn on, and no others.
+    pub fn set_images(&self, images: BTreeSet<ImageId>) {
+        self.followed().wanted = images;
+    }
+
     /// The size of the image that a device is.
     pub fn size_bytes(&self, backend: &Backend) -> Option<u64> {
-        let images = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let image =
-            images.values().find(|image| backend.is_of(image.id) && image.state() == ImageState::Ready);
-        image.map(|image| image.disk_bytes())
+        let followed = self.followed();
+        let image = followed.images.get(&key::image(backend.image()?))?;
+        (image.state() == ImageState::Ready).then(|| image.disk_bytes())
     }
 
     /// Takes changes for one turn, and returns the client unless it has failed or is rejected.
-    fn follow(&self, mut client: Client) -> Option<Client> {
+    fn follow(&self, mut watcher: Watcher) -> Option<Watcher> {
+        let Watcher { client, watched, ticket } = &mut watcher;
+        let wanted = self.followed().wanted.clone();
+        if wanted != *watched {
+            let keys = Vec::from_iter(wanted.iter().map(|image| key::image(*image)));
+            *ticket = Some(client.watch(&Vec::from_iter(keys.iter().map(String::as_str))));
+            *watched = wanted;
+            // A new watch tells of no removal before it.
+            self.followed().images.clear();
+        }
+
         let turn = Deadline::after(TURN);
         while !turn.passed() {
             client.poll(Some(turn.remaining())).ok()?;
-            while let Some(AdminDone::Watch { changes, .. }) = client.next_admin() {
-                let mut images = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            while let Some(AdminDone::Watch { ticket: of_watch, changes, .. }) = client.next_admin() {
+                if Some(of_watch) != *ticket {
+                    continue;
+                }
+
+                let images = &mut self.followed().images;
                 for change in changes {
                     match change {
                         Change::Put(item) => {
@@ -70,18 +107,17 @@ impl Monitor {
         }
 
         if client.rejection().is_some() {
-            // The next client's watch begins with all images of the new metadata.
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+            // The next client's watch begins with the records of the new metadata.
+            self.followed().images.clear();
             return None;
         }
-        Some(client)
+        Some(watcher)
     }
 }
 
-fn watch(cluster: &str) -> Option<Client> {
+fn connect(cluster: &str) -> Option<Watcher> {
     let addresses = service_addresses(cluster).ok()?;
     let mut client = Client::new(&addresses.current(), Options::default()).ok()?;
     client.follow(&addresses);
-    client.watch(&[key::IMAGES]);
-    Some(client)
+    Some(Watcher { client, watched: BTreeSet::new(), ticket: None })
 }

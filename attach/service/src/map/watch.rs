@@ -156,6 +156,8 @@ impl Watch<'_> {
     fn look(&mut self) {
         let running = self.store.all_running();
         self.devices.retain(|backend, _| running.iter().any(|(found, _)| found == backend));
+        let of_nbd = running.iter().filter(|(_, record)| record.driver == Driver::Nbd);
+        self.monitor.set_images(of_nbd.filter_map(|(backend, _)| backend.image()).collect());
         if running.iter().all(|(_, record)| record.driver != Driver::Nbd) {
             return;
         }

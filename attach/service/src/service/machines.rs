@@ -1,6 +1,8 @@
 //! Sockets at which virtual machines reach images by vhost-user-blk: one for each image, in a folder. QEMU names no image there, so
 //! the socket's name does. Of snapshots, which may be thousands, only the protected ones have a socket.
 
+mod offered;
+
 use super::socket::Claimed;
 use super::tokens::TokenFiles;
 use crate::record::escaped;
@@ -9,6 +11,7 @@ use attach_devices::vhost::{self, DiskOptions};
 use attach_devices::{IoThreads, OpenImage};
 use attach_nbd::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User};
 use drystone::{AdminDone, Change, Client, Hosting, NodeAddresses, OpenMode, Options};
+use offered::Offered;
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -92,11 +95,12 @@ pub struct Setup {
 }
 
 impl Machines {
-    /// Begins to listen.
-    pub fn start(dir: PathBuf, setup: Setup) -> Result<Self, Error> {
+    /// Begins to listen, for the images that a file names or else for all.
+    pub fn start(dir: PathBuf, images: Option<PathBuf>, setup: Setup) -> Result<Self, Error> {
+        let offered = Offered::new(images)?;
         let stop = setup.stop.clone();
         let thread = spawn_thread("machines", move || {
-            if let Err(error) = setup.listen(&dir) {
+            if let Err(error) = setup.listen(&dir, offered) {
                 tracing::error!("virtual machines cannot use vhost-user any more: {error}");
             }
         })?;
@@ -115,19 +119,20 @@ impl Machines {
 }
 
 impl Setup {
-    fn listen(&self, dir: &Path) -> Result<(), Error> {
+    fn listen(&self, dir: &Path, mut offered: Offered) -> Result<(), Error> {
         let failed = |error: drystone::CoreError| Error::Admin(admin::Error::Client(error.to_string()));
         let mut client =
             Client::hosted(&self.addresses.current(), Options::default(), self.hosting).map_err(failed)?;
         client.follow(&self.addresses);
-        client.watch(&[key::IMAGES, layers::SNAPSHOTS]);
         let mut image_sockets: BTreeMap<String, ImageSocket> = BTreeMap::new();
         let mut protected: BTreeMap<String, Snapshot> = BTreeMap::new();
         let mut names = BTreeMap::new();
         while !self.stop.load(Ordering::Relaxed) {
+            offered.update_watch(&mut client);
             while client.poll(None).map_err(failed)? > 0 {}
             while let Some(done) = client.next_admin() {
-                if let AdminDone::Watch { changes, .. } = done {
+                if let AdminDone::Watch { ticket, changes, .. } = done {
+                    let changes = offered.on_changes(ticket, changes);
                     follow(&mut image_sockets, &mut protected, &mut names, dir, &changes);
                 }
             }

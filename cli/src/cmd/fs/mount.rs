@@ -5,7 +5,9 @@ use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
 use admin::error::doing;
-use admin::files::{MOUNT_PROGRAM, fs_image_name, strip_volume_prefix, wait_until_served};
+use admin::files::{
+    MOUNT_PROGRAM, advice_without_leader, fs_image_name, strip_volume_prefix, wait_until_served,
+};
 use admin::plan::Plan;
 use files_fuse::{
     Caching, ClientConfig, LEADER_TIMEOUT, Mount, MountOptions, MountPoint, UnmountMode, split_source,
@@ -122,7 +124,7 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
     let contact = global.contact();
     let name = strip_volume_prefix(&args.name);
     let (volume, _) = split_source(name);
-    let leader_timeout = leader_timeout(&contact, volume)?;
+    let (leader_timeout, leader_advice) = leader_wait(&contact, volume)?;
     let mount_point = MountPoint::claim(name, &args.dir).map_err(from_fuse)?;
 
     let options = MountOptions {
@@ -140,6 +142,7 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
         restart: args.restart,
         journal: args.journal,
         leader_timeout,
+        leader_advice,
     };
     let mut setup = ClientConfig::new(contact.service_addresses()?, MOUNT_PROGRAM);
     setup.transport = contact.transport.unwrap_or(setup.transport);
@@ -157,8 +160,8 @@ fn serve(context: &dyn Context, mount: &Mount) -> Result<(), Error> {
     mount.serve(&stop, announce).map_err(|ServeError(error)| error)
 }
 
-/// How long to wait for a leader. Fails if there is nothing to mount.
-fn leader_timeout(contact: &Contact, name: &str) -> Result<Duration, Error> {
+/// How long to wait for a leader, and what to say if none comes. Fails if there is nothing to mount.
+fn leader_wait(contact: &Contact, name: &str) -> Result<(Duration, String), Error> {
     let mut cluster = contact.connect()?;
     let file_system = name.split_once('@').map_or(name, |(file_system, _snapshot)| file_system);
 
@@ -171,10 +174,11 @@ fn leader_timeout(contact: &Contact, name: &str) -> Result<Duration, Error> {
         cluster.snapshot(&fs_image_name(name))?;
     }
 
+    let advice = advice_without_leader(&mut cluster, &image)?;
     match cluster.list::<Service>(SERVICES) {
-        Ok(services) if services.is_empty() => Ok(NO_SERVICE_TIMEOUT),
+        Ok(services) if services.is_empty() => Ok((NO_SERVICE_TIMEOUT, advice)),
         // A key may lack the right to list the services.
-        Ok(_) | Err(_) => Ok(LEADER_TIMEOUT),
+        Ok(_) | Err(_) => Ok((LEADER_TIMEOUT, advice)),
     }
 }
 

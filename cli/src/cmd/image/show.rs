@@ -164,11 +164,17 @@ fn text(info: &ImageInfo, name: &str) -> String {
     if info.snapshot.is_some() || !info.snapshots.is_empty() {
         let mut table = Table::new(&["SNAPSHOT", ">UNIQUE", ">REMOVAL FREES", "CLONES", "NOTES"]);
 
-        for CountedSnapshot { details: about, unique_bytes, frees_bytes, .. } in
+        for CountedSnapshot { details: about, unique_bytes, frees_bytes, sees_all_clones } in
             info.snapshot.iter().chain(&info.snapshots)
         {
             let [unique, frees] = [unique_bytes, frees_bytes].map(|bytes| or_unknown(bytes.map(ByteSize)));
-            table.row([about.spec(), unique, frees, some_of(&about.clones), about.notes().join(", ")]);
+            table.row([
+                about.spec(),
+                unique,
+                frees,
+                some_of(&about.clones),
+                about.notes(*sees_all_clones).join(", "),
+            ]);
         }
         lines.extend([String::new(), table.text()]);
     }

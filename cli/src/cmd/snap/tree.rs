@@ -36,7 +36,8 @@ pub(super) fn run(
     let roots = only.map_or_else(|| with_snapshots.collect(), |image| vec![image]);
 
     let table = Table::new(&["NAME", ">SIZE", "CREATED", "NOTES"]);
-    let mut tree = Tree { cluster, family: &family, table, drawn: BTreeSet::new() };
+    let sees_all_clones = cluster.sees_all_images()?;
+    let mut tree = Tree { cluster, family: &family, sees_all_clones, table, drawn: BTreeSet::new() };
     for root in roots {
         tree.draw(root, Default::default())?;
     }
@@ -46,6 +47,7 @@ pub(super) fn run(
 struct Tree<'a> {
     cluster: &'a mut Cluster,
     family: &'a CloneGraph,
+    sees_all_clones: bool,
     table: Table,
     drawn: BTreeSet<ImageId>,
 }
@@ -87,7 +89,7 @@ impl Tree<'_> {
         for (at, snapshot) in snapshots.iter().enumerate() {
             let [lead, indent] = branch(&indent, at + 1 == snapshots.len());
             let shown = family.snapshot_details(snapshot);
-            let mut notes = shown.notes();
+            let mut notes = shown.notes(self.sees_all_clones);
             notes.extend(rolled_back(&snapshot.lineage, snapshots.split_at(at).0));
             self.row(format!("{lead}{}", shown.spec()), snapshot.disk_bytes, snapshot.created_ms, notes);
             let clones = family.clones_of(snapshot);

@@ -214,7 +214,7 @@ impl World {
             let mut view = keys.view().unwrap();
             view.set_image_totals(self.view.image_totals());
             let reports = NodeReports::of(&keys).unwrap();
-            let usage = self.mirror.accounts.report(&self.view, None);
+            let usage = self.mirror.accounts.report(&self.view, meta::usage::KeyScope::All);
             list(&Facts {
                 view: &view,
                 roster: &self.roster,

@@ -17,6 +17,7 @@ pub(crate) struct KeyUses {
     unrecorded: BTreeMap<String, SocketAddr>,
     /// This node writes no record before then, whatever other nodes' clocks make of it.
     quiet: BTreeMap<String, Mono>,
+    prune_at: Mono,
 }
 
 impl KeyUses {
@@ -29,11 +30,17 @@ impl KeyUses {
 
     /// The next record that is due.
     pub(crate) fn plan(&mut self, mirror: &Mirror, now: Mono, wall: WallMs) -> Option<MetaRequest> {
-        while let Some((name, from)) = self.unrecorded.pop_first() {
+        if now >= self.prune_at {
+            self.prune_at = now.plus_ms(KEY_USE_EVERY_MS);
             self.quiet.retain(|_, until| now < *until);
-            let is_due = mirror.get(&use_of(&name)).and_then(parse::<KeyUse>).is_none_or(|last| {
-                last.at_ms.abs_diff(wall.0) >= KEY_USE_EVERY_MS && !self.quiet.contains_key(&name)
-            });
+        }
+
+        while let Some((name, from)) = self.unrecorded.pop_first() {
+            let is_quiet = self.quiet.get(&name).is_some_and(|until| now < *until);
+            let is_due = mirror
+                .get(&use_of(&name))
+                .and_then(parse::<KeyUse>)
+                .is_none_or(|last| last.at_ms.abs_diff(wall.0) >= KEY_USE_EVERY_MS && !is_quiet);
             if is_due {
                 let compares = vec![Compare::Exists { key: key_of(&name) }];
                 let writes = vec![put(use_of(&name), &KeyUse { at_ms: wall.0, from })];

@@ -9,9 +9,10 @@ use super::{Server, Session, selections};
 use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
 use crate::mirror::Mirror;
 use crate::view::{View, parse};
+use meta::image_order::ASK_IMAGE_SEARCH;
 use meta::rates::ASK_RATES;
 use meta::restored::record_json;
-use meta::selection::{ASK_IMAGE_TOTALS, ASK_SELECT};
+use meta::selection::{ASK_IMAGE_CHANGES, ASK_IMAGE_TOTALS, ASK_SELECT};
 use meta::txn::join::Grant;
 use meta::txn::{AdminError, edit, losses, names_pools};
 use meta::{audit, pg_count, rights};
@@ -213,21 +214,27 @@ impl Server {
     ) -> Disposition {
         let key = if let Caller::Key(key) = session.accepted.caller() { Some(&**key) } else { None };
 
-        if prefix == placement::quotas::ASK_USAGE {
-            let mut report = context.mirror.accounts.report(context.view, key);
+        if let Some(mut report) = context.mirror.accounts.answer(context.view, key, &prefix) {
             if visibility == Some(Visibility::Keyless) {
                 report.keys.clear();
             }
             return context.answer(&prefix, &report);
         }
 
-        if prefix.starts_with(ASK_SELECT) {
+        if prefix.starts_with(ASK_SELECT)
+            || prefix.starts_with(ASK_IMAGE_SEARCH)
+            || prefix == ASK_IMAGE_CHANGES
+        {
             return Disposition::Submit(read_of_revision(), Continuation::Select(prefix));
         }
 
         let is_tenant = key.is_some_and(|key| key.rights.role.is_tenant());
         if prefix == ASK_IMAGE_TOTALS && !is_tenant {
             return Disposition::Submit(read_of_revision(), Continuation::Select(prefix));
+        }
+
+        if prefix == placement::access::ASK_KEY_COUNT && visibility == Some(Visibility::Admin) {
+            return context.answer(&prefix, &context.view.access.keys().count());
         }
 
         if prefix == ASK_CALLERS {
@@ -531,8 +538,15 @@ impl Server {
             // Nothing has been done, whatever became of the read.
             (Continuation::Plan(_), ..) => Disposition::Answer(MetaReply::failed(Status::NotActive)),
             (Continuation::Select(query), MetaReply::Range { .. }, _) => match query.as_str() {
+                ASK_IMAGE_CHANGES => context.answer(&query, &context.view.image_changes()),
                 _ if lags => Disposition::Answer(selections::declined(context)),
                 ASK_IMAGE_TOTALS => context.answer(&query, &context.view.image_totals()),
+                _ if query.starts_with(ASK_IMAGE_SEARCH) => {
+                    match selections::search(context, session, &query) {
+                        Some(found) => context.answer(&query, &found),
+                        None => Disposition::Answer(selections::declined(context)),
+                    }
+                }
                 _ => Disposition::Answer(selections::answer(context, session, &query)),
             },
             (Continuation::Filter(_), ..) if lags => {

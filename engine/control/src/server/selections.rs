@@ -3,15 +3,27 @@
 use super::visibility::sees;
 use super::{RequestContext, Session};
 use consensus::bounds::{RANGE_BYTES_MAX, RANGE_ITEMS_MAX};
+use meta::image_order::{FoundImages, ImageSearch};
 use meta::problems::notable_images;
 use meta::selection::{Sight, resolve, split_query};
 use placement::key;
+use wire::access::{Caller, Right};
 use wire::control::MetaReply;
 use wire::subscription::tombstone;
 
 /// An answer without keys, as from a node that knows no selections. Its caller reads the whole tables.
 pub(super) fn declined(context: &RequestContext<'_>) -> MetaReply {
     MetaReply::Range { revision: context.mirror.revision(), items: Vec::new(), more: false }
+}
+
+/// One page of a search among the images that the peer may see; `None` for a query that cannot be read.
+pub(super) fn search(context: &RequestContext<'_>, session: &Session, query: &str) -> Option<FoundImages> {
+    let view = context.view;
+    let is_seen = |image| match session.accepted.caller() {
+        Caller::Key(key) if key.rights.role.is_tenant() => view.right(&key.rights, image) >= Right::See,
+        caller => *caller != Caller::Token,
+    };
+    Some(ImageSearch::parse(query)?.run(view, is_seen))
 }
 
 /// One page of a selection, as far as the peer may see it. The mirror must be ready.

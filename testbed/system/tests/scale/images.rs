@@ -184,6 +184,7 @@ fn fifty_thousand_images_with_a_week_of_snapshots() {
     report("of the metadata is used", 100.0 * gauge(&cluster, 0, "drystone_meta_used_ratio"), "%");
 
     report_voters(&cluster);
+    crate::console::open(&cluster);
     midnight(&cluster, &images);
     replace_leader(&mut cluster);
     restore(&mut cluster, &images);

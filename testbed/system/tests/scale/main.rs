@@ -4,7 +4,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 mod api;
+mod console;
 mod images;
+mod keys;
 mod nodes;
 mod volumes;
 

@@ -170,3 +170,68 @@ fn a_dead_node_is_shown_and_a_lost_cluster_is_said_to_be() {
     rig.cluster.fleet.signal(1, Signal::CONT).unwrap();
     wait_until("the cluster to be back", || api.get("status").status == 200);
 }
+
+#[test]
+fn a_node_finds_the_pages_of_the_images_in_every_order() {
+    let rig = ApiRig::closed(1);
+    let api = rig.admin();
+    rig.ok("pool create q --pgs 4 --copies 1");
+    rig.ok("fs create home --pool p");
+    for (name, pool, size) in [("c", "p", 2), ("A", "q", 1), ("e", "p", 1), ("b", "q", 3), ("d", "p", 2)] {
+        api.post("image/create", json!({"name": name, "pool": pool, "size": size << 20})).ok();
+    }
+    for line in ["snap create e@s", "image label b tier=Gold", "trash move d"] {
+        rig.ok(line);
+    }
+
+    let all = rig.json("image ls --all");
+    for field in ["name", "id", "pool_name", "disk_bytes", "created_ms", "snapshot_count", "state"] {
+        let mut images = all.as_array().unwrap().clone();
+        images.sort_by_key(|it| {
+            (it[field].as_u64(), it[field].as_str().map(str::to_owned), it["name"].to_string())
+        });
+
+        for sort in [field.to_owned(), format!("-{field}")] {
+            let (mut names, mut after) = (Vec::new(), Some(String::new()));
+            while let Some(place) = after {
+                let page = api.get(&format!("images?all=true&no_users=true&limit=2&sort={sort}{place}")).ok();
+                assert_eq!(page["total"], 5);
+                names.extend(page["items"].as_array().unwrap().iter().map(|it| it["name"].clone()));
+                after = page["next"].as_str().map(|next| format!("&after={next}"));
+            }
+            assert_eq!(names, Vec::from_iter(images.iter().map(|it| it["name"].clone())), "{sort}");
+            images.reverse();
+        }
+    }
+    assert_eq!(api.listed("images?search=r%3Dgo", "name"), ["b"]);
+    assert_eq!(api.listed("images?pool=p", "name"), ["c", "e"]);
+    assert_eq!(api.listed(&format!("usage?ids={},999", all[2]["id"]), "name"), ["e"]);
+    api.get("usage?ids=x").refuses(400, "invalid", "ids");
+
+    // No view of the console reads the record of an image that it does not show: one that cannot be decoded is in nobody's way.
+    let key = drystone::KeySource::file(&rig.secret);
+    let contact = admin::cluster::Contact {
+        cluster: Some(rig.cluster.fleet.cluster_flag()),
+        key,
+        ..Default::default()
+    };
+    let damaged = meta::txn::put(placement::key::image(wire::ImageId(900)), &"damaged").unwrap();
+    contact.connect().unwrap().txn(Vec::new(), vec![damaged]).unwrap();
+    api.post("image/create", json!({"name": "f", "pool": "p", "size": 4096})).ok();
+    for route in
+        ["images", "status", "tasks", "pools", "trash", "file-systems", "explain?subject=pg", "usage?ids=3"]
+    {
+        api.get(route).ok();
+    }
+
+    for name in ["amy", "bob", "bea"] {
+        rig.ok(&format!("key create {name} --image {name}*"));
+    }
+    let tenants = |query: &str| {
+        let keys = api.get(&format!("usage/tenants?{query}")).ok()["keys"].clone();
+        Vec::from_iter(keys.as_array().unwrap().iter().map(|key| key["name"].as_str().unwrap().to_owned()))
+    };
+    assert_eq!(tenants("keys=bob,amy"), ["amy", "bob"]);
+    assert_eq!(tenants("search=B&largest=1"), ["bea"]);
+    assert!(tenants("largest=0").is_empty());
+}

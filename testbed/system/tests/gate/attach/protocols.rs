@@ -248,6 +248,57 @@ fn disks_with_long_names_get_sockets_and_can_get_serial_numbers_of_their_own() {
 }
 
 #[test]
+fn only_the_listed_images_get_sockets_for_vhost_user() {
+    let cluster = TestCluster::with_image(1, MIB);
+    let dir = testbed_system::temp_dir();
+    let list = dir.path().join("images");
+    let offer = |names: &str| {
+        std::fs::write(dir.path().join("next"), names).unwrap();
+        std::fs::rename(dir.path().join("next"), &list).unwrap();
+    };
+    let flags =
+        [format!("--vhost-user={}", dir.path().display()), format!("--vhost-user-images={}", list.display())];
+    assert!(
+        cluster
+            .fails(&[
+                "attach",
+                "--socket",
+                dir.path().join("nbd.sock").to_str().unwrap(),
+                &flags[0],
+                &flags[1]
+            ])
+            .contains("read the images")
+    );
+
+    offer("i\nlater\n");
+    let socket = dir.path().join("nbd.sock");
+    let child = testbed_system::nbd::spawn(&cluster, &socket, &[&flags[0], &flags[1]]);
+    let folder = dir.path().to_owned();
+    let wait_for = |expected: [bool; 4]| {
+        let exists = |name: &str| folder.join(format!("{name}.sock")).exists();
+        testbed_system::wait_until("the sockets", || ["i", "i2", "later", "later@s"].map(exists) == expected);
+    };
+    create(&cluster, "i2", "1MiB");
+    create(&cluster, "later", "1MiB");
+    cluster.run("snap create later@s");
+    cluster.run("snap protect later@s");
+    wait_for([true, false, true, true]);
+
+    offer("i2\nlater");
+    wait_for([false, true, true, true]);
+    cluster.run("image rename i2 other");
+    wait_for([false, false, true, true]);
+    offer("");
+    wait_for([false; 4]);
+
+    offer("i");
+    let served = Attached { dir, socket, child };
+    let (mut front, connection) = machine(&served, "i");
+    front.submit(0, 0, Some(1));
+    assert!(answer(&mut front, &connection).1.is_some());
+}
+
+#[test]
 fn flags_for_vhost_user_suit_the_version_of_qemu_and_any_number_of_processors() {
     let show = |flags: &[&str]| {
         let mut show = Command::new(binary());

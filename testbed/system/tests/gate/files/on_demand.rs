@@ -1,9 +1,14 @@
 //! File systems beyond the services' warm leaders.
 
 use admin::health::{ClusterStatus, Health};
+use meta::txn::put;
+use placement::{Node, key};
+use serde_json::json;
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::{LIMIT, TestCluster, pattern};
+use wire::NodeId;
+use wire::control::{MetaRequest, Write};
 
 const REMOVED_FILES: usize = 16;
 /// A larger write would go directly to the nodes, under a client's lease that outlasts the test.
@@ -50,4 +55,58 @@ fn an_idle_file_system_is_led_on_first_use_and_let_go_again() {
     assert!(snapshot.status.success() && snapshot.stderr.is_empty(), "{snapshot:?}");
     assert_eq!(User::keyless(&rig, "claim").get("file").unwrap(), b"text");
     assert!(rig.cluster.data("fs info home")["leader"].is_string());
+}
+
+#[test]
+fn all_volumes_are_led_while_an_older_node_is_in_the_cluster() {
+    const LEASE: u64 = 0x01d;
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    cluster.run("fs create home");
+    cluster.run("s3 create main");
+    let mut rig = Rig::unstarted(cluster, None, 1);
+    rig.services[0].flags = ["--warm-leaders=0", "--idle-after=1s", "--s3=none"].map(str::to_owned).to_vec();
+    rig.start_service(0);
+
+    let mut admin = rig.cluster.admin();
+    let wait_for_all_led = |are_led: bool| {
+        let (led, idle) = (usize::from(are_led), usize::from(!are_led));
+        let has_counts = |ClusterStatus { files, .. }: &ClusterStatus| {
+            (files.served, files.stores_served, files.idle, files.stores_idle) == (led, led, idle, idle)
+        };
+        ClusterStatus::wait_for(&mut rig.cluster.admin(), "the leaders", LIMIT, has_counts).unwrap();
+    };
+    wait_for_all_led(false);
+
+    // The records of a node without disks that announces no feature. Its addresses are those of the real node.
+    let id = NodeId(9);
+    let real: Node = admin.list(key::NODES).unwrap().remove(0);
+    let older = Node { id, host: "older".into(), version: "0.11.0".into(), disks: Vec::new(), ..real };
+    let live = Write::Put {
+        key: key::live(id),
+        value: json!({"session": wire::SessionId(LEASE)}).to_string(),
+        lease: Some(LEASE),
+    };
+    admin.attempt(MetaRequest::LeaseKeep { lease: LEASE, ttl_ms: 600_000 }).unwrap();
+    admin.txn(Vec::new(), vec![put(key::node(id), &older).unwrap(), live]).unwrap();
+    wait_for_all_led(true);
+
+    admin.txn(Vec::new(), [key::node(id), key::live(id)].map(|key| Write::Delete { key }).to_vec()).unwrap();
+    wait_for_all_led(false);
+}
+
+#[test]
+fn the_advice_for_a_mount_names_a_pool_that_is_down() {
+    let mut cluster = TestCluster::start(3);
+    cluster.run("pool create p --copies 1 --pgs 16");
+    cluster.wait_clean();
+    cluster.run("fs create home");
+
+    let advice = |cluster: &TestCluster| {
+        let mut admin = cluster.admin();
+        let home = admin.file_system("home").unwrap();
+        admin::files::advice_without_leader(&mut admin, &home).unwrap()
+    };
+    assert!(advice(&cluster).contains("drystone-serve"));
+    cluster.fleet.kill(2).unwrap();
+    testbed_system::wait_until("the advice", || advice(&cluster).contains("parts of its pool p are down"));
 }

@@ -11,4 +11,5 @@ mod failover;
 mod habits;
 mod http;
 mod http_bad_input;
+mod on_demand;
 mod temporary_keys;

@@ -268,3 +268,53 @@ fn an_open_cluster_shows_the_usage_of_its_pools_with_and_without_a_quota() {
     wait_until("the node to publish", || !cluster.admin().range("/usage/").unwrap().is_empty());
     wait_until("the count", is_counted);
 }
+
+#[test]
+fn quotas_hold_among_more_keys_than_one_record_of_usage_takes() {
+    const OTHERS: usize = placement::access::FEW_KEYS_MAX + 100;
+    let tenants = Tenants::start(3, "--copies 1");
+    tenants.ok("bob", "image create bob-vm --size 1T");
+    let mut bob = Prober::new(&tenants, "bob", "bob-vm");
+    assert!((0..24).all(|_| bob.has_room()));
+
+    let mut admin = tenants.admin("root");
+    testbed_system::many_keys::add(&mut admin, 0..OTHERS);
+    let file = tenants.file("zoe");
+    tenants.ok("root", &format!("key create zoe --image zoe* --quota 1M --output {}", file.display()));
+    tenants.ok("zoe", "image create zoe-vm --size 1T");
+
+    // Each node leads a third of these blocks, and so needs the others' parts.
+    let mut zoe = Prober::new(&tenants, "zoe", "zoe-vm");
+    let mut written = 0;
+    while written < 256 && zoe.has_room() {
+        written += 1;
+    }
+    assert_eq!(written, 256);
+    wait_until("the count of all keys", || {
+        let UsageReport { complete, keys, .. } = tenants.report("root");
+        let bytes = |name| keys.iter().find(|key| key.name == name).map(|key| key.used.bytes);
+        complete && (keys.len(), bytes("bob"), bytes("zoe")) == (OTHERS + 3, Some(24 * BLOCK), Some(MIB))
+    });
+    zoe.wait_for(false);
+    assert!(bob.has_room());
+    assert_says(&tenants.ok("root", "explain full"), "key zoe has reached its quota");
+
+    let published = admin.range(placement::quotas::USAGE).unwrap();
+    assert!(published.iter().all(|item| !item.value.contains("bob")), "{published:?}");
+    let for_older: UsageReport = admin.value(placement::quotas::ASK_USAGE).unwrap().unwrap();
+    assert!(!for_older.complete);
+}
+
+#[test]
+fn a_tenant_is_not_misled_about_what_it_cannot_see() {
+    let tenants = Tenants::single();
+    tenants.ok("anna", "image create anna-vm --size 1M; snap create anna-vm@s");
+    tenants.ok("root", "image clone anna-vm@s bob-vm; snap rm anna-vm@s --yes");
+
+    for listing in ["snap ls anna-vm", "image info anna-vm"] {
+        let printed = tenants.ok("anna", listing);
+        assert!(printed.contains("hidden") && !printed.contains("being removed"), "{printed}");
+    }
+    assert_says(&tenants.ok("bob", "image ls"), "a snapshot that this key may not read");
+    assert_says(&tenants.ok("root", "image ls"), "anna-vm@s (hidden)");
+}

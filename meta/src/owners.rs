@@ -1,0 +1,126 @@
+//! Finds the keys that own an image, without trying every key.
+
+use placement::quotas::ownership;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::access::{Right, Rights};
+
+/// Stands for all pools. No pool has this name.
+const ANY_POOL: &str = "";
+
+/// The tenants' keys, indexed by their pools and by what their patterns begin with. Only the keys whose patterns begin with a
+/// wildcard are tried for every image of their pools.
+#[derive(Debug, Default)]
+pub struct OwnerIndex {
+    /// The `ownership` of each key.
+    rights: BTreeMap<String, Rights>,
+    /// By pool and by the text before a pattern's first wildcard. No set is empty.
+    candidates: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
+}
+
+/// The pools and the beginnings of names under which a key is indexed.
+fn places(own: &Rights) -> Vec<(&str, &str)> {
+    let mut beginnings = Vec::from_iter(own.images.iter().filter_map(|it| it.split(['*', '?']).next()));
+    if beginnings.is_empty() {
+        beginnings.push("");
+    }
+
+    let pools = own.pools.iter().map(String::as_str).chain(own.pools.is_empty().then_some(ANY_POOL));
+    pools.flat_map(|pool| beginnings.iter().map(move |beginning| (pool, *beginning))).collect()
+}
+
+impl OwnerIndex {
+    /// Follows a change of a key, and returns whether it owns other images now. `None` is its removal.
+    pub fn set(&mut self, name: &str, rights: Option<&Rights>) -> bool {
+        let new = rights.and_then(ownership);
+        if self.rights.get(name) == new.as_ref() {
+            return false;
+        }
+
+        let old = self.rights.remove(name);
+        for (pool, beginning) in old.iter().flat_map(places) {
+            self.unlink(pool, beginning, name);
+        }
+        for (pool, beginning) in new.iter().flat_map(places) {
+            let of_pool = self.candidates.entry(pool.to_owned()).or_default();
+            of_pool.entry(beginning.to_owned()).or_default().insert(name.to_owned());
+        }
+        self.rights.extend(new.map(|new| (name.to_owned(), new)));
+        true
+    }
+
+    fn unlink(&mut self, pool: &str, beginning: &str, name: &str) {
+        let Some(of_pool) = self.candidates.get_mut(pool) else { return };
+        let Some(keys) = of_pool.get_mut(beginning) else { return };
+
+        keys.remove(name);
+        if keys.is_empty() {
+            of_pool.remove(beginning);
+        }
+        if of_pool.is_empty() {
+            self.candidates.remove(pool);
+        }
+    }
+
+    /// The names of all tenants' keys, sorted.
+    pub fn names(&self) -> impl ExactSizeIterator<Item = &String> {
+        self.rights.keys()
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        self.rights.contains_key(name)
+    }
+
+    /// The keys that have to be tried for an image.
+    pub(crate) fn candidates(&self, pool: &str, image: &str) -> BTreeSet<&String> {
+        let beginnings = (0..=image.len()).filter_map(|len| image.get(..len));
+        let pools = [ANY_POOL, pool].into_iter().filter_map(|pool| self.candidates.get(pool));
+        pools.flat_map(|of_pool| beginnings.clone().filter_map(|it| of_pool.get(it))).flatten().collect()
+    }
+
+    /// Whether a key owns an image.
+    pub(crate) fn owns(&self, key: &str, pool: &str, image: &str) -> bool {
+        self.rights.get(key).is_some_and(|own| own.to_image(pool, image) == Right::Write)
+    }
+
+    /// The keys that own an image, sorted.
+    pub fn owners(&self, pool: &str, image: &str) -> impl Iterator<Item = &String> {
+        self.candidates(pool, image).into_iter().filter(move |key| self.owns(key, pool, image))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use placement::quotas::owns;
+
+    #[test]
+    fn the_index_finds_what_trying_every_key_does() {
+        let pools: [&[&str]; 3] = [&[], &["p"], &["p", "q"]];
+        let patterns: [&[&str]; 8] =
+            [&[], &["*"], &["vm*", "vm1*"], &["v?1"], &["vm1"], &["*1"], &["fs/*"], &["vü*", "s3/a"]];
+        let texts = |all: &[&str]| all.iter().map(|text| (*text).to_owned()).collect();
+        let all = Vec::from_iter(pools.iter().flat_map(|pools| {
+            patterns.map(|images| Rights { pools: texts(pools), images: texts(images), ..Rights::default() })
+        }));
+
+        let mut index = OwnerIndex::default();
+        for shift in 0..3 {
+            let names = (0..all.len()).map(|number| format!("k{number:02}"));
+            let keys = Vec::from_iter(names.zip(all.iter().cycle().skip(shift)));
+            assert!(keys.iter().all(|(name, rights)| index.set(name, Some(rights))));
+
+            for pool in ["p", "q", "r"] {
+                for image in ["vm1", "vm12", "vü1", "v", "fs/vm1", "s3/a", "x"] {
+                    let expected = keys.iter().filter(|(_, it)| owns(it, pool, image)).map(|(name, _)| name);
+                    assert!(index.owners(pool, image).eq(expected), "{pool} {image}");
+                }
+            }
+        }
+
+        assert!(index.candidates("r", "x").len() < patterns.len());
+        for number in 0..all.len() {
+            index.set(&format!("k{number:02}"), None);
+        }
+        assert!(index.candidates.is_empty());
+    }
+}
