@@ -195,6 +195,7 @@ fn fifty_thousand_images_with_a_week_of_snapshots() {
 
     report_voters(&cluster);
     let memory = report_memory(&cluster, "with all images");
+    crate::console::open(&cluster);
     midnight(&cluster, &images);
     report_memory(&cluster, "after their snapshots");
     replace_leader(&mut cluster);
