@@ -7,7 +7,7 @@ pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
 pub use crate::rights::ImageName;
 pub use crate::stalls::{DeviceWork, StallReport};
-pub use engine_store::{Cuts, DamagedPart, generation};
+pub use engine_store::{Cuts, DamagedPart, JournalRequest, generation};
 
 use crate::config::SliceConfig;
 use crate::load::CoreLoad;
@@ -270,6 +270,13 @@ pub enum ToData {
         /// What may go.
         scope: OrphanScope,
     },
+    /// Passes on `ToControl::KeepJournal`.
+    KeepJournal {
+        /// The slice.
+        slice: SliceId,
+        /// What its store is to keep.
+        request: Arc<JournalRequest>,
+    },
     /// Metadata was restored: say what a slice holds. Answered with `SliceInventory`, unless the slice does not serve.
     TakeInventory {
         /// The slice.
@@ -529,6 +536,13 @@ pub enum ToControl {
         disk: wire::DiskUuid,
         /// By how much; 0 when it has its size again.
         unused_bytes: u64,
+    },
+    /// Whoever assembled the node has a journal of the metadata for the first slice of a disk.
+    KeepJournal {
+        /// The slice.
+        slice: SliceId,
+        /// What its store is to keep. The outcome is noted in it.
+        request: Arc<JournalRequest>,
     },
     /// What became of a disk that `StatusInner::wanted_disks` named.
     DiskOpened {

@@ -5,6 +5,7 @@
 
 pub(crate) mod class;
 pub mod info;
+pub(crate) mod journal;
 pub mod offline;
 pub mod pairs;
 pub(crate) mod twins;

@@ -100,5 +100,6 @@ pub fn probe(disk: &Path) -> Result<(), Error> {
 
     let file = disks::open_as(disk, std::fs::OpenOptions::new().read(true))?;
     disks::twins::catalogs(&file, superblock.disk);
+    disks::journal::FoundJournal::read(disk)?;
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The way back when all voters of the metadata are lost. It works on the files of one stopped node and asks nobody.
 
-use crate::backup::{self, Backup};
+use crate::backup::{self, Backup, FoundJournal};
 use crate::config::NodeConfig;
 use crate::disks::{self, peek};
 use crate::{Error, found, own_secret};
@@ -39,29 +39,45 @@ struct DiskSurvey {
 /// Reads the disks. One that is broken does not keep the others from speaking; one of another cluster is a mistake.
 fn look(config: &NodeConfig) -> Result<DiskSurvey, Error> {
     let mut found = DiskSurvey::default();
-    let mut states = Vec::new();
+    let mut catalogues = Vec::new();
+    let mut journals = Vec::new();
     for path in &config.disks {
         // Locked as by a running node, which must not be there.
         let read = DiskFile::open(path).map_err(Error::from).and_then(|_held| {
             let superblock = peek(path)?;
-            Ok((superblock, backup::read_disk(path)?))
+            Ok((superblock, backup::read_catalogue(path)?, FoundJournal::read(path)?))
         });
         match read {
-            Ok((superblock, _)) if superblock.cluster != config.cluster => {
+            Ok((superblock, ..)) if superblock.cluster != config.cluster => {
                 let (theirs, ours) = (superblock.cluster, config.cluster);
                 let why = format!("{} belongs to cluster {theirs}, this is cluster {ours}", path.display());
                 return Err(Error::refused("bring the metadata back", why));
             }
-            Ok((superblock, state)) => {
+            Ok((superblock, catalogue, FoundJournal { journal, is_damaged })) => {
                 found.belongs.extend(superblock.belongs.map(|belongs| belongs.group));
-                states.extend(state.filter(|state| state.cluster == config.cluster));
+                catalogues.extend(catalogue);
+                journals.extend(journal);
+                if is_damaged {
+                    found
+                        .unread
+                        .push(format!("the last changes on {}, whose journal is damaged", path.display()));
+                }
             }
             Err(error @ Error::DiskOpen(reactor::backend::DiskOpenError::InUse(_))) => return Err(error),
             Err(error) => found.unread.push(error.to_string()),
         }
     }
-    found.newest = newest_of(states);
+
+    let is_own = |state: &Backup| state.cluster == config.cluster;
+    let of_journals = newest_of(backup::unpack_newest(journals).into_iter().filter(is_own));
+    found.newest = choose(of_journals, newest_of(catalogues.into_iter().filter(is_own)));
     Ok(found)
+}
+
+/// A catalogue with gaps gives way to a journal even if it is newer. Its node adds what it knows when it starts, as other nodes do.
+fn choose(of_journals: Option<Backup>, catalogue: Option<Backup>) -> Option<Backup> {
+    let catalogue = catalogue.filter(|catalogue| of_journals.is_none() || catalogue.gaps().is_none());
+    newest_of(of_journals.into_iter().chain(catalogue))
 }
 
 /// Reads a backup's file.
@@ -142,7 +158,8 @@ fn describe_left_out(images: u64, has_file: bool) -> String {
     let outcome = if has_file {
         "They come back only as far as the file has them"
     } else {
-        "They do not come back by name: use `drystone meta restore` with a file from `backups` in any node's directory"
+        "They do not come back by name: try another voter's host, or use `drystone meta restore` with a file from `backups` in \
+         any node's directory"
     };
     format!(
         "WARNING: the disks had no room for the {} that were created last. {outcome}",
@@ -296,7 +313,9 @@ fn set_region_aside(config: &NodeConfig) -> Result<Option<PathBuf>, Error> {
 /// the metadata was restored on two hosts, and the other one's group takes them.
 fn give_back(config: &NodeConfig) -> Result<(), Error> {
     for path in &config.disks {
-        let (Some(belongs), Some(state)) = (peek(path)?.belongs, backup::read_disk(path)?) else { continue };
+        let (Some(belongs), Some(state)) = (peek(path)?.belongs, backup::read_catalogue(path)?) else {
+            continue;
+        };
         let Some(known) = &state.group else { continue };
         // A group replaces the catalogue of its predecessor when its placement groups begin, and not before.
         let before = match state.get::<Restored>(RESTORED) {

@@ -106,7 +106,8 @@ pub fn run(
         stamper.look(&now);
         memory.look();
         secrets.look(&now, &status);
-        keeper.look(&status);
+        // A request that does not arrive is made again.
+        keeper.look(&status, |request| drop(poster.post(Box::new(request))));
         diverged.poll(&status);
         workers.poll(config, &now);
         match (&now.phase, end.take()) {

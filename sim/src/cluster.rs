@@ -91,6 +91,7 @@ pub struct Node {
     pub(crate) status: Arc<ControlStatus>,
     /// The copy of the metadata on its disks.
     pub(crate) catalogue: Option<Arc<MetaCopy>>,
+    copy_parts: crate::copy_parts::CopyParts,
     /// The metadata that it has saved because the other voters had forgotten it.
     pub diverged: Option<Arc<MetaCopy>>,
     /// When that one was seen to have ended by itself.
@@ -526,12 +527,14 @@ impl Cluster {
         }
         for index in 0..self.nodes.len() {
             let Some(node) = self.nodes.get_mut(index) else { return };
-            if node.state == NodeState::Running
+            while node.state == NodeState::Running
                 && !self.catalogues_lag
-                && let Some(copy) = node.status.take_copy()
+                && let Some(part) = node.status.take_copy_part()
             {
-                node.status.kept_copy(copy.keys.revision);
-                node.catalogue = Some(Arc::new(Arc::unwrap_or_clone(copy).keys));
+                if let Some(copy) = node.copy_parts.push(&part) {
+                    node.status.kept_copy(copy.revision);
+                    node.catalogue = Some(Arc::new(copy));
+                }
             }
             if let Some(copy) = node.status.diverged() {
                 if let Some(state) = Backup::of(&copy, 0) {
@@ -731,6 +734,7 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
         starts: 0,
         status: Arc::default(),
         catalogue: None,
+        copy_parts: crate::copy_parts::CopyParts::default(),
         diverged: None,
         ended_at: None,
     }

@@ -14,6 +14,7 @@ pub mod check;
 mod clocks;
 pub mod cluster;
 pub mod coded;
+mod copy_parts;
 pub mod corners;
 mod disks;
 pub mod fairness;

@@ -1,7 +1,8 @@
 //! How a control core is set up, its bounds, and what it tells whoever assembled the node.
 
-use crate::copies::{DiskCopy, MetaCopy};
+use crate::copies::{CopyPart, MetaCopy, PARTS_WAITING_MAX};
 use crate::planted::Planted;
+use crate::restored::Journal;
 use crate::restored::{Backup, Catalogue};
 use placement::layout::DiskTraits;
 use placement::restored::CopyGaps;
@@ -9,6 +10,7 @@ use placement::{Disk, Slice};
 use prometheus::Registry;
 use reactor::DiskIndex;
 use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::fmt::{self, Display, Formatter};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -360,8 +362,8 @@ pub struct StatusInner {
     /// Disks that the node is to take while it runs, by number of the request: whoever assembled it opens each number once
     /// and answers with `ToControl::DiskOpened`.
     pub wanted_disks: Vec<(u64, String)>,
-    /// The metadata, to be kept outside: whoever assembled the node takes it (`ControlStatus::take_copy`).
-    pub copy: Option<Arc<DiskCopy>>,
+    /// The metadata, to be kept outside: whoever assembled the node takes it (`ControlStatus::take_copy_part`).
+    pub copy_parts: VecDeque<Arc<CopyPart>>,
     /// What the disks had no room for (`ControlStatus::set_copy_gaps`).
     pub copy_gaps: Option<CopyGaps>,
     /// The revision of the last copy that the node's disks have got (`ControlStatus::kept_copy`).
@@ -378,6 +380,8 @@ pub struct StatusInner {
     pub offered_secrets: Option<NodeSecrets>,
     /// The newest copy of the metadata on the node's disks, until the control core takes it (`ControlStatus::offer_catalogue`).
     pub catalogue: Option<Arc<Catalogue>>,
+    /// The same for their journals (`ControlStatus::offer_journal`).
+    pub journals: Vec<Arc<Journal>>,
     /// What the node has found out about its disks (`ControlStatus::offer_traits`).
     pub traits: BTreeMap<DiskUuid, DiskTraits>,
 }
@@ -393,12 +397,21 @@ impl ControlStatus {
         self.lock().clone()
     }
 
-    /// Takes the newest copy of the metadata. Each is returned once.
-    pub fn take_copy(&self) -> Option<Arc<DiskCopy>> {
-        self.lock().copy.take()
+    /// Takes the next part of the metadata's copy. Each is returned once, and none may be skipped.
+    pub fn take_copy_part(&self) -> Option<Arc<CopyPart>> {
+        self.lock().copy_parts.pop_front()
     }
 
-    /// Says what the last copy has lost by being packed for the disks.
+    /// Whether there is one to take.
+    pub fn has_copy_parts(&self) -> bool {
+        !self.lock().copy_parts.is_empty()
+    }
+
+    pub(crate) fn takes_copy_parts(&self) -> bool {
+        self.lock().copy_parts.len() < PARTS_WAITING_MAX
+    }
+
+    /// Says what the copy on the disks lacks.
     pub fn set_copy_gaps(&self, gaps: Option<CopyGaps>) {
         self.set(|status| status.copy_gaps = gaps);
     }
@@ -438,6 +451,19 @@ impl ControlStatus {
         self.set(|status| status.catalogue = Some(Catalogue::newer(status.catalogue.take(), offered)));
     }
 
+    /// The same for its journal, which is unpacked only if the metadata was restored.
+    pub fn offer_journal(&self, journal: Journal) {
+        journal.add_to(&mut self.lock().journals);
+    }
+
+    /// The newest revision of this group among what was offered and not yet taken.
+    pub(crate) fn copied_revision(&self, group: GroupId) -> Option<Revision> {
+        let status = self.lock();
+        let of_journal = status.journals.iter().find(|journal| journal.state.group == Some(group));
+        let of_catalogue = status.catalogue.as_ref().and_then(|catalogue| catalogue.revision_in(group));
+        of_catalogue.max(of_journal.map(|journal| journal.state.revision))
+    }
+
     /// Tells the control core a disk's class, and the SSD in front of it. To be called before the core hears of that disk.
     pub fn offer_traits(&self, disk: DiskUuid, traits: DiskTraits) {
         self.lock().traits.insert(disk, traits);
@@ -447,8 +473,9 @@ impl ControlStatus {
         self.lock().traits.get(&disk).cloned()
     }
 
-    pub(crate) fn take_catalogue(&self) -> Option<Arc<Catalogue>> {
-        self.lock().catalogue.take()
+    pub(crate) fn take_catalogue(&self) -> (Option<Arc<Catalogue>>, Vec<Arc<Journal>>) {
+        let mut status = self.lock();
+        (status.catalogue.take(), std::mem::take(&mut status.journals))
     }
 
     pub(crate) fn set(&self, change: impl FnOnce(&mut StatusInner)) {

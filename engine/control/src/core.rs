@@ -327,7 +327,6 @@ impl ControlCore {
 
             let gaps = self.config.status.lock().copy_gaps;
             self.stats.set_copy_gaps(gaps);
-            self.copies.set_gaps(gaps);
         }
     }
 
@@ -539,6 +538,11 @@ impl ControlCore {
 
             ToControl::DiskOpened { ticket, result } => {
                 self.new_disks.on_disk_opened(&mut self.feed, ticket, result)
+            }
+            ToControl::KeepJournal { slice, request } => {
+                if let Some(own) = self.config.slices().find(|own| own.id == slice) {
+                    self.feed.send(CoreId(own.core), ToData::KeepJournal { slice, request });
+                }
             }
             ToControl::DiskFailing { disk, why } => self.on_disk_failing(disk, &why),
             ToControl::Stalled { slice, report } => self.on_stalls(slice, report),

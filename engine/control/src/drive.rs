@@ -451,9 +451,11 @@ impl ControlCore {
         self.plan_registration(env, now);
         if is_first_round
             && self.may_copy()
-            && let Some(copy) = self.copies.pump(&self.mirror, &self.view, now)
+            && self.copies.has_work(now)
+            && self.config.status.takes_copy_parts()
+            && let Some(part) = self.copies.pump(&self.mirror, now)
         {
-            self.config.status.set(|status| status.copy = Some(Arc::new(copy)));
+            self.config.status.set(|status| status.copy_parts.push_back(Arc::new(part)));
         }
 
         self.plan_new_disks(env);

@@ -96,7 +96,7 @@ pub use config::{
     Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DiskLabel, LEASE_RENEW_MS, LEASE_TTL_MS,
     LinksPage, MetaRegion, Phase, StartupCause, StartupProblem, StatusInner, Voter,
 };
-pub use copies::{DiskCopy, MetaCopy};
+pub use copies::{CopyPart, MetaCopy, PartKind};
 pub use core::ControlCore;
 pub use meta::{clock, date, forgotten, planted, problems, space, split, txn, view};
 pub use metrics::ControlMetrics;

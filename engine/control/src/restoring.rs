@@ -16,6 +16,7 @@ use meta::restored::{restored_pools, unheld};
 use placement::restored::{Held, RESTORED, Restored, held_key};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use wire::control::{Compare, KeyValue, MetaRequest};
 use wire::{CoreId, PoolId, Revision, SliceId};
 
@@ -31,7 +32,15 @@ impl ControlCore {
     }
 
     fn poll_catalogue(&mut self) {
-        if let Some(offered) = self.config.status.take_catalogue() {
+        let (catalogue, mut journals) = self.config.status.take_catalogue();
+
+        // Unpacking takes seconds in a large cluster, and only what is from before a restore is of use.
+        let own = self.own_group.record().map(|group| group.identity);
+        journals.retain(|journal| self.view.holdings().are_hints() && journal.state.group != own);
+        let unpacked = journals.iter().filter_map(|journal| journal.catalogue()).map(Catalogue::new);
+
+        // Of two with the same age the first stays, and a journal lacks nothing.
+        for offered in unpacked.map(Arc::new).chain(catalogue) {
             self.inventories.offer_catalogue(offered);
         }
     }

@@ -52,7 +52,7 @@ pub(crate) struct VoterEntry {
 
 /// The revision of the metadata's copy on this node's disks.
 fn copied_revision(config: &ControlConfig, label: &DiskLabel) -> Option<Revision> {
-    config.status.get().catalogue?.revision_in(label.group)
+    config.status.copied_revision(label.group)
 }
 
 /// A revision that this node's metadata region must have reached, by the word of its disks.

@@ -231,6 +231,12 @@ impl DataCore {
             }
             ToData::OrphanScope { slice, pool, scope } => self.orphan_scope(slice, pool, scope),
             ToData::TakeInventory { slice, pools } => self.take_inventory(env, slice, pools),
+            ToData::KeepJournal { slice, request } => {
+                let slice = self.shared.slice_at(slice).and_then(|at| self.shared.slices.get_mut(at));
+                if let Some(store) = slice.and_then(|slice| slice.store.as_deref_mut()) {
+                    store.keep_journal(env, request);
+                }
+            }
             ToData::OpenSlices { slices } => self.shared.add_slices(env, slices),
             ToData::Spindle { slice, spindle } => self.set_spindle(env, slice, spindle),
             ToData::GiveUp { slice, why, fault } => self.on_give_up(env, slice, why, fault),

@@ -398,28 +398,69 @@ pub fn check_with(
     report
 }
 
-/// The copy of a catalogue that a disk's first slice has, even if the disk's first MiB is lost.
-pub fn spare_catalog(device: &dyn ReadAt, disk_bytes: u64) -> Option<Catalog> {
+/// A disk's superblock, even if its first MiB is lost.
+fn find_disk(device: &dyn ReadAt, disk_bytes: u64) -> Option<DiskSuper> {
     let [a, b] = DiskSuper::offsets().map(|offset| read(device, offset, BLOCK_BYTES, &mut Vec::new()));
-    let disk =
-        DiskSuper::choose(&a, &b, disk_bytes, None).ok().or_else(|| label::rebuild(device, disk_bytes))?;
-    read_spare_catalog(device, &disk)
+    DiskSuper::choose(&a, &b, disk_bytes, None).ok().or_else(|| label::rebuild(device, disk_bytes))
 }
 
-/// What cannot be read fails its checksum, and the node replaces it when it starts.
-fn read_spare_catalog(device: &dyn ReadAt, disk: &DiskSuper) -> Option<Catalog> {
+/// The first byte and the superblock of a disk's first slice.
+fn first_slice(device: &dyn ReadAt, disk: &DiskSuper) -> Option<(u64, SliceSuper)> {
     let first = *disk.slices.first()?;
     let entry = match disk.front_of(0) {
         Some((_, len)) => SliceEntry { offset: joined::slice_offset(0), len, ..first },
         None => first,
     };
-    let read_block =
-        |block: u64| read(device, entry.offset + block * BLOCK_BYTES as u64, BLOCK_BYTES, &mut Vec::new());
 
-    let chosen = SliceSuper::choose_of(entry.slice, &read_block(0), &read_block(1)).ok();
+    let [a, b] = [0, 1].map(|copy| read_block(device, entry.offset, copy).unwrap_or_default());
+    let chosen = SliceSuper::choose_of(entry.slice, &a, &b).ok();
     let superblock = chosen.or_else(|| find_spare(device, &entry, entry.len / BLOCK_BYTES as u64))?;
-    let bytes: Vec<u8> = superblock.spare_catalog.iter().flat_map(read_block).collect();
-    Catalog::decode(&bytes, disk.disk)
+    Some((entry.offset, superblock))
+}
+
+/// A block of the slice that begins at this byte.
+fn read_block(device: &dyn ReadAt, slice_offset: u64, block: u64) -> Option<Vec<u8>> {
+    let offset = slice_offset.checked_add(block.checked_mul(BLOCK_BYTES as u64)?)?;
+    let mut bytes = vec![0; BLOCK_BYTES];
+    device.read_at(offset, &mut bytes).ok().map(|()| bytes)
+}
+
+/// The copy of a catalogue that a disk's first slice has, even if the disk's first MiB is lost.
+pub fn spare_catalog(device: &dyn ReadAt, disk_bytes: u64) -> Option<Catalog> {
+    read_spare_catalog(device, &find_disk(device, disk_bytes)?)
+}
+
+/// The node replaces a damaged one when it starts.
+fn read_spare_catalog(device: &dyn ReadAt, disk: &DiskSuper) -> Option<Catalog> {
+    let (offset, superblock) = first_slice(device, disk)?;
+    let blocks = superblock.spare_catalog.iter().map_while(|block| read_block(device, offset, block));
+    Catalog::decode(&Vec::from_iter(blocks).concat(), disk.disk)
+}
+
+/// The journal of a disk's first slice.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct StoredJournal {
+    /// Its blocks, up to the first that cannot be found or read.
+    pub bytes: Vec<u8>,
+    /// How long it should be.
+    pub len: usize,
+}
+
+/// Reads a disk's journal, even if the disk's first MiB is lost. `None` if the first slice has no superblock.
+pub fn journal(device: &dyn ReadAt, disk_bytes: u64) -> Option<StoredJournal> {
+    let (offset, superblock) = first_slice(device, &find_disk(device, disk_bytes)?)?;
+    let blocks = journal_blocks(device, offset, &superblock);
+
+    let mut bytes = Vec::with_capacity(blocks.len() * BLOCK_BYTES);
+    for block in blocks.into_iter().map_while(|block| read_block(device, offset, block)) {
+        bytes.extend_from_slice(&block);
+    }
+    Some(StoredJournal { bytes, len: superblock.journal.blocks() * BLOCK_BYTES })
+}
+
+/// The blocks of the journal of the slice that begins at this byte, as far as its maps are intact.
+pub(crate) fn journal_blocks(device: &dyn ReadAt, slice_offset: u64, superblock: &SliceSuper) -> Vec<u64> {
+    superblock.journal.read(|block| read_block(device, slice_offset, block))
 }
 
 /// A spare that is newer than all whole catalogues takes the place of a damaged one.

@@ -18,7 +18,8 @@
 //! | free space and order | `alloc`, `room`, `placing`, `moves`, `discard` |
 //! | hard disks | `front`, `write_back`, `pair` |
 //! | comparing copies | `groups`, `since` |
-//! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `ssd`, `catalog` |
+//! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `ssd`, `catalog`, `journal_map` |
+//! | the cluster's metadata | `journal` |
 //! | damage | `lanes`, `exposure`, `anchor`, `gap`, `parity`, `spare`, `spare_catalog`, `salvage`, `scrub`; offline `check`, `label` and `walk` |
 
 #![forbid(unsafe_code)]
@@ -47,6 +48,8 @@ mod groups;
 mod incarnation;
 mod index;
 mod joined;
+mod journal;
+mod journal_map;
 pub mod label;
 mod lanes;
 mod layout;
@@ -106,6 +109,8 @@ pub use cuts::{Cuts, EarlierCuts};
 pub use defrag::DefragOptions;
 pub use groups::{DIGEST_BUCKETS, Digests, Group, GroupOf, HINTS_MAX, HISTORY_CHANGES, bucket_of, digest_of};
 pub use joined::Joined;
+pub use journal::{JournalOutcome, JournalRequest};
+pub use journal_map::JournalMaps;
 pub use parity_map::{InlineParity, ParityMapRef};
 pub use planted::Bug;
 pub use prefetch::ComingWrites;

@@ -126,6 +126,7 @@ impl SliceStore {
             OpenOp::ParityMap { copy } => self.parity_map_read(env, opening, copy, read),
             OpenOp::Index { first } => self.span_read(env, opening, first, read),
             OpenOp::Parity => self.parity_read(env, opening, read),
+            OpenOp::JournalMap => self.journal_map_read(env, opening, read),
             OpenOp::Yield(task) => self.resume_task(env, opening, task),
             OpenOp::RestoredCommit | OpenOp::Flush => {
                 impossible();
@@ -347,7 +348,15 @@ impl SliceStore {
         for block in others {
             self.use_block(block)?;
         }
+        self.open_journal(env, opening)
+    }
 
+    /// All blocks in use are marked.
+    pub(crate) fn finish_marking(
+        &mut self,
+        env: &mut dyn Env,
+        opening: &mut Opening,
+    ) -> Result<(), OpenError> {
         self.allow_maps();
         self.resume_log(&opening.replay)?;
         opening.report.objects = self.index.objects();

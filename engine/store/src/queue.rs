@@ -56,6 +56,8 @@ pub(crate) enum OpKind {
     Count,
     /// A read of a catalogue, or a write of its copy (`spare_catalog`).
     Catalog,
+    /// A write of segments or of a map (`journal`).
+    Journal,
     Discard,
     Open(OpenOp),
 }
@@ -80,6 +82,7 @@ pub(crate) enum OpenOp {
         first: u32,
     },
     Parity,
+    JournalMap,
     /// The write of a commit that was restored from its successor.
     RestoredCommit,
     Flush,

@@ -23,6 +23,7 @@ use crate::fetch::Fetches;
 use crate::front::FrontState;
 use crate::groups::Groups;
 use crate::index::Index;
+use crate::journal::JournalWriter;
 use crate::log::Log;
 use crate::maps::Maps;
 use crate::moves::Moves;
@@ -136,6 +137,7 @@ pub struct SliceStore {
     pub(crate) discards: Discards,
     pub(crate) structure_scrub: StructureScrub,
     pub(crate) catalog_copier: CatalogCopier,
+    pub(crate) journal: JournalWriter,
 
     // Opening.
     pub(crate) opening: Option<Box<Opening>>,
@@ -179,6 +181,7 @@ impl SliceStore {
             maps: Maps::new(blocks),
             structure_scrub: StructureScrub::default(),
             catalog_copier: CatalogCopier::default(),
+            journal: JournalWriter::default(),
             super_writer: SuperWriter::default(),
             page_retry: PageRetry::default(),
             parity_map: ParityMap::default(),
@@ -309,6 +312,10 @@ impl SliceStore {
                 self.anchor_written(env, result);
             }
             (OpKind::Catalog, op) => self.catalog_completed(env, result, op),
+            (OpKind::Journal, DiskOp::Write { bufs, .. }) => {
+                self.vecs.recycle(bufs);
+                self.journal_written(result);
+            }
             (OpKind::Probe, op) => self.probed(result, &op),
             (OpKind::Discard, _) => self.discarded(env, result),
             (OpKind::Open(step), op) => self.opening_event(env, step, result, op),
@@ -339,6 +346,9 @@ impl SliceStore {
             if self.super_writer.is_anchor_due() {
                 self.write_anchor(env);
                 self.step_spare_catalog(env);
+            }
+            if self.journal.has_work() {
+                self.step_journal(env);
             }
 
             if self.structure_scrub.is_due() {
@@ -411,6 +421,7 @@ impl SliceStore {
             && self.checkpoints_are_over()
             && !self.super_writer.is_writing_anchor()
             && !self.catalog_copier.is_in_flight()
+            && !self.journal.is_in_flight()
             && self.discards.is_idle()
             && self.moves_in_flight() == 0
             && self.reads.in_progress() == 0

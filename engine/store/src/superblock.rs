@@ -60,13 +60,15 @@
 //! | 272 | 136 each | in 0.9.0, for each level of the index: its digest, and the blocks of its 16 stripes; see `parity` |
 //! | 816 | 208 | zero |
 //! | 1024 | 2 | changes that can be in flight, as in a commit |
-//! | 1026 | | zero |
+//! | 1032 | 4 | blocks of the `journal` |
+//! | 1040 | 768 | the blocks (8 each) and then the checksums (4 each) of its 64 maps; see `journal_map` |
 //! | 2016 | 20 | the blocks of both copies of the `parity_map`, or 0, and its checksum |
 //! | 2040 | 8 | with `FEATURE_PAIR`: block of the count's spare, or 0 |
 //! | 2048 | 8 each | up to 127 blocks of the `spare_catalog` |
 
 use crate::anchor::Anchor;
 use crate::cuts::{Cuts, EarlierCuts};
+use crate::journal_map::JournalMaps;
 use crate::layout::{bytes_at, checksum_after};
 use crate::parity::LEVELS;
 use crate::parity_map::{InlineParity, ParityMapRef};
@@ -558,6 +560,8 @@ pub struct SliceSuper {
     pub spare_count: u64,
     /// Where it has a copy of the disk's catalogue.
     pub spare_catalog: CatalogBlocks,
+    /// Where it has the journal of the cluster's metadata.
+    pub journal: JournalMaps,
 }
 
 impl SliceSuper {
@@ -639,6 +643,7 @@ impl SliceSuper {
         }
         slice::PARITY_MAP_CRC.put(block, self.parity_map.crc);
         slice::SPARE_COUNT.put(block, self.spare_count);
+        self.journal.encode_into(block);
         for (nth, addr) in self.spare_catalog.iter().enumerate() {
             slice::SPARE_CATALOG.element(nth).put(block, addr);
         }
@@ -688,6 +693,7 @@ impl SliceSuper {
             spare_catalog: CatalogBlocks(std::array::from_fn(|nth| {
                 slice::SPARE_CATALOG.element(nth).get(block)
             })),
+            journal: JournalMaps::decode(block),
             root: slice::ROOT.get(block),
             root_crc: slice::ROOT_CRC.get(block),
             pages: slice::PAGES.get(block),

@@ -51,6 +51,7 @@ pub(crate) fn walk(
     for spare in superblock.spares() {
         walk.use_block(spare);
     }
+    walk.use_journal();
     walk.replay_log();
     walk.read_parity_map();
     walk.read_index();
@@ -188,6 +189,15 @@ impl Walk<'_> {
     fn use_block(&mut self, block: u64) {
         if !self.space.mark(Extent::block(block)) {
             self.findings.push(Finding::DoubleUse { slice: self.slice(), block });
+        }
+    }
+
+    /// A journal with a damaged map counts as free, since an opening drops it.
+    fn use_journal(&mut self) {
+        let maps = self.superblock.journal;
+        let blocks = crate::check::journal_blocks(self.device, self.offset, &self.superblock);
+        if blocks.len() == maps.blocks() {
+            blocks.iter().chain(maps.addresses()).for_each(|block| self.use_block(*block));
         }
     }
 

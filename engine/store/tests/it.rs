@@ -16,6 +16,7 @@ mod failures;
 mod figures;
 mod full;
 mod groups;
+mod journal;
 mod large;
 mod memory;
 mod order;

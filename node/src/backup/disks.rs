@@ -2,35 +2,26 @@
 //!
 //! Left out is what follows from the slices (placement groups but for their absentees, dates of scrubs), the keys of names,
 //! which repeat the records, and the audit log. What is left is compressed: some 15,000 images with ordinary names fit. Beyond that
-//! snapshots are left out, then labels, then the newest images; the copies in the node's directory have all of them.
+//! snapshots are left out, then labels, then the newest images; the journal and the files in the node's directory have all of them.
 
-use super::Backup;
+use super::{Backup, FoundJournal, unpack_newest};
 use crate::Error;
 use crate::disks::{open_as, peek, problem};
 use consensus::GROUP_KEY;
 use engine_control::ControlStatus;
-use engine_control::restored::{LEFT_OUT, spares, without};
+use engine_control::restored::{Journal, LEFT_OUT, newest_of, spares, without};
 use engine_store::{CATALOG_BYTES_MAX, CATALOG_OFFSETS, Catalog};
+use meta::rights::image_of_key;
 use placement::restored::CopyGaps;
-use placement::{key, layers, restored};
+use placement::{key, layers};
 use rustix::fs::OFlags;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
+use std::sync::Arc;
 use wire::{DiskUuid, ImageId};
 
-/// What needs no room on disks.
-const ELSEWHERE: [&str; 9] = [
-    key::PGS,
-    key::SCRUBS,
-    key::NEW_DISKS,
-    key::POOL_NAMES,
-    key::IMAGE_NAMES,
-    layers::SNAPSHOT_NAMES,
-    restored::HELD,
-    meta::audit::LOG,
-    meta::rates::CAPACITY_HISTORY,
-];
 /// What a rebuild cannot do without, images apart.
 const NEEDED: [&str; 10] = [
     meta::txn::disks::LOSSES,
@@ -46,33 +37,72 @@ const NEEDED: [&str; 10] = [
 ];
 /// The room that absent copies may take from snapshots and images. It is enough for over a thousand placement groups.
 const ABSENCES_BYTES_MAX: usize = CATALOG_BYTES_MAX / 8;
+/// Up to this size a catalogue is written for each change, and the disks have no journal.
+const SMALL_BYTES_MAX: usize = 64 << 10;
+/// Bytes of images' records that are tried for a catalogue. No more fit, even when most snapshots are left out.
+const IMAGE_BYTES_MAX: usize = 16 << 20;
 /// Largest text that is unpacked: far more than the metadata store can hold.
 const TEXT_BYTES_MAX: usize = 1 << 30;
 /// How hard to compress: what makes it smaller costs more than it is worth.
 const LEVEL: u8 = 6;
 
+/// A backup as a catalogue has it.
+pub(super) struct PackedCatalogue {
+    pub bytes: Arc<[u8]>,
+    /// What did not fit.
+    pub gaps: Option<CopyGaps>,
+    /// It has everything, and is cheap enough to be written for each change.
+    pub is_small: bool,
+}
+
 /// The part that disks are to remember, packed so that it fits. The number of images that did not is in it.
 pub fn pack(backup: &Backup) -> Vec<u8> {
-    pack_with_gaps(backup).0
+    pack_part(backup.clone()).0
 }
 
-/// The same, and what it lacks.
-pub(super) fn pack_with_gaps(backup: &Backup) -> (Vec<u8>, Option<CopyGaps>) {
-    let packed = pack_part(backup);
-    // Whatever has had to give way, little room is left. Everything else need not be unpacked.
-    let may_lack = backup.left_out > 0 || packed.len() > CATALOG_BYTES_MAX / 2;
-    let gaps = may_lack.then(|| unpack(&packed)?.gaps()).flatten();
-    (packed, gaps)
+pub(super) fn pack_catalogue(backup: Backup) -> PackedCatalogue {
+    let has_all_images = backup.left_out == 0;
+    let (packed, is_whole) = pack_part(backup);
+    let is_whole = is_whole && has_all_images;
+
+    let gaps = (!is_whole).then(|| unpack(&packed)?.gaps()).flatten();
+    PackedCatalogue { is_small: is_whole && packed.len() <= SMALL_BYTES_MAX, gaps, bytes: packed.into() }
 }
 
-fn pack_part(backup: &Backup) -> Vec<u8> {
-    let kept = backup.keys.iter().filter(|(key, _)| !ELSEWHERE.iter().any(|prefix| key.starts_with(prefix)));
-    let keys = kept.map(|(key, value)| (key.clone(), value.clone())).collect();
-    let mut part = Backup { keys, group: backup.group.clone(), ..*backup };
-    // They tell an image whose record was destroyed by hand from one that was removed and erased.
-    part.keys.extend(backup.names_without_record().into_iter().map(|(id, name)| (name, id.to_string())));
+/// A journal's state without the newest images, for which a catalogue would have no room anyway.
+pub(super) fn first_images(journal: &Journal) -> Option<Backup> {
+    let is_needed = |name: &str| !name.starts_with(layers::SNAPSHOT_NAMES);
+    let image_in = |name: &str| image_of_key(name).or_else(|| image_of(name));
 
-    let absences = backup.absences();
+    // A record that has changed counts several times.
+    let mut bytes: BTreeMap<ImageId, usize> = BTreeMap::new();
+    let mut images = BTreeSet::new();
+    journal.replay(|name, value| {
+        let Some(image) = image_in(name).filter(|_| is_needed(name)) else { return };
+        *bytes.entry(image).or_default() += name.len() + value.map_or(0, str::len);
+        match value {
+            _ if !name.starts_with(key::IMAGES) => {}
+            Some(_) => drop(images.insert(image)),
+            None => drop(images.remove(&image)),
+        }
+    })?;
+
+    let mut sum = 0;
+    let end = images.iter().find(|image| {
+        sum += bytes.get(image).copied().unwrap_or_default();
+        sum > IMAGE_BYTES_MAX
+    });
+    let is_late = |image: Option<ImageId>| image.zip(end).is_some_and(|(image, end)| image >= *end);
+
+    let mut backup = journal.unpack(|name| is_needed(name) && !is_late(image_in(name)))?;
+    backup.keys.retain(|name, value| !(name.starts_with(key::IMAGE_NAMES) && is_late(value.parse().ok())));
+    backup.left_out = end.map_or(0, |end| images.range(end..).count() as u64);
+    Some(backup)
+}
+
+/// Also says whether everything has fitted.
+fn pack_part(backup: Backup) -> (Vec<u8>, bool) {
+    let (mut part, absences) = backup.into_catalogue();
     let with_absences = (!absences.is_empty()).then(|| {
         let mut with_absences = part.clone();
         with_absences.keys.extend(absences.clone());
@@ -80,7 +110,7 @@ fn pack_part(backup: &Backup) -> Vec<u8> {
     });
     let whole = compress(with_absences.as_ref().unwrap_or(&part));
     if whole.len() <= CATALOG_BYTES_MAX {
-        return whole;
+        return (whole, true);
     }
 
     match with_absences {
@@ -90,7 +120,11 @@ fn pack_part(backup: &Backup) -> Vec<u8> {
         Some(_) => part.note_omitted(&absences),
         None => {}
     }
+    (pack_less(part), false)
+}
 
+/// Leaves out as much as it takes.
+fn pack_less(mut part: Backup) -> Vec<u8> {
     let spares = spares(&part);
     if let Some(packed) = fit(spares.len(), |keep| without(&part, spares.split_at(keep).1)) {
         return packed;
@@ -151,8 +185,14 @@ fn catalogs(path: &Path, disk: DiskUuid) -> Result<[Option<Catalog>; 2], Error> 
     Ok(crate::disks::twins::catalogs(&file, disk))
 }
 
-/// The newest backup on a disk, whoever uses it.
+/// The newest state on a disk, whoever uses it.
 pub fn read(path: &Path) -> Result<Option<Backup>, Error> {
+    let of_journal = unpack_newest(FoundJournal::read(path)?.journal);
+    Ok(newest_of(of_journal.into_iter().chain(read_catalogue(path)?)))
+}
+
+/// The same without its journal.
+pub fn read_catalogue(path: &Path) -> Result<Option<Backup>, Error> {
     let mut found: Vec<Catalog> = catalogs(path, peek(path)?.disk)?.into_iter().flatten().collect();
     found.sort_by_key(|catalog| std::cmp::Reverse(catalog.number));
     Ok(found.iter().find_map(|catalog| unpack(&catalog.contents)))
@@ -160,9 +200,13 @@ pub fn read(path: &Path) -> Result<Option<Backup>, Error> {
 
 /// Hands a disk's newest backup to the control core, which needs it if the metadata was restored.
 pub fn offer(path: &Path, status: &ControlStatus) {
-    match read(path) {
-        Ok(found) => found.into_iter().for_each(|backup| status.offer_catalogue(backup)),
-        Err(error) => tracing::warn!(%error, "a disk's copy of the metadata cannot be read"),
+    let offered = read_catalogue(path).and_then(|catalogue| {
+        catalogue.into_iter().for_each(|backup| status.offer_catalogue(backup));
+        FoundJournal::read(path)?.journal.into_iter().for_each(|journal| status.offer_journal(journal));
+        Ok(())
+    });
+    if let Err(error) = offered {
+        tracing::warn!(%error, "a disk's copy of the metadata cannot be read");
     }
 }
 
@@ -190,7 +234,7 @@ pub(super) mod tests {
     use consensus::Group;
     use engine_control::restored::{OmittedRecords, restore};
     use placement::layers::{Layers, Lineage, Parent, Snapshot, key_of};
-    use std::collections::BTreeSet;
+    use placement::restored;
     use wire::{ClusterId, GroupId, Layer, PoolId, Revision};
 
     fn text(value: &impl serde::Serialize) -> String {
@@ -254,6 +298,30 @@ pub(super) mod tests {
         let expected = CopyGaps { records: 0, images: found.left_out, first_image: Some(ImageId(kept + 1)) };
         assert_eq!((found.gaps(), whole.gaps()), (Some(expected), None));
         assert!(found.keys.contains_key(&format!("{}{:020}", key::IMAGES, 1)));
+    }
+
+    #[test]
+    fn only_the_first_images_of_a_large_journal_are_unpacked() {
+        use engine_control::{CopyPart, PartKind};
+        use wire::control::{Change, KeyValue};
+
+        let mut keys = with_images(10).keys;
+        for image in (1..=10).map(ImageId) {
+            keys.insert(key::image_name(&format!("n{image}")), text(&image));
+            keys.insert(key_of(layers::OPTIONS, image), "1".repeat(IMAGE_BYTES_MAX / 4));
+        }
+        let put = |(key, value)| Change::Put(KeyValue { key, value, mod_revision: Revision(1), lease: None });
+        let removal = Change::Delete { key: key::image(ImageId(9)) };
+
+        let mut builder = engine_control::restored::JournalBuilder::default();
+        builder.push(&CopyPart { kind: PartKind::NewBase, changes: keys.into_iter().map(put).collect() }, 0);
+        let end = CopyPart { kind: PartKind::BaseComplete(Revision(2)), changes: vec![removal] };
+        let first = first_images(&builder.push(&end, 0).unwrap()).unwrap();
+
+        assert_eq!(first.gaps(), Some(CopyGaps { records: 0, images: 6, first_image: Some(ImageId(4)) }));
+        for table in [key::IMAGES, key::IMAGE_NAMES, layers::OPTIONS] {
+            assert_eq!(first.below(table).count(), 3, "{table}");
+        }
     }
 
     /// A full catalogue of a cluster with 600 slices, in which each of these PGs of pool 1 has an absentee.

@@ -1,7 +1,7 @@
 //! Files with committed changes of the metadata that the other voters have lost. The node reports them until a person moves them away.
 
 use super::Backup;
-use super::keeper::{kept_in, write_private};
+use super::daily::{kept_in, write_private};
 use crate::Error;
 use admin::error::at;
 use engine_control::{ControlStatus, MetaCopy};

@@ -1,238 +1,271 @@
 //! What a running node keeps of the metadata outside the metadata region: the newest state on each of its disks, and a file a
-//! day in its directory. Written beside the loops, with a thread for each disk, because a drive may hang.
+//! day in its directory. All work is done beside the loops, in threads that do not wait for each other.
+//!
+//! The control core's parts become a journal. While the metadata is small, each state goes to the disks as a catalogue. Beyond that
+//! the disks get the journal, and a catalogue only now and then: for older releases, and in case that the journal is damaged.
 
-use super::Backup;
-use crate::Error;
+use super::daily::{keep_daily, kept_in};
+use super::disks::{PackedCatalogue, first_images, pack_catalogue};
+use super::kept_disk::{DiskPlace, KeptDisk, StateNumber};
 use crate::disks::OwnDisk;
-use crate::note::{self, Note};
-use admin::error::at;
-use engine_control::{ControlStatus, DiskCopy};
-use placement::restored::CopyGaps;
+use engine::ToControl;
+use engine_control::restored::{Journal, JournalBuilder};
+use engine_control::{ControlStatus, CopyPart, PartKind};
 use placement::{Node, key};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use support_os::deadline::wall_ms;
-use support_os::paths::write_durably;
+use std::time::Duration;
+use support_os::deadline::{Stopwatch, wall_ms};
 use support_os::process::spawn_or_log;
-use wire::{DiskUuid, NodeId, SliceId};
+use wire::subscription::key_and_item;
+use wire::{DiskUuid, NodeId, Revision, SliceId};
 
-/// Age of the newest file when the next one is due.
-const EVERY_MS: u64 = 24 * 3600 * 1000;
-
-/// Where a node with this directory keeps its daily copies.
-pub fn kept_in(data_dir: &Path) -> PathBuf {
-    data_dir.join("backups")
-}
+/// How long a catalogue may lag behind a journal. Packing a full one takes seconds.
+const CATALOGUE_LAG: Duration = Duration::from_secs(600);
+/// What a catalogue gets at once all the same: a split waits for that, and a starting node reads it there.
+const URGENT: [&str; 4] =
+    [key::POOLS, placement::split::SPLITS, placement::access::ACCESS, placement::restored::RESTORED];
 
 /// Where this process has opened its disks. The metadata cannot tell: until the node has opened its slices and registered, that has the
 /// names of the boot before.
 #[derive(Clone, Default)]
-pub struct OpenedAt(Arc<Mutex<BTreeMap<DiskUuid, PathBuf>>>);
+pub struct OpenedAt(Arc<Mutex<BTreeMap<DiskUuid, DiskPlace>>>);
 
 impl OpenedAt {
     /// A disk has been opened.
     pub fn note(&self, disk: &OwnDisk) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.insert(disk.superblock.disk, disk.file.path().into());
+        let Some(first) = disk.superblock.slices.first() else { return };
+        let place = DiskPlace { path: disk.file.path().into(), first_slice: first.slice };
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(disk.superblock.disk, place);
     }
 
-    fn of(&self, disk: DiskUuid) -> Option<PathBuf> {
+    fn of(&self, disk: DiskUuid) -> Option<DiskPlace> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&disk).cloned()
     }
 }
 
-/// A packed backup for the node's disks.
-struct Packed {
-    revision: wire::Revision,
-    bytes: Vec<u8>,
-    gaps: Option<CopyGaps>,
+/// A state of the metadata.
+struct State {
+    number: StateNumber,
+    /// The last state that a catalogue has to have at once.
+    urgent: StateNumber,
+    journal: Journal,
+}
+
+/// Makes states of the control core's parts.
+struct Packer {
+    /// The key of the node's record, which names its disks.
+    own_key: String,
+    builder: JournalBuilder,
+    next: StateNumber,
+    urgent: StateNumber,
+}
+
+impl Packer {
+    fn push(&mut self, part: &CopyPart) -> Option<State> {
+        let is_urgent =
+            |key: &str| key == self.own_key || URGENT.iter().any(|prefix| key.starts_with(prefix));
+        let has_urgent = match part.kind {
+            PartKind::NewBase | PartKind::Base => false,
+            PartKind::BaseComplete(_) => true,
+            _ => part.changes.iter().any(|change| is_urgent(key_and_item(change).0)),
+        };
+        if has_urgent {
+            self.urgent = self.next;
+        }
+
+        let journal = self.builder.push(part, wall_ms())?;
+        let number = self.next;
+        self.next.0 += 1;
+        Some(State { number, urgent: self.urgent, journal })
+    }
+}
+
+/// A state as a catalogue for the node's disks.
+struct Catalogue {
+    state: StateNumber,
+    revision: Revision,
+    packed: PackedCatalogue,
     /// Each with its slices.
     disks: Vec<(DiskUuid, Vec<SliceId>)>,
 }
 
-#[derive(Default)]
-struct Disk {
-    writing: Option<JoinHandle<()>>,
-    /// The last of the packed backups that it was given.
-    given: u64,
+impl Catalogue {
+    fn of(node: NodeId, state: &State) -> Option<Self> {
+        let backup = first_images(&state.journal)?;
+        let own: Node = backup.get(&key::node(node))?;
+        let slices = |disk: &placement::Disk| disk.slices.iter().map(|slice| slice.id).collect();
+        let disks = own.disks.iter().map(|disk| (disk.uuid, slices(disk))).collect();
+        Some(Self { state: state.number, revision: backup.revision, packed: pack_catalogue(backup), disks })
+    }
 }
 
 pub struct Keeper {
     node: NodeId,
     dir: PathBuf,
     opened: OpenedAt,
-    packing: Option<JoinHandle<Option<Packed>>>,
+    packer: Arc<Mutex<Packer>>,
+    packing: Option<JoinHandle<Option<State>>>,
+    state: Option<Arc<State>>,
     /// Writes the daily file. A split waits for the copies on the disks, so those must not wait for the root disk.
     filing: Option<JoinHandle<()>>,
-    packed: Option<Arc<Packed>>,
-    /// Backups packed so far.
-    count: u64,
-    /// The last of them that all disks in use have got.
-    kept: u64,
-    disks: BTreeMap<DiskUuid, Disk>,
+    cataloguing: Option<JoinHandle<Option<Catalogue>>>,
+    /// The last state whose catalogue was begun, and when.
+    catalogued: (StateNumber, Stopwatch),
+    catalogue: Option<Catalogue>,
+    /// Whether the catalogue is all that the disks have.
+    lacks_journal: bool,
+    disks: BTreeMap<DiskUuid, KeptDisk>,
 }
 
 impl Keeper {
     /// For a node with this directory.
     pub fn new(node: NodeId, data_dir: &Path, opened: OpenedAt) -> Self {
-        let dir = kept_in(data_dir);
+        let first = StateNumber(1);
+        let packer = Packer {
+            own_key: key::node(node),
+            builder: JournalBuilder::default(),
+            next: first,
+            urgent: first,
+        };
         Self {
             node,
-            dir,
+            dir: kept_in(data_dir),
             opened,
+            packer: Arc::new(Mutex::new(packer)),
             packing: None,
+            state: None,
             filing: None,
-            packed: None,
-            count: 0,
-            kept: 0,
+            cataloguing: None,
+            catalogued: (StateNumber::default(), Stopwatch::start()),
+            catalogue: None,
+            lacks_journal: true,
             disks: BTreeMap::new(),
         }
     }
 
-    fn start_packing(&mut self, copy: Arc<DiskCopy>) {
-        let left_out = copy.left_out;
-        let backup =
-            Arc::new(LazyLock::new(move || Some(Backup { left_out, ..Backup::of(&copy.keys, wall_ms())? })));
-        if left_out == 0 && self.filing.as_ref().is_none_or(JoinHandle::is_finished) {
-            let dir = self.dir.clone();
-            let backup = Arc::clone(&backup);
-            self.filing = spawn_or_log("keep-daily", move || {
-                if let Some(backup) = LazyLock::force(&backup) {
-                    keep_daily(&dir, backup);
-                }
-            });
-        }
-
-        let node = self.node;
-        self.packing =
-            spawn_or_log("keep-metadata", move || pack_for_disks(node, LazyLock::force(&backup).as_ref()?));
+    /// Takes what the control core has handed out, and continues with what is to be written. `post` sends to the control core.
+    pub fn look(&mut self, status: &Arc<ControlStatus>, post: impl FnMut(ToControl)) {
+        self.pack_parts(status);
+        self.pack_catalogue();
+        self.write_disks(status, post);
     }
 
-    /// Takes what the control core has handed out, and continues with what is to be written.
-    pub fn look(&mut self, status: &ControlStatus) {
-        if self.packing.as_ref().is_none_or(JoinHandle::is_finished) {
-            if let Some(packed) = self.packing.take().and_then(|thread| thread.join().ok()).flatten() {
-                self.count += 1;
-                status.set_copy_gaps(packed.gaps);
-                self.packed = Some(Arc::new(packed));
-            }
-            if let Some(copy) = status.take_copy() {
-                self.start_packing(copy);
-            }
+    fn pack_parts(&mut self, status: &Arc<ControlStatus>) {
+        if let Some(state) = result_of(&mut self.packing) {
+            self.take_state(state);
         }
-        let Some(packed) = &self.packed else { return };
-        let is_due = |uuid| self.disks.get(uuid).is_none_or(|disk| disk.given != self.count);
-        if self.kept == self.count && !packed.disks.iter().any(|(uuid, ..)| is_due(uuid)) {
+        if self.packing.is_some() || !status.has_copy_parts() {
             return;
         }
-        let mut is_kept = true;
+
+        let packer = self.packer.clone();
+        let status = status.clone();
+        self.packing = spawn_or_log("keep-metadata", move || {
+            // After a panic a part is missing, and every later state would be wrong.
+            let mut packer = packer.lock().ok()?;
+            std::iter::from_fn(|| status.take_copy_part()).find_map(|part| packer.push(&part))
+        });
+    }
+
+    fn take_state(&mut self, state: State) {
+        let state = self.state.insert(Arc::new(state)).clone();
+        if self.filing.as_ref().is_none_or(JoinHandle::is_finished) {
+            let dir = self.dir.clone();
+            self.filing = spawn_or_log("keep-daily", move || keep_daily(&dir, &state.journal));
+        }
+    }
+
+    fn pack_catalogue(&mut self) {
+        if let Some(catalogue) = result_of(&mut self.cataloguing) {
+            self.catalogue = Some(catalogue);
+        }
+
+        let (last, since) = self.catalogued;
+        let Some(state) = self.state.clone().filter(|state| state.number > last) else { return };
+        let is_due = self.lacks_journal || state.urgent > last || since.elapsed() >= CATALOGUE_LAG;
+        if is_due && self.cataloguing.is_none() {
+            self.catalogued = (state.number, Stopwatch::start());
+            let node = self.node;
+            self.cataloguing = spawn_or_log("keep-catalogue", move || Catalogue::of(node, &state));
+        }
+    }
+
+    fn write_disks(&mut self, status: &ControlStatus, mut post: impl FnMut(ToControl)) {
+        let Some((catalogue, state)) = self.catalogue.as_ref().zip(self.state.as_ref()) else { return };
         let failed: Vec<SliceId> = status.get().failed_slices.iter().map(|(slice, _)| *slice).collect();
-        for (uuid, slices) in &packed.disks {
-            let Some(path) = self.opened.of(*uuid) else { continue };
-            let disk = self.disks.entry(*uuid).or_default();
-            let busy = disk.writing.as_ref().is_some_and(|thread| !thread.is_finished());
+        let PackedCatalogue { bytes, gaps, is_small } = &catalogue.packed;
+
+        let mut is_kept = true;
+        let mut has_journal = false;
+        let mut is_awaited = false;
+        for (uuid, slices) in &catalogue.disks {
             let has_failed = slices.iter().any(|slice| failed.contains(slice));
-            is_kept &= has_failed || !busy && disk.given == self.count;
-            if busy || disk.given == self.count || has_failed {
-                continue;
+            let Some(place) = self.opened.of(*uuid).filter(|_| !has_failed) else { continue };
+            let disk = self.disks.entry(*uuid).or_default();
+            is_kept &= disk.keep_catalogue(*uuid, &place, catalogue.state, bytes);
+
+            // A journal is removed only when the catalogue has taken over.
+            if !is_small || disk.has_catalogue(catalogue.state) {
+                let wanted = (!is_small).then(|| (state.number, state.journal.segments()));
+                disk.keep_journal(&place, wanted).into_iter().for_each(&mut post);
             }
-            disk.given = self.count;
-            let (uuid, packed) = (*uuid, packed.clone());
-            disk.writing = spawn_or_log("keep-on-disk", move || {
-                if let Err(error) = note::write(&path, Note::Backup(uuid, &packed.bytes)) {
-                    tracing::warn!(%error, "a disk has no new copy of the metadata");
-                }
-            });
+            has_journal |= disk.has_journal();
+            is_awaited |= disk.is_awaited();
         }
+
         if is_kept {
-            self.kept = self.count;
-            status.kept_copy(packed.revision);
+            status.kept_copy(catalogue.revision);
+        }
+        if *is_small || has_journal || !is_awaited {
+            self.lacks_journal = *is_small || !has_journal;
+            status.set_copy_gaps(gaps.filter(|_| self.lacks_journal));
         }
     }
 }
 
-fn keep_daily(dir: &Path, backup: &Backup) {
-    match keep_file(dir, backup) {
-        Ok(Some(path)) => {
-            tracing::info!(path = %path.display(), revision = %backup.revision, "today's copy of the metadata");
-        }
-        Ok(None) => {}
-        Err(error) => tracing::error!(%error, "no copy of the metadata could be kept"),
-    }
-}
-
-fn pack_for_disks(node: NodeId, backup: &Backup) -> Option<Packed> {
-    let own: Node = serde_json::from_str(backup.keys.get(&key::node(node))?).ok()?;
-    let slices = |disk: &placement::Disk| disk.slices.iter().map(|slice| slice.id).collect();
-    let disks = own.disks.iter().map(|disk| (disk.uuid, slices(disk))).collect();
-    let (bytes, gaps) = super::disks::pack_with_gaps(backup);
-    Some(Packed { revision: backup.revision, bytes, gaps, disks })
-}
-
-/// The files kept, the oldest first: their names say when each was made.
-fn files(dir: &Path) -> Vec<(u64, PathBuf)> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let made = |path: &Path| {
-        path.file_name()?.to_str()?.strip_prefix("metadata-")?.strip_suffix(".json")?.parse().ok()
-    };
-    let mut files: Vec<(u64, PathBuf)> = entries.filter_map(|path| Some((made(&path)?, path))).collect();
-    files.sort();
-    files
-}
-
-/// Writes today's file, if there is none yet, and removes the oldest beyond the bound.
-fn keep_file(dir: &Path, backup: &Backup) -> Result<Option<PathBuf>, Error> {
-    let failed = at("keep a copy in", dir);
-    let known = files(dir);
-    // A date in the future is that of a wrong clock.
-    let recent = |made: u64| made <= backup.at_ms && backup.at_ms - made < EVERY_MS;
-    if known.iter().any(|(made, _)| recent(*made)) {
-        return Ok(None);
-    }
-    std::fs::create_dir_all(dir).map_err(failed)?;
-    let path = dir.join(format!("metadata-{}.json", backup.at_ms));
-    write_private(&path, &backup.encode())?;
-    for old in super::rotation::surplus(known, backup) {
-        std::fs::remove_file(&old).map_err(failed)?;
-        tracing::info!(target: engine_control::expiry::LOG, "removed {}: newer copies replace it", old.display());
-    }
-    Ok(Some(path))
-}
-
-/// Writes a file that only its owner can read, so that it is there whole or not at all.
-pub fn write_private(path: &Path, text: &str) -> Result<(), Error> {
-    Ok(write_durably(path, text.as_bytes(), 0o600, |_| Ok(())).map_err(at("write", path))?)
+/// What a thread has returned, once it has ended.
+fn result_of<T>(thread: &mut Option<JoinHandle<Option<T>>>) -> Option<T> {
+    thread.take_if(|thread| thread.is_finished())?.join().ok()?
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::disks::tests::sample;
-    use crate::backup::rotation::FILES_KEPT;
-    use std::os::unix::fs::PermissionsExt;
-    use std::time::Duration;
+    use crate::backup::Backup;
+    use crate::backup::daily::files;
+    use crate::backup::disks::tests::{sample, with_images};
     use support_os::deadline::poll_until;
-    use wire::Revision;
-    use wire::control::KeyValue;
+    use wire::control::{Change, KeyValue};
 
-    fn copy_at(revision: Revision) -> Arc<DiskCopy> {
+    /// Hands the keeper a base, and waits until it has confirmed that.
+    fn keep(keeper: &mut Keeper, status: &Arc<ControlStatus>, backup: Backup, revision: Revision) {
+        let disks =
+            [serde_json::json!({"uuid": DiskUuid(1), "slices": [{"id": 1, "core": 0, "size_bytes": 1}]})];
         let own =
-            serde_json::json!({"id": 1, "host": "a", "control": "127.0.0.1:1", "cores": [], "disks": []});
-        let keys = sample().keys.into_iter().chain([(key::node(NodeId(1)), own.to_string())]);
-        let items = keys.map(|(key, value)| KeyValue { key, value, mod_revision: revision, lease: None });
-        Arc::new(DiskCopy {
-            keys: engine_control::MetaCopy { revision, items: items.collect() },
-            left_out: 0,
-        })
+            serde_json::json!({"id": 1, "host": "a", "control": "127.0.0.1:1", "cores": [], "disks": disks});
+        let keys = backup.keys.into_iter().chain([(key::node(NodeId(1)), own.to_string())]);
+        let put = |(key, value)| Change::Put(KeyValue { key, value, mod_revision: revision, lease: None });
+
+        let base = CopyPart { kind: PartKind::NewBase, changes: keys.map(put).collect() };
+        let end = CopyPart { kind: PartKind::BaseComplete(revision), changes: Vec::new() };
+        let state = [base, end].iter().find_map(|part| keeper.packer.lock().unwrap().push(part));
+        keeper.take_state(state.unwrap());
+
+        let is_kept = poll_until(Duration::from_secs(60), Duration::from_millis(1), || {
+            keeper.look(status, drop);
+            status.get().kept == revision
+        });
+        assert!(is_kept, "revision {revision} is not confirmed");
     }
 
     #[test]
     fn copies_are_confirmed_while_the_daily_file_hangs() {
         let dir = tempfile::tempdir().unwrap();
         let mut keeper = Keeper::new(NodeId(1), dir.path(), OpenedAt::default());
-        let status = ControlStatus::default();
+        let status = Arc::default();
 
         // The rotation reads the older files, and a FIFO blocks it as a stalled disk would.
         let older = keeper.dir.join("metadata-1.json");
@@ -240,12 +273,7 @@ mod tests {
         rustix::fs::mkfifoat(rustix::fs::CWD, &older, rustix::fs::Mode::RWXU).unwrap();
 
         for revision in [Revision(5), Revision(6)] {
-            keeper.start_packing(copy_at(revision));
-            let is_kept = poll_until(Duration::from_secs(60), Duration::from_millis(1), || {
-                keeper.look(&status);
-                status.get().kept == revision
-            });
-            assert!(is_kept, "revision {revision} waits for the daily file");
+            keep(&mut keeper, &status, sample(), revision);
         }
 
         let filing = keeper.filing.unwrap();
@@ -256,18 +284,14 @@ mod tests {
     }
 
     #[test]
-    fn there_is_one_file_a_day_and_two_weeks_of_them() {
+    fn the_gaps_of_the_catalogue_are_reported_while_no_disk_has_the_journal() {
         let dir = tempfile::tempdir().unwrap();
-        let kept = kept_in(dir.path());
-        let at = |hours: u64| Backup { at_ms: hours * 3_600_000, ..sample() };
-        let first = keep_file(&kept, &at(1_000)).unwrap().unwrap();
-        assert_eq!(first.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(Backup::decode(&std::fs::read_to_string(&first).unwrap()), Ok(at(1_000)));
-        assert_eq!(keep_file(&kept, &at(1_023)).unwrap(), None);
-        for day in 1..=FILES_KEPT as u64 {
-            assert!(keep_file(&kept, &at(1_000 + 24 * day)).unwrap().is_some());
-        }
-        let names = files(&kept);
-        assert_eq!((names.len(), names[0].0), (FILES_KEPT, 1_024 * 3_600_000));
+        let mut keeper = Keeper::new(NodeId(1), dir.path(), OpenedAt::default());
+        let status = Arc::default();
+
+        keep(&mut keeper, &status, with_images(25_000), Revision(5));
+        assert!(status.get().copy_gaps.is_some_and(|gaps| gaps.images > 0));
+        keep(&mut keeper, &status, with_images(25), Revision(6));
+        assert_eq!(status.get().copy_gaps, None);
     }
 }

@@ -4,18 +4,22 @@
 //! those that each node keeps in its directory, and, packed, on every disk (`disks`). `keeper` makes the last two while a node
 //! runs. `engine_control::restored` turns them into the first state of a new metadata group.
 //!
-//! The copy on a disk lies between its superblocks: it is readable when no slice opens, older versions never look there, and
-//! no format changes; objects of a reserved pool would have no bound, but need a slice that opens.
+//! A disk's catalogue lies between its superblocks, and has 508 KiB. Larger metadata is also kept as a journal in the disk's first
+//! slice. Both are readable when no slice opens, which objects of a reserved pool would not be.
 
+mod daily;
 mod disks;
 mod diverged;
 mod keeper;
+mod kept_disk;
 mod rotation;
 
-pub use disks::{offer, pack, read as read_disk, unpack, write as write_disk};
+pub use daily::{kept_in, write_private};
+pub use disks::{offer, pack, read as read_disk, read_catalogue, unpack, write as write_disk};
 pub use diverged::DivergedFiles;
 pub use engine_control::restored::{Backup, BackupError};
-pub use keeper::{Keeper, OpenedAt, kept_in, write_private};
+pub use crate::disks::journal::{FoundJournal, unpack_newest};
+pub use keeper::{Keeper, OpenedAt};
 
 use admin::cluster::Cluster;
 use admin::context::Context;

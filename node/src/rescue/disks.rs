@@ -1,7 +1,7 @@
 //! The disks of a rescue, and the newest metadata that any of them has.
 
 use crate::Error;
-use crate::backup::{Backup, read_disk, unpack};
+use crate::backup::{Backup, FoundJournal, read_catalogue, unpack, unpack_newest};
 use crate::disks::{Device, offline, pairs};
 use engine_control::restored::newest_of;
 use engine_rescue::{Disk, Records};
@@ -38,10 +38,11 @@ impl LockedDisks {
             disks.push(LockedDisk { name: path.display().to_string(), device, bytes });
         }
 
-        let backups = paths.iter().filter_map(|path| read_disk(path).ok().flatten());
+        let journals = disks.iter().filter_map(|disk| FoundJournal::on(&disk.device, disk.bytes).journal);
+        let backups = paths.iter().filter_map(|path| read_catalogue(path).ok().flatten());
         let spares =
             disks.iter().filter_map(|disk| unpack(&spare_catalog(&disk.device, disk.bytes)?.contents));
-        let newest = newest_of(backups.chain(spares));
+        let newest = newest_of(unpack_newest(journals).into_iter().chain(backups).chain(spares));
         let losses = newest.as_ref().map(|backup| KnownLosses::read(|key| backup.keys.get(key)));
         Ok(Self { disks, losses, records: newest.map(records_of).unwrap_or_default() })
     }

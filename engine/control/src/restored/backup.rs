@@ -12,6 +12,18 @@ use wire::{ClusterId, ImageId, PoolId, Revision};
 
 /// The records that say how the objects on the disks are to be read.
 const DIGESTED: [&str; 5] = [key::POOLS, key::IMAGES, layers::LAYERS, layers::SNAPSHOTS, layers::OPTIONS];
+/// What a catalogue does without: it follows from the slices, repeats the records, or is history.
+const ELSEWHERE: [&str; 9] = [
+    key::PGS,
+    key::SCRUBS,
+    key::NEW_DISKS,
+    key::POOL_NAMES,
+    key::IMAGE_NAMES,
+    layers::SNAPSHOT_NAMES,
+    placement::restored::HELD,
+    meta::audit::LOG,
+    meta::rates::CAPACITY_HISTORY,
+];
 
 /// The durable metadata as it was once.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,11 +46,25 @@ impl Backup {
     /// From a copy of the keys, without the cluster's secret; `None` before the cluster exists.
     pub fn of(copy: &MetaCopy, at_ms: u64) -> Option<Self> {
         let durable = copy.items.iter().filter(|item| item.lease.is_none() && !item.key.starts_with(SECRETS));
-        let keys: BTreeMap<String, String> =
-            durable.map(|item| (item.key.clone(), item.value.clone())).collect();
+        let keys = durable.map(|item| (item.key.clone(), item.value.clone())).collect();
+        Self::of_keys(keys, copy.revision, at_ms)
+    }
+
+    pub(super) fn of_keys(keys: BTreeMap<String, String>, revision: Revision, at_ms: u64) -> Option<Self> {
         let cluster: Cluster = serde_json::from_str(keys.get(key::CLUSTER)?).ok()?;
         let group = keys.get(GROUP_KEY).and_then(|value| Group::parse(value));
-        Some(Self { cluster: cluster.id, group, revision: copy.revision, at_ms, left_out: 0, keys })
+        Some(Self { cluster: cluster.id, group, revision, at_ms, left_out: 0, keys })
+    }
+
+    /// What a rebuild needs of it, and apart from that its `absences`.
+    pub fn into_catalogue(mut self) -> (Self, BTreeMap<String, String>) {
+        let absences = self.absences();
+        // They tell an image whose record was destroyed by hand from one that was removed and erased.
+        let names = self.names_without_record();
+
+        self.keys.retain(|key, _| !ELSEWHERE.iter().any(|prefix| key.starts_with(prefix)));
+        self.keys.extend(names.into_iter().map(|(id, name)| (name, id.to_string())));
+        (self, absences)
     }
 
     /// What it lacks because the disks had no room for it.

@@ -19,6 +19,7 @@ mod backup;
 mod catalogue;
 mod fork;
 mod inventory;
+mod journal;
 mod layers;
 mod merge;
 mod restore;
@@ -32,6 +33,7 @@ pub use catalogue::Catalogue;
 pub(crate) use fork::forgotten_changes;
 pub use inventory::Inventories;
 pub(crate) use inventory::held;
+pub use journal::{Journal, JournalBuilder, JournalState};
 pub use layers::{Spare, spares, without};
 
 pub use meta::restored::{

@@ -78,6 +78,11 @@ fn push_line<T: Serialize>(text: &mut String, value: &T) {
     text.push('\n');
 }
 
+/// The store takes JSON only; a value of another kind is kept as the text that it is.
+fn parse_value(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.to_owned()))
+}
+
 fn crc_of(text: &str) -> String {
     format!("{:08x}", wire::block_crc(text.as_bytes()))
 }
@@ -86,6 +91,13 @@ impl Backup {
     fn has_names_pools(&self) -> bool {
         self.all::<Image>(key::IMAGES).iter().any(|image| image.names_pool.is_some())
             || self.all::<Layers>(LAYERS).iter().any(|record| record.names_pool.is_some())
+    }
+
+    /// Gives the values the text that `decode` would, so that digests do not depend on where a state was stored.
+    pub(super) fn normalise(&mut self) {
+        for value in self.keys.values_mut() {
+            *value = parse_value(value).to_string();
+        }
     }
 
     /// The text of a backup file.
@@ -104,9 +116,7 @@ impl Backup {
         let mut text = String::new();
         push_line(&mut text, &head);
         for (key, value) in &self.keys {
-            // The store takes JSON only; a value of another kind is kept as the text that it is.
-            let value = serde_json::from_str(value).unwrap_or_else(|_| Value::String(value.clone()));
-            push_line(&mut text, &Line { key: key.clone(), value });
+            push_line(&mut text, &Line { key: key.clone(), value: parse_value(value) });
         }
 
         let crc32 = crc_of(&text);

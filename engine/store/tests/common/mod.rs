@@ -709,6 +709,14 @@ pub fn check_structures(env: &TestEnv) -> CheckReport {
     check_as(env, CheckOptions { cluster: Some(CLUSTER), verify_data: false })
 }
 
+pub fn stored_journal(env: &TestEnv) -> check::StoredJournal {
+    let found = match env.pair.clone() {
+        Some(disk) => check::journal(&Joined::new(Device(env, 0), Device(env, SSD_AT), disk), env.size),
+        None => check::journal(env, env.size),
+    };
+    found.unwrap()
+}
+
 fn check_as(env: &TestEnv, options: CheckOptions) -> CheckReport {
     match env.pair.clone() {
         Some(disk) => engine_store::check::check(

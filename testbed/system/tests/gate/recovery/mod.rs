@@ -3,6 +3,7 @@
 mod accepting;
 mod background;
 pub mod damage;
+mod journal;
 mod late_copies;
 mod late_voter;
 mod loss_records;
