@@ -1,4 +1,4 @@
-//! Opening the journal. It reads the superblocks, the anchor, the snapshot headers, the ring and the newest snapshot, decides what counts,
+//! Opening the journal. It reads the superblocks, the anchor, the snapshot headers, the log and the newest snapshot, decides what counts,
 //! and erases the remains of a torn batch. Or it formats the region.
 //!
 //! # Invariants
@@ -12,11 +12,14 @@ use super::blocks::{
     Superblock, VERSION, decode_log_block,
 };
 use super::io::{RegionIo, RegionLocation};
-use super::recover::{ReadableBlocks, RecoveredLog, recover};
+use super::recover::{ReadableBlocks, RecoveredLog, RecoveredSnapshot, recover};
 use super::reread::Reread;
+use super::scan::{LiveLog, RingScan};
 use super::writer::Journal;
 use crate::bounds::{IO_BYTES_MAX, REGION_BYTES_MIN};
 use crate::error::MetaError;
+use crate::kv::Kv;
+use crate::machine::image::Decoder;
 use crate::planted::Planted;
 use reactor::invariant::holds;
 use reactor::{DiskError, DiskOp, Env, Token};
@@ -56,11 +59,25 @@ pub enum InitialState {
 #[derive(Debug)]
 pub struct Recovered {
     pub superblock: Superblock,
-    pub snapshot: Option<StoredSnapshot>,
+    pub snapshot: Option<RecoveredSnapshot>,
     /// The log after the snapshot.
     pub log: RecoveredLog,
     /// The grant's nonce, if the region has just been formatted to be filled.
     pub fill_nonce: Option<u64>,
+}
+
+/// An area with a valid header, and as much of its image as was read so far.
+#[derive(Debug)]
+struct SnapshotRead {
+    area: usize,
+    header: SnapshotHeader,
+    image: Decoder,
+}
+
+impl SnapshotRead {
+    fn missing_bytes(&self) -> usize {
+        (self.header.len - self.image.given_bytes()) as usize
+    }
 }
 
 /// What the operations in flight are for.
@@ -72,11 +89,8 @@ enum OpenStage {
     SnapshotHeader {
         area: usize,
     },
-    Ring {
-        first_slot: u64,
-    },
-    /// The snapshot has as much of its image as was read so far.
-    Image(StoredSnapshot),
+    Ring(RingScan),
+    Image(SnapshotRead),
     Format {
         writes: VecDeque<RegionWrite>,
         initial: InitialState,
@@ -111,8 +125,8 @@ pub struct Opening {
     superblocks: Vec<Superblock>,
     are_superblocks_blank: bool,
     anchor: Option<Anchor>,
-    /// The areas with a valid header. Their images are not read yet.
-    snapshots: Vec<StoredSnapshot>,
+    /// The newest is the last.
+    snapshots: Vec<SnapshotRead>,
     log_blocks: ReadableBlocks,
 }
 
@@ -242,9 +256,11 @@ impl Opening {
                 self.read_snapshot_header(env, 0)
             }
             OpenStage::SnapshotHeader { area } => self.on_snapshot_header(env, area, bytes),
-            OpenStage::Ring { first_slot } => self.on_ring(env, first_slot, bytes),
+            OpenStage::Ring(scan) => self.on_ring(env, scan, bytes),
             OpenStage::Image(mut snapshot) => {
-                snapshot.image.extend_from_slice(bytes);
+                // The last block is padded.
+                let piece = bytes.get(..snapshot.missing_bytes()).unwrap_or(bytes);
+                snapshot.image.give(piece, &Kv::default());
                 self.continue_image(env, snapshot)
             }
             OpenStage::Format { writes, initial } => self.continue_format(env, writes, initial),
@@ -277,28 +293,50 @@ impl Opening {
 
     fn on_snapshot_header(mut self: Box<Self>, env: &mut dyn Env, area: usize, bytes: &[u8]) -> OpenResult {
         if let Some(header) = SnapshotHeader::decode(bytes) {
-            self.snapshots.push(StoredSnapshot { area, header, image: Vec::new() });
+            self.snapshots.push(SnapshotRead { area, header, image: Decoder::default() });
         }
-        if area + 1 < AREAS { self.read_snapshot_header(env, area + 1) } else { self.read_ring(env, 0) }
+        if area + 1 < AREAS {
+            return self.read_snapshot_header(env, area + 1);
+        }
+
+        // The same state may have been saved twice to free the ring. The log before the later start may then be overwritten.
+        self.snapshots.sort_by_key(|snapshot| (snapshot.header.index, snapshot.header.log_start));
+        let scan = self.plan_scan();
+        self.read_ring(env, scan)
     }
 
-    fn read_ring(self: Box<Self>, env: &mut dyn Env, first_slot: u64) -> OpenResult {
-        let offset = self.geometry.ring_offset(first_slot);
-        let bytes_left = (self.geometry.ring_blocks - first_slot) as usize * BLOCK_BYTES;
-        self.read(env, OpenStage::Ring { first_slot }, offset, bytes_left.min(IO_BYTES_MAX))
+    fn plan_scan(&self) -> RingScan {
+        let Some(&Superblock { log_id, .. }) = self.superblocks.first() else {
+            let has_traces =
+                self.anchor.is_some() || !self.snapshots.is_empty() || !self.unreadable.is_empty();
+            let seems_blank = self.are_superblocks_blank && !has_traces;
+            return if seems_blank {
+                RingScan::of_blank(self.geometry)
+            } else {
+                RingScan::whole(self.geometry)
+            };
+        };
+
+        let newest = self.snapshots.iter().rfind(|snapshot| snapshot.header.log_id == log_id);
+        let live = LiveLog { log_id, start: newest.map_or(0, |snapshot| snapshot.header.log_start) };
+        RingScan::of_log(self.geometry, live, self.anchor.as_ref())
     }
 
-    fn on_ring(mut self: Box<Self>, env: &mut dyn Env, first_slot: u64, bytes: &[u8]) -> OpenResult {
-        let mut slot = first_slot;
-        for block in bytes.chunks(BLOCK_BYTES) {
-            if let Some((header, payload)) = decode_log_block(block)
-                && header.number % self.geometry.ring_blocks == slot
+    fn read_ring(self: Box<Self>, env: &mut dyn Env, scan: RingScan) -> OpenResult {
+        let Some(slots) = scan.next_read() else { return self.choose_snapshot(env) };
+        let offset = self.geometry.ring_offset(slots.start);
+        self.read(env, OpenStage::Ring(scan), offset, slots.count() * BLOCK_BYTES)
+    }
+
+    fn on_ring(mut self: Box<Self>, env: &mut dyn Env, mut scan: RingScan, bytes: &[u8]) -> OpenResult {
+        for block in bytes.chunks(BLOCK_BYTES).map(decode_log_block) {
+            if scan.pass(block.as_ref().map(|(header, _)| header))
+                && let Some((header, payload)) = block
             {
                 self.log_blocks.insert(header.number, (header, payload.to_vec()));
             }
-            slot += 1;
         }
-        if slot < self.geometry.ring_blocks { self.read_ring(env, slot) } else { self.choose_snapshot(env) }
+        self.read_ring(env, scan)
     }
 
     /// The superblock, if its valid copies agree with each other and with the configuration.
@@ -335,8 +373,6 @@ impl Opening {
         self.log_blocks.retain(|_, (header, _)| header.log_id == log_id);
         self.snapshots.retain(|snapshot| snapshot.header.log_id == log_id);
 
-        // The same state may have been saved twice to free the ring. The log before the later start may then be overwritten.
-        self.snapshots.sort_by_key(|snapshot| (snapshot.header.index, snapshot.header.log_start));
         match self.snapshots.pop() {
             Some(newest) => self.continue_image(env, newest),
             None => self.replay(env, None),
@@ -344,27 +380,23 @@ impl Opening {
     }
 
     /// Reads the next piece of an image, or verifies it after the last.
-    fn continue_image(self: Box<Self>, env: &mut dyn Env, mut snapshot: StoredSnapshot) -> OpenResult {
-        let SnapshotHeader { index, len, crc, .. } = snapshot.header;
+    fn continue_image(self: Box<Self>, env: &mut dyn Env, snapshot: SnapshotRead) -> OpenResult {
+        let SnapshotHeader { index, len, .. } = snapshot.header;
         if len > self.geometry.image_bytes_max() {
             return Err(MetaError::SnapshotDamaged { index });
         }
 
-        let bytes_left = (len as usize).saturating_sub(snapshot.image.len());
+        let bytes_left = snapshot.missing_bytes();
         if bytes_left > 0 {
-            let offset = self.geometry.image_offset(snapshot.area, snapshot.image.len());
+            let offset = self.geometry.image_offset(snapshot.area, snapshot.image.given_bytes() as usize);
             let piece_bytes = bytes_left.min(IO_BYTES_MAX).next_multiple_of(BLOCK_BYTES);
             return self.read(env, OpenStage::Image(snapshot), offset, piece_bytes);
         }
 
-        snapshot.image.truncate(len as usize);
-        if crc32fast::hash(&snapshot.image) != crc {
-            return Err(MetaError::SnapshotDamaged { index });
-        }
-        self.replay(env, Some(snapshot))
+        self.replay(env, Some(RecoveredSnapshot::new(snapshot.area, snapshot.header, snapshot.image)?))
     }
 
-    fn recover(&self, snapshot: Option<StoredSnapshot>) -> Result<Recovered, MetaError> {
+    fn recover(&self, snapshot: Option<RecoveredSnapshot>) -> Result<Recovered, MetaError> {
         let header = snapshot.as_ref().map(|snapshot| &snapshot.header);
         let log = recover(header, &self.log_blocks)?;
         self.check_unreadable(&log)?;
@@ -390,7 +422,7 @@ impl Opening {
         }
     }
 
-    fn replay(mut self: Box<Self>, env: &mut dyn Env, snapshot: Option<StoredSnapshot>) -> OpenResult {
+    fn replay(mut self: Box<Self>, env: &mut dyn Env, snapshot: Option<RecoveredSnapshot>) -> OpenResult {
         let recovered = self.recover(snapshot)?;
         let Recovered { superblock, snapshot, log, .. } = &recovered;
 
@@ -425,7 +457,11 @@ impl Opening {
         }
 
         let recovered = match initial {
-            InitialState::Founded(snapshot) => self.recover(Some(snapshot))?,
+            InitialState::Founded(StoredSnapshot { area, header, image }) => {
+                let mut decoder = Decoder::default();
+                decoder.give(&image, &Kv::default());
+                self.recover(Some(RecoveredSnapshot::new(area, header, decoder)?))?
+            }
             InitialState::Empty(grant) => {
                 let mut empty = self.recover(None)?;
                 empty.log.hard = grant.hard;

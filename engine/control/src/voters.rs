@@ -24,7 +24,7 @@ use reactor::Env;
 use reactor::invariant::{OrBug, holds, impossible};
 use serde::Deserialize;
 use std::net::SocketAddr;
-use wire::control::{KeyValue, MetaReply, VoterAddress};
+use wire::control::{MetaReply, VoterAddress};
 use wire::{NodeId, Revision};
 
 /// Connections to members of the group: twice the voters while all of them change.
@@ -325,6 +325,18 @@ impl ControlCore {
         self.registrar.live.cannot_vote = why;
     }
 
+    /// Tells this node's voter how large the regions of the other members are.
+    pub(crate) fn follow_member_regions(&mut self) {
+        let (Some(region), Some(voter)) = (self.config.meta, self.meta_node()) else { return };
+        let others = voter.members().into_iter().filter(|member| *member != self.config.node);
+        let records = others.filter_map(|member| self.view.nodes().get(&member));
+        let lengths = records.map(|record| record.meta_bytes.unwrap_or(region.assumed_len)).collect();
+
+        if let Some(voter) = self.meta_node_mut() {
+            voter.set_member_regions(lengths);
+        }
+    }
+
     /// Publishes how full this voter's store is, once it is nearly full.
     pub(crate) fn publish_metadata_use(&mut self) {
         let keys = match &self.meta {
@@ -397,17 +409,7 @@ impl ControlCore {
         }
         self.detour.end();
 
-        let items: Vec<KeyValue> = node
-            .kv()
-            .range("")
-            .map(|(key, item)| KeyValue {
-                key: key.to_owned(),
-                value: item.value.clone(),
-                mod_revision: item.mod_revision,
-                lease: item.lease,
-            })
-            .collect();
-        let changes = self.mirror.difference(&items);
+        let changes = consensus::difference(self.mirror.records(), node.kv().records());
         let revision = node.kv().revision();
         holds(revision >= self.mirror.revision());
 
@@ -441,6 +443,7 @@ impl ControlCore {
             return;
         };
         uplink.set_candidates(candidates);
+        uplink.set_position(self.mirror.history.position());
         uplink.on_tick(env);
 
         if let Some(via) = via {
@@ -461,6 +464,10 @@ impl ControlCore {
 
     /// The uplink learns of new voters: at once from the store, and within a second from the node's own region.
     fn follow_uplink(&mut self) {
+        if let MetaRoute::Remote(uplink) = &mut self.meta {
+            uplink.set_position(self.mirror.history.position());
+        }
+
         let at = self.mirror.revision_of(VOTERS_KEY);
         if at == self.voters_seen && !self.voters_due {
             return;
