@@ -159,6 +159,8 @@ pub fn run(
             Err(RecvTimeoutError::Disconnected) => break, // every core has ended, each in order
         }
     }
+    keeper.finish();
+
     // The others end now; what they have to say still counts.
     let deadline = stopping.unwrap_or_else(|| Deadline::after(STOP_LIMIT));
     while let Ok((_, result)) = ended.recv_timeout(deadline.remaining()) {

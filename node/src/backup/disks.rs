@@ -211,8 +211,9 @@ pub fn offer(path: &Path, status: &ControlStatus) {
 }
 
 /// Puts a packed backup on a disk, in place of the older of the two there. The disk must still be the one that is meant: the
-/// path may lead to another by now.
+/// path may lead to another by now. This runs in a process of its own, which must not outlive its node.
 pub fn write(path: &Path, disk: DiskUuid, packed: &[u8]) -> Result<(), Error> {
+    crate::parent::die_with_parent()?;
     if peek(path)?.disk != disk {
         return Ok(());
     }

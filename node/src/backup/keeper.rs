@@ -17,13 +17,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support_os::deadline::{Stopwatch, wall_ms};
+use support_os::deadline::{Stopwatch, poll_until, wall_ms};
 use support_os::process::spawn_or_log;
 use wire::subscription::key_and_item;
 use wire::{DiskUuid, NodeId, Revision, SliceId};
 
 /// How long a catalogue may lag behind a journal. Packing a full one takes seconds.
 const CATALOGUE_LAG: Duration = Duration::from_secs(600);
+/// How long a node that stops waits for the writes of catalogues, and how often it looks.
+const FINISH_LIMIT: Duration = Duration::from_secs(2);
+const FINISH_POLL: Duration = Duration::from_millis(5);
 /// What a catalogue gets at once all the same: a split waits for that, and a starting node reads it there.
 const URGENT: [&str; 4] =
     [key::POOLS, placement::split::SPLITS, placement::access::ACCESS, placement::restored::RESTORED];
@@ -153,6 +156,11 @@ impl Keeper {
         self.write_disks(status, post);
     }
 
+    /// Gives the catalogues that are being written a moment: after the node's end, nothing may write its disks.
+    pub fn finish(self) {
+        poll_until(FINISH_LIMIT, FINISH_POLL, || !self.disks.values().any(KeptDisk::is_writing));
+    }
+
     fn pack_parts(&mut self, status: &Arc<ControlStatus>) {
         if let Some(state) = result_of(&mut self.packing) {
             self.take_state(state);
@@ -237,7 +245,6 @@ mod tests {
     use crate::backup::Backup;
     use crate::backup::daily::files;
     use crate::backup::disks::tests::{sample, with_images};
-    use support_os::deadline::poll_until;
     use wire::control::{Change, KeyValue};
 
     /// Hands the keeper a base, and waits until it has confirmed that.

@@ -50,7 +50,9 @@ pub(super) struct KeptDisk {
     given: StateNumber,
     is_written: bool,
     asked: Option<Asked>,
+    /// Both as of the last `keep_journal`, so that an answer never falls between them.
     has_journal: bool,
+    is_awaited: bool,
 }
 
 impl KeptDisk {
@@ -82,6 +84,10 @@ impl KeptDisk {
         false
     }
 
+    pub fn is_writing(&self) -> bool {
+        self.writing.as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+
     pub fn has_catalogue(&self, state: StateNumber) -> bool {
         self.given == state && self.is_written
     }
@@ -95,11 +101,13 @@ impl KeptDisk {
         let state = wanted.map(|(state, _)| state);
         if let Some(asked) = &self.asked {
             if asked.is_pending() {
-                self.has_journal &= self.is_awaited();
+                self.is_awaited = asked.since.elapsed() < ANSWER_LIMIT;
+                self.has_journal &= self.is_awaited;
                 return None;
             }
 
             let is_stored = asked.request.outcome() == Some(JournalOutcome::Stored);
+            self.is_awaited = false;
             self.has_journal = is_stored && asked.state.is_some();
             let is_due = if is_stored { asked.state != state } else { asked.since.elapsed() >= RETRY_PAUSE };
             if !is_due {
@@ -109,6 +117,7 @@ impl KeptDisk {
 
         let request = JournalRequest::new(wanted.map_or(Vec::new(), |(_, segments)| segments.to_vec()));
         self.asked = Some(Asked { state, request: request.clone(), since: Stopwatch::start() });
+        self.is_awaited = true;
         Some(ToControl::KeepJournal { slice: place.first_slice, request })
     }
 
@@ -119,6 +128,6 @@ impl KeptDisk {
 
     /// Whether its store is about to answer.
     pub fn is_awaited(&self) -> bool {
-        self.asked.as_ref().is_some_and(|asked| asked.is_pending() && asked.since.elapsed() < ANSWER_LIMIT)
+        self.is_awaited
     }
 }

@@ -14,11 +14,11 @@ mod keeper;
 mod kept_disk;
 mod rotation;
 
+pub use crate::disks::journal::{FoundJournal, unpack_newest};
 pub use daily::{kept_in, write_private};
 pub use disks::{offer, pack, read as read_disk, read_catalogue, unpack, write as write_disk};
 pub use diverged::DivergedFiles;
 pub use engine_control::restored::{Backup, BackupError};
-pub use crate::disks::journal::{FoundJournal, unpack_newest};
 pub use keeper::{Keeper, OpenedAt};
 
 use admin::cluster::Cluster;

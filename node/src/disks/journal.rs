@@ -1,8 +1,8 @@
 //! Reading the journals that disks have where the metadata has outgrown their catalogues.
 
-use crate::Error;
 use super::pairs::{self, Search};
 use super::{Device, open_as, peek, size_of};
+use crate::Error;
 use engine_control::restored::{Backup, Journal};
 use engine_store::{Joined, ReadAt};
 use std::fs::OpenOptions;
