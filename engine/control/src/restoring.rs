@@ -5,19 +5,18 @@
 //! - A disk's catalogue is not overwritten while it knows more than the unconfirmed metadata.
 //! - What a slice holds is written only under the revision of `/restored` that it was computed from.
 
-use crate::copies::MetaCopy;
 use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::planted::Bug;
 use crate::records::{put, while_live};
-use crate::restored::{Catalogue, held, settle};
+use crate::restored::{Backlog, Catalogue, held, settle};
 use engine::ToData;
 use meta::restored::{restored_pools, unheld};
 use placement::restored::{Held, RESTORED, Restored, held_key};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use wire::control::{Compare, KeyValue, MetaRequest};
+use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, PoolId, Revision, SliceId};
 
 impl ControlCore {
@@ -78,9 +77,14 @@ impl ControlCore {
         }
 
         self.request_inventories(now);
-        if !self.inventories.retry.is_in_flight()
-            && let Some(request) = self.next_request()
-        {
+        if self.inventories.retry.is_in_flight() {
+            return;
+        }
+
+        let mut backlog = std::mem::take(&mut self.inventories.backlog);
+        let request = self.next_request(&mut backlog);
+        self.inventories.backlog = backlog;
+        if let Some(request) = request {
             self.inventories.retry.started();
             self.submit(env, Requester::Inventory, request);
         }
@@ -107,17 +111,14 @@ impl ControlCore {
         }
     }
 
-    fn next_request(&self) -> Option<MetaRequest> {
+    fn next_request(&self, backlog: &mut Backlog) -> Option<MetaRequest> {
         let (restored, revision) = self.view.holdings().restored.as_ref()?;
         if restored.begin_above.is_some() {
             return self.next_late(restored, *revision);
         }
 
-        let copy = || MetaCopy {
-            revision: self.mirror.revision(),
-            items: self.mirror.range("/").map(|item| KeyValue::clone(item)).collect(),
-        };
-        let request = self.catalogue().and_then(|own| own.plan(&self.view, self.config.node, copy));
+        let request =
+            self.catalogue().and_then(|own| own.plan(&self.view, &self.mirror, self.config.node, backlog));
         if request.is_some() || is_taking(restored) {
             return request;
         }

@@ -8,6 +8,7 @@ use placement::skips::{SKIPS, Skips};
 use placement::{Cluster, Image, NextId, key, layers};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
+use wire::control::KeyValue;
 use wire::{ClusterId, ImageId, PoolId, Revision};
 
 /// The records that say how the objects on the disks are to be read.
@@ -45,9 +46,17 @@ pub struct Backup {
 impl Backup {
     /// From a copy of the keys, without the cluster's secret; `None` before the cluster exists.
     pub fn of(copy: &MetaCopy, at_ms: u64) -> Option<Self> {
-        let durable = copy.items.iter().filter(|item| item.lease.is_none() && !item.key.starts_with(SECRETS));
+        Self::of_items(copy.items.iter(), copy.revision, at_ms)
+    }
+
+    pub(super) fn of_items<'a>(
+        items: impl Iterator<Item = &'a KeyValue>,
+        revision: Revision,
+        at_ms: u64,
+    ) -> Option<Self> {
+        let durable = items.filter(|item| item.lease.is_none() && !item.key.starts_with(SECRETS));
         let keys = durable.map(|item| (item.key.clone(), item.value.clone())).collect();
-        Self::of_keys(keys, copy.revision, at_ms)
+        Self::of_keys(keys, revision, at_ms)
     }
 
     pub(super) fn of_keys(keys: BTreeMap<String, String>, revision: Revision, at_ms: u64) -> Option<Self> {

@@ -2,21 +2,21 @@
 //! So each node compares its own disks' catalogue with what the metadata was made from, before it says what its slices hold.
 //! If its own is newer, it writes the difference. The placement groups begin when all nodes have done so.
 //!
-//! A difference too large for one transaction is written in several. `Source::taking` is set meanwhile, and each is planned from
-//! the keys as they are, so any node with that catalogue or a newer one can continue.
+//! A difference too large for one transaction is written in several. `Source::taking` is set meanwhile. The first and the last are
+//! planned from the keys as they are, so any node with that catalogue or a newer one can continue. Those between come from a `Backlog`.
 //!
 //! *Limit:* planning goes over all keys in one step of the control core. No restored placement group serves at that time.
 
 use super::Backup;
 use super::merge::{Merged, record_json};
 use super::restore::{NOT_TAKEN, combine, far_above, is_below};
-use crate::copies::MetaCopy;
 use crate::date::date;
+use crate::mirror::Mirror;
 use crate::view::View;
 use consensus::Group;
 use placement::restored::{Age, HELD, Known, RESTORED, Restored, Source};
 use placement::{DiskRecord, NextId, key};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use wire::access::{Clients, Policy};
 use wire::control::{Compare, MetaRequest, Write};
@@ -77,12 +77,13 @@ impl Catalogue {
         source.forked_above.is_none_or(|known| epoch < known).then_some(epoch)
     }
 
-    /// The next transaction of its node while the placement groups wait. `copy` gives all keys as they are.
+    /// The next transaction of its node while the placement groups wait.
     pub(crate) fn plan(
         &self,
         view: &View,
+        mirror: &Mirror,
         node: NodeId,
-        copy: impl FnOnce() -> MetaCopy,
+        backlog: &mut Backlog,
     ) -> Option<MetaRequest> {
         let (restored, revision) = view.holdings().unsettled()?;
         let source = restored.source.as_ref()?;
@@ -92,8 +93,15 @@ impl Catalogue {
             writes: Vec::new(),
         };
 
+        let is_taken_here =
+            source.taking.as_ref().is_some_and(|(by, taken)| *by == node && *taken == self.age);
+        if is_taken_here && backlog.is_current(mirror) {
+            backlog.fill(&mut txn);
+            return Some(MetaRequest::Txn { compares: txn.compares, writes: txn.writes });
+        }
+
         let restored = if self.age.is_newer_than(&source.age) && !is_outdone {
-            self.add_difference(view, node, &copy(), &mut txn)?
+            self.add_difference(view, mirror, node, backlog, &mut txn)?
         } else {
             let source = Source { forked_above: Some(self.fork(source)?), ..source.clone() };
             Restored { source: Some(source), ..restored.clone() }
@@ -107,8 +115,15 @@ impl Catalogue {
     }
 
     /// Adds as much of the difference as fits, and returns the value of `/restored` that goes with it.
-    fn add_difference(&self, view: &View, node: NodeId, copy: &MetaCopy, txn: &mut Txn) -> Option<Restored> {
-        let now = Backup::of(copy, 0)?;
+    fn add_difference(
+        &self,
+        view: &View,
+        mirror: &Mirror,
+        node: NodeId,
+        backlog: &mut Backlog,
+        txn: &mut Txn,
+    ) -> Option<Restored> {
+        let now = Backup::of_items(mirror.range("/").map(AsRef::as_ref), mirror.revision(), 0)?;
         let mut restored = now.restored()?;
         let mut source = restored.source.take()?;
         let settings = if source.file.is_some() { &now } else { &self.backup };
@@ -128,29 +143,20 @@ impl Catalogue {
         }
         next = next.max(Known { pool: restored.new_pools, image: source.new_images });
 
-        let revisions: BTreeMap<&str, Revision> =
-            copy.items.iter().map(|item| (item.key.as_str(), item.mod_revision)).collect();
         // No catalogue has the audit log.
         let stays = |key: &str| is_below(&NOT_TAKEN, key) || key.starts_with(meta::audit::LOG);
         let gone = now.keys.keys().filter(|key| !keys.contains_key(*key) && !stays(key));
         let changed = keys.iter().filter(|(key, value)| now.keys.get(*key) != Some(value));
         let changes = gone.map(|key| (key, None)).chain(changed.map(|(key, value)| (key, Some(value))));
 
-        let mut bytes = 0;
-        for (key, value) in changes {
-            // The key stands in the comparison and in the write.
-            bytes += 2 * key.len() + value.map_or(0, String::len);
-            if txn.writes.len() >= TXN_KEYS_MAX || bytes > TXN_BYTES_MAX && !txn.writes.is_empty() {
-                source.taking = Some((node, self.age.clone()));
-                return Some(Restored { source: Some(source), ..restored });
-            }
-            txn.change(key, revisions.get(key.as_str()), value.cloned());
+        backlog.0 = changes.map(|(key, value)| KeyChange::new(mirror, key, value.cloned())).collect();
+        if !backlog.fill(txn) {
+            source.taking = Some((node, self.age.clone()));
+            return Some(Restored { source: Some(source), ..restored });
         }
-        txn.change(
-            key::NEXT_ID,
-            revisions.get(key::NEXT_ID),
-            Some(record_json(&NextId { pool: next.pool, image: next.image })),
-        );
+
+        let next = record_json(&NextId { pool: next.pool, image: next.image });
+        txn.add(&KeyChange::new(mirror, key::NEXT_ID, Some(next)));
 
         let made = date(self.backup.at_ms);
         tracing::info!(%node, %made, "this node's disks have the latest state of the metadata so far: it is taken");
@@ -192,14 +198,58 @@ struct Txn {
 }
 
 impl Txn {
-    /// Writes or deletes a key that must be as it was read.
-    fn change(&mut self, key: &str, read: Option<&Revision>, value: Option<String>) {
-        let key = key.to_owned();
-        self.compares
-            .push(Compare::ModRevision { key: key.clone(), revision: read.copied().unwrap_or_default() });
-        self.writes.push(match value {
+    fn add(&mut self, change: &KeyChange) {
+        self.compares.push(Compare::ModRevision { key: change.key.clone(), revision: change.read });
+        self.writes.push(change.write());
+    }
+}
+
+/// Writes or deletes a key that must be as it was read.
+struct KeyChange {
+    key: String,
+    read: Revision,
+    value: Option<String>,
+}
+
+impl KeyChange {
+    fn new(mirror: &Mirror, key: &str, value: Option<String>) -> Self {
+        Self { key: key.to_owned(), read: mirror.revision_of(key), value }
+    }
+
+    fn write(&self) -> Write {
+        let key = self.key.clone();
+        match self.value.clone() {
             Some(value) => Write::Put { key, value, lease: None },
             None => Write::Delete { key },
-        });
+        }
+    }
+}
+
+/// The changes of the last plan that the metadata does not have yet. With many images, a plan takes seconds.
+#[derive(Default)]
+pub(crate) struct Backlog(VecDeque<KeyChange>);
+
+impl Backlog {
+    /// Drops what is done. Returns whether something is left, and nobody has changed the keys of the next transaction.
+    fn is_current(&mut self, mirror: &Mirror) -> bool {
+        let done = self.0.iter().take_while(|change| mirror.reflects(&change.write())).count();
+        self.0.drain(..done);
+
+        let mut next = self.0.iter().take(TXN_KEYS_MAX);
+        !self.0.is_empty() && next.all(|change| mirror.revision_of(&change.key) == change.read)
+    }
+
+    /// Adds the first changes, and returns whether all have fitted.
+    fn fill(&self, txn: &mut Txn) -> bool {
+        let mut bytes = 0;
+        for change in &self.0 {
+            // The key stands in the comparison and in the write.
+            bytes += 2 * change.key.len() + change.value.as_ref().map_or(0, String::len);
+            if txn.writes.len() >= TXN_KEYS_MAX || bytes > TXN_BYTES_MAX && !txn.writes.is_empty() {
+                return false;
+            }
+            txn.add(change);
+        }
+        true
     }
 }

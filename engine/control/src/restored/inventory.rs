@@ -1,6 +1,6 @@
 //! The node's part: the data cores count what its slices hold, and the result is recorded for all nodes.
 
-use super::Catalogue;
+use super::{Backlog, Catalogue};
 use crate::view::View;
 use engine::msg::SliceInventory;
 use placement::restored::{DOUBTS_MAX, Held, HeldImage, HeldShards, PgSet, Restored};
@@ -28,6 +28,7 @@ pub struct Inventories {
     pools: BTreeMap<PoolId, u32>,
     /// The newest catalogue on the node's disks.
     catalogue: Option<Arc<Catalogue>>,
+    pub(crate) backlog: Backlog,
     pub(crate) retry: Retry,
 }
 

@@ -29,6 +29,7 @@ mod tests;
 mod text;
 
 pub use backup::{Backup, newest_of};
+pub(crate) use catalogue::Backlog;
 pub use catalogue::Catalogue;
 pub(crate) use fork::forgotten_changes;
 pub use inventory::Inventories;

@@ -4,7 +4,7 @@
 
 use super::text::tests::sample;
 use super::*;
-use crate::MetaCopy;
+use crate::mirror::Mirror;
 use crate::view::View;
 use consensus::{GROUP_KEY, Group};
 use engine::msg::SliceInventory;
@@ -124,9 +124,16 @@ impl Backup {
     /// A node with this catalogue writes at most this many transactions; how many it did.
     fn hear(&mut self, catalogue: &Backup, limit: usize) -> usize {
         let catalogue = Catalogue::new(catalogue.clone());
+        let mut backlog = Backlog::default();
         let step = |_: &usize| {
-            let copy = || MetaCopy { revision: self.revision, items: self.items() };
-            catalogue.plan(&self.view(), NodeId(2), copy).map(|request| self.apply(request)).is_some()
+            // A key keeps its revision, since nobody else writes.
+            let put = |item| Change::Put(KeyValue { mod_revision: Revision(1), ..item });
+            let mut mirror = Mirror::default();
+            mirror.apply(&Vec::from_iter(self.items().into_iter().map(put)));
+            mirror.finish(self.revision);
+
+            let request = catalogue.plan(&self.view(), &mirror, NodeId(2), &mut backlog);
+            request.map(|request| self.apply(request)).is_some()
         };
         (0..limit).take_while(step).count()
     }

@@ -201,6 +201,7 @@ fn fifty_thousand_images_with_a_week_of_snapshots() {
     report_memory(&cluster, "after the replacement");
     restore(&mut cluster, &images);
     report_memory(&cluster, "after the restore");
+    crate::rebuild::from_disks(&mut cluster, &images);
 
     assert!(memory < VOTER_MEMORY_MAX, "{memory}");
     assert!(many["status"] < MB, "{many:?}");

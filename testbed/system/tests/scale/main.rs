@@ -6,6 +6,7 @@
 mod api;
 mod images;
 mod nodes;
+mod rebuild;
 mod volumes;
 
 use demo::fleet::{Fleet, FleetPlan};

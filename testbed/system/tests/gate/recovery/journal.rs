@@ -59,8 +59,10 @@ fn a_rebuild_brings_back_what_no_catalogue_has_room_for() {
     let images = outgrow_catalogues(&cluster);
     wait_for_catalogues(&cluster);
 
-    // The host that rebuilds misses the last changes, and only the others' journals have them.
+    // The host that rebuilds misses more changes than one transaction takes, and only the others' journals have them.
     cluster.fleet.stop(0).unwrap();
+    cluster.run("image create late --pool p --size 1M");
+    many_images::add(&cluster, 4 * IMAGES);
     let first = many_images::name(images[0]);
     cluster.run(&format!("snap create {first}@late"));
     cluster.run(&format!("image rm {} --yes", many_images::name(images[1])));
