@@ -106,7 +106,8 @@ pub fn run(
         stamper.look(&now);
         memory.look();
         secrets.look(&now, &status);
-        keeper.look(&status);
+        // A request that does not arrive is made again.
+        keeper.look(&status, |request| drop(poster.post(Box::new(request))));
         diverged.poll(&status);
         workers.poll(config, &now);
         match (&now.phase, end.take()) {
@@ -158,6 +159,8 @@ pub fn run(
             Err(RecvTimeoutError::Disconnected) => break, // every core has ended, each in order
         }
     }
+    keeper.finish();
+
     // The others end now; what they have to say still counts.
     let deadline = stopping.unwrap_or_else(|| Deadline::after(STOP_LIMIT));
     while let Ok((_, result)) = ended.recv_timeout(deadline.remaining()) {

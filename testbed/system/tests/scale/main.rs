@@ -8,6 +8,7 @@ mod console;
 mod images;
 mod keys;
 mod nodes;
+mod rebuild;
 mod volumes;
 
 use demo::fleet::{Fleet, FleetPlan};
