@@ -46,7 +46,6 @@ pub use metadata::{METADATA_WARNING_PERCENT, no_quorum};
 pub use notable::notable_images;
 pub use pools::too_few_domains_advice;
 pub use problem::{Facts, LostRange, Problem, Scope, Subject};
-pub(crate) use quotas::is_near_limit;
 pub use quotas::of_quotas;
 pub use restore::UnconfirmedRestore;
 pub use work::{JobBlocker, Jobs, is_down, jobs, wait_of};

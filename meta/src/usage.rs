@@ -24,6 +24,14 @@ use wire::ImageId;
 
 /// What the metadata store counts for a key beside its name and value, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 24;
+/// From this share of a quota on, it is a problem.
+const QUOTA_PERCENT: u128 = 90;
+
+/// The used share of a limit, if it has reached [`QUOTA_PERCENT`].
+pub(crate) fn critical_percent(used: u64, limit: Option<u64>) -> Option<u128> {
+    let percent = (u128::from(used) * 100).checked_div(limit?.into())?;
+    (percent >= QUOTA_PERCENT).then_some(percent)
+}
 
 /// What the images of a key or a pool take, including those in the trash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]

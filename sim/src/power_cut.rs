@@ -142,8 +142,11 @@ fn restart_voters(world: &mut World, ballast_bytes: usize) -> Result<Sent, Over>
         world.cluster.bring_back(voter);
         world.pass(3 * SEC)?;
     }
+
+    // The harness reads all keys through some node.
+    let before_reads = sent.get();
     world.settle()?;
-    Ok(sent.get())
+    Ok(before_reads)
 }
 
 #[test]

@@ -2,22 +2,8 @@
 
 use super::{Problem, ProblemKind, Scope, Subject};
 use crate::txn::last_word;
-use crate::usage::{AccountUsage, Resource, UsageReport, used_of_limit};
+use crate::usage::{AccountUsage, Resource, UsageReport, critical_percent, used_of_limit};
 use crate::view::View;
-
-/// From this share of a quota on, it is a problem.
-const QUOTA_PERCENT: u128 = 90;
-
-/// The used share of a limit, if it has reached [`QUOTA_PERCENT`].
-pub(super) fn critical_percent(used: u64, limit: Option<u64>) -> Option<u128> {
-    let percent = (u128::from(used) * 100).checked_div(limit?.into())?;
-    (percent >= QUOTA_PERCENT).then_some(percent)
-}
-
-/// Whether so much of a limit is used that it is a problem.
-pub(crate) fn is_near_limit(used: u64, limit: Option<u64>) -> bool {
-    critical_percent(used, limit).is_some()
-}
 
 /// `view` only supplies the numbers of the pools.
 pub fn of_quotas(view: &View, usage: &UsageReport) -> Vec<Problem> {

@@ -76,6 +76,5 @@ fn forty_nodes_after_a_power_cut_and_under_writes() {
     report("its bytes, to those of 12 nodes", many.start_bytes / few.start_bytes, "x");
     let traffic_ratio = many.traffic_bytes / few.traffic_bytes;
     report("a node's traffic, to that among 12 nodes", traffic_ratio, "x");
-    // Where everybody hears everything, it grows at least with the nodes.
-    assert!(traffic_ratio < 2.0);
+    assert!(traffic_ratio < 1.3);
 }

@@ -111,7 +111,7 @@ fn a_removed_parent_stays_hidden_until_its_clone_in_another_pool_is_flattened() 
     assert_says(&cluster.run("image rm i"), "i@s stays hidden until its clones are flattened or removed: c");
     assert_eq!(
         cluster.data("image ls")[0]["parent"],
-        json!({"image": "i", "image_id": 1, "name": "s", "id": 0, "hidden": true})
+        json!({"image": "i", "image_id": 1, "name": "s", "id": 0, "hidden": true, "unreadable": false})
     );
     cluster.run("trash move c");
     cluster.refuses("pool rm p", "in_use", "trash/2");

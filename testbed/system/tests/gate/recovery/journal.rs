@@ -5,6 +5,7 @@ use engine_store::superblock::FIRST_SLICE_BYTES;
 use node::backup::{Backup, FoundJournal, read_catalogue, read_disk};
 use placement::key;
 use placement::layers::{ImageOptions, LAYERS, OPTIONS, SNAPSHOTS, key_of};
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use testbed_system::restoring::*;
@@ -27,7 +28,7 @@ fn outgrow_catalogues(cluster: &TestCluster) -> Vec<ImageId> {
     images
 }
 
-fn records(cluster: &TestCluster) -> Vec<(String, String)> {
+fn records(cluster: &TestCluster) -> BTreeSet<(String, String)> {
     let backup = Backup::decode(&cluster.ok(&["meta", "backup", "-"])).unwrap();
     let is_record =
         |name: &str| [key::IMAGES, LAYERS, SNAPSHOTS, OPTIONS].iter().any(|table| name.starts_with(table));
@@ -66,6 +67,7 @@ fn a_rebuild_brings_back_what_no_catalogue_has_room_for() {
     let first = many_images::name(images[0]);
     cluster.run(&format!("snap create {first}@late"));
     cluster.run(&format!("image rm {} --yes", many_images::name(images[1])));
+    wait_until("the leader to remove its layers", || cluster.admin().range(&key_of(LAYERS, images[1])).unwrap().is_empty());
     wait_for_catalogues_of(&cluster, 1..3);
     let before = records(&cluster);
     assert!(!cluster.run("status").contains("has no room"));
@@ -77,7 +79,9 @@ fn a_rebuild_brings_back_what_no_catalogue_has_room_for() {
     assert!(plan.contains(&format!(" {snapshots} snapshots")) && !plan.contains("WARNING"), "{plan}");
     cluster.fleet.start_all().unwrap();
     confirm(&cluster);
-    assert!(records(&cluster) == before);
+    let after = records(&cluster);
+    let different = Vec::from_iter(before.symmetric_difference(&after).map(|(key, value)| format!("{key} {value:.300}")));
+    assert!(different.is_empty(), "{different:#?}");
     compare(&cluster, &contents);
 }
 
