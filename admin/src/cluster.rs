@@ -12,6 +12,7 @@ mod metadata;
 mod mirror;
 pub mod names;
 mod resolved_names;
+mod usage_report;
 pub(crate) mod user_query;
 
 pub use addresses::{addresses, service_addresses};

@@ -6,30 +6,13 @@ use crate::state::ClusterState;
 use meta::selection::owners_of;
 use meta::space::PoolSpace;
 use meta::txn::{access, quotas};
-use meta::usage::{AccountUsage, UsageQuery, UsageReport};
+use meta::usage::{AccountUsage, UsageReport};
 use meta::view::View;
-use placement::quotas::{ASK_USAGE, USAGE, owns};
+use placement::quotas::{USAGE, owns};
 use placement::{Feature, Image, Pool, key};
 use wire::ImageId;
 
 pub use meta::usage::{KeyScope, amount, used_of_limit};
-
-/// The node's report on at least the keys of a scope. `None` from a node that knows no quotas.
-pub(crate) fn read_report(cluster: &mut Cluster, scope: KeyScope) -> Result<Option<UsageReport>, Error> {
-    let first = UsageQuery::first(scope);
-    let Some(mut report) = cluster.value::<UsageReport>(&first.prefix())? else {
-        return cluster.value(ASK_USAGE);
-    };
-
-    let mut next = first.next(&report);
-    while let Some(query) = next {
-        // A page that no node gives leaves the report incomplete.
-        let page: UsageReport = cluster.value(&query.prefix())?.unwrap_or_default();
-        next = query.next(&page);
-        report.add_page(page);
-    }
-    Ok(Some(report))
-}
 
 /// The usage of all keys and pools that the caller may see.
 pub fn usage(cluster: &mut Cluster) -> Result<UsageReport, Error> {
@@ -38,7 +21,7 @@ pub fn usage(cluster: &mut Cluster) -> Result<UsageReport, Error> {
 
 /// Like [`usage`], with at least the keys of a scope.
 pub fn usage_in(cluster: &mut Cluster, scope: KeyScope) -> Result<UsageReport, Error> {
-    let Some(mut report) = read_report(cluster, scope)? else {
+    let Some(mut report) = cluster.usage_report(scope)? else {
         cluster.keys(&quotas::READS.map(str::to_owned))?.require(Feature::Tenants)?;
         return Err(Error::refused("show the usage", "the node that was asked runs an older release"));
     };
@@ -97,14 +80,14 @@ pub(crate) fn bytes_left(cluster: &mut Cluster, pool: &Pool, image: &str) -> Res
     // A tenant cannot read its key's record, and the report has no other key.
     let rights = cluster.rights()?;
     let scope = if rights.role.is_tenant() { KeyScope::All } else { KeyScope::Named(String::new()) };
-    let UsageReport { keys, pools, .. } = read_report(cluster, scope)?.unwrap_or_default();
+    let UsageReport { keys, pools, .. } = cluster.usage_report(scope)?.unwrap_or_default();
 
     let mut accounts = Vec::from_iter(pools.into_iter().filter(|row| row.name == pool.name));
     if owns(&rights, &pool.name, image) {
         accounts.extend(keys);
     }
     for owner in owners_by_name(cluster, &pool.name, image)? {
-        let report = read_report(cluster, KeyScope::Named(owner.clone()))?.unwrap_or_default();
+        let report = cluster.usage_report(KeyScope::Named(owner.clone()))?.unwrap_or_default();
         accounts.extend(report.keys.into_iter().filter(|row| row.name == owner));
     }
     Ok(accounts.iter().filter_map(AccountUsage::bytes_left).min())

@@ -112,7 +112,7 @@ impl ClusterState {
 
     fn with_usage(mut self, cluster: &mut Cluster) -> Result<Self, Error> {
         // Nodes of older releases do not answer this, and have no quotas.
-        self.usage = crate::quotas::read_report(cluster, meta::usage::KeyScope::Tight)?.unwrap_or_default();
+        self.usage = cluster.usage_report(meta::usage::KeyScope::Tight)?.unwrap_or_default();
         crate::files::add_unpublished_mounts(cluster, &mut self.view)?;
         Ok(self)
     }
