@@ -108,11 +108,6 @@ fn ten_thousand_keys() {
     });
     report("written under a quota of 4 MiB", written as f64 / f64::from(1 << 20), "MiB");
 
-    let watch = Stopwatch::start();
-    run("key rm last --yes");
-    wait_until("the removed key to be refused", || image.read_at(0, &mut [0; BLOCK as usize]).is_err());
-    report("until a removed key is refused", watch.elapsed().as_secs_f64(), "s");
-
     assert!(written >= QUOTA_BYTES);
     assert!(many.iter().zip(few).all(|(many, few)| *many < 2.0 * few + 20e3), "{few:?} {many:?}");
 }

@@ -7,6 +7,7 @@ use files_protocol::{Credentials, Files, Op};
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, Port};
 use placement::Image;
+use placement::files::WARM_LEADERS;
 use s3_gateway::BlockingClient;
 use s3_protocol::Usage;
 use std::time::Duration;
@@ -95,6 +96,7 @@ fn a_thousand_stores_are_led_on_demand() {
     for service in 0..SERVICES {
         rig.services[service].flags =
             vec![format!("--s3=127.86.0.{}", service + 1), "--s3-threads=1".to_owned()];
+        rig.services[service].flags.push(format!("--warm-leaders={}", WARM_LEADERS * count / FILE_SYSTEMS));
         rig.start_service(service);
     }
     let is_warm = |status: &ClusterStatus| status.files.stores_served + status.files.stores_idle == count;
