@@ -2,11 +2,11 @@
 //!
 //! A volume without a leader is no problem while some service may be about to take it: that is every takeover.
 
-use crate::usage::critical_percent;
 use super::{Problem, ProblemKind, Subject};
 use crate::txn::files::{BACKUP_ADVICE, is_backup, split_volume_name};
 use crate::txn::losses::{LACKS_NAMES, has_only_own_losses};
 use crate::txn::{counted, first_of, last_word};
+use crate::usage::critical_percent;
 use crate::view::View;
 use placement::ImageState;
 use placement::files::{self as records, FsOptions, Service};

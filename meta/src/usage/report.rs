@@ -1,7 +1,7 @@
 //! Reports of usage, in pages. A query names the keys that it is about, so that no reply grows with the number of all keys.
 
-use super::{AccountUsage, Accounts, Resource, UsageReport};
 use super::critical_percent;
+use super::{AccountUsage, Accounts, Resource, UsageReport};
 use crate::view::View;
 use placement::access::FEW_KEYS_MAX;
 use placement::quotas::{ASK_USAGE, Account, QuotaRecord};
@@ -111,7 +111,9 @@ impl Accounts {
             KeyScope::Tight => {
                 let tight = self.records.iter().filter(|(account, record)| {
                     let used = self.used(account);
-                    Resource::ALL.iter().any(|it| critical_percent(it.used(&used), it.limit(&record.quota)).is_some())
+                    Resource::ALL
+                        .iter()
+                        .any(|it| critical_percent(it.used(&used), it.limit(&record.quota)).is_some())
                 });
                 Box::new(tight.filter_map(move |(account, _)| name_of(account)))
             }

@@ -67,7 +67,9 @@ fn a_rebuild_brings_back_what_no_catalogue_has_room_for() {
     let first = many_images::name(images[0]);
     cluster.run(&format!("snap create {first}@late"));
     cluster.run(&format!("image rm {} --yes", many_images::name(images[1])));
-    wait_until("the leader to remove its layers", || cluster.admin().range(&key_of(LAYERS, images[1])).unwrap().is_empty());
+    wait_until("the leader to remove its layers", || {
+        cluster.admin().range(&key_of(LAYERS, images[1])).unwrap().is_empty()
+    });
     wait_for_catalogues_of(&cluster, 1..3);
     let before = records(&cluster);
     assert!(!cluster.run("status").contains("has no room"));
@@ -80,7 +82,8 @@ fn a_rebuild_brings_back_what_no_catalogue_has_room_for() {
     cluster.fleet.start_all().unwrap();
     confirm(&cluster);
     let after = records(&cluster);
-    let different = Vec::from_iter(before.symmetric_difference(&after).map(|(key, value)| format!("{key} {value:.300}")));
+    let different =
+        Vec::from_iter(before.symmetric_difference(&after).map(|(key, value)| format!("{key} {value:.300}")));
     assert!(different.is_empty(), "{different:#?}");
     compare(&cluster, &contents);
 }
