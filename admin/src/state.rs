@@ -66,7 +66,7 @@ pub(crate) fn without_images(mut prefixes: Vec<String>) -> Vec<String> {
 }
 
 /// The prefixes that `ClusterState::summary` reads whole.
-pub(crate) fn reads_summary() -> Vec<String> {
+pub fn reads_summary() -> Vec<String> {
     without_images([reads_map(), problems::reads()].concat())
 }
 

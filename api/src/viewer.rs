@@ -278,7 +278,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
     let rights = cluster.rights()?;
 
     let mirror = match scope {
-        MirrorScope::Full => cluster.start_mirror_for_reads()?,
+        MirrorScope::Full => cluster.start_mirror_for_reads(&admin::state::reads_summary())?,
         MirrorScope::Minimal => cluster.start_mirror(&[ACCESS, CLUSTER_NAME, key::NODES, key::LIVE])?,
     };
     cluster.catch_up()?;

@@ -130,13 +130,13 @@ impl Cluster {
         Ok(mirror)
     }
 
-    /// Mirrors what is read often, which is not the images: nodes select and search those. Where they cannot, it mirrors everything.
-    pub fn start_mirror_for_reads(&mut self) -> Result<Mirror, Error> {
+    /// Mirrors `of_state` and what else is read often, which is not the images: nodes select and search those. Where they cannot, it
+    /// mirrors everything.
+    pub fn start_mirror_for_reads(&mut self, of_state: &[String]) -> Result<Mirror, Error> {
         if self.value::<u64>(ASK_IMAGE_CHANGES)?.is_none() {
             return self.start_mirror(&["/"]);
         }
 
-        let of_state = crate::state::reads_summary();
         let others =
             [key::CLUSTER, meta::CLUSTER_NAME, access::KEYS, access::KEY_USES, placement::quotas::QUOTAS];
         self.start_mirror(&Vec::from_iter(of_state.iter().map(String::as_str).chain(others)))
