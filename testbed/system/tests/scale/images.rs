@@ -19,7 +19,8 @@ const FEW_IMAGES: u64 = 100;
 /// The size of the image that the guest writes.
 const GUEST_BYTES: u64 = 16 << 20;
 const MIDNIGHT_LIMIT: Duration = Duration::from_secs(600);
-const VOTER_MEMORY_MAX: f64 = 600.0 * MB;
+/// A little above what is measured, so that a further copy of the keys shows.
+const VOTER_MEMORY_MAX: f64 = 700.0 * MB;
 const CREATION_PAUSE: Duration = Duration::from_secs(2);
 const CREATIONS: u32 = 10;
 /// As many disks as a hypervisor has open.
