@@ -166,12 +166,6 @@ pub const VITAL_PREFIXES: [&str; 19] = [
 ];
 /// They leave one part in this many to the keys that exist.
 pub const VITAL_KEYS_LEAVE_PART: u64 = 32;
-/// What is owed to an image that lacks the record of a hold, and to one that lacks a list of former hosts. Each is enough for a host
-/// with the longest name.
-pub const HOLD_BYTES: u64 = 384;
-pub const FORMER_HOSTS_BYTES: u64 = 128;
-/// So much of the space, half of what new keys leave, is there for these anyway. What is owed beyond it counts as used.
-pub const OWED_PART: u64 = 2 * NEW_KEYS_LEAVE_PART;
 /// Part of a snapshot area that keys may not use: dedup table, header, room for every entry's growth.
 pub const IMAGE_RESERVE_BYTES: u64 = 320 * 1024;
 /// Pause before a region that has failed is opened again.

@@ -17,7 +17,7 @@ use crate::bounds::{
     VITAL_KEYS_LEAVE_PART, VITAL_PREFIXES,
 };
 use crate::codec::{Command, Op, RequestId, TxnDecision};
-use crate::kv::{Kv, OwedRoom, item_bytes};
+use crate::kv::{Kv, item_bytes};
 use crate::machine::{LeaseEvent, StateMachine};
 use crate::planted::{Bug, Planted};
 use reactor::Mono;
@@ -38,8 +38,6 @@ struct Proposal {
 struct Growth {
     durable: u64,
     ephemeral: u64,
-    /// The room that is owed to the images that they add.
-    owed: u64,
     /// The lowest among the durable keys that they write.
     priority: Priority,
 }
@@ -255,7 +253,6 @@ impl LeaderState {
         let mut durable: i64 = 0;
         let mut ephemeral: i64 = 0;
         let mut priority = Priority::Existing;
-        let mut owed = OwedRoom::default();
         for key in BTreeSet::from_iter(named) {
             let before = self.view(machine, key);
             let after = writes.iter().fold(before, |view, write| view.after(key, write, u64::MAX));
@@ -264,15 +261,9 @@ impl LeaderState {
             *if after.lease.is_some() { &mut ephemeral } else { &mut durable } += after.bytes as i64;
             if before == ABSENT && after != ABSENT && after.lease.is_none() {
                 priority = priority.min(Priority::of_new(key));
-                owed.add(key);
             }
         }
-        Growth {
-            durable: durable.max(0) as u64,
-            ephemeral: ephemeral.max(0) as u64,
-            owed: owed.bytes(),
-            priority,
-        }
+        Growth { durable: durable.max(0) as u64, ephemeral: ephemeral.max(0) as u64, priority }
     }
 
     /// Decides a transaction. `durable_max` bounds the bytes of the durable keys.
@@ -307,14 +298,9 @@ impl LeaderState {
         let growth = self.growth(machine, writes);
         let mut durable_bytes = machine.kv().durable_bytes() + growth.durable;
         let mut ephemeral_bytes = machine.kv().ephemeral_bytes() + growth.ephemeral;
-        let mut owed = growth.owed;
         for proposal in &self.proposals {
             durable_bytes += proposal.growth.durable;
             ephemeral_bytes += proposal.growth.ephemeral;
-            owed += proposal.growth.owed;
-        }
-        if growth.priority == Priority::New {
-            durable_bytes += machine.kv().owed_bytes(owed, durable_max);
         }
 
         let reserved = growth.priority.reserved(durable_max);

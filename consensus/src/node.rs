@@ -483,7 +483,7 @@ impl MetaNode {
     pub fn room_bytes(&self) -> Option<u64> {
         let capacity = self.running()?.key_bytes_max();
         let for_new_keys = capacity - capacity / NEW_KEYS_LEAVE_PART;
-        Some(for_new_keys.saturating_sub(self.kv().used_bytes(capacity)))
+        Some(for_new_keys.saturating_sub(self.kv().durable_bytes()))
     }
 
     /// Whether this voter leads and serves requests.

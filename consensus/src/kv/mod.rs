@@ -6,11 +6,8 @@
 //! - Each key that is bound to a lease is in that lease's index, and the counts are the sums over the keys.
 
 mod items;
-mod owed;
 
-use crate::bounds::OWED_PART;
 use items::Items;
-pub(crate) use owed::OwedRoom;
 use reactor::invariant::{OrBug, holds};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,7 +52,6 @@ pub struct Kv {
     durable_keys: u64,
     durable_bytes: u64,
     ephemeral_bytes: u64,
-    owed: OwedRoom,
 }
 
 /// What a key counts towards the bounds of the store.
@@ -106,16 +102,6 @@ impl Kv {
         self.durable_bytes
     }
 
-    /// What counts as used beside those in a store of this size: room that is owed to images, and to others that add `more`.
-    pub(crate) fn owed_bytes(&self, more: u64, durable_max: u64) -> u64 {
-        (self.owed.bytes() + more).saturating_sub(durable_max / OWED_PART)
-    }
-
-    /// Both together.
-    pub(crate) fn used_bytes(&self, durable_max: u64) -> u64 {
-        self.durable_bytes + self.owed_bytes(0, durable_max)
-    }
-
     /// Bytes of the keys bound to a lease.
     pub fn ephemeral_bytes(&self) -> u64 {
         self.ephemeral_bytes
@@ -150,7 +136,6 @@ impl Kv {
         } else {
             self.durable_bytes += bytes;
             self.durable_keys += 1;
-            self.owed.add(&item.key);
         }
     }
 
@@ -163,7 +148,6 @@ impl Kv {
 
         let Some(lease) = item.lease else {
             self.durable_keys -= 1;
-            self.owed.remove(&item.key);
             return;
         };
         let Some(keys) = self.by_lease.get_mut(&lease).or_bug() else { return };

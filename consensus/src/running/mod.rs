@@ -272,7 +272,6 @@ impl Running {
     /// The node adds the number of its requests.
     pub fn status(&self) -> MetaStatus {
         let geometry = self.journal.geometry();
-        let capacity = self.key_bytes_max();
         MetaStatus {
             ready: self.machine.is_ready(),
             leader: self.leader(),
@@ -282,7 +281,7 @@ impl Running {
             applied_index: self.applied_index(),
             snapshot_index: self.journal.snapshot_index(),
             log_blocks: MetaUsage { used: self.journal.used_blocks(), capacity: geometry.ring_blocks },
-            key_bytes: MetaUsage { used: self.machine.kv().used_bytes(capacity), capacity },
+            key_bytes: MetaUsage { used: self.machine.kv().durable_bytes(), capacity: self.key_bytes_max() },
             requests: 0,
         }
     }

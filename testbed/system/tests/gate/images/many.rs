@@ -121,33 +121,3 @@ fn in_full_metadata_disks_open_and_change_hands_and_removals_work() {
         cluster.command(&["image", "create", "new", "--size", "1G"]).status().unwrap().success()
     });
 }
-
-#[test]
-fn every_image_that_the_metadata_has_taken_has_room_for_its_hold() {
-    const BATCH: u64 = 200;
-    let cluster = TestCluster::with_image(1, IMAGE_BYTES);
-    let mut admin = cluster.admin();
-    let like = admin.image("i").unwrap();
-    let mut fits = |writes| matches!(admin.txn(Vec::new(), writes), Ok(MetaReply::Applied { .. }));
-    let batch = |nth: u64| (1_000 + nth * BATCH..).take(BATCH as usize).map(ImageId);
-
-    let record = |id| {
-        let image = placement::Image { id, name: many_images::name(id), ..like.clone() };
-        meta::txn::put(key::image(id), &image).unwrap()
-    };
-    let batches = (0..).take_while(|nth| fits(batch(*nth).map(record).collect())).count() as u64;
-    assert!(batches > 10, "{batches}");
-    fill(&cluster, "/");
-
-    // The hold of a real client, on a host with the longest name. The reserve alone would not take half of them.
-    drop(cluster.client().open("i", OpenMode::Exclusive).unwrap());
-    let mut hold: Value = cluster.admin().value(&key::hold(like.id)).unwrap().unwrap();
-    hold["host"] = "h".repeat(64).into();
-    let former_hosts = [(&hold["host"], 1)];
-
-    let keys =
-        |id| [meta::txn::put(key::hold(id), &hold), meta::txn::put(key::hold(id) + "/was", &former_hosts)];
-    for nth in 0..batches {
-        assert!(fits(batch(nth).flat_map(keys).map(Result::unwrap).collect()), "batch {nth} of {batches}");
-    }
-}
