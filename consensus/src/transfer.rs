@@ -247,7 +247,7 @@ mod tests {
 
     const TERM: u64 = 5;
 
-    /// A snapshot of a little more than so many bytes.
+    /// A snapshot of slightly more than this size, in bytes.
     fn snapshot(bytes: usize) -> StateImage {
         let mut image = StateImage { index: 100, durable: true, ..StateImage::default() };
         for number in 0..=bytes / 1000 {

@@ -192,7 +192,8 @@ fn a_node_finds_the_pages_of_the_images_in_every_order() {
         });
 
         for sort in [field.to_owned(), format!("-{field}")] {
-            let (mut names, mut after) = (Vec::new(), Some(String::new()));
+            let mut names = Vec::new();
+            let mut after = Some(String::new());
             while let Some(place) = after {
                 let page = api.get(&format!("images?all=true&no_users=true&limit=2&sort={sort}{place}")).ok();
                 assert_eq!(page["total"], 5);

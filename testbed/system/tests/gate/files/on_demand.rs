@@ -69,7 +69,8 @@ fn all_volumes_are_led_while_an_older_node_is_in_the_cluster() {
 
     let mut admin = rig.cluster.admin();
     let wait_for_all_led = |are_led: bool| {
-        let (led, idle) = (usize::from(are_led), usize::from(!are_led));
+        let led = usize::from(are_led);
+        let idle = usize::from(!are_led);
         let has_counts = |ClusterStatus { files, .. }: &ClusterStatus| {
             (files.served, files.stores_served, files.idle, files.stores_idle) == (led, led, idle, idle)
         };
