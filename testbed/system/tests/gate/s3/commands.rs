@@ -308,9 +308,11 @@ fn status_names_a_port_in_use_and_a_quota_and_a_full_pool_lets_keys_and_buckets_
     wait_until("the leader to report", || problems(cluster) == json!(["s3_near_quota"]));
     script(cluster, "s3 set main --quota none; set nearfull 6%; set backfillfull 6%; set full 6%");
     let mut number = 0;
-    wait_until("the pool to be full", || {
+    // The nodes refuse data at once. The leader hears of that a moment later, and only then refuses an empty object.
+    let write_empty = || client.block_on(async |store| put(&store, id, "empty", &[]).await).map(drop);
+    wait_until("the leader to know that the pool is full", || {
         number += 1;
-        write(&number.to_string()) == Err(Error::NoSpace)
+        write(&number.to_string()) == Err(Error::NoSpace) && write_empty() == Err(Error::NoSpace)
     });
     client.block_on(async |store| delete(&store, id, "first").await).unwrap();
     script(cluster, "s3 key rm owner; s3 bucket rm one --with-objects");
