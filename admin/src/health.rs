@@ -15,7 +15,7 @@ use crate::files::FilesStatus;
 use crate::state::ClusterState;
 use meta::pg_tally::PgTally;
 use meta::problems::{
-    Abridged, ClusterProblem, Evaluation, ImageProblem, Problem, ProblemKind, Severity, abridge,
+    Abridged, Assessment, ClusterProblem, Evaluation, ImageProblem, Problem, ProblemKind, Severity, abridge,
 };
 use meta::space::PoolSpace;
 use meta::view::ImageTotals;
@@ -197,17 +197,15 @@ pub struct PgSummary {
 }
 
 impl PgSummary {
-    fn add_pool(&mut self, state: &ClusterState, pool: &PoolStatus) {
+    fn add_pool(&mut self, pool: &PoolStatus, tally: PgTally) {
         self.total += pool.pgs;
         self.active += pool.active;
         self.clean += pool.clean;
         self.missing += pool.missing;
+        self.objects += tally.objects;
 
-        for (pg, record) in state.pg_records().filter(|(pg, _)| pg.pool == pool.id) {
-            if let Some(stat) = state.pg_report(pg, record) {
-                self.objects += stat.objects;
-            }
-            *self.by_state.entry(state.pg_state(pg, record).to_owned()).or_default() += 1;
+        for (state, count) in tally.by_state {
+            *self.by_state.entry(state).or_default() += count;
         }
     }
 }
@@ -264,8 +262,11 @@ impl ClusterStatus {
     /// Reads the status for a person. A placement group pauses for milliseconds with each new epoch, and is reported up to a
     /// second later. So it counts as not serving only if it is never seen active within `grace`.
     pub fn read_with_grace(cluster: &mut Cluster, grace: Duration) -> Result<Self, Error> {
-        let id = cluster.id()?;
+        if let Some(status) = Self::read_sums(cluster, grace)? {
+            return Ok(status);
+        }
 
+        let id = cluster.id()?;
         let mut recently_active = BTreeSet::new();
         let state = cluster.wait_until(grace, |cluster, timed_out| {
             let state = ClusterState::summary(cluster)?;
@@ -280,9 +281,27 @@ impl ClusterStatus {
         Ok(Self { name: cluster.name()?, ..Self::new(id, &state, &recently_active) })
     }
 
+    /// The status by the sums of a voter, if the cluster is large enough to have them. The voter keeps the grace periods.
+    fn read_sums(cluster: &mut Cluster, grace: Duration) -> Result<Option<Self>, Error> {
+        let is_settled = |sums: &Assessment| sums.pgs.values().all(|tally| tally.changing == 0);
+        // The voter's periods begin when it is first asked, and it notices their end a round later.
+        let sums = cluster.wait_until(grace * 2, |cluster, timed_out| {
+            let sums = cluster.sums()?;
+            Ok((timed_out || sums.as_ref().is_none_or(is_settled)).then_some(sums))
+        })?;
+        let Some(sums) = sums else { return Ok(None) };
+
+        let status = Self::assessed(cluster.id()?, &ClusterState::without_pgs(cluster)?, sums);
+        Ok(Some(Self { name: cluster.name()?, ..status }))
+    }
+
     /// Reads the status for a caller that polls, without waiting. An inactive placement group that an earlier call has recorded
     /// in `recent` counts as between two epochs.
     pub fn poll(cluster: &mut Cluster, recent: &mut RecentlyActivePgs) -> Result<Self, Error> {
+        if let Some(status) = Self::read_sums(cluster, Duration::ZERO)? {
+            return Ok(status);
+        }
+
         let id = cluster.id()?;
         let state = ClusterState::summary(cluster)?;
 
@@ -296,17 +315,23 @@ impl ClusterStatus {
     }
 
     fn new(cluster: ClusterId, state: &ClusterState, recently_active: &BTreeSet<PgId>) -> Self {
-        let mut assessment = Evaluation::run(&state.facts(), &|pg| recently_active.contains(&pg));
+        Self::assessed(cluster, state, Evaluation::run(&state.facts(), &|pg| recently_active.contains(&pg)))
+    }
 
-        let spaces = PoolSpace::of_all(&state.view, &state.reports);
+    /// `state` need not have the placement groups.
+    fn assessed(cluster: ClusterId, state: &ClusterState, mut assessment: Assessment) -> Self {
+        let recovery = RecoveryStatus::of(&state.reports, &assessment);
         let totals = state.view.image_totals();
         let mut pools = Vec::new();
         let mut pgs = PgSummary::default();
         for pool in state.view.pools().values() {
-            let space = spaces.get(&pool.id).copied().unwrap_or_default();
             let tally = assessment.pgs.remove(&pool.id).unwrap_or_default();
+            let provisioned_bytes = totals.provisioned.get(&pool.id).copied().unwrap_or(0);
+            let without_open_slice = PoolSpace::new(tally.used_bytes, 0, provisioned_bytes, None);
+            let space = assessment.spaces.get(&pool.id).copied().unwrap_or(without_open_slice);
+
             let pool_status = PoolStatus::new(&totals, pool, space, &tally);
-            pgs.add_pool(state, &pool_status);
+            pgs.add_pool(&pool_status, tally);
             pools.push(pool_status);
         }
 
@@ -325,10 +350,10 @@ impl ClusterStatus {
             access: AccessStatus::of(&state.keys, &state.view),
             nodes: state.view.nodes().values().map(|node| NodeStatus::new(state, node)).collect(),
             voters: state.roster.voters.clone(),
-            disks: disk_status::of_cluster(&state.view, &state.reports),
+            disks: disk_status::of_summed_cluster(&state.view, &state.reports, pgs.objects == 0),
             pools,
             pgs,
-            recovery: RecoveryStatus::of(state),
+            recovery,
             images: totals.count,
             files: FilesStatus::new(&state.view),
         }

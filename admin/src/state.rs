@@ -8,9 +8,9 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::disk_status::{self, DiskStatus};
 use meta::clock::ClockReading;
-use meta::pg_tally::missing_copies;
+use meta::pg_tally::{missing_copies, state_of};
 use meta::problems::{self, Facts};
-use meta::selection::{ALL_TABLES, ASK_IMAGE_TOTALS, IMAGE_TABLES, ImageSet};
+use meta::selection::{ALL_TABLES, ASK_IMAGE_TOTALS, IMAGE_TABLES, ImageSet, NODE_REPORTS};
 use meta::txn::disks::slices_of;
 use meta::txn::forecast::{Forecast, NodeReports};
 use meta::txn::votes::Roster;
@@ -89,13 +89,29 @@ impl ClusterState {
 
     /// Like `summary`, with the images of a further set.
     pub(crate) fn summary_with(cluster: &mut Cluster, further: Option<ImageSet>) -> Result<Self, Error> {
+        Self::summary_of(cluster, &reads_summary(), further)
+    }
+
+    /// Like `summary`, without the placement groups and the reports on them.
+    pub(crate) fn without_pgs(cluster: &mut Cluster) -> Result<Self, Error> {
+        let mut prefixes = reads_summary();
+        prefixes.retain(|prefix| ![key::PGS, key::SCRUBS, key::STATS].contains(&prefix.as_str()));
+        prefixes.push(NODE_REPORTS.to_owned());
+        Self::summary_of(cluster, &prefixes, None)
+    }
+
+    fn summary_of(
+        cluster: &mut Cluster,
+        prefixes: &[String],
+        further: Option<ImageSet>,
+    ) -> Result<Self, Error> {
         // Older nodes know neither sums nor selections, and a mirror has all images at hand.
         let totals: Option<ImageTotals> =
             if cluster.reads_mirror() { None } else { cluster.value(ASK_IMAGE_TOTALS)? };
         let Some(totals) = totals else { return Self::with_problems(cluster) };
 
         require_monitor(cluster)?;
-        let mut keys = cluster.keys(&reads_summary())?;
+        let mut keys = cluster.keys(prefixes)?;
         for set in further.into_iter().chain([ImageSet::Notable(date_ms(&keys))]) {
             keys.extend(cluster.range(&set.in_table(ALL_TABLES))?);
         }
@@ -211,11 +227,7 @@ impl ClusterState {
 
     /// A placement group's state, such as `active+clean`.
     pub fn pg_state(&self, pg: PgId, record: &PgRecord) -> &str {
-        match self.pg_report(pg, record) {
-            Some(stat) => &stat.state,
-            None if record.primary.is_some() => PgWord::Starting.name(),
-            None => PgWord::Inactive.name(),
-        }
+        state_of(record, self.pg_report(pg, record))
     }
 
     /// Whether `flag` is a part of a placement group's state.

@@ -137,7 +137,7 @@ pub const KEEP_ENTRIES: u64 = 1_000;
 /// Bytes of such entries at most.
 pub const KEEP_BYTES: u64 = 4 << 20;
 /// Bytes of entries in memory beyond which applied ones are dropped before a compaction: a large ring holds far more.
-pub const MEMORY_LOG_BYTES_MAX: u64 = 32 << 20;
+pub const MEMORY_LOG_BYTES_MAX: u64 = 16 << 20;
 /// Keys that do not exist yet leave one part in this many of the space to those that do: a cluster must be able to write
 /// its records when a node returns, and each of them grows by a seventh at most.
 pub const NEW_KEYS_LEAVE_PART: u64 = 8;

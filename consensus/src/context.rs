@@ -4,7 +4,8 @@ use crate::bounds::VOTERS_MAX;
 use crate::codec::{Body, Packet};
 use crate::error::{MetaError, WaitReason};
 use crate::journal::{RegionConfig, RegionLocation};
-use crate::machine::ChangeSet;
+use crate::kv::Kv;
+use crate::machine::Publication;
 use crate::planted::Planted;
 use crate::requests::Requests;
 use crate::status::MetaCounters;
@@ -96,9 +97,10 @@ pub enum MetaOutput {
         /// The answer.
         reply: MetaReply,
     },
-    /// The local replica has changed. The first of a run holds everything, and says that the replica is
-    /// ready; from then on revisions rise, and a consumer that applies all `changes` has exactly `kv()`.
-    /// Every transaction is in exactly one of them; a snapshot taken from the leader is one as well.
+    /// All keys of the local replica: at the start of a run, when it says that the replica is ready, and after each gap, such as
+    /// a snapshot from the leader. Its revision is at least that of the output before.
+    State(Box<Kv>),
+    /// The local replica has changed. Revisions rise, and a consumer that applies all `changes` to the last `State` has exactly `kv()`.
     Changes {
         /// The store's revision after them.
         revision: Revision,
@@ -145,9 +147,10 @@ impl Ctx<'_> {
     }
 
     /// Passes changes on to the watchers.
-    pub fn publish(&mut self, changes: Option<ChangeSet>) {
-        if let Some(ChangeSet { revision, changes }) = changes {
-            self.out.push_back(MetaOutput::Changes { revision, changes });
-        }
+    pub fn publish(&mut self, publication: Option<Publication>) {
+        self.out.extend(publication.map(|publication| match publication {
+            Publication::Changes { revision, changes } => MetaOutput::Changes { revision, changes },
+            Publication::State(kv) => MetaOutput::State(kv),
+        }));
     }
 }

@@ -52,7 +52,7 @@ pub use bounds::META_TICK_MS;
 pub use context::{MetaConfig, MetaOutput};
 pub use error::{MetaError, WaitReason};
 pub use group::{GROUP_KEY, Group};
-pub use kv::{Item, Kv, difference};
+pub use kv::{Item, Items, Kv, difference};
 pub use leap::{LEAPS, Leap};
 pub use members::{KnownVoters, VOTERS_KEY};
 pub use node::MetaNode;

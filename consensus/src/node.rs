@@ -14,7 +14,7 @@
 //!
 //! - The region is opened or formatted again only when no earlier write is in flight.
 //! - A region that was found damaged is not read again before it has been formatted.
-//! - Watchers never go back in time: what they have seen outlives the replica, and the next one publishes the difference.
+//! - Watchers never go back in time: the revision that they have seen outlives the replica, and the next one publishes no older.
 
 use crate::bounds::{META_TICK_MS, NEW_KEYS_LEAVE_PART, STALL_TICKS};
 use crate::check;
@@ -33,6 +33,7 @@ use crate::waiting::Waiting;
 use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, DiskOp, Env, Mono, Token};
 use std::collections::{BTreeSet, VecDeque};
+use wire::Revision;
 use wire::control::MetaRequest;
 use wire::{NodeId, Status};
 
@@ -65,7 +66,7 @@ pub struct MetaNode {
     /// Nothing on this node's disks belongs to any metadata.
     are_disks_free: bool,
     /// What the watchers have seen, while there is no replica.
-    published: Option<Kv>,
+    published: Option<Revision>,
     fault: Option<RegionFault>,
     watchdog: Watchdog,
     /// Why the region is being formatted although it holds something. That must not count again if the formatting fails.
@@ -75,7 +76,7 @@ pub struct MetaNode {
 }
 
 impl MetaNode {
-    /// Starts to open the region. The first `MetaOutput::Changes` says that the voter is ready. Errors come as `MetaOutput::Failed`.
+    /// Starts to open the region. The first `MetaOutput::State` says that the voter is ready. Errors come as `MetaOutput::Failed`.
     pub fn open(env: &mut dyn Env, config: MetaConfig) -> Self {
         // Session 0 stands for the leader itself.
         let session = env.random().max(1);
@@ -182,7 +183,7 @@ impl MetaNode {
     fn leave_phase(&mut self) -> Vec<Token> {
         let in_flight = self.in_flight();
         if let Phase::Running(running) = std::mem::take(&mut self.phase) {
-            self.published = running.into_published();
+            self.published = running.published();
         }
         in_flight
     }

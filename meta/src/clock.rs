@@ -89,7 +89,7 @@ pub struct ClockReading {
 impl ClockReading {
     /// The prefixes that `of` reads.
     pub fn reads() -> Vec<String> {
-        [CLOCK, key::NODES, key::STATS].map(str::to_owned).to_vec()
+        [CLOCK, key::NODES, crate::selection::NODE_REPORTS].map(str::to_owned).to_vec()
     }
 
     /// Reads the time for a command whose wall clock shows `own_ms`.

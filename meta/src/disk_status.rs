@@ -229,8 +229,14 @@ impl DiskStatus {
 
 /// Like [`disks`], but no disk of an empty cluster is slow: its few operations say nothing of a disk's speed.
 pub fn of_cluster(view: &View, reports: &NodeReports) -> Vec<DiskStatus> {
+    let is_empty = reports.0.values().flat_map(|report| report.pgs.values()).all(|pg| pg.objects == 0);
+    of_summed_cluster(view, reports, is_empty)
+}
+
+/// The same, without the reports on PGs.
+pub fn of_summed_cluster(view: &View, reports: &NodeReports, is_empty: bool) -> Vec<DiskStatus> {
     let mut disks = disks(view.nodes().values(), view.live(), &reports.0, &view.layout);
-    if reports.0.values().flat_map(|report| report.pgs.values()).all(|pg| pg.objects == 0) {
+    if is_empty {
         for disk in &mut disks {
             disk.slow_beside_us = None;
         }

@@ -36,6 +36,7 @@ pub mod selection;
 pub mod sends;
 pub mod services;
 pub mod space;
+pub mod sums;
 pub mod survival;
 pub mod txn;
 pub mod usage;

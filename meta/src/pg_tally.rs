@@ -3,18 +3,21 @@
 use crate::txn::forecast::NodeReports;
 use crate::view::View;
 use placement::{PgRecord, PgStat, PgWord, Pool};
-use std::collections::BTreeSet;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::{PgId, SliceId};
 
 /// How long a placement group may be inactive before that is an error: enough for a change of primary and two reports.
 pub const INACTIVE_GRACE: Duration = Duration::from_secs(3);
 
-#[derive(Clone, Debug, Default)]
+/// The lists grow with the cluster, and are not sent.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PgTally {
     pub active: u32,
     pub clean: u32,
     /// All that are not active, also those without a record.
+    #[serde(skip)]
     pub inactive: Vec<PgId>,
     /// The inactive ones that are within their grace period.
     pub changing: u32,
@@ -26,14 +29,21 @@ pub struct PgTally {
     pub unfound: u32,
     /// Those with more lost blocks than the metadata lists. Listed blocks are problems of their images.
     pub with_unlisted_loss: u32,
+    /// Those with a record, by their state, such as `active+clean`.
+    pub by_state: BTreeMap<String, u32>,
+    pub objects: u64,
     pub used_bytes: u64,
     /// The copies of objects that are still to be recovered.
     pub missing: u64,
     /// The part of `missing` that no primary counts, because the member is absent.
     pub absent: u64,
+    /// The part of the rest that waits because of `norecover` or `norebalance`.
+    pub paused: u64,
     /// The members of stopped placement groups that do not serve.
+    #[serde(skip)]
     pub awaited_slices: BTreeSet<SliceId>,
     /// The members of degraded placement groups that do not serve.
+    #[serde(skip)]
     pub missed_slices: BTreeSet<SliceId>,
 }
 
@@ -41,6 +51,15 @@ pub struct PgTally {
 pub fn missing_copies(view: &View, pool: &Pool, record: &PgRecord) -> usize {
     let serving = record.in_sync.iter().copied().filter(|slice| view.serves(*slice));
     usize::from(pool.copies).saturating_sub(pool.scheme().count(record, serving))
+}
+
+/// A placement group's state, such as `active+clean`, by its primary's report on this record.
+pub fn state_of<'a>(record: &PgRecord, report: Option<&'a PgStat>) -> &'a str {
+    match report {
+        Some(report) => &report.state,
+        None if record.primary.is_some() => PgWord::Starting.name(),
+        None => PgWord::Inactive.name(),
+    }
 }
 
 fn down_members(view: &View, record: &PgRecord) -> impl Iterator<Item = SliceId> {
@@ -93,7 +112,16 @@ impl PgTally {
         self.unfound += u32::from(is(PgWord::Unfound));
         self.with_unlisted_loss +=
             u32::from(view.troubles().lost(pg).map_or(is(PgWord::Unfound), |lost| lost.more));
+        *self.by_state.entry(state_of(record, report).to_owned()).or_default() += 1;
+
+        // A change of the primary frees no space.
+        if let Some(latest) = report.or_else(|| reports.latest(pg)) {
+            self.used_bytes += latest.bytes.unwrap_or_else(|| latest.objects * reports.object_bytes());
+        }
         if let Some(report) = report {
+            let settings = view.settings();
+            let is_paused = if is(PgWord::Misplaced) { settings.norebalance } else { settings.norecover };
+            self.paused += if is_paused { report.missing } else { 0 };
             self.add_objects(pool, record, report);
         }
     }
@@ -105,6 +133,6 @@ impl PgTally {
 
         self.absent += absent;
         self.missing += report.missing + absent;
-        self.used_bytes += report.bytes.unwrap_or(0);
+        self.objects += report.objects;
     }
 }

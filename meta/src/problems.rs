@@ -29,6 +29,7 @@ mod problem;
 mod quotas;
 mod restore;
 mod services;
+mod transfer;
 mod work;
 
 pub use crate::names::name_of;

@@ -9,7 +9,7 @@ use crate::key::SEND_HISTORY;
 use crate::view::View;
 use placement::ImageState;
 use placement::access::{self, KEYS};
-use placement::key::{HOLDS, IMAGE_NAMES, IMAGES};
+use placement::key::{HOLDS, IMAGE_NAMES, IMAGES, STATS};
 use placement::layers::{FLATTENING, LAYERS, OPTIONS, SNAPSHOTS, key_of};
 use placement::quotas::{Account, QUOTAS};
 use std::collections::BTreeSet;
@@ -23,6 +23,8 @@ pub const ASK_IMAGE_TOTALS: &str = "/ask/image-totals";
 pub const ASK_IMAGE_CHANGES: &str = "/ask/image-changes";
 /// The selection that tells which of the volumes with lost data on record are gone.
 pub const VOLUMES_WITH_LOSSES: &str = "/ask/select/volumes-with-losses";
+/// The selection of the nodes' statistics without their further parts, which have only reports on PGs.
+pub const NODE_REPORTS: &str = "/ask/select/node-reports";
 /// The most numbers in one selection, so that it is no longer than a key.
 pub const NUMBERS_MAX: usize = 20;
 /// Stands for all of [`IMAGE_TABLES`].
@@ -171,12 +173,16 @@ enum Selection<'a> {
     Numbers(BTreeSet<ImageId>, Vec<&'static str>),
     Owners(&'a str),
     VolumesWithLosses,
+    NodeReports,
 }
 
 impl<'a> Selection<'a> {
     fn parse(prefix: &'a str) -> Option<Self> {
         if prefix == VOLUMES_WITH_LOSSES {
             return Some(Self::VolumesWithLosses);
+        }
+        if prefix == NODE_REPORTS {
+            return Some(Self::NodeReports);
         }
 
         let text = prefix.strip_prefix(ASK_SELECT)?;
@@ -200,6 +206,7 @@ pub fn tables_of(prefix: &str) -> Vec<&str> {
         Some(Selection::Images(_, tables) | Selection::Numbers(_, tables)) => tables,
         Some(Selection::Owners(_)) => vec![KEYS, QUOTAS],
         Some(Selection::VolumesWithLosses) => vec![IMAGES, IMAGE_NAMES],
+        Some(Selection::NodeReports) => vec![STATS],
         None => vec![prefix],
     }
 }
@@ -210,6 +217,7 @@ pub fn resolve(prefix: &str, view: &View, sight: &Sight<'_>) -> Option<Vec<Strin
         Selection::Images(set, tables) => Some(prefixes_of(view, &set.images(view, sight)?, &tables)),
         Selection::Numbers(images, tables) => Some(prefixes_of(view, &images, &tables)),
         Selection::Owners(name) => Some(owner_prefixes(view, name)),
+        Selection::NodeReports => Some(vec![STATS.to_owned()]),
         Selection::VolumesWithLosses => {
             let losses = &view.files.losses;
             let mut volumes = losses.volumes();

@@ -7,12 +7,12 @@ use crate::txn::forecast::NodeReports;
 use crate::view::View;
 use placement::{Pool, SliceStat};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use wire::{OBJECT_BLOCKS, PoolId, SliceId};
 
 /// The space of a pool, in bytes of images: copies and parity are not counted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PoolSpace {
     /// The sum of the used and the available bytes.
     pub capacity_bytes: u64,

@@ -2,10 +2,12 @@
 
 use client::AdminTicket;
 use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, ClockReading, ClusterTime};
+use meta::selection::NODE_REPORTS;
 use meta::txn::{Keys, forecast::NodeReports};
 use meta::usage::{AccountUsage, KeyScope, UsageQuery, UsageReport};
 use meta::view::View;
 use placement::Feature;
+use placement::key;
 use placement::quotas::ASK_USAGE;
 use reactor::Mono;
 use s3::RunningTime;
@@ -57,6 +59,8 @@ fn quota_left(report: &UsageReport, view: &View, volume: ImageId) -> Option<u64>
 struct PollRound {
     started_at: Mono,
     pending: BTreeSet<AdminTicket>,
+    /// The request among them that a node may decline.
+    selection: Option<AdminTicket>,
     keys: Keys,
 }
 
@@ -108,11 +112,19 @@ impl ClusterReadings {
         }
 
         let mut pending = BTreeSet::new();
-        for prefix in ClockReading::reads() {
+        let mut selection = None;
+        for mut prefix in ClockReading::reads() {
+            if prefix == NODE_REPORTS && !view.separates_pg_reports() {
+                key::STATS.clone_into(&mut prefix);
+            }
+            let is_selection = prefix == NODE_REPORTS;
+
             let request = MetaRequest::Range { prefix, limit: u32::MAX };
-            pending.insert(event_loop.with(|client, env| client.meta(env, request)));
+            let ticket = event_loop.with(|client, env| client.meta(env, request));
+            pending.insert(ticket);
+            selection = selection.or(is_selection.then_some(ticket));
         }
-        self.round = Some(PollRound { started_at: now, pending, keys: Keys::default() });
+        self.round = Some(PollRound { started_at: now, pending, selection, keys: Keys::default() });
 
         let query = view.supports(Feature::ManyKeys).then(|| UsageQuery::first(KeyScope::OwnersOfVolumes));
         self.usage_request = Some(UsageRequest::send(event_loop, query, Vec::new()));
@@ -157,7 +169,8 @@ impl ClusterReadings {
         }
 
         // An unusable reply stays pending, so that the round never completes.
-        if round.keys.add(reply).is_err() {
+        let is_empty = matches!(&reply, MetaReply::Range { items, .. } if items.is_empty());
+        if is_empty && round.selection == Some(ticket) || round.keys.add(reply).is_err() {
             return;
         }
         round.pending.remove(&ticket);

@@ -12,6 +12,10 @@ pub const ALL_KEYS: &str = "/";
 pub const ASK_DIFFERENCE: &str = "/ask/difference";
 /// Among the prefixes of a subscription, this leaves out the keys of the images that are disks. Older nodes send them all the same.
 pub const ASK_NO_DISKS: &str = "/ask/no-disks";
+/// Among the prefixes of a node's subscription to all keys, this leaves out the further parts of the statistics.
+pub const ASK_NO_PG_REPORTS: &str = "/ask/no-pg-reports";
+/// In the same place, this says that the node reads frames with `FLAG_COMPRESSED`.
+pub const ASK_COMPRESSION: &str = "/ask/compression";
 /// Followed by a [`Position`], as the last prefix of a subscription to all keys, this asks for only what has changed since. The answer
 /// is a difference, or a whole snapshot from a node that does not know the position.
 const ASK_SINCE: &str = "/ask/since/";

@@ -3,7 +3,9 @@
 use super::{CATCH_UP_TIMEOUT, Cluster, POLL_INTERVAL};
 use crate::Error;
 use client::{AdminDone, AdminError};
+use meta::problems::Assessment;
 use meta::selection::{self, ASK_SELECT};
+use meta::sums::{SUMS_POLL_MS, SumsAnswer, SumsQuery};
 use meta::txn::{self, Keys};
 use placement::key;
 use reactor::session::{LeaseHolder, Renewal};
@@ -24,6 +26,10 @@ const SWAP_BACKOFF: Duration = Duration::from_millis(20);
 const WATCH_READ_PAUSE: Duration = Duration::from_secs(5);
 /// The longest wait for a change, so that callers also notice what changes without a key being written.
 const CHANGE_WAIT: Duration = Duration::from_millis(100);
+/// How old a voter's sums may be while no key changes, in milliseconds. Grace periods end meanwhile.
+const SUMS_AGE_MS: u64 = 500;
+/// How long a voter may take for them.
+const SUMS_WAIT: Duration = Duration::from_secs(10);
 
 /// The keys of a range that fit into one reply.
 #[derive(Debug)]
@@ -251,12 +257,11 @@ impl Cluster {
         }
     }
 
-    /// Sleeps until the state of nodes or placement groups changes, or a moment has passed: the next read
-    /// may show something new.
+    /// Sleeps until the state of a node changes, or a moment has passed: the next read may show something new.
     pub fn wait_for_change(&mut self) -> Result<(), Error> {
         if !self.watching && self.mirror_source.is_none() {
             self.watching = true;
-            self.client.watch(&[key::LIVE, key::STATS, key::PGS]);
+            self.client.watch(&[key::LIVE]);
         }
 
         // Only the wake-up matters, so the changes themselves are discarded.
@@ -276,6 +281,27 @@ impl Cluster {
             match check(self, deadline.passed())? {
                 Some(found) => return Ok(found),
                 None => self.wait_for_change()?,
+            }
+        }
+    }
+
+    /// The sums of a voter, with all that was changed before this call. `None` if the caller has to read the keys and sum them.
+    pub(crate) fn sums(&mut self) -> Result<Option<Assessment>, Error> {
+        // A mirror has the keys at hand.
+        if self.reads_mirror() {
+            return Ok(None);
+        }
+
+        let revision = self.read_page(key::CLUSTER, 1)?.revision;
+        let prefix = SumsQuery { revision, age_ms: SUMS_AGE_MS }.prefix();
+        let deadline = Deadline::after(SUMS_WAIT);
+        loop {
+            match SumsAnswer::of(&self.read_page(&prefix, 1)?.items) {
+                SumsAnswer::Ready(assessment) => return Ok(Some(assessment)),
+                SumsAnswer::Pending if !deadline.passed() => {
+                    self.poll(Duration::from_millis(SUMS_POLL_MS))?
+                }
+                SumsAnswer::Pending | SumsAnswer::Declined => return Ok(None),
             }
         }
     }

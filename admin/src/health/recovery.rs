@@ -1,9 +1,9 @@
 //! How much is left to recover, and when that ends at the rate that the nodes have measured.
 
-use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
+use meta::problems::Assessment;
 use meta::txn::counted;
-use placement::PgWord;
+use meta::txn::forecast::NodeReports;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::fmt;
@@ -26,24 +26,19 @@ pub struct RecoveryStatus {
 }
 
 impl RecoveryStatus {
-    pub(super) fn of(state: &ClusterState) -> Option<Self> {
-        let settings = state.view.settings();
+    pub(super) fn of(reports: &NodeReports, assessment: &Assessment) -> Option<Self> {
         let mut status = Self::default();
-        for (pg, record) in state.pg_records() {
-            let Some(report) = state.reports.of_primary(&state.view, pg, record) else { continue };
-            let is_misplaced = PgWord::parse(&report.state).any(|word| word == PgWord::Misplaced);
-            let is_paused = if is_misplaced { settings.norebalance } else { settings.norecover };
-
-            status.objects += report.missing;
-            status.paused_objects += if is_paused { report.missing } else { 0 };
+        for tally in assessment.pgs.values() {
+            status.objects += tally.missing - tally.absent;
+            status.paused_objects += tally.paused;
         }
 
         let due = status.objects - status.paused_objects;
-        let rates = state.reports.0.values().filter_map(|stats| stats.recovered_per_minute);
+        let rates = reports.0.values().filter_map(|stats| stats.recovered_per_minute);
         let rate: u64 = rates.map(u64::from).sum();
         if due > 0 && rate > 0 {
             status.objects_per_minute = rate;
-            status.bytes_per_second = rate * state.reports.object_bytes() / SECONDS_PER_MINUTE;
+            status.bytes_per_second = rate * reports.object_bytes() / SECONDS_PER_MINUTE;
             status.seconds_left = Some((due * SECONDS_PER_MINUTE).div_ceil(rate));
         }
         (status.objects > 0).then_some(status)

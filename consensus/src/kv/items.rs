@@ -10,6 +10,7 @@ use super::Item;
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::rc::Rc;
+use wire::control::KeyValue;
 
 /// The items that the first write to a shared leaf has to copy.
 const LEAF_ITEMS_MAX: usize = 256;
@@ -18,6 +19,7 @@ const SPARSE_LEAF_PARTS: usize = 4;
 
 type Leaf = Rc<Vec<Item>>;
 
+/// An ordered map of keys whose clones are cheap.
 #[derive(Clone, Debug, Default)]
 pub struct Items {
     /// Each leaf under its lower bound.
@@ -38,6 +40,7 @@ impl Items {
         self.leaves.range::<str, _>(up_to(key)).next_back().map(|(_, leaf)| leaf.as_slice())
     }
 
+    /// One key.
     pub fn get(&self, key: &str) -> Option<&Item> {
         let leaf = self.leaf(key)?;
         leaf.get(search(leaf, key).ok()?)
@@ -50,6 +53,11 @@ impl Items {
 
         let later = self.leaves.range::<str, _>((Excluded(key), Unbounded));
         leaf.iter().skip(first).chain(later.flat_map(|(_, leaf)| leaf.iter()))
+    }
+
+    /// All records, in order. Each leaf is released when its turn comes, so the cost of that is spread, too.
+    pub fn into_records(self) -> impl Iterator<Item = Rc<KeyValue>> {
+        self.leaves.into_values().flat_map(Rc::unwrap_or_clone).map(|item| item.record)
     }
 
     /// Returns the item that it replaces.
@@ -73,6 +81,7 @@ impl Items {
         None
     }
 
+    /// Returns the item that it removes.
     pub fn remove(&mut self, key: &str) -> Option<Item> {
         let (bound, leaf) = self.leaves.range_mut::<str, _>(up_to(key)).next_back()?;
         let position = search(leaf, key).ok()?;

@@ -7,7 +7,8 @@
 
 mod items;
 
-use items::Items;
+pub use items::Items;
+
 use reactor::invariant::{OrBug, holds};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +33,13 @@ impl Item {
     /// A key without a lease that was created at this revision.
     pub(crate) fn durable(key: String, value: String, at: Revision) -> Self {
         Self { record: Rc::new(KeyValue { key, value, mod_revision: at, lease: None }), create_revision: at }
+    }
+}
+
+/// For a copy of the keys, which does not know when they were created.
+impl From<Rc<KeyValue>> for Item {
+    fn from(record: Rc<KeyValue>) -> Self {
+        Self { create_revision: record.mod_revision, record }
     }
 }
 
@@ -69,6 +77,11 @@ impl Kv {
     pub fn range<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a Item)> + 'a {
         let items = self.items.starting_at(prefix).take_while(move |item| item.key.starts_with(prefix));
         items.map(|item| (item.key.as_str(), item))
+    }
+
+    /// The keys without their sums.
+    pub fn into_items(self) -> Items {
+        self.items
     }
 
     /// All keys, in order.
@@ -178,11 +191,6 @@ impl Kv {
         let leases: Vec<u64> = self.by_lease.keys().copied().collect();
         leases.into_iter().flat_map(|lease| self.delete_lease(lease)).collect()
     }
-
-    /// The changes that make `self` equal to `to`.
-    pub(crate) fn difference(&self, to: &Kv) -> Vec<Change> {
-        difference(self.records(), to.records())
-    }
 }
 
 /// The changes that lead from one state to another, the deletions first. Both must be in key order.
@@ -243,11 +251,11 @@ mod tests {
         old.put("/same".into(), "0".into(), None, Revision(1));
         new.put("/same".into(), "0".into(), None, Revision(1));
         new.put("/new".into(), "0".into(), None, Revision(2));
-        let changes = old.difference(&new);
+        let changes = difference(old.records(), new.records());
         let put = Change::Put(KeyValue::clone(new.get("/new").unwrap()));
         assert_eq!(changes, [Change::Delete { key: "/gone".into() }, put]);
-        assert_eq!(new.difference(&Kv::default()).len(), 2);
-        assert!(new.difference(&new.clone()).is_empty());
+        assert_eq!(difference(new.records(), []).len(), 2);
+        assert!(difference(new.records(), new.clone().records()).is_empty());
     }
 
     #[test]

@@ -31,16 +31,18 @@ use wire::control::{Change, Write};
 enum Published {
     #[default]
     Nothing,
-    /// This state. What was applied since waits until the ephemeral keys are known again.
-    Until(Box<Kv>),
+    /// The state of this revision. What was applied since waits until the ephemeral keys are known again.
+    Until(Revision),
     All,
 }
 
 /// What watchers get as one event.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ChangeSet {
-    pub revision: Revision,
-    pub changes: Vec<Change>,
+pub enum Publication {
+    /// What one entry has changed.
+    Changes { revision: Revision, changes: Vec<Change> },
+    /// All keys, for watchers that are behind. Comparing them takes too long for one step, so that is left to the watchers.
+    State(Box<Kv>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +67,7 @@ pub struct DoneRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EntryEffects {
     pub done: Option<DoneRequest>,
-    pub changes: Option<ChangeSet>,
+    pub changes: Option<Publication>,
     pub lease: Option<LeaseEvent>,
     /// The members before the entry, if it has changed them.
     pub former_members: Option<Members>,
@@ -91,18 +93,18 @@ impl StateMachine {
         Self { planted, ..Self::default() }
     }
 
-    /// The same, for watchers that have seen `published` of an earlier replica.
-    pub fn resume(planted: Planted, published: Option<Kv>) -> Self {
-        let published = published.map_or(Published::Nothing, |kv| Published::Until(Box::new(kv)));
+    /// The same, for watchers that have seen this revision of an earlier replica.
+    pub fn resume(planted: Planted, published: Option<Revision>) -> Self {
+        let published = published.map_or(Published::Nothing, Published::Until);
         Self { published, ..Self::new(planted) }
     }
 
-    /// What the watchers have seen, if anything.
-    pub fn into_published(self) -> Option<Kv> {
+    /// The revision that the watchers have seen, if any.
+    pub fn published(&self) -> Option<Revision> {
         match self.published {
             Published::Nothing => None,
-            Published::Until(kv) => Some(*kv),
-            Published::All => Some(self.kv),
+            Published::Until(revision) => Some(revision),
+            Published::All => Some(self.kv.revision()),
         }
     }
 
@@ -225,9 +227,9 @@ impl StateMachine {
         changes
     }
 
-    /// Returns what watchers get for the changes of the last entry. If they are behind, that is the whole difference.
+    /// Returns what watchers get for the changes of the last entry. If they are behind, that is the whole state.
     /// It has the revision of the last change, so that revisions depend on the log alone.
-    fn publish(&mut self, changes: Option<Vec<Change>>) -> Option<ChangeSet> {
+    fn publish(&mut self, changes: Option<Vec<Change>>) -> Option<Publication> {
         holds(self.knows_ephemeral || !self.is_ready());
 
         let revision = Revision(self.applied.index);
@@ -235,30 +237,30 @@ impl StateMachine {
             self.kv.raise_revision(revision);
         }
 
-        let missed = match &self.published {
-            Published::All => return changes.map(|changes| ChangeSet { revision, changes }),
-            _ if !self.knows_ephemeral => return None,
+        match self.published {
+            Published::All => changes.map(|changes| Publication::Changes { revision, changes }),
+            _ if !self.knows_ephemeral => None,
             // A log that is replayed must not take watchers back in time.
-            Published::Until(seen) if revision < seen.revision() => return None,
-            Published::Until(seen) => Some(seen.difference(&self.kv)).filter(|changes| !changes.is_empty()),
-            Published::Nothing => Some(Kv::default().difference(&self.kv)),
-        };
-        self.published = Published::All;
-        missed.map(|changes| ChangeSet { revision: self.kv.revision(), changes })
+            Published::Until(seen) if revision < seen => None,
+            Published::Until(_) | Published::Nothing => {
+                self.published = Published::All;
+                Some(Publication::State(Box::new(self.kv.clone())))
+            }
+        }
     }
 
     fn lose_ephemeral(&mut self) {
         self.knows_ephemeral = false;
         if self.is_ready() {
-            self.published = Published::Until(Box::new(self.kv.clone()));
+            self.published = Published::Until(self.kv.revision());
         }
     }
 
     /// Replaces the whole state by an image of a later index.
-    pub fn install(&mut self, image: StateImage) -> Option<ChangeSet> {
+    pub fn install(&mut self, image: StateImage) -> Option<Publication> {
         let former = std::mem::replace(&mut self.kv, image.keys);
         if self.is_ready() {
-            self.published = Published::Until(Box::new(former));
+            self.published = Published::Until(former.revision());
         }
 
         self.kv.delete_ephemeral();
@@ -292,7 +294,7 @@ impl StateMachine {
     }
 
     /// Takes another voter's ephemeral part, which must be of exactly the applied index.
-    pub fn install_ephemeral(&mut self, part: EphemeralPart, revision: Revision) -> Option<ChangeSet> {
+    pub fn install_ephemeral(&mut self, part: EphemeralPart, revision: Revision) -> Option<Publication> {
         if self.knows_ephemeral {
             return None;
         }
@@ -341,8 +343,8 @@ mod tests {
         let mut machine = StateMachine::new(Planted::none());
         let applied = machine.apply(1, 1, &txn(1, vec![put("/a", None)])).unwrap();
         assert!(applied.changes.is_none() && !machine.is_ready());
-        let ChangeSet { revision: at, changes } = machine.apply(2, 1, &reset()).unwrap().changes.unwrap();
-        assert_eq!((at, changes.len()), (Revision(2), 1));
+        let Some(Publication::State(kv)) = machine.apply(2, 1, &reset()).unwrap().changes else { panic!() };
+        assert_eq!((kv.revision(), kv.records().count()), (Revision(2), 1));
         assert!(machine.is_ready());
     }
 
@@ -390,8 +392,7 @@ mod tests {
         let stripped = full.without_ephemeral().unwrap();
         assert!(machine.apply(3, 1, &stripped.encode()).unwrap().changes.is_none());
         assert!(!machine.is_ready());
-        let ChangeSet { changes, .. } = machine.apply(4, 1, &reset()).unwrap().changes.unwrap();
-        assert_eq!(changes.len(), 2, "{changes:?}");
-        assert!(machine.kv().get("/l").is_none() && machine.kv().get("/d").is_some());
+        let Some(Publication::State(kv)) = machine.apply(4, 1, &reset()).unwrap().changes else { panic!() };
+        assert_eq!(Vec::from_iter(kv.records().map(|item| &item.key)), ["/d"]);
     }
 }

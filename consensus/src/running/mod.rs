@@ -32,7 +32,6 @@ use crate::guard::{self, Admission};
 use crate::journal::blocks::{Geometry, HardState};
 use crate::journal::recover::RecoveredLog;
 use crate::journal::{Journal, Recovered};
-use crate::kv::Kv;
 use crate::leader::LeaderState;
 use crate::machine::StateMachine;
 use crate::machine::image::StateImage;
@@ -51,6 +50,7 @@ use raft::eraftpb::{Entry, MessageType};
 use raft::{RawNode, StateRole};
 use std::collections::VecDeque;
 use wire::NodeId;
+use wire::Revision;
 
 pub struct Running {
     raw: RawNode<MemLog>,
@@ -133,7 +133,7 @@ impl Running {
         ctx: &mut Ctx<'_>,
         journal: Journal,
         recovered: Recovered,
-        published: Option<Kv>,
+        published: Option<Revision>,
     ) -> Result<Self, MetaError> {
         let Recovered { superblock, snapshot, log, fill_nonce } = recovered;
         let applied = snapshot.as_ref().map_or(LogPosition::default(), |snapshot| snapshot.header.position());
@@ -194,8 +194,8 @@ impl Running {
         Ok(this)
     }
 
-    pub fn into_published(self) -> Option<Kv> {
-        self.machine.into_published()
+    pub fn published(&self) -> Option<Revision> {
+        self.machine.published()
     }
 
     pub fn journal(&self) -> &Journal {

@@ -560,6 +560,13 @@ impl World {
                 assert!(before.is_none(), "ticket {ticket} was answered twice");
             }
             MetaOutput::Changes { revision, changes } => self.changes(node, revision, changes),
+            MetaOutput::State(kv) => {
+                let watch = &self.slots[node].watch;
+                let changes = crate::difference(watch.keys.values(), kv.records());
+                if watch.last.is_none() || !changes.is_empty() {
+                    self.changes(node, kv.revision(), changes);
+                }
+            }
             MetaOutput::Leader { leader, term, is_me } => {
                 self.trace = mix(self.trace, term);
                 if is_me {

@@ -14,6 +14,7 @@
 use crate::mirror::Mirror;
 use crate::view::{View, ViewChange};
 use placement::access::SECRETS;
+use placement::key::{PGS, SCRUBS};
 use reactor::Mono;
 use std::collections::BTreeSet;
 use wire::control::{Change, KeyValue};
@@ -251,8 +252,11 @@ impl MetaCopier {
     }
 }
 
+/// No restore takes the records of PGs and of their scrubs. It only looks for absentees in them.
 fn is_copied(item: &KeyValue) -> bool {
-    item.lease.is_none() && !item.key.starts_with(SECRETS)
+    let is_needless =
+        item.key.starts_with(SCRUBS) || item.key.starts_with(PGS) && !item.value.contains("absentees");
+    item.lease.is_none() && !item.key.starts_with(SECRETS) && !is_needless
 }
 
 #[cfg(test)]

@@ -10,10 +10,11 @@ use crate::damaged::DamagedSlices;
 use crate::detour::Detour;
 use crate::director::Director;
 use crate::director::decide::PgRequest;
-use crate::drive::{IncomingRevision, MetaRoute, Requester};
+use crate::drive::{MetaRoute, Requester};
 use crate::feed::Feed;
 use crate::health::HealthMonitor;
 use crate::identity::NodeIdentity;
+use crate::incoming::Incoming;
 use crate::laggards::Laggards;
 use crate::lease::Registrar;
 use crate::links::{Link, LinkEvent, PortLoss};
@@ -40,6 +41,7 @@ use crate::splits::SplitReporter;
 use crate::staleness::Staleness;
 use crate::stats::Stats;
 use crate::stop::StopStage;
+use crate::sums::SumsClient;
 use crate::suspects::Suspects;
 use crate::view::View;
 use consensus::{DiskPace, MetaNode};
@@ -48,7 +50,7 @@ use engine::{MeshMessage, ToControl, ToData};
 use reactor::invariant::impossible;
 use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, Mono, Service, Token};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use support_metrics::http::Http;
 use wire::access::Denial;
@@ -92,7 +94,7 @@ pub struct ControlCore {
     pub(crate) next_ticket: u64,
 
     // The node's copy of the metadata.
-    pub(crate) incoming: VecDeque<IncomingRevision>,
+    pub(crate) incoming: Incoming,
     pub(crate) mirror: Mirror,
     pub(crate) view: View,
     pub(crate) copies: MetaCopier,
@@ -153,6 +155,7 @@ pub struct ControlCore {
     /// The connections that wait for the metrics.
     pub(crate) scrapes: BTreeMap<ConnId, crate::pages::Scrape>,
     pub(crate) health: HealthMonitor,
+    pub(crate) sums: SumsClient,
     pub(crate) metrics: Option<ControlMetrics>,
 
     // The loop.
@@ -201,10 +204,11 @@ impl ControlCore {
             http: Http::new(config.metrics_token.clone()),
             scrapes: BTreeMap::new(),
             health: HealthMonitor::default(),
+            sums: SumsClient::default(),
             mounts: MountPublisher::default(),
             mirror: Mirror::default(),
             view: View::default(),
-            incoming: VecDeque::new(),
+            incoming: Incoming::default(),
             pg_requests: PgRequests::default(),
             stats: Stats::default(),
             quotas: Quotas::default(),
@@ -318,6 +322,7 @@ impl ControlCore {
         self.http.on_tick(env);
         self.tick_probes(env);
 
+        self.tick_pg_reports(env);
         self.stats.set_shortage(env.shortage());
         self.update_may_found(env);
 
@@ -678,6 +683,7 @@ impl Service for ControlCore {
 
     fn flush(&mut self, env: &mut dyn Env) {
         let has_work = self.drive(env);
+        self.drive_health(env);
         self.drive_scrapes(env);
         if (has_work || self.health.is_busy()) && !self.is_soon_armed {
             self.is_soon_armed = true;

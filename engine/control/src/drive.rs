@@ -9,6 +9,7 @@
 use crate::config::{Awaited, ControlError, Phase};
 use crate::copies::MetaCopy;
 use crate::core::{ControlCore, draw_session};
+use crate::incoming::{Incoming, UpdatePart};
 use crate::lease::{Fitness, RegistrarAction, RegistrarRequest};
 use crate::links::{Uplink, UplinkEvent};
 use crate::publisher::PublishContext;
@@ -19,7 +20,7 @@ use consensus::{MetaNode, MetaOutput};
 use engine::msg::ImageEnd;
 use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
-use std::rc::Rc;
+use std::ops::Range;
 use std::sync::Arc;
 use wire::control::{Change, ControlMsg, MetaReply, MetaRequest};
 use wire::{ClusterId, DiskUuid, NodeId, PgId, PoolId, Revision, SessionId, Status};
@@ -88,13 +89,8 @@ pub enum Requester {
     Inventory,
     /// A skip of numbers, or what was forgotten before it.
     Skips,
-}
-
-/// The changes of one revision, until all of them have been applied.
-pub struct IncomingRevision {
-    revision: Revision,
-    pub(crate) changes: Rc<Vec<Change>>,
-    applied: usize,
+    /// A voter's sums.
+    Sums,
 }
 
 impl ControlCore {
@@ -125,6 +121,7 @@ impl ControlCore {
             view: &self.view,
             secrets: self.secrets.file(),
             free_bytes: self.free_bytes(),
+            health: matches!(self.meta, MetaRoute::Voter(_)).then_some(&self.health),
             now: env.now(),
             wall: env.wall(),
         };
@@ -156,8 +153,9 @@ impl ControlCore {
             self.feed.query_records(&self.view, self.registrar.session(), self.authority_until);
         }
         self.server.pump(env);
+        self.incoming.free_garbage();
 
-        !self.incoming.is_empty()
+        self.incoming.has_work()
             || self.feed.has_work()
             || self.server.has_work()
             || self.director.has_work(env.now())
@@ -177,6 +175,7 @@ impl ControlCore {
             if self.incoming.is_empty() {
                 self.follow_group(env);
                 self.follow_leadership(env);
+                self.follow_pg_reports();
                 self.plan(env, round);
                 self.serve(env, Server::resume);
             }
@@ -203,7 +202,8 @@ impl ControlCore {
             match output {
                 MetaOutput::Send { to, bytes } => self.send_raft(env, to, bytes),
                 MetaOutput::Reply { ticket, reply } => self.on_own_voter_reply(env, ticket, reply),
-                MetaOutput::Changes { revision, changes } => self.queue_changes(revision, changes),
+                MetaOutput::State(kv) => self.arrivals().push_replica(*kv),
+                MetaOutput::Changes { revision, changes } => self.arrivals().push_changes(revision, changes),
                 MetaOutput::Leader { leader, term, is_me } => {
                     tracing::info!(node = %self.config.node, ?leader, term, is_me, "metadata leader");
                 }
@@ -227,13 +227,11 @@ impl ControlCore {
         for event in events {
             match event {
                 UplinkEvent::Reply(ticket, reply) => self.on_reply(env, ticket, reply),
-                UplinkEvent::Changes(revision, changes) => self.queue_changes(revision, changes),
-                UplinkEvent::Snapshot(revision, items) => {
-                    // The difference must start from the last change that was queued.
-                    let mut unlimited = usize::MAX;
-                    self.apply_incoming(env, &mut unlimited);
-                    self.queue_changes(revision, self.mirror.difference(&items));
+                UplinkEvent::Changes(revision, changes) => self.arrivals().push_changes(revision, changes),
+                UplinkEvent::Difference(revision, changes) => {
+                    self.arrivals().push_difference(revision, changes)
                 }
+                UplinkEvent::Snapshot(revision, items) => self.arrivals().push_snapshot(revision, items),
                 UplinkEvent::Progress => self.staleness.on_progress(),
                 UplinkEvent::RolledBack => self.fail(ControlError::MetadataRolledBack),
                 UplinkEvent::OtherCluster(theirs) => self.on_other_cluster(theirs),
@@ -267,24 +265,18 @@ impl ControlCore {
         }
     }
 
-    pub(crate) fn queue_changes(&mut self, revision: Revision, changes: Vec<Change>) {
+    /// Where what arrives of the map is to be queued.
+    pub(crate) fn arrivals(&mut self) -> &mut Incoming {
         self.staleness.on_progress();
-        self.incoming.push_back(IncomingRevision { revision, changes: Rc::new(changes), applied: 0 });
+        &mut self.incoming
     }
 
     /// Applies queued changes, and deducts them from the budget.
     fn apply_incoming(&mut self, env: &mut dyn Env, budget: &mut usize) {
-        while *budget > 0
-            && let Some(incoming) = self.incoming.front_mut()
+        while let Some(UpdatePart { revision, changes, range }) =
+            self.incoming.next_part(&self.mirror, budget)
         {
-            let revision = incoming.revision;
-            let changes = Rc::clone(&incoming.changes);
-            let from = incoming.applied;
-            let to = from.saturating_add(*budget).min(changes.len());
-            incoming.applied = to;
-            // An empty revision costs time, too.
-            *budget -= (to - from).max(1);
-
+            let Range { start: from, end: to } = range;
             if from == 0 && self.is_rolled_back_by(&changes) {
                 self.fail(ControlError::MetadataRolledBack);
             }
@@ -305,8 +297,9 @@ impl ControlCore {
             }
 
             if to == changes.len() {
-                self.incoming.pop_front();
+                self.incoming.pop(&mut self.mirror);
                 self.finish_revision(env, revision, &changes);
+                self.incoming.discard(changes);
             }
         }
     }
@@ -693,6 +686,7 @@ impl ControlCore {
             Requester::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
             Requester::Scrubs => self.scrubs.on_reply(&reply, now),
             Requester::Skips => self.skips.on_reply(),
+            Requester::Sums => self.on_sums_reply(now, &reply),
             Requester::Mounts => self.mounts.publisher.on_reply(),
             Requester::Wanted => self.server.wanted.publisher.on_reply(),
             Requester::Arbiter => self.arbiter.on_reply(&reply, now),

@@ -2,7 +2,11 @@
 
 use reactor::{Frame, frames};
 use wire::control::{ControlMsg, MetaReply};
+use wire::frame::{CONTROL_PAYLOAD_BYTES_MAX, FLAG_COMPRESSED};
 use wire::{FrameKind, Header};
+
+/// A smaller message fits into one packet as it is.
+const COMPRESSED_BYTES_MIN: usize = 1_024;
 
 /// Why a frame is not what it should be. The connection that brought it is closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -32,6 +36,31 @@ pub fn control(msg: &ControlMsg) -> Option<Frame> {
     control(&ControlMsg::MetaReply { ticket: *ticket, reply })
 }
 
+/// A control message as a frame, compressed if it is large. Whether it fits is decided before that.
+pub fn compressed(msg: &ControlMsg) -> Option<Frame> {
+    let bytes = msg.encode();
+    let mut header = Header::new(FrameKind::Control, 0);
+    if bytes.len() > CONTROL_PAYLOAD_BYTES_MAX {
+        return None;
+    }
+
+    let packed = (bytes.len() >= COMPRESSED_BYTES_MIN).then(|| lz4_flex::compress_prepend_size(&bytes));
+    let Some(packed) = packed.filter(|packed| packed.len() < bytes.len()) else {
+        return frames::attach(header, &bytes);
+    };
+    header.flags |= FLAG_COMPRESSED;
+    frames::attach(header, &packed)
+}
+
+fn decompress(packed: &[u8]) -> Result<Vec<u8>, BadFrame> {
+    match lz4_flex::block::uncompressed_size(packed) {
+        Ok((length @ ..=CONTROL_PAYLOAD_BYTES_MAX, block)) => {
+            lz4_flex::decompress(block, length).map_err(|_| BadFrame::Malformed)
+        }
+        _ => Err(BadFrame::Malformed),
+    }
+}
+
 /// A received frame.
 #[derive(Debug)]
 pub enum ControlFrame {
@@ -48,7 +77,10 @@ pub fn decode(frame: &Frame) -> Result<ControlFrame, BadFrame> {
     match frame.header.kind {
         FrameKind::Control => {
             let bytes = frames::bytes_of(frame).ok_or(BadFrame::Checksum)?;
-            ControlMsg::decode(bytes).map(ControlFrame::Control).map_err(|_| BadFrame::Malformed)
+            let unpacked =
+                (frame.header.flags & FLAG_COMPRESSED != 0).then(|| decompress(bytes)).transpose()?;
+            let msg = ControlMsg::decode(unpacked.as_deref().unwrap_or(bytes));
+            msg.map(ControlFrame::Control).map_err(|_| BadFrame::Malformed)
         }
         FrameKind::Ping => Ok(ControlFrame::Ping(frame.header)),
         FrameKind::Pong => Ok(ControlFrame::Pong),
@@ -83,6 +115,23 @@ mod tests {
         };
         let MetaReply::Range { items, more, .. } = reply else { panic!("no range") };
         assert!(more && (500..3000).contains(&items.len()), "{}", items.len());
+    }
+
+    #[test]
+    fn a_compressed_message_comes_back_and_its_length_is_bounded() {
+        let msg = ControlMsg::Stats { json: "1".repeat(100_000) };
+        let frame = compressed(&msg).unwrap();
+        let mut bytes = frames::bytes_of(&frame).unwrap().to_vec();
+        assert!(bytes.len() < 1_000);
+        assert!(matches!(decode(&frame), Ok(ControlFrame::Control(back)) if back == msg));
+
+        for length in [0, 99_000, u32::MAX] {
+            bytes[..4].copy_from_slice(&length.to_le_bytes());
+            assert_eq!(
+                decode(&frames::attach(frame.header, &bytes).unwrap()).unwrap_err(),
+                BadFrame::Malformed
+            );
+        }
     }
 
     #[test]

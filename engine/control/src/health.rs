@@ -1,4 +1,4 @@
-//! Evaluates the list of problems for the metrics. That happens only for a scrape, and in turns, so that a large cluster does
+//! Evaluates the list of problems for the metrics and the sums. That happens only on demand, and in turns, so that a large cluster does
 //! not hold up the loop.
 
 #[cfg(test)]
@@ -9,9 +9,11 @@ mod tests;
 mod world;
 
 use crate::mirror::Mirror;
+use crate::units::NS_PER_MS;
 use meta::clock::{CLOCK, ClockReading};
 use meta::pg_tally::INACTIVE_GRACE;
 use meta::problems::{Assessment, ClusterProblem, Evaluation, Facts, ImageProblem, is_down, no_quorum};
+use meta::sums::SumsQuery;
 use meta::txn::Keys;
 use meta::txn::forecast::NodeReports;
 use meta::txn::votes::Roster;
@@ -20,12 +22,17 @@ use meta::view::View;
 use placement::key;
 use reactor::{Mono, WallMs};
 use std::collections::BTreeMap;
-use wire::{NodeId, PgId};
+use wire::{NodeId, PgId, Revision};
 
 /// The records that the steps of one turn may pass over. A cluster with more gets one step in each turn.
 const RECORDS_PER_TURN: usize = 10_000;
 /// How long such a cluster's assessment answers further scrapes, in milliseconds.
 const REUSE_MS: u64 = 10_000;
+
+/// The pause before a query for the sums starts another round, in milliseconds. It bounds what polling costs.
+const REST_MS: u64 = 200;
+/// The most problems that are sent as sums. A reply has no room for many more.
+const SENT_PROBLEMS_MAX: usize = 500;
 
 /// What a node knows at the start of a turn.
 pub(crate) struct HealthInputs<'a> {
@@ -43,6 +50,8 @@ struct HealthRound {
     unread: Vec<NodeId>,
     usage: UsageReport,
     date_ms: u64,
+    /// That of the mirror at the start.
+    revision: Revision,
     evaluation: Evaluation,
 }
 
@@ -54,6 +63,7 @@ impl HealthRound {
             unread: view.live().keys().copied().collect(),
             usage: mirror.accounts.report(view, meta::usage::KeyScope::Tight),
             date_ms: time.map_or(0, |time| time.date_ms),
+            revision: mirror.revision(),
             evaluation: Evaluation::new(view),
         }
     }
@@ -67,6 +77,9 @@ pub(crate) struct HealthMonitor {
     grace_ends: BTreeMap<PgId, Mono>,
     latest: Option<Assessment>,
     reusable_until: Mono,
+    /// The revision that `latest` has reached, and when it was completed. `None` if it is not fit to be sent.
+    sendable: Option<(Revision, Mono)>,
+    rested_at: Mono,
 }
 
 impl HealthMonitor {
@@ -78,12 +91,37 @@ impl HealthMonitor {
         self.round.is_some()
     }
 
+    pub(crate) fn is_reusable(&self, now: Mono) -> bool {
+        now < self.reusable_until
+    }
+
+    pub(crate) fn is_rested(&self, now: Mono) -> bool {
+        now >= self.rested_at
+    }
+
+    /// The latest assessment, if it is as new as a query wants it.
+    pub(crate) fn sums(&self, query: SumsQuery, now: Mono) -> Option<&Assessment> {
+        let (revision, completed) = self.sendable?;
+        let is_new = revision >= query.revision && now.since(completed) / NS_PER_MS <= query.age_ms;
+        self.latest().filter(|_| is_new)
+    }
+
+    /// Whether an assessment fits into a reply.
+    pub(crate) fn is_brief(assessment: &Assessment) -> bool {
+        assessment.problems.len() <= SENT_PROBLEMS_MAX
+    }
+
+    /// Takes a voter's assessment in place of one of its own.
+    pub(crate) fn adopt(&mut self, assessment: Assessment, reusable_until: Mono) {
+        *self = Self { latest: Some(assessment), reusable_until, ..Self::default() };
+    }
+
+    pub(crate) fn abandon_round(&mut self) {
+        self.round = None;
+    }
+
     /// Works for one turn. [`Self::latest`] is up to date once the monitor is no longer busy.
     pub(crate) fn advance(&mut self, inputs: &HealthInputs) {
-        if inputs.now < self.reusable_until {
-            return;
-        }
-
         let records = count_records(inputs.view);
         let mut round = self.round.take().unwrap_or_else(|| HealthRound::new(inputs));
         self.reports.0.retain(|node, _| inputs.view.live().contains_key(node));
@@ -93,6 +131,8 @@ impl HealthMonitor {
                 if records > RECORDS_PER_TURN {
                     self.reusable_until = inputs.now.plus_ms(REUSE_MS);
                 }
+                self.sendable = inputs.has_lease.then_some((round.revision, inputs.now));
+                self.rested_at = inputs.now.plus_ms(REST_MS);
                 return self.finish(assessment, inputs);
             }
         }

@@ -3,11 +3,14 @@
 //! A state is named by its revision and a digest of its keys. So a subscriber is resumed only from a state that this mirror has had
 //! itself, even if the store has gone back and used a revision again.
 //!
+//! The further parts of the statistics are no part of a state, since not every node has them.
+//!
 //! # Invariants
 //!
 //! - Every change since the oldest checkpoint is in `changes`.
 //! - There are at most `CHANGES_MAX` changes, and as many checkpoints.
 
+use placement::key::is_stats_part;
 use std::collections::{BTreeMap, VecDeque};
 use wire::Revision;
 use wire::control::KeyValue;
@@ -53,6 +56,10 @@ fn digest_of(item: Option<&KeyValue>) -> u64 {
 
 impl History {
     pub(crate) fn record(&mut self, key: &str, old: Option<&KeyValue>, new: Option<&KeyValue>) {
+        if is_stats_part(key) {
+            return;
+        }
+
         self.digest = self.digest.wrapping_sub(digest_of(old)).wrapping_add(digest_of(new));
         self.total += 1;
 

@@ -10,9 +10,9 @@
 //! | subject | modules |
 //! |---|---|
 //! | what keeps data safe across failures | `lease`, `registration`, `claims`, `fence`, `barrier`, `director::decide` |
-//! | the route to the metadata | `voters`, `links`, `own_group`, `mirror` |
+//! | the route to the metadata | `voters`, `links`, `own_group`, `incoming`, `mirror` |
 //! | nodes and voters that half work | `detour`, `staleness`, `laggards`, `resignation` |
-//! | the data cores | `feed`, `pg_requests`, `scrubs`, `stats`, `quotas` |
+//! | the data cores | `feed`, `pg_requests`, `scrubs`, `stats`, `sums`, `quotas` |
 //! | the links to other nodes | `probes` |
 //! | the node's disks | `own_slices`, `opening`, `new_disks`, `damaged` |
 //! | untrusted peers | `server`, `secrets`, `pages` |
@@ -44,6 +44,7 @@ mod frames;
 mod health;
 mod history;
 mod identity;
+mod incoming;
 mod laggards;
 mod layout;
 mod layout_metrics;
@@ -87,6 +88,7 @@ mod splits;
 mod staleness;
 mod stats;
 mod stop;
+mod sums;
 mod suspects;
 mod units;
 mod untrusted;

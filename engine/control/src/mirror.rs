@@ -2,49 +2,15 @@
 //! their own replica) and on other nodes (fed by a voter's subscription).
 
 use crate::history::History;
-use consensus::Kv;
-use std::borrow::Borrow;
-use std::cmp::Ordering;
-use std::collections::BTreeSet;
-use std::ops::Bound;
+use consensus::{Items, Kv};
 use std::rc::Rc;
 use wire::Revision;
 use wire::control::{Change, Compare, KeyValue, Write};
 
-/// A record that is ordered and found by its key alone.
-#[derive(Debug)]
-struct ByKey(Rc<KeyValue>);
-
-impl Borrow<str> for ByKey {
-    fn borrow(&self) -> &str {
-        &self.0.key
-    }
-}
-
-impl Ord for ByKey {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.0.key.cmp(&other.0.key)
-    }
-}
-
-impl PartialOrd for ByKey {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for ByKey {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.key == other.0.key
-    }
-}
-
-impl Eq for ByKey {}
-
 /// All keys as of one revision.
 #[derive(Debug, Default)]
 pub struct Mirror {
-    items: BTreeSet<ByKey>,
+    items: Items,
     revision: Revision,
     ready: bool,
     /// What the images of each key and pool take.
@@ -65,7 +31,7 @@ impl Mirror {
 
     /// One key.
     pub fn get(&self, key: &str) -> Option<&KeyValue> {
-        self.items.get(key).map(|item| item.0.as_ref())
+        self.items.get(key).map(|item| item.record.as_ref())
     }
 
     /// The revision that last wrote a key, or 0 if the key does not exist.
@@ -93,15 +59,15 @@ impl Mirror {
     /// stays as it is while the mirror goes on.
     pub fn range<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Rc<KeyValue>> + 'a {
         self.items
-            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
-            .map(|item| &item.0)
+            .starting_at(prefix)
+            .map(|item| &item.record)
             .take_while(move |item| item.key.starts_with(prefix))
     }
 
     /// The keys from one on, and before another if that is given.
     pub fn between(&self, from: String, to: Option<String>) -> impl Iterator<Item = &Rc<KeyValue>> {
-        let end = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        self.items.range::<str, _>((Bound::Included(from.as_str()), end)).map(|item| &item.0)
+        let records = self.items.starting_at(&from).map(|item| &item.record);
+        records.take_while(move |item| to.as_ref().is_none_or(|to| item.key < *to))
     }
 
     #[cfg(test)]
@@ -120,12 +86,12 @@ impl Mirror {
                         .and_then(|replica| replica.get(&item.key))
                         .filter(|held| *held.record == *item);
                     let record = held.map_or_else(|| Rc::new(item.clone()), |held| Rc::clone(&held.record));
-                    let old = self.items.replace(ByKey(record)).map(|old| old.0);
+                    let old = self.items.insert(record.into());
                     self.accounts.replace(&item.key, old.as_deref(), Some(item));
                     self.history.record(&item.key, old.as_deref(), Some(item));
                 }
                 Change::Delete { key } => {
-                    let old = self.items.take(key.as_str()).map(|old| old.0);
+                    let old = self.items.remove(key);
                     self.accounts.replace(key, old.as_deref(), None);
                     self.history.record(key, old.as_deref(), None);
                 }
@@ -140,16 +106,14 @@ impl Mirror {
         self.history.finish(self.revision);
     }
 
-    /// The changes that lead from what is here to `items`, the complete state at a later revision.
-    pub fn difference(&self, items: &[KeyValue]) -> Vec<Change> {
-        let mut sorted = Vec::from_iter(items);
-        sorted.sort_by_key(|item| &item.key);
-        consensus::difference(self.records(), sorted)
+    /// All keys as they are now. That is cheap, and the copy stays as it is while the mirror goes on.
+    pub(crate) fn snapshot(&self) -> Items {
+        self.items.clone()
     }
 
-    /// All keys, in order.
-    pub fn records(&self) -> impl Iterator<Item = &KeyValue> {
-        self.items.iter().map(|item| item.0.as_ref())
+    /// Takes a replica's keys in place of its own, which must be equal, so that they are held only once. Returns its own.
+    pub(crate) fn share(&mut self, items: Items) -> Items {
+        std::mem::replace(&mut self.items, items)
     }
 }
 
@@ -162,28 +126,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_snapshot_becomes_the_changes_that_were_missed() {
-        let mut mirror = Mirror::default();
-        assert!(!mirror.is_ready());
-        mirror.apply(&[Change::Put(item("/a", 1)), Change::Put(item("/b", 1))]);
-        assert!(!mirror.is_ready());
-        mirror.finish(Revision(1));
-        let now = [item("/b", 5), item("/c", 4)];
-        let missed = mirror.difference(&now);
-        assert_eq!(missed.len(), 3);
-        mirror.apply(&missed);
-        mirror.finish(Revision(5));
-        let keys: Vec<&str> = mirror.range("/").map(|kv| kv.key.as_str()).collect();
-        assert_eq!((keys, mirror.revision()), (vec!["/b", "/c"], Revision(5)));
-        assert!(mirror.difference(&now).is_empty());
-    }
-
-    #[test]
     fn a_snapshot_taken_stays_as_it_was() {
         let mut mirror = Mirror::default();
         mirror.apply(&[Change::Put(item("/a", 1))]);
-        let taken: Vec<_> = mirror.range("/").cloned().collect();
+        let taken = mirror.snapshot();
         mirror.apply(&[Change::Put(item("/a", 2))]);
-        assert_eq!(taken[0].mod_revision, Revision(1));
+        assert_eq!(taken.get("/a").unwrap().mod_revision, Revision(1));
     }
 }

@@ -3,7 +3,6 @@
 use crate::config::LinksPage;
 use crate::core::ControlCore;
 use crate::drive::MetaRoute;
-use crate::health::HealthInputs;
 use crate::metrics::ControlMetrics;
 use crate::units::{MS_PER_S, NS_PER_S};
 use crate::{nvme_metrics, problem_metrics};
@@ -30,7 +29,6 @@ impl ControlCore {
                 self.scrapes
                     .entry(conn)
                     .or_insert(Scrape { deadline, is_summed: page == Page::SummedMetrics });
-                self.drive_scrapes(env);
             }
             Some(Page::Links) => match self.config.links.as_ref().map(LinksPage::text) {
                 Some(page) => self.http.answer(env, conn, 200, "application/json", &page),
@@ -49,30 +47,15 @@ impl ControlCore {
         }
     }
 
-    /// Gives the evaluation of problems a turn, and answers the scrapes that wait for it.
+    /// Answers the scrapes that need not wait for an assessment.
     pub(crate) fn drive_scrapes(&mut self, env: &mut dyn Env) {
-        if self.scrapes.is_empty() && !self.health.is_busy() {
-            return;
-        }
-
         let now = env.now();
-        let wall = env.wall();
-        let roster = &self.roster();
-        let has_lease = self.authority_until > now;
-        self.health.advance(&HealthInputs {
-            view: &self.view,
-            mirror: &self.mirror,
-            roster,
-            has_lease,
-            now,
-            wall,
-        });
-
         self.scrapes.retain(|conn, _| self.http.has(*conn));
-        if self.scrapes.values().all(|scrape| self.health.is_busy() && now < scrape.deadline) {
+        if self.scrapes.values().all(|scrape| self.awaits_assessment(now) && now < scrape.deadline) {
             return;
         }
 
+        let wall = env.wall();
         let mut pages = BTreeMap::new();
         for (conn, Scrape { is_summed, .. }) in std::mem::take(&mut self.scrapes) {
             let (code, text) =

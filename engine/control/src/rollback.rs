@@ -61,9 +61,8 @@ impl ControlCore {
         self.mirror.range(LEAPS).filter_map(|item| leap_in(item))
     }
 
-    /// Whether a leap is among the changes that are still to be applied.
+    /// Whether a leap may be among the changes that are still to be applied.
     pub(crate) fn is_leap_incoming(&self) -> bool {
-        let changes = self.incoming.iter().flat_map(|incoming| incoming.changes.iter());
-        changes.filter_map(|change| key_and_item(change).1).any(|item| leap_in(item).is_some())
+        self.incoming.may_have(|item| leap_in(item).is_some())
     }
 }

@@ -14,6 +14,7 @@ mod rates;
 mod requests;
 mod selections;
 mod shares;
+mod snapshots;
 mod stall_reports;
 mod subscriptions;
 mod users;
@@ -41,10 +42,9 @@ use std::sync::Arc;
 use users::ImageUses;
 use visibility::SentKeys;
 use wire::access::Keyring;
-use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
-use wire::frame::CONTROL_PAYLOAD_BYTES_MAX;
+use wire::control::{ControlMsg, MetaReply, MetaRequest, Role, Write};
 use wire::subscription::Position;
-use wire::{GroupId, NodeId, Revision, Status};
+use wire::{GroupId, NodeId, Status};
 
 /// How often the keys of open connections count as used, in milliseconds.
 const KEY_USES_MS: u64 = 60_000;
@@ -74,7 +74,7 @@ pub enum PeerRequest {
 
 enum Outgoing {
     Frame(Box<Frame>),
-    Snapshot { revision: Revision, items: VecDeque<Rc<KeyValue>> },
+    Snapshot(Box<snapshots::SnapshotStream>),
 }
 
 struct Session {
@@ -88,6 +88,10 @@ struct Session {
     awaits_snapshot: bool,
     /// The state that the subscriber has, until it gets that snapshot.
     resumes_from: Option<Position>,
+    /// It has been sent changes on this connection, perhaps after that state.
+    has_followed: bool,
+    options: followers::FollowerOptions,
+    watches_pg_reports: bool,
     /// The first change of the followers' batch that it has not been sent.
     batched_from: Option<usize>,
     /// A message of changes has not fitted into a frame, so the subscriber has to start over.
@@ -130,6 +134,10 @@ pub struct Server {
     /// Connections with something to send.
     pending: std::collections::BTreeSet<ConnId>,
     batch: followers::ChangeBatch,
+    /// The mirror has no reports on PGs, or will soon have none.
+    pub(crate) lacks_pg_reports: bool,
+    /// Somebody has asked for newer sums than there are.
+    pub(crate) wants_sums: bool,
     gate: Gate,
     pub(crate) key_uses: KeyUses,
     key_uses_at: Mono,
@@ -201,6 +209,9 @@ impl Server {
             subscribed: false,
             awaits_snapshot: false,
             resumes_from: None,
+            has_followed: false,
+            options: Default::default(),
+            watches_pg_reports: false,
             batched_from: None,
             has_gap: false,
             outbox: VecDeque::new(),
@@ -523,27 +534,11 @@ fn drain(env: &mut dyn Env, conn: ConnId, session: &mut Session) -> bool {
                     session.outbox_bytes.saturating_sub(frame.payload.as_ref().map_or(0, IoBuf::len));
                 session.outbox.pop_front();
             }
-            Outgoing::Snapshot { revision, items } => {
-                if parts == PARTS_PER_STEP {
-                    return false;
-                }
+            Outgoing::Snapshot(_) if parts == PARTS_PER_STEP => return false,
+            Outgoing::Snapshot(stream) => {
                 parts += 1;
-                let mut take = part_len(items);
-                let frame = loop {
-                    let part = items.iter().take(take).map(|item| item.as_ref().clone()).collect();
-                    let more = take < items.len();
-                    let msg = ControlMsg::Snapshot { revision: *revision, items: part, more };
-                    match frames::control(&msg) {
-                        Some(frame) => break frame,
-                        None if take > 1 => take /= 2,
-                        None => return false, // no memory now; a single item always fits
-                    }
-                };
-                if Net::send(env, conn, frame).is_err() {
-                    return false;
-                }
-                items.drain(..take);
-                if items.is_empty() {
+                let Some(has_more) = stream.send_part(env, conn) else { return false };
+                if !has_more {
                     session.outbox.pop_front();
                     session.snapshots = session.snapshots.saturating_sub(1);
                 }
@@ -551,18 +546,4 @@ fn drain(env: &mut dyn Env, conn: ConnId, session: &mut Session) -> bool {
         }
     }
     true
-}
-
-/// How many items go into the next part.
-fn part_len(items: &VecDeque<Rc<KeyValue>>) -> usize {
-    let mut bytes = 0;
-    let fits = items.iter().take(SNAPSHOT_PART_ITEMS).take_while(|item| {
-        bytes += item.key.len() + item.value.len();
-        bytes <= SNAPSHOT_PART_BYTES
-    });
-    let count = fits.count();
-
-    // An item that is larger than a part still fits a frame.
-    const { assert!(SNAPSHOT_PART_BYTES * 2 < CONTROL_PAYLOAD_BYTES_MAX) };
-    count.max(1).min(items.len())
 }

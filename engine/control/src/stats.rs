@@ -23,7 +23,7 @@ use wire::{DiskUuid, NodeId, PgId, PoolId, SessionId, SliceId};
 const FIRST_PART: u32 = 0;
 /// Large values are written less often: this many bytes add a millisecond to the pause.
 const BYTES_PER_PAUSE_MS: u64 = 1024;
-/// Every node receives what all write. So in a cluster with more nodes than this, they share a rate that does not grow with it.
+/// The voters receive what all write, and every node the first parts. So in a cluster with more nodes than this, they share a rate that does not grow with it.
 const UNPACED_NODES: u64 = 4;
 /// That rate for reports in which a state has changed, and for those with only other counts, in bytes a millisecond.
 const STATE_BYTES_PER_MS: u64 = 256;
@@ -51,7 +51,7 @@ impl DiskAssessment {
     }
 }
 
-/// The PGs are published in order, in parts of `STATS_PGS_PER_KEY`.
+/// The PGs are published in order, in parts of `STATS_PGS_PER_KEY`, from `first_pg_part` on.
 #[derive(Default)]
 pub struct Stats {
     pgs: BTreeMap<PgId, PgStat>,
@@ -72,8 +72,11 @@ pub struct Stats {
     next: Mono,
     /// When a report is due in which only counts have changed.
     next_counts: Mono,
-    /// More than counts have changed in the dirty parts.
-    has_news: bool,
+    /// The dirty parts in which more than counts have changed.
+    news: BTreeSet<u32>,
+    /// The part that was written last. They take turns, so that one that always changes holds up no other.
+    last_part: Option<u32>,
+    first_pg_part: u32,
     copy_gaps: Option<CopyGaps>,
     /// When the wall clock was reported last, and what it showed.
     reported: Option<(Mono, WallMs)>,
@@ -81,18 +84,39 @@ pub struct Stats {
 
 impl Stats {
     fn part_of(&self, pg: PgId) -> u32 {
-        (self.pgs.range(..pg).count() / STATS_PGS_PER_KEY) as u32
+        self.first_pg_part + (self.pgs.range(..pg).count() / STATS_PGS_PER_KEY) as u32
+    }
+
+    /// Sets whether the first part, which every node gets, is to be without PGs.
+    pub(crate) fn set_separate_pgs(&mut self, is_separate: bool) {
+        let first = FIRST_PART + u32::from(is_separate);
+        if std::mem::replace(&mut self.first_pg_part, first) != first {
+            self.mark_all_dirty();
+        }
     }
 
     fn mark_news(&mut self, part: u32) {
         self.dirty.insert(part);
-        self.has_news = true;
+        self.news.insert(part);
+    }
+
+    fn mark_changed(&mut self, part: u32, is_news: bool) {
+        self.dirty.insert(part);
+        self.news.extend(is_news.then_some(part));
     }
 
     fn mark_all_dirty(&mut self) {
-        self.has_news = true;
-        let parts = self.pgs.len().div_ceil(STATS_PGS_PER_KEY).max(1) as u32;
-        self.dirty.extend((0..parts).chain(self.written.iter().copied()));
+        self.mark_news(FIRST_PART);
+        self.mark_pgs_dirty();
+    }
+
+    /// To be called when the PGs have shifted between the parts.
+    fn mark_pgs_dirty(&mut self) {
+        let parts = self.pgs.len().div_ceil(STATS_PGS_PER_KEY) as u32;
+        let written = Vec::from_iter(self.written.range(self.first_pg_part..).copied());
+        for part in (self.first_pg_part..self.first_pg_part + parts).chain(written) {
+            self.mark_news(part);
+        }
     }
 
     /// A primary's report.
@@ -102,15 +126,15 @@ impl Stats {
         if self.pgs.get(&pg) == Some(&stat) {
             return;
         }
-        self.has_news |=
+        let is_news =
             self.pgs.get(&pg).is_some_and(|before| before.state != stat.state || before.epoch != epoch);
         if let Some(before) = self.pgs.insert(pg, stat) {
             if before.epoch == epoch {
                 self.recovery.add(before.missing.saturating_sub(missing));
             }
-            self.dirty.insert(self.part_of(pg));
+            self.mark_changed(self.part_of(pg), is_news);
         } else {
-            self.mark_all_dirty(); // the parts have shifted
+            self.mark_pgs_dirty();
         }
     }
 
@@ -126,7 +150,7 @@ impl Stats {
     /// This node is no longer the PG's primary.
     pub fn forget_pg(&mut self, pg: PgId) {
         if self.pgs.remove(&pg).is_some() {
-            self.mark_all_dirty();
+            self.mark_pgs_dirty();
         }
     }
 
@@ -178,9 +202,9 @@ impl Stats {
             stat.code = Some(why.code);
         }
         if self.slices.get(&slice) != Some(&stat) {
-            self.has_news |= self.slices.get(&slice).is_none_or(|before| before.state != stat.state);
+            let is_news = self.slices.get(&slice).is_none_or(|before| before.state != stat.state);
             self.slices.insert(slice, stat);
-            self.dirty.insert(FIRST_PART);
+            self.mark_changed(FIRST_PART, is_news);
         }
     }
 
@@ -279,15 +303,16 @@ impl Stats {
         if !self.is_clock_current(now, wall) {
             self.mark_news(FIRST_PART);
         }
-        if !self.has_news && now < self.next_counts {
-            return None;
-        }
 
-        let part = self.dirty.pop_first()?;
+        let due = if now < self.next_counts { &self.news } else { &self.dirty };
+        let part = *due.iter().find(|part| Some(**part) > self.last_part).or(due.first())?;
+        self.last_part = Some(part);
+        self.dirty.remove(&part);
+        self.news.remove(&part);
+
         let stats = self.record(part, wall);
         let value = record_json(&stats);
         self.pause(value.len() as u64, nodes as u64, now);
-        self.has_news &= !self.dirty.is_empty();
         self.in_flight = Some(part);
         self.written.insert(part);
 
@@ -319,7 +344,10 @@ impl Stats {
     }
 
     fn record(&self, part: u32, wall: WallMs) -> NodeStats {
-        let pgs = self.pgs.iter().skip(part as usize * STATS_PGS_PER_KEY).take(STATS_PGS_PER_KEY);
+        let skipped = part
+            .checked_sub(self.first_pg_part)
+            .map_or(self.pgs.len(), |nth| nth as usize * STATS_PGS_PER_KEY);
+        let pgs = self.pgs.iter().skip(skipped).take(STATS_PGS_PER_KEY);
         let pgs = pgs.map(|(pg, stat)| (pg.to_string(), stat.clone())).collect();
         if part != FIRST_PART {
             return NodeStats { pgs, ..NodeStats::default() };

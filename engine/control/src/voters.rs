@@ -292,6 +292,7 @@ impl ControlCore {
                     tracing::warn!(node = %self.config.node, %error, "this node's part of the metadata waits to be filled");
                 }
                 MetaOutput::Waits(WaitReason::Blank)
+                | MetaOutput::State(_)
                 | MetaOutput::Changes { .. }
                 | MetaOutput::Leader { .. } => {}
             }
@@ -409,9 +410,8 @@ impl ControlCore {
         }
         self.detour.end();
 
-        let changes = consensus::difference(self.mirror.records(), node.kv().records());
-        let revision = node.kv().revision();
-        holds(revision >= self.mirror.revision());
+        let kv = node.kv().clone();
+        holds(kv.revision() >= self.mirror.revision());
 
         let before = match std::mem::replace(&mut self.meta, MetaRoute::None) {
             MetaRoute::Remote(uplink) => uplink.end(env),
@@ -425,7 +425,7 @@ impl ControlCore {
         for (ticket, reply) in before.replies {
             self.on_reply(env, ticket, reply);
         }
-        self.queue_changes(revision, changes);
+        self.arrivals().push_replica(kv);
     }
 
     /// Starts to follow another voter. `via` names that of a detour.

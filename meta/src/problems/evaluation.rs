@@ -14,6 +14,7 @@ use crate::txn::{AdminError, Keys};
 use crate::usage::UsageReport;
 use crate::view::View;
 use placement::{Pool, Topology};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use wire::{NodeId, PgId, PoolId};
@@ -57,9 +58,10 @@ const IMAGE_CHECKS: &[ImageCheck] = &[
 ];
 
 /// The list, and the figures behind it.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct Assessment {
     /// The worst come first, and each cause stands before its consequences.
+    #[serde(with = "super::transfer")]
     pub problems: Vec<Problem>,
     pub pgs: BTreeMap<PoolId, PgTally>,
     /// The result of `View::provisioned`.

@@ -197,7 +197,14 @@ impl Keeper {
         if is_due && self.cataloguing.is_none() {
             self.catalogued = (state.number, Stopwatch::start());
             let node = self.node;
-            self.cataloguing = spawn_or_log("keep-catalogue", move || Catalogue::of(node, &state));
+            self.cataloguing = spawn_or_log("keep-catalogue", move || {
+                let catalogue = Catalogue::of(node, &state);
+                // It was made through several copies of the first images' records.
+                if catalogue.as_ref().is_some_and(|catalogue| !catalogue.packed.is_small) {
+                    reactor::backend::release_free_memory();
+                }
+                catalogue
+            });
         }
     }
 

@@ -18,7 +18,7 @@ use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::{BTreeMap, VecDeque};
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
-use wire::subscription::{ALL_KEYS, Position};
+use wire::subscription::{ALL_KEYS, ASK_COMPRESSION, ASK_NO_PG_REPORTS, Position};
 use wire::{ClusterId, GroupId, NodeId, Revision, Status};
 
 /// What an uplink reports to its owner.
@@ -28,6 +28,8 @@ pub enum UplinkEvent {
     Reply(u64, MetaReply),
     /// Everything, as of a revision.
     Snapshot(Revision, Vec<KeyValue>),
+    /// What has changed since the node's state, with all further parts of the statistics that it is to have.
+    Difference(Revision, Vec<Change>),
     /// Something of a snapshot has arrived.
     Progress,
     /// The next changes.
@@ -89,6 +91,10 @@ pub struct Uplink {
     meta: MetaClient,
     /// The state that the node has reached.
     position: Option<Position>,
+    /// The next subscription is to be without the reports on PGs.
+    omits_pg_reports: bool,
+    /// From such a subscription until the snapshot of one with them.
+    lacks_pg_reports: bool,
     /// When the voter last brought something of the snapshot, or was to begin.
     snapshot_at: Mono,
     /// When the voter last answered a read, which shows that it has a leader and applies changes.
@@ -133,6 +139,8 @@ impl Uplink {
             link: Link::new(*voters.get(at)?),
             meta: MetaClient::new(newest),
             position: None,
+            omits_pg_reports: false,
+            lacks_pg_reports: false,
             snapshot_at: Mono(0),
             read_at: Mono(0),
             waiting: VecDeque::new(),
@@ -167,6 +175,28 @@ impl Uplink {
     /// The next subscription asks only for what has changed since this state.
     pub fn set_position(&mut self, position: Option<Position>) {
         self.position = position;
+    }
+
+    /// Subscribes anew, with or without the reports on PGs, once that costs only a difference. To be called on each tick.
+    pub fn omit_pg_reports(&mut self, env: &mut dyn Env, omits: bool) {
+        self.omits_pg_reports = omits;
+        if self.is_following() && omits != self.is_abridged() && self.current_position().is_some() {
+            self.subscribe(env);
+        }
+    }
+
+    /// Whether the events so far lead to a state without the reports on PGs, or the next ones will.
+    pub fn lacks_pg_reports(&self) -> bool {
+        self.lacks_pg_reports
+    }
+
+    fn is_abridged(&self) -> bool {
+        self.meta.prefixes().iter().any(|prefix| prefix == ASK_NO_PG_REPORTS)
+    }
+
+    /// Changes that the node has yet to apply would lead it away from its position.
+    fn current_position(&self) -> Option<Position> {
+        self.position.filter(|position| position.revision == self.meta.newest())
     }
 
     /// Whom this node follows.
@@ -386,10 +416,12 @@ impl Uplink {
     fn subscribe(&mut self, env: &mut dyn Env) {
         self.snapshot_at = env.now();
         if let Some(conn) = self.link.ready() {
-            // Changes that the node has yet to apply would lead it away from its position.
-            let position = self.position.filter(|position| position.revision == self.meta.newest());
-            let prefixes = [ALL_KEYS.to_owned()].into_iter().chain(position.map(Position::prefix));
-            self.meta.subscribe(env, conn, &Vec::from_iter(prefixes));
+            let mut prefixes = vec![ALL_KEYS.to_owned(), ASK_COMPRESSION.to_owned()];
+            prefixes.extend(self.omits_pg_reports.then(|| ASK_NO_PG_REPORTS.to_owned()));
+            prefixes.extend(self.current_position().map(Position::prefix));
+
+            self.meta.subscribe(env, conn, &prefixes);
+            self.lacks_pg_reports |= self.omits_pg_reports;
         }
         self.flush(env);
     }
@@ -447,11 +479,13 @@ impl Uplink {
             MetaEvent::Part => self.snapshot_at = env.now(),
             MetaEvent::Snapshot(revision, items) => {
                 self.snapshot_at = env.now();
+                self.lacks_pg_reports = self.is_abridged();
                 self.events.push(UplinkEvent::Snapshot(revision, items));
             }
             MetaEvent::Difference(revision, changes) => {
                 self.snapshot_at = env.now();
-                self.events.push(UplinkEvent::Changes(revision, changes));
+                self.lacks_pg_reports = self.is_abridged();
+                self.events.push(UplinkEvent::Difference(revision, changes));
             }
             MetaEvent::Changes(revision, changes) => {
                 self.events.push(UplinkEvent::Changes(revision, changes))

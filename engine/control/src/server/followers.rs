@@ -9,12 +9,15 @@
 //! - `Session::batched_from` is an index into the batch.
 
 use super::subscriptions::EncodedChanges;
+use super::visibility::Visibility;
 use super::{Server, Session};
-use reactor::{ConnId, Env, Mono};
+use crate::frames;
+use placement::key::is_stats_part;
+use reactor::{ConnId, Env, Frame, Mono};
 use std::collections::BTreeMap;
 use wire::Revision;
-use wire::control::{Change, Role};
-use wire::subscription::{ALL_KEYS, key_and_item};
+use wire::control::{Change, ControlMsg, Role};
+use wire::subscription::{ALL_KEYS, ASK_COMPRESSION, ASK_NO_PG_REPORTS, key_and_item};
 
 /// What each follower adds to the pause between two batches, in nanoseconds. So a voter sends 2,000 of their messages a second at most.
 const PAUSE_PER_FOLLOWER_NS: u64 = 500_000;
@@ -22,6 +25,37 @@ const PAUSE_PER_FOLLOWER_NS: u64 = 500_000;
 const BATCH_BYTES_MAX: usize = 256 << 10;
 /// What a change takes in a message besides its text.
 const CHANGE_OVERHEAD_BYTES: usize = 64;
+
+/// What a follower has asked for beside all keys.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) struct FollowerOptions {
+    pub omits_pg_reports: bool,
+    compresses: bool,
+}
+
+impl FollowerOptions {
+    pub(super) fn of(prefixes: &[String]) -> Self {
+        let has = |wanted: &str| prefixes.iter().any(|prefix| prefix == wanted);
+        Self { omits_pg_reports: has(ASK_NO_PG_REPORTS), compresses: has(ASK_COMPRESSION) }
+    }
+
+    pub(super) fn wants(self, key: &str) -> bool {
+        !(self.omits_pg_reports && is_stats_part(key))
+    }
+
+    /// A snapshot's part or changes as a frame.
+    pub(super) fn frame(self, msg: &ControlMsg) -> Option<Frame> {
+        // The length of a compressed frame would tell whether a name that a user has chosen resembles a secret beside it.
+        let is_public = |key: &str| Visibility::Keyless.sees(key);
+        let compresses = match msg {
+            _ if !self.compresses => false,
+            ControlMsg::Snapshot { items, .. } => items.iter().all(|item| is_public(&item.key)),
+            ControlMsg::Changes { changes, .. } => changes.iter().all(|it| is_public(key_and_item(it).0)),
+            _ => false,
+        };
+        if compresses { frames::compressed(msg) } else { frames::control(msg) }
+    }
+}
 
 #[derive(Default)]
 pub(super) struct ChangeBatch {
@@ -33,9 +67,12 @@ pub(super) struct ChangeBatch {
 }
 
 impl ChangeBatch {
-    fn encode_from(&self, index: usize) -> EncodedChanges {
-        let changes = self.changes.iter().skip(index).cloned().collect();
-        self.revision.map_or(EncodedChanges::Empty, |revision| EncodedChanges::new(revision, changes))
+    fn encode_from(&self, index: usize, options: FollowerOptions) -> EncodedChanges {
+        let Some(revision) = self.revision else { return EncodedChanges::Empty };
+        let wanted = self.changes.iter().skip(index).filter(|change| options.wants(key_and_item(change).0));
+        EncodedChanges::of(
+            options.frame(&ControlMsg::Changes { revision, changes: wanted.cloned().collect() }),
+        )
     }
 }
 
@@ -83,10 +120,10 @@ impl Server {
         let mut messages = Vec::new();
         for (conn, session) in &mut self.sessions {
             if let Some(index) = session.batched_from.take() {
-                messages.push((
-                    *conn,
-                    encoded.entry(index).or_insert_with(|| self.batch.encode_from(index)).clone(),
-                ));
+                let options = session.options;
+                let message =
+                    encoded.entry((index, options)).or_insert_with(|| self.batch.encode_from(index, options));
+                messages.push((*conn, message.clone()));
             }
         }
 
@@ -99,8 +136,11 @@ impl Server {
 
     /// The same for one follower, ahead of another message to it.
     pub(super) fn send_batch_to(&mut self, conn: ConnId) {
-        if let Some(index) = self.sessions.get_mut(&conn).and_then(|session| session.batched_from.take()) {
-            self.queue_changes(conn, self.batch.encode_from(index));
+        if let Some(session) = self.sessions.get_mut(&conn)
+            && let Some(index) = session.batched_from.take()
+        {
+            let message = self.batch.encode_from(index, session.options);
+            self.queue_changes(conn, message);
         }
     }
 }

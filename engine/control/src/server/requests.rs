@@ -4,15 +4,18 @@
 //! A restricted key sends no transaction of its own making, but for those that take and give back an image. It sends an *edit*,
 //! which this node plans from its own copy of the keys (`meta::txn::edit`).
 
+use super::selections::SumsReply;
 use super::visibility::{Visibility, sees};
 use super::{Server, Session, selections};
 use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
+use crate::health::HealthMonitor;
 use crate::mirror::Mirror;
 use crate::view::{View, parse};
 use meta::image_order::ASK_IMAGE_SEARCH;
 use meta::rates::ASK_RATES;
 use meta::restored::record_json;
 use meta::selection::{ASK_IMAGE_CHANGES, ASK_IMAGE_TOTALS, ASK_SELECT};
+use meta::sums::ASK_SUMS;
 use meta::txn::join::Grant;
 use meta::txn::{AdminError, edit, losses, names_pools};
 use meta::{audit, pg_count, rights};
@@ -46,6 +49,8 @@ pub struct RequestContext<'a> {
     pub secrets: Option<&'a NodeSecrets>,
     /// What its region has left for new keys, if it votes.
     pub free_bytes: Option<u64>,
+    /// What has the sums, if it follows its own voter.
+    pub(crate) health: Option<&'a HealthMonitor>,
     pub now: Mono,
     pub wall: WallMs,
 }
@@ -160,6 +165,16 @@ impl Server {
                 || !self.admits_request(session) =>
             {
                 Disposition::Answer(MetaReply::failed(Status::Busy))
+            }
+            MetaRequest::Range { prefix, .. } if prefix.starts_with(ASK_SUMS) => {
+                match selections::sums(context, session, prefix) {
+                    SumsReply::Final(reply) => Disposition::Answer(reply),
+                    SumsReply::Pending(reply) => {
+                        self.wants_sums = true;
+                        Disposition::Answer(reply)
+                    }
+                    SumsReply::Forward => Disposition::Submit(request, Continuation::Pass),
+                }
             }
             _ => self.authorize(context, session, request),
         };

@@ -1,12 +1,17 @@
-//! Answers to selections (`meta::selection`), from this node's copy of the metadata.
+//! Answers to selections (`meta::selection`) and to queries for the sums (`meta::sums`), from this node's copy of the metadata.
 
+use super::requests::one_item;
 use super::visibility::sees;
 use super::{RequestContext, Session};
+use crate::health::HealthMonitor;
 use consensus::bounds::{RANGE_BYTES_MAX, RANGE_ITEMS_MAX};
 use meta::image_order::{FoundImages, ImageSearch};
 use meta::problems::notable_images;
-use meta::selection::{Sight, resolve, split_query};
+use meta::restored::record_json;
+use meta::selection::{NODE_REPORTS, Sight, resolve, split_query};
+use meta::sums::SumsQuery;
 use placement::key;
+use placement::quotas::KEY_QUOTAS;
 use wire::access::{Caller, Right};
 use wire::control::MetaReply;
 use wire::subscription::tombstone;
@@ -45,6 +50,10 @@ pub(super) fn answer(context: &RequestContext<'_>, session: &Session, query: &st
     let mut bytes = 0;
     let mut more = false;
     for item in selected.filter(|item| item.key.as_str() > after && is_seen(&item.key)) {
+        if selection == NODE_REPORTS && key::is_stats_part(&item.key) {
+            continue;
+        }
+
         bytes += item.key.len() + item.value.len();
         if bytes > RANGE_BYTES_MAX || items.len() > RANGE_ITEMS_MAX / 2 {
             more = true;
@@ -53,4 +62,32 @@ pub(super) fn answer(context: &RequestContext<'_>, session: &Session, query: &st
         items.push(item.as_ref().clone());
     }
     MetaReply::Range { revision: mirror.revision(), items, more }
+}
+
+/// What becomes of a query for the sums.
+pub(super) enum SumsReply {
+    Final(MetaReply),
+    /// The peer will ask again, and a round is to begin.
+    Pending(MetaReply),
+    /// This node's voter is to be asked.
+    Forward,
+}
+
+pub(super) fn sums(context: &RequestContext<'_>, session: &Session, prefix: &str) -> SumsReply {
+    // Problems name the keys that are near their quotas.
+    let may_ask = [key::STATS, KEY_QUOTAS].iter().all(|key| sees(&session.accepted, context.view, key));
+    let Some(query) = SumsQuery::parse(prefix).filter(|_| may_ask && context.view.offers_sums()) else {
+        return SumsReply::Final(declined(context));
+    };
+    let Some(health) = context.health else { return SumsReply::Forward };
+
+    let reply = |value| one_item(prefix, value, context.mirror.revision());
+    let Some(assessment) = health.sums(query, context.now) else {
+        return SumsReply::Pending(reply(record_json(&())));
+    };
+
+    let text = HealthMonitor::is_brief(assessment).then(|| record_json(assessment));
+    SumsReply::Final(
+        text.filter(|text| text.len() <= RANGE_BYTES_MAX).map_or_else(|| declined(context), reply),
+    )
 }

@@ -5,6 +5,8 @@
 //! - A session's prefixes are sorted, and none covers another.
 //! - A difference is sent only to a subscriber that has been sent every change of its former subscription.
 
+use super::followers::FollowerOptions;
+use super::snapshots::{Records, SnapshotStream};
 use super::visibility::{self, SentKeys, Visibility};
 use super::{Outgoing, Server, Session};
 use crate::config::{PREFIX_BYTES_MAX, SNAPSHOTS_MAX};
@@ -13,7 +15,7 @@ use crate::mirror::Mirror;
 use crate::view::View;
 use meta::rights::image_of_key;
 use meta::selection::IMAGE_TABLES;
-use placement::key::PGS;
+use placement::key::{PGS, STATS, is_stats_part};
 use placement::layers::key_of;
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame};
@@ -26,6 +28,9 @@ use wire::subscription::{
     tombstone,
 };
 
+/// More changes of one revision are not sorted out for each subscriber. All start over instead.
+const REVISION_CHANGES_MAX: usize = 1 << 16;
+
 /// The changes of one revision that a subscriber sees.
 #[derive(Clone)]
 pub(super) enum EncodedChanges {
@@ -35,12 +40,16 @@ pub(super) enum EncodedChanges {
 }
 
 impl EncodedChanges {
-    pub(super) fn new(revision: Revision, changes: Vec<Change>) -> Self {
-        frames::control(&ControlMsg::Changes { revision, changes }).map_or(Self::TooLarge, Self::Frame)
+    pub(super) fn of(frame: Option<Frame>) -> Self {
+        frame.map_or(Self::TooLarge, Self::Frame)
     }
 
     fn unless_empty(revision: Revision, changes: Vec<Change>) -> Self {
-        if changes.is_empty() { Self::Empty } else { Self::new(revision, changes) }
+        if changes.is_empty() {
+            Self::Empty
+        } else {
+            Self::of(frames::control(&ControlMsg::Changes { revision, changes }))
+        }
     }
 }
 
@@ -75,10 +84,15 @@ impl Session {
         self.subscribed && !self.awaits_snapshot
     }
 
-    fn whole_snapshot(&mut self, mirror: &Mirror, view: &View) -> VecDeque<Rc<KeyValue>> {
+    fn whole_snapshot(&mut self, mirror: &Mirror, view: &View) -> Records {
+        // After a power cut many nodes ask for all keys at once, so nothing here may pass over them.
+        if self.is_follower() {
+            let options = self.options;
+            return Box::new(mirror.snapshot().into_records().filter(move |item| options.wants(&item.key)));
+        }
+
         let all = self.prefixes.iter().flat_map(|prefix| items_below(prefix, &self.prefixes, mirror, view));
-        let items: VecDeque<_> =
-            all.filter(|item| visibility::sees(&self.accepted, view, &item.key)).collect();
+        let items: Vec<_> = all.filter(|item| visibility::sees(&self.accepted, view, &item.key)).collect();
 
         if self.accepted.caller().is_restricted() {
             self.shown = SentKeys::default();
@@ -86,7 +100,7 @@ impl Session {
                 self.shown.add(&item.key);
             }
         }
-        items
+        Box::new(items.into_iter())
     }
 
     /// What leads from the state that the subscriber has to the present one, if the mirror knows it.
@@ -106,11 +120,14 @@ impl Session {
         for (key, existed) in mirror.history.changed_since(position)? {
             match mirror.range(key).next().filter(|item| item.key == key) {
                 Some(item) => present.push_back(Rc::clone(item)),
-                None if existed => items.push_back(Rc::new(tombstone(key))),
+                None if existed || self.has_followed => items.push_back(Rc::new(tombstone(key))),
                 None => {}
             }
         }
         items.append(&mut present);
+
+        let parts = mirror.range(STATS).filter(|item| is_stats_part(&item.key));
+        items.extend(parts.filter(|item| self.options.wants(&item.key)).cloned());
         Some(items)
     }
 
@@ -174,7 +191,14 @@ impl Server {
         }
         session.uses.on_subscribe(&prefixes, env.wall());
 
+        let options = FollowerOptions::of(&prefixes);
         let former = std::mem::replace(&mut session.prefixes, Rc::new(minimal_cover(prefixes)));
+        session.options = if session.is_follower() { options } else { FollowerOptions::default() };
+        session.has_followed = session.subscribed;
+        session.watches_pg_reports = !session.options.omits_pg_reports
+            && session.prefixes.iter().any(|prefix| STATS.starts_with(prefix) || prefix.starts_with(STATS))
+            && visibility::sees(&session.accepted, view, STATS);
+
         let is_up_to_date = session.gets_changes();
         let is_comparable = hides_disks(&former) == hides_disks(&session.prefixes);
         session.subscribed = true;
@@ -189,19 +213,33 @@ impl Server {
     /// With `base`, the snapshot is the difference to the keys of those prefixes.
     fn queue_snapshot(&mut self, mirror: &Mirror, view: &View, conn: ConnId, base: Option<&[String]>) {
         let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
+        if self.lacks_pg_reports && session.watches_pg_reports {
+            return;
+        }
         // A client that could not follow a split gets its snapshot after the pause.
         if view.splits.all().any(|(pool, ..)| view.splits.is_pausing(pool) && session.cannot_follow(pool)) {
             return;
         }
 
-        let items = match base {
-            Some(former) => session.difference(former, mirror, view),
-            None => session.resumption(mirror).unwrap_or_else(|| session.whole_snapshot(mirror, view)),
+        let difference = match base {
+            Some(former) => Some(session.difference(former, mirror, view)),
+            None => session.resumption(mirror),
         };
+        let records = match difference {
+            Some(items) => Box::new(items.into_iter()),
+            None => session.whole_snapshot(mirror, view),
+        };
+
+        let stream = SnapshotStream::new(mirror.revision(), session.options, records);
         session.snapshots += 1;
         session.awaits_snapshot = false;
-        session.outbox.push_back(Outgoing::Snapshot { revision: mirror.revision(), items });
+        session.outbox.push_back(Outgoing::Snapshot(Box::new(stream)));
         self.pending.insert(conn);
+    }
+
+    /// Whether a subscriber watches the reports on PGs.
+    pub(crate) fn needs_pg_reports(&self) -> bool {
+        self.sessions.values().any(|session| session.watches_pg_reports && !session.closing)
     }
 
     /// Serves the subscriptions that have waited for the mirror, which must be ready.
@@ -216,6 +254,13 @@ impl Server {
 
     /// Queues a revision's changes for the subscribers. Those that see the same share one encoded message.
     pub fn send_changes(&mut self, env: &mut dyn Env, view: &View, revision: Revision, changes: &[Change]) {
+        if changes.len() > REVISION_CHANGES_MAX {
+            let subscribers = self.sessions.iter().filter(|(_, session)| session.gets_changes());
+            for conn in Vec::from_iter(subscribers.map(|(conn, _)| *conn)) {
+                self.queue_changes(conn, EncodedChanges::TooLarge);
+            }
+            return;
+        }
         self.add_to_batch(env, revision, changes);
 
         let mut encoded = BTreeMap::new();

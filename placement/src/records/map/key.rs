@@ -137,10 +137,14 @@ pub fn joined(id: NodeId) -> String {
 pub fn pgs_of(pool: PoolId) -> String {
     format!("{PGS}{:010}/", pool.0)
 }
-/// Key of a further piece of a node's statistics, for a node that is primary of very many PGs: also
+/// Key of a further piece of a node's statistics, in a large cluster or for very many PGs: also
 /// a [`NodeStats`], to be merged with the others. `parse_node` does not take it.
 pub fn stats_part(id: NodeId, part: u32) -> String {
     format!("{}+{part:03}", stats(id))
+}
+/// Whether a key is such a further piece. Those have nothing but reports on PGs.
+pub fn is_stats_part(key: &str) -> bool {
+    key.starts_with(STATS) && key.contains('+')
 }
 /// Key of a PG.
 pub fn pg(id: PgId) -> String {
