@@ -169,7 +169,10 @@ impl Incoming {
     }
 
     pub(crate) fn free_garbage(&mut self) {
-        self.garbage.pop_front_if(|records| records.take(RECORDS_PER_STEP).count() < RECORDS_PER_STEP);
+        let freed = self.garbage.front_mut().map(|records| records.take(RECORDS_PER_STEP).count());
+        if freed.is_some_and(|freed| freed < RECORDS_PER_STEP) {
+            self.garbage.pop_front();
+        }
     }
 }
 

@@ -405,6 +405,27 @@ mod tests {
     }
 
     #[test]
+    fn a_first_part_that_always_changes_does_not_hold_up_the_separate_pgs() {
+        let mut stats = Stats::default();
+        stats.set_separate_pgs(true);
+        let stat =
+            PgStat { state: "active".into(), epoch: wire::Epoch(1), objects: 0, bytes: None, missing: 0 };
+        stats.pgs.insert(PgId { pool: PoolId(1), index: 0 }, stat);
+        stats.restart();
+
+        let written = [0, 1, 2].map(|step| {
+            stats.update_slice(SliceId(1), SliceStat { state: step.to_string(), ..SliceStat::default() });
+            let request = stats.plan(NodeId(1), SessionId(1), 9, Mono(0).plus_ms(step * 1_000), WallMs(0));
+            stats.on_reply(&MetaReply::Applied { revision: wire::Revision(1) });
+
+            let Some(MetaRequest::Txn { writes, .. }) = request else { return None };
+            let Some(Write::Put { key, value, .. }) = writes.first() else { return None };
+            Some((key::is_stats_part(key), value.contains("active")))
+        });
+        assert_eq!(written, [false, true, false].map(|is_part| Some((is_part, is_part))));
+    }
+
+    #[test]
     fn a_full_slice_stays_so_until_it_is_a_percent_below() {
         let mut stats = Stats::default();
         let mut full = |used_bytes, before: &[SliceId]| {

@@ -179,7 +179,9 @@ impl Uplink {
 
     /// Subscribes anew, with or without the reports on PGs, once that costs only a difference. To be called on each tick.
     pub fn omit_pg_reports(&mut self, env: &mut dyn Env, omits: bool) {
-        self.omits_pg_reports = omits;
+        if std::mem::replace(&mut self.omits_pg_reports, omits) != omits {
+            tracing::info!(omits, "this node changes its subscription to the reports on PGs");
+        }
         if self.is_following() && omits != self.is_abridged() && self.current_position().is_some() {
             self.subscribe(env);
         }

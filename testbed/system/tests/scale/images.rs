@@ -19,8 +19,9 @@ const FEW_IMAGES: u64 = 100;
 /// The size of the image that the guest writes.
 const GUEST_BYTES: u64 = 16 << 20;
 const MIDNIGHT_LIMIT: Duration = Duration::from_secs(600);
-/// A little above what is measured, so that a further copy of the keys shows.
-const VOTER_MEMORY_MAX: f64 = 700.0 * MB;
+const VOTER_MEMORY_MAX: f64 = 600.0 * MB;
+/// What the copies on the disks take to follow when all images have been made at once.
+const COPYING: Duration = Duration::from_secs(10);
 const CREATION_PAUSE: Duration = Duration::from_secs(2);
 const CREATIONS: u32 = 10;
 /// As many disks as a hypervisor has open.
@@ -74,6 +75,7 @@ fn report_voters(cluster: &TestCluster) {
     let pids = [0, 1, 2].map(|node| cluster.fleet.pid(node).unwrap());
     let cpu = || pids.map(|pid| cpu_time(pid).unwrap().own);
 
+    std::thread::park_timeout(COPYING);
     lag_ms(cluster, 0..3);
     let before = cpu();
     let watch = Stopwatch::start();

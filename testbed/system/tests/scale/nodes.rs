@@ -12,6 +12,7 @@ const START_LIMIT: Duration = Duration::from_secs(300);
 const WRITING: Duration = Duration::from_secs(10);
 /// Each write takes a new block, and so changes a node's statistics.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
+const STATUS_PAUSE: Duration = Duration::from_millis(500);
 const COPIES: usize = 3;
 
 struct Figures {
@@ -21,12 +22,11 @@ struct Figures {
     traffic_bytes: f64,
 }
 
-/// Asks seldom: each answer has all placement groups.
 fn wait_until_clean(cluster: &TestCluster) {
     let deadline = Deadline::after(START_LIMIT);
     while !ClusterStatus::read(&mut cluster.admin()).is_ok_and(|status| status.is_clean()) {
         assert!(!deadline.passed(), "the cluster does not become clean");
-        std::thread::park_timeout(Duration::from_secs(1));
+        std::thread::park_timeout(STATUS_PAUSE);
     }
 }
 
@@ -46,6 +46,13 @@ fn measure(nodes: usize, pgs: u32) -> Figures {
         wait_until_clean(&cluster);
     });
     let start_s = watch.elapsed().as_secs_f64();
+
+    let status_bytes = [(); 3].map(|()| bytes_during(|| drop(cluster.run("status"))));
+    report(
+        "status, with all other traffic meanwhile",
+        status_bytes.into_iter().fold(f64::MAX, f64::min) / MB,
+        "MB",
+    );
 
     let client = cluster.client();
     let image = client.open("i", drystone::OpenMode::Exclusive).unwrap();
@@ -77,4 +84,5 @@ fn forty_nodes_after_a_power_cut_and_under_writes() {
     let traffic_ratio = many.traffic_bytes / few.traffic_bytes;
     report("a node's traffic, to that among 12 nodes", traffic_ratio, "x");
     assert!(traffic_ratio < 1.3);
+    assert!(many.start_bytes < 200.0 * MB);
 }

@@ -8,4 +8,5 @@ mod outages;
 mod recount;
 mod slow_peers;
 mod stalled_requests;
+mod sums;
 mod top;
