@@ -55,6 +55,23 @@ impl Items {
         leaf.iter().skip(first).chain(later.flat_map(|(_, leaf)| leaf.iter()))
     }
 
+    /// The records with a prefix, as they are now. Taking them costs a pointer for each of their leaves.
+    pub fn snapshot(&self, prefix: &str) -> impl Iterator<Item = Rc<KeyValue>> + use<> {
+        let first = self.leaves.range::<str, _>(up_to(prefix)).next_back();
+        let later = self.leaves.range::<str, _>((Excluded(prefix), Unbounded));
+        let leaves = first.into_iter().chain(later.take_while(|(bound, _)| bound.starts_with(prefix)));
+        let leaves = Vec::from_iter(leaves.map(|(_, leaf)| {
+            let (Ok(start) | Err(start)) = search(leaf, prefix);
+            (start, Rc::clone(leaf))
+        }));
+
+        let records = leaves.into_iter().flat_map(|(start, leaf): (usize, Leaf)| {
+            (start..).map_while(move |position| Some(Rc::clone(&leaf.get(position)?.record)))
+        });
+        let prefix = prefix.to_owned();
+        records.take_while(move |record| record.key.starts_with(&prefix))
+    }
+
     /// All records, in order. Each leaf is released when its turn comes, so the cost of that is spread, too.
     pub fn into_records(self) -> impl Iterator<Item = Rc<KeyValue>> {
         self.leaves.into_values().flat_map(Rc::unwrap_or_clone).map(|item| item.record)
@@ -120,6 +137,10 @@ mod tests {
             let key = format!("/{number:04}");
             assert_eq!(items.get(&key), model.get(&key));
             assert!(items.starting_at(&key).eq(model.range(key.clone()..).map(|(_, item)| item)), "{key}");
+        }
+        for prefix in ["/", "/0", "/1", "/25", "/0007", "/9"] {
+            let below = model.values().filter(|item| item.key.starts_with(prefix));
+            assert!(items.snapshot(prefix).eq(below.map(|item| item.record.clone())), "{prefix}");
         }
         assert!(items.leaves.values().all(|leaf| (1..=LEAF_ITEMS_MAX).contains(&leaf.len())));
     }

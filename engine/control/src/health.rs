@@ -41,6 +41,8 @@ pub(crate) struct HealthInputs<'a> {
     pub roster: &'a Roster,
     /// Without its lease, a node's view may be of any age.
     pub has_lease: bool,
+    /// A query waits for newer sums than those that would do for a scrape.
+    pub is_asked: bool,
     pub now: Mono,
     pub wall: WallMs,
 }
@@ -122,6 +124,10 @@ impl HealthMonitor {
 
     /// Works for one turn. [`Self::latest`] is up to date once the monitor is no longer busy.
     pub(crate) fn advance(&mut self, inputs: &HealthInputs) {
+        if self.is_reusable(inputs.now) && !inputs.is_asked && !self.is_busy() {
+            return;
+        }
+
         let records = count_records(inputs.view);
         let mut round = self.round.take().unwrap_or_else(|| HealthRound::new(inputs));
         self.reports.0.retain(|node, _| inputs.view.live().contains_key(node));

@@ -55,8 +55,7 @@ impl Mirror {
         }
     }
 
-    /// All keys with a prefix, in order. Handles are shared: a snapshot for a subscriber is cheap and
-    /// stays as it is while the mirror goes on.
+    /// All keys with a prefix, in order.
     pub fn range<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Rc<KeyValue>> + 'a {
         self.items
             .starting_at(prefix)
@@ -106,9 +105,9 @@ impl Mirror {
         self.history.finish(self.revision);
     }
 
-    /// All keys as they are now. That is cheap, and the copy stays as it is while the mirror goes on.
-    pub(crate) fn snapshot(&self) -> Items {
-        self.items.clone()
+    /// The keys with a prefix as they are now. Taking them is cheap, and they stay as they are while the mirror goes on.
+    pub(crate) fn snapshot(&self, prefix: &str) -> impl Iterator<Item = Rc<KeyValue>> + use<> {
+        self.items.snapshot(prefix)
     }
 
     /// Takes a replica's keys in place of its own, which must be equal, so that they are held only once. Returns its own.
@@ -129,8 +128,8 @@ mod tests {
     fn a_snapshot_taken_stays_as_it_was() {
         let mut mirror = Mirror::default();
         mirror.apply(&[Change::Put(item("/a", 1))]);
-        let taken = mirror.snapshot();
+        let mut taken = mirror.snapshot("/");
         mirror.apply(&[Change::Put(item("/a", 2))]);
-        assert_eq!(taken.get("/a").unwrap().mod_revision, Revision(1));
+        assert_eq!(taken.next().unwrap().mod_revision, Revision(1));
     }
 }

@@ -61,11 +61,12 @@ impl ControlCore {
         let now = env.now();
         let has_lease = self.authority_until > now;
         let is_asked = std::mem::take(&mut self.server.wants_sums) && self.health.is_rested(now);
-        let is_scraped = !self.scrapes.is_empty() && !self.health.is_reusable(now);
+        let is_scraped = !self.scrapes.is_empty();
 
         if self.server.lacks_pg_reports && has_lease {
             self.health.abandon_round();
-            if is_scraped && now >= self.sums.needs_reports_until && self.sums.retry.is_due(now) {
+            let is_due = self.sums.retry.is_due(now) && now >= self.sums.needs_reports_until;
+            if is_scraped && is_due && !self.health.is_reusable(now) {
                 self.sums.retry.started();
                 self.submit(
                     env,
@@ -76,7 +77,15 @@ impl ControlCore {
         } else if is_asked || is_scraped || self.health.is_busy() {
             let roster = &self.roster();
             let Self { view, mirror, health, .. } = self;
-            health.advance(&HealthInputs { view, mirror, roster, has_lease, now, wall: env.wall() });
+            health.advance(&HealthInputs {
+                view,
+                mirror,
+                roster,
+                has_lease,
+                is_asked,
+                now,
+                wall: env.wall(),
+            });
         }
     }
 

@@ -58,8 +58,11 @@ impl Cluster {
     }
 }
 
+/// The value has no repetitions, so that it is as large in a compressed frame.
 fn put(key: &str, bytes: usize) -> MetaRequest {
-    let write = Write::Put { key: key.into(), value: format!("\"{}\"", "v".repeat(bytes)), lease: None };
+    let words = (0..).map(|number| format!("{:08x}", wire::block_crc(format!("{number}{key}").as_bytes())));
+    let text: String = words.flat_map(String::into_bytes).map(char::from).take(bytes).collect();
+    let write = Write::Put { key: key.into(), value: format!("\"{text}\""), lease: None };
     MetaRequest::Txn { compares: Vec::new(), writes: vec![write] }
 }
 

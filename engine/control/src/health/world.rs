@@ -182,6 +182,7 @@ impl World {
             roster: &self.roster,
             has_lease: self.has_lease,
             now: self.now,
+            is_asked: false,
             wall: WallMs(NOW_MS),
         };
         self.monitor.advance(&inputs);

@@ -85,10 +85,14 @@ impl Session {
     }
 
     fn whole_snapshot(&mut self, mirror: &Mirror, view: &View) -> Records {
-        // After a power cut many nodes ask for all keys at once, so nothing here may pass over them.
-        if self.is_follower() {
+        // Nodes and backups ask for all keys, and older clients for whole tables. Those are sorted out as they are sent.
+        if let Some(visibility) =
+            Visibility::of(&self.accepted, view).filter(|_| !hides_disks(&self.prefixes))
+        {
             let options = self.options;
-            return Box::new(mirror.snapshot().into_records().filter(move |item| options.wants(&item.key)));
+            let tables = Vec::from_iter(self.prefixes.iter().map(|prefix| mirror.snapshot(prefix)));
+            let is_sent = move |item: &Rc<KeyValue>| visibility.sees(&item.key) && options.wants(&item.key);
+            return Box::new(tables.into_iter().flatten().filter(is_sent));
         }
 
         let all = self.prefixes.iter().flat_map(|prefix| items_below(prefix, &self.prefixes, mirror, view));
