@@ -2,12 +2,11 @@
 
 use client::AdminTicket;
 use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, ClockReading, ClusterTime};
-use meta::selection::NODE_REPORTS;
+use meta::selection::{NODE_REPORTS, tables_of};
 use meta::txn::{Keys, forecast::NodeReports};
 use meta::usage::{AccountUsage, KeyScope, UsageQuery, UsageReport};
 use meta::view::View;
 use placement::Feature;
-use placement::key;
 use placement::quotas::ASK_USAGE;
 use reactor::Mono;
 use s3::RunningTime;
@@ -113,11 +112,10 @@ impl ClusterReadings {
 
         let mut pending = BTreeSet::new();
         let mut selection = None;
-        for mut prefix in ClockReading::reads() {
-            if prefix == NODE_REPORTS && !view.separates_pg_reports() {
-                key::STATS.clone_into(&mut prefix);
-            }
-            let is_selection = prefix == NODE_REPORTS;
+        for prefix in ClockReading::reads() {
+            // Older nodes know no selections.
+            let is_selection = prefix == NODE_REPORTS && view.separates_pg_reports();
+            let prefix = if is_selection { prefix } else { tables_of(&prefix).concat() };
 
             let request = MetaRequest::Range { prefix, limit: u32::MAX };
             let ticket = event_loop.with(|client, env| client.meta(env, request));

@@ -122,6 +122,7 @@ impl ControlCore {
             secrets: self.secrets.file(),
             free_bytes: self.free_bytes(),
             health: matches!(self.meta, MetaRoute::Voter(_)).then_some(&self.health),
+            has_lease: self.authority_until > env.now(),
             now: env.now(),
             wall: env.wall(),
         };

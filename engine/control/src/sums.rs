@@ -67,12 +67,9 @@ impl ControlCore {
             self.health.abandon_round();
             let is_due = self.sums.retry.is_due(now) && now >= self.sums.needs_reports_until;
             if is_scraped && is_due && !self.health.is_reusable(now) {
+                let query = MetaRequest::Range { prefix: SCRAPE_QUERY.prefix(), limit: 1 };
                 self.sums.retry.started();
-                self.submit(
-                    env,
-                    Requester::Sums,
-                    MetaRequest::Range { prefix: SCRAPE_QUERY.prefix(), limit: 1 },
-                );
+                self.submit(env, Requester::Sums, query);
             }
         } else if is_asked || is_scraped || self.health.is_busy() {
             let roster = &self.roster();

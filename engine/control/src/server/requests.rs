@@ -51,6 +51,7 @@ pub struct RequestContext<'a> {
     pub free_bytes: Option<u64>,
     /// What has the sums, if it follows its own voter.
     pub(crate) health: Option<&'a HealthMonitor>,
+    pub has_lease: bool,
     pub now: Mono,
     pub wall: WallMs,
 }

@@ -80,6 +80,10 @@ pub(super) fn sums(context: &RequestContext<'_>, session: &Session, prefix: &str
         return SumsReply::Final(declined(context));
     };
     let Some(health) = context.health else { return SumsReply::Forward };
+    // Its map may be of any age then.
+    if !context.has_lease {
+        return SumsReply::Final(declined(context));
+    }
 
     let reply = |value| one_item(prefix, value, context.mirror.revision());
     let Some(assessment) = health.sums(query, context.now) else {
