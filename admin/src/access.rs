@@ -2,6 +2,7 @@
 
 pub mod growth;
 pub(crate) mod key_file;
+pub(crate) mod overlap;
 
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};

@@ -110,6 +110,20 @@ impl fmt::Display for ByteSize {
     }
 }
 
+/// Bytes per second, written as a size with or without `/s`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ByteRate(pub u64);
+
+impl FromStr for ByteRate {
+    type Err = SizeError;
+
+    fn from_str(text: &str) -> Result<Self, SizeError> {
+        let text = text.trim();
+        let ByteSize(bytes) = text.strip_suffix("/s").unwrap_or(text).parse()?;
+        Ok(Self(bytes))
+    }
+}
+
 impl Serialize for ByteSize {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_u64(self.0)

@@ -49,6 +49,18 @@ pub fn offer(question: &str) -> Result<bool, Error> {
     Ok(matches!(ask(&format!("{question} [Y/n]"))?.as_deref(), Some("" | "y" | "yes")))
 }
 
+/// Asks whether to go on with `what`, if a person is at the terminal.
+pub fn confirm(what: &str) -> Result<(), Error> {
+    if !is_person() {
+        return Ok(());
+    }
+
+    match ask("Go on? [y/N]")?.as_deref() {
+        Some("y" | "yes") => Ok(()),
+        _ => Err(Error::refused(what, "not confirmed; nothing was changed")),
+    }
+}
+
 impl Consent {
     /// Shows the plan; whether it is to be carried out. Standard output is left to the command's result.
     pub fn given(self, json: bool, plan: &Plan) -> Result<bool, Error> {
@@ -68,13 +80,9 @@ impl Consent {
         }
 
         output::aside(&text);
-        if self.yes || !is_person() {
-            return Ok(true);
+        if !self.yes {
+            confirm(&plan.what)?;
         }
-
-        match ask("Go on? [y/N]")?.as_deref() {
-            Some("y" | "yes") => Ok(true),
-            _ => Err(Error::refused(plan.what.clone(), "not confirmed; nothing was changed")),
-        }
+        Ok(true)
     }
 }

@@ -21,7 +21,8 @@ pub const CLIENT_DENIED: &str =
     "the role client only uses disks, file systems and stores, and cannot manage them";
 
 /// What a monitor does not see.
-const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
+const SECRET: [&str; 5] =
+    [access::KEYS, access::KEY_USES, access::TENANTS, key::JOIN_TOKENS, access::SECRETS];
 /// The keys that every user sees.
 const COMMON_KEYS: [&str; 11] = [
     key::CLUSTER,

@@ -137,8 +137,14 @@ impl Cluster {
             return self.start_mirror(&["/"]);
         }
 
-        let others =
-            [key::CLUSTER, meta::CLUSTER_NAME, access::KEYS, access::KEY_USES, placement::quotas::QUOTAS];
+        let others = [
+            key::CLUSTER,
+            meta::CLUSTER_NAME,
+            access::KEYS,
+            access::KEY_USES,
+            access::TENANTS,
+            placement::quotas::QUOTAS,
+        ];
         self.start_mirror(&Vec::from_iter(of_state.iter().map(String::as_str).chain(others)))
     }
 

@@ -118,6 +118,7 @@ fn blocks_clients(problem: &Problem) -> bool {
             | ProblemKind::FsAddressUnheld
             | ProblemKind::S3Unserved
             | ProblemKind::S3Stopped
+            | ProblemKind::TenantVolumeStopped
             | ProblemKind::S3Unanswered
             | ProblemKind::NetworkPartitioned
             | ProblemKind::DomainExcluded

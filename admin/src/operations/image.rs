@@ -11,7 +11,7 @@ use crate::data::transfer::{self, TransferOptions};
 use crate::family::{CloneGraph, ImageDetails, SnapshotDetails};
 use crate::files::{self, display_name};
 use crate::plan::Plan;
-use crate::units::{ByteSize, typed};
+use crate::units::{ByteRate, ByteSize, typed};
 use crate::{Error, users};
 use clap::Args;
 use client::OpenMode;
@@ -205,7 +205,7 @@ pub struct Limit {
     pub iops: Option<u64>,
     /// Bytes per second, like 200MiB; 0 removes the limit.
     #[arg(long, value_name = "SIZE")]
-    pub bandwidth: Option<ByteSize>,
+    pub bandwidth: Option<ByteRate>,
     /// Seconds' worth of both limits that may be used at once after a pause.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=i64::from(BURST_MAX_S)))]
     pub burst: Option<u32>,

@@ -2,6 +2,7 @@
 
 mod edit;
 mod rights;
+pub mod tenant;
 
 pub use edit::Edit;
 pub use rights::{RightsArgs, Set, read_key};
@@ -18,10 +19,11 @@ use crate::operations::quota_settings::{QuotaSettings, note_warnings};
 use crate::plan::{Plan, warning};
 use clap::Args;
 use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
-use meta::txn::{AdminError, Keys, counted, quotas};
+use meta::txn::{AdminError, Keys, counted, quotas, tenants};
 use placement::Limits;
 use placement::access::{
-    ACCESS, ASK_KEY_COUNT, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
+    ACCESS, ASK_KEY_COUNT, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, TENANTS,
+    use_of,
 };
 use placement::quotas::{Account, KEY_QUOTAS, Quota, QuotaRecord};
 use schemars::JsonSchema;
@@ -57,6 +59,8 @@ pub struct ListedKey {
     /// What it allows.
     #[serde(flatten)]
     pub rights: Rights,
+    /// Whether it was made with `tenant`.
+    pub tenant: bool,
     /// Its quotas.
     pub quota: Quota,
     /// The I/O limits of its new images.
@@ -72,7 +76,7 @@ pub struct ListedKey {
 /// All keys. What the list may lack is a note to the context.
 pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKey>, Error> {
     check_administrator(cluster)?;
-    let keys = cluster.keys(&[ACCESS, KEY_USES, KEY_QUOTAS].map(str::to_owned))?;
+    let keys = cluster.keys(&[ACCESS, KEY_USES, KEY_QUOTAS, TENANTS].map(str::to_owned))?;
     let items = cluster.range(KEYS)?;
     if let Err(open) = access::policy(&keys) {
         context.note(&open.to_string());
@@ -96,8 +100,9 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
         let name = item.key.trim_start_matches(KEYS).to_owned();
 
         // A key whose records are damaged is listed all the same, so that it can be removed.
-        let (rights, secrets) =
-            decode::<KeyRecord>(item).map(|key| (key.rights, key.secrets)).unwrap_or_default();
+        let record = decode::<KeyRecord>(item).ok();
+        let tenant = record.as_ref().is_some_and(|record| tenants::is_tenant(&keys, record));
+        let (rights, secrets) = record.map(|key| (key.rights, key.secrets)).unwrap_or_default();
         let last_use = keys.get(&use_of(&name)).ok().flatten();
         let QuotaRecord { quota, limits } =
             keys.get(&Account::Key(name.clone()).key()).ok().flatten().unwrap_or_default();
@@ -107,7 +112,7 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
             .map(|secret| ListedSecret { id: secret.verifier.id, created_ms: secret.created_ms })
             .collect();
         let connected = clients_by_key.remove(&name).unwrap_or_default();
-        listed.push(ListedKey { name, rights, quota, limits, secrets, last_use, connected });
+        listed.push(ListedKey { name, rights, tenant, quota, limits, secrets, last_use, connected });
     }
     Ok(listed)
 }
@@ -219,6 +224,11 @@ impl NewSecret {
 pub struct Create {
     /// Its name.
     pub name: String,
+    /// Give it the disks, file systems and stores named NAME.*, which no other tenant can have. Suspending or removing the key
+    /// then ends all access to them.
+    #[arg(long, conflicts_with = "images")]
+    #[serde(default)]
+    pub tenant: bool,
     #[command(flatten)]
     #[serde(flatten)]
     pub rights: RightsArgs,
@@ -241,8 +251,17 @@ impl Create {
     }
 
     fn txn(&self, keys: &Keys, secret: KeySecret) -> Result<(KeyRecord, MetaRequest), AdminError> {
-        let (record, creation) =
-            access::create_key(keys, &self.name, &self.rights.to_rights(KeyRole::User), secret)?;
+        let mut rights = self.rights.to_rights(KeyRole::User);
+        if self.tenant {
+            if !rights.images.is_empty() || !rights.role.is_tenant() {
+                return Err(AccessRefusal::TenantPatterns(self.name.clone()).into());
+            }
+            rights.images = tenants::patterns(&self.name);
+        }
+
+        let (record, creation) = access::create_key(keys, &self.name, &rights, secret)?;
+        let creation = quotas::join(creation, tenants::mark(keys, &self.name, self.tenant)?);
+
         let is_new = true;
         let limiting = self.quotas.txn(keys, &Account::Key(self.name.clone()), is_new)?;
         Ok((record, quotas::join(creation, limiting)))
@@ -264,6 +283,13 @@ impl Operation for Create {
 
         let effect = format!("its rights: {rights}");
         let mut plan = Plan::new(format!("create key {}", self.name), effect);
+        plan.extend(rights::overlap_effects(cluster, &self.name, None, &rights)?);
+        if self.tenant
+            && let count @ 1.. = tenant::TenantImages::read(cluster, &self.name)?.count()
+        {
+            plan.warn(format!("{} its names already", counted(count, "image has one of", "images have")));
+        }
+
         self.quotas.describe(cluster, &Account::Key(self.name.clone()), Some(&rights), &mut plan)?;
         note_warnings(context, &plan);
         Ok(Planned::Proceed(new_secret, plan))

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::plan::Plan;
 use crate::quotas::{amount, usage_in};
 use crate::units::typed::from_text;
-use crate::units::{ByteSize, SizeError};
+use crate::units::{ByteRate, ByteSize, SizeError};
 use clap::Args;
 use meta::txn::{AdminError, Keys, quotas, some_of};
 use meta::usage::{KeyScope, Resource, Usage};
@@ -81,7 +81,7 @@ pub struct QuotaSettings {
     pub iops: Option<u64>,
     /// Bytes per second of each new image and clone, like 200MiB; 0 removes the limit.
     #[arg(long, value_name = "SIZE")]
-    pub bandwidth: Option<ByteSize>,
+    pub bandwidth: Option<ByteRate>,
     /// Seconds' worth of both limits that may be used at once after a pause.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=i64::from(BURST_MAX_S)))]
     pub burst: Option<u32>,

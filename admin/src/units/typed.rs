@@ -1,6 +1,6 @@
 //! Sizes and times in JSON: a number, or text as people type it. Both go through the parser of the command line.
 
-use super::{ByteSize, Expiry, Lifetime, Seconds, TimeOfDay};
+use super::{ByteRate, ByteSize, Expiry, Lifetime, Seconds, TimeOfDay};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -96,6 +96,7 @@ macro_rules! from_text {
 }
 pub(crate) use from_text;
 
+from_text!(ByteRate);
 from_text!(Seconds);
 from_text!(Lifetime);
 from_text!(TimeOfDay);

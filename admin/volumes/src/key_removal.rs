@@ -1,5 +1,8 @@
 //! Removes a client's key. NFS and S3 clients do not use it, so the exports and access keys of its volumes outlive it unless they
 //! are revoked too. Nothing records who created them: they go by the volumes that the key owns.
+//!
+//! A tenant's volumes are its own, whoever else has rights to them. For any other key that cannot be told, so a revocation fails at
+//! a volume that another key owns too, unless it is forced.
 
 use crate::access_keys;
 use crate::store::Store;
@@ -10,7 +13,7 @@ use admin::audit::escape_controls;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::files::{FsDetails, VolumeState, display_name};
-use admin::operations::key::read_key;
+use admin::operations::key::{read_key, tenant};
 use admin::operations::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
 };
@@ -19,11 +22,12 @@ use clap::Args;
 use meta::selection::{ImageSet, owners_of};
 use meta::txn::access::{self, find_key, reads_key};
 use meta::txn::edit::Edit;
-use meta::txn::files::FsChange;
+use meta::txn::files::{FsChange, Port};
+use meta::txn::tenants::is_tenant;
 use meta::txn::{Keys, some_of};
 use placement::access::KeyRecord;
 use placement::files::{Export, FsOptions, Kind};
-use placement::layers::{ImageOptions, OPTIONS, key_of};
+use placement::layers::ImageOptions;
 use placement::quotas::owns;
 use placement::{Image, ImageState, Pool, key};
 use s3_protocol::AccessKey;
@@ -42,7 +46,9 @@ const LISTING_LIMIT: Duration = Duration::from_secs(5);
 pub struct OwnedVolume {
     image: Image,
     options: FsOptions,
-    /// Why its exports or access keys are not this key's to revoke.
+    /// Whether it can be started without harm, although it is stopped.
+    is_startable: bool,
+    /// Why its exports or access keys may not be this key's to revoke.
     exemption: Option<String>,
 }
 
@@ -63,27 +69,44 @@ fn owned_volumes(cluster: &mut Cluster, keys: &Keys, owner: &KeyRecord) -> Resul
         return Ok(Vec::new());
     }
 
+    // A tenant's names are its own in every pool.
+    let is_tenant = is_tenant(keys, owner);
+    let pools = if is_tenant { Vec::new() } else { owner.rights.pools.clone() };
+    let rights = Rights { pools, ..owner.rights.clone() };
+
     let mut volumes = Vec::new();
     for image in cluster.list::<Image>(&ImageSet::Volumes.in_table(key::IMAGES))? {
         let Some(kind) = Kind::of(&image.name) else { continue };
         let Some(pool) = keys.get::<Pool>(&key::pool(image.pool))? else { continue };
-        if image.state() != ImageState::Ready || !owns(&owner.rights, &pool.name, &image.name) {
+        if image.state() != ImageState::Ready || !owns(&rights, &pool.name, &image.name) {
             continue;
         }
 
-        let options = cluster.value::<ImageOptions>(&key_of(OPTIONS, image.id))?.unwrap_or_default().fs;
+        let ImageOptions { fs: options, copy_of, .. } = cluster.options(image.id)?;
         if kind == Kind::Store || options.is_exported() {
-            let owners = cluster.keys(&[owners_of(&image.name)])?;
-            let mut peers = access::records(&owners)
-                .filter(|other| other.name != owner.name && retains_access(&other.rights, &owner.rights));
-            let exemption = match peers.find(|peer| owns(&peer.rights, &pool.name, &image.name)) {
-                Some(peer) => Some(format!("key {} owns it too", peer.name)),
-                None => owner.rights.read_only.then(|| format!("key {} could only read it", owner.name)),
-            };
-            volumes.push(OwnedVolume { image, options, exemption });
+            let was_running = options.suspension.is_some_and(|suspension| !suspension.was_stopped);
+            let is_startable = is_tenant && (was_running || (options.stopped_by_user && copy_of.is_none()));
+            let exemption = if is_tenant { None } else { exemption(cluster, owner, &pool, &image)? };
+            volumes.push(OwnedVolume { image, options, is_startable, exemption });
         }
     }
     Ok(volumes)
+}
+
+fn exemption(
+    cluster: &mut Cluster,
+    owner: &KeyRecord,
+    pool: &Pool,
+    image: &Image,
+) -> Result<Option<String>, Error> {
+    let owners = cluster.keys(&[owners_of(&image.name)])?;
+    let mut peers = access::records(&owners)
+        .filter(|other| other.name != owner.name && retains_access(&other.rights, &owner.rights));
+
+    Ok(match peers.find(|peer| owns(&peer.rights, &pool.name, &image.name)) {
+        Some(peer) => Some(format!("key {} owns it too", peer.name)),
+        None => owner.rights.read_only.then(|| format!("key {} could only read it", owner.name)),
+    })
 }
 
 impl OwnedVolume {
@@ -118,6 +141,13 @@ impl OwnedVolume {
 
     fn revoke(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<(), Error> {
         if self.is_store() {
+            // Only a leader can remove access keys. Without a port, no S3 client reaches it meanwhile.
+            if self.is_startable {
+                let close_port =
+                    FsChange::Store { port: Some(Port::None), domains: None, keep_deleted_s: None };
+                self.change(cluster, [close_port, FsChange::Stopped(false)])?;
+            }
+
             let store = Store::to_change(cluster, Some(&self.image.name), "remove the access keys of")?;
             for key in store.keys(None)? {
                 access_keys::revoke(cluster, context, &store, &key)?;
@@ -134,6 +164,14 @@ impl OwnedVolume {
             changes.push(FsChange::UnexportDirectory(directory.path.clone(), networks(&directory.exports)));
         }
 
+        self.change(cluster, changes)
+    }
+
+    fn change(
+        &self,
+        cluster: &mut Cluster,
+        changes: impl IntoIterator<Item = FsChange>,
+    ) -> Result<(), Error> {
         for change in changes {
             cluster.edit::<FsOptions>(Edit::FileSystem { image: self.image.id, change })?;
         }
@@ -141,16 +179,20 @@ impl OwnedVolume {
     }
 }
 
-/// Removes a key. Nodes close its connections.
+/// Removes a key. Nodes close its connections. A tenant's file systems and stores are stopped, and the users of its disks fenced.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
     /// Its name.
     pub name: String,
-    /// Also remove all exports and access keys of its file systems and stores. No data is removed.
+    /// Also remove all exports and access keys of its file systems and stores, or fail. No data is removed.
     #[arg(long)]
     #[serde(default)]
     pub revoke_access: bool,
+    /// Remove them also where another key owns the volume too, or this one could only read it.
+    #[arg(long, requires = "revoke_access")]
+    #[serde(default)]
+    pub force: bool,
 }
 
 impl Remove {
@@ -162,6 +204,10 @@ impl Remove {
             let Some(access) = volume.describe_access(cluster, &deadline) else { continue };
             let command = if volume.is_store() { "s3 key rm" } else { "fs unexport" };
             let fate = match &volume.exemption {
+                Some(reason) if self.force => format!("are removed, although {reason}"),
+                Some(reason) if self.revoke_access => {
+                    format!("stay valid, as {reason}; without --force the key is then only suspended")
+                }
                 Some(reason) => {
                     format!("stay valid, as {reason}; `drystone {command}` removes them")
                 }
@@ -174,7 +220,7 @@ impl Remove {
     }
 
     /// Suspends the key first, so that it creates no new access, and so that the command can be repeated after a failure.
-    fn revoke_all(
+    fn end_access(
         &self,
         cluster: &mut Cluster,
         context: &dyn Context,
@@ -187,25 +233,75 @@ impl Remove {
             access::set_rights(keys, &self.name, &Rights { suspended: true, ..planned.clone() })
         })?;
 
+        self.end_access_of_suspended(cluster, context, &record).inspect_err(|_| {
+            context.note(&format!("key {} stays suspended until this command succeeds", self.name));
+        })
+    }
+
+    fn end_access_of_suspended(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        record: &KeyRecord,
+    ) -> Result<(), Error> {
         let keys = read_key(cluster, &self.name)?;
-        let mut result = Ok(());
-        for volume in owned_volumes(cluster, &keys, &record)? {
-            if volume.exemption.is_none() {
-                // One volume without a leader must not keep the others open.
-                result = result.and(volume.revoke(cluster, context));
-            }
+        if !is_tenant(&keys, record) {
+            return self.revoke_all(cluster, context, &keys, record);
         }
 
-        if result.is_err() {
-            context.note(&format!("key {} is suspended, but not removed: run this command again", self.name));
+        tenant::suspend(cluster, &self.name)?;
+        if !self.revoke_access {
+            return Ok(());
         }
-        result
+
+        let revoked = self.revoke_all(cluster, context, &keys, record);
+        revoked.and(tenant::stop_volumes(cluster, &self.name))
+    }
+
+    fn revoke_all(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        keys: &Keys,
+        record: &KeyRecord,
+    ) -> Result<(), Error> {
+        let (revocable, exempt): (Vec<_>, Vec<_>) = owned_volumes(cluster, keys, record)?
+            .into_iter()
+            .partition(|it| self.force || it.exemption.is_none());
+
+        let mut result = Ok(());
+        for volume in revocable {
+            // One volume without a leader must not keep the others open.
+            result = result.and(volume.revoke(cluster, context));
+        }
+        result?;
+
+        let deadline = Deadline::after(LISTING_LIMIT);
+        let remaining = Vec::from_iter(exempt.iter().filter_map(|volume| {
+            let access = volume.describe_access(cluster, &deadline)?;
+            Some(escape_controls(&format!("{access} stay valid, as {}", volume.exemption.as_ref()?)))
+        }));
+        let why = format!(
+            "{}. --force removes them all the same, and without --revoke-access only the key is removed",
+            some_of(&remaining)
+        );
+        require(remaining.is_empty(), &format!("revoke all access of key {}", self.name), &why)
+    }
+
+    fn plan_for_tenant(&self, cluster: &mut Cluster, plan: &mut Plan) -> Result<(), Error> {
+        plan.extend(tenant::suspension_effects(cluster, &self.name)?);
+        plan.extend([if self.revoke_access {
+            "their exports and access keys are removed, and the stores lose their ports"
+        } else {
+            "their exports and access keys work again if they are started; --revoke-access removes those"
+        }]);
+        Ok(())
     }
 }
 
 #[derive(Default)]
 pub struct PlannedRemoval {
-    /// The rights by which access is revoked, if it is.
+    /// The rights by which more than the key's own access ends, if it does.
     revoked: Option<Rights>,
     /// The volumes whose exports or access keys stay.
     remaining: Vec<OwnedVolume>,
@@ -217,6 +313,7 @@ impl Operation for Remove {
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        require(self.revoke_access || !self.force, "remove the key", "force goes with revoke_access")?;
         let keys = read_key(cluster, &self.name)?;
         access::remove_key(&keys, &self.name)?;
 
@@ -227,6 +324,14 @@ impl Operation for Remove {
         };
         let mut plan = Plan::with(format!("remove key {}", self.name), [effect]);
         plan.extend(clients.incomplete_note());
+
+        if let Ok(record) = find_key(&keys, &self.name)
+            && is_tenant(&keys, &record)
+        {
+            self.plan_for_tenant(cluster, &mut plan)?;
+            let removal = PlannedRemoval { revoked: Some(record.rights), remaining: Vec::new() };
+            return Ok(Planned::Confirm(removal, plan));
+        }
 
         let found = find_key(&keys, &self.name)
             .map_err(Error::from)
@@ -254,7 +359,7 @@ impl Operation for Remove {
 
         if self.revoke_access {
             plan.extend(["whatever is in the trash keeps its exports and access keys"]);
-            volumes.retain(|volume| volume.exemption.is_some());
+            volumes.clear();
         } else if volumes.iter().any(|volume| volume.exemption.is_none()) {
             plan.extend(["--revoke-access removes exports and access keys together with the key"]);
         }
@@ -269,7 +374,7 @@ impl Operation for Remove {
         planned: PlannedRemoval,
     ) -> ApplyResult<Self> {
         if let Some(rights) = &planned.revoked {
-            self.revoke_all(cluster, context, rights)?;
+            self.end_access(cluster, context, rights)?;
         }
         cluster.apply("the key", &reads_key(&self.name), |keys| access::remove_key(keys, &self.name))?;
 

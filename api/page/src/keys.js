@@ -53,6 +53,9 @@ export function describeRights({ role, pools, images, also_read: also, read_only
 /** @param {Record<string, string>} values */
 const forTenants = ({ role }) => isTenantRole(role);
 
+/** A tenant's names follow from its own. @param {Key} [key] @returns {Field["when"]} */
+const withPatterns = (key) => (values) => forTenants(values) && !key?.tenant && !values.tenant;
+
 /** @param {Key} [key] */
 function rightsFields(key) {
   /** @param {string} label @param {string[] | undefined} entries @param {string} ifEmpty @param {string} hint */
@@ -67,7 +70,10 @@ function rightsFields(key) {
   });
   return {
     role: { label: "Role", value: key?.role, options: ROLES, half: !key },
-    images: list("Names that it owns", key?.images, "All names", "One on each line, like anna-*, fs/anna-* and s3/anna-*."),
+    images: {
+      ...list("Names that it owns", key?.images, "All names, also other tenants'", "One on each line, like vm* or fs/home."),
+      when: withPatterns(key),
+    },
     pools: list("Pools", key?.pools, "All pools", "One on each line."),
     also_read: list("Names that it also reads", key?.also_read, "None", "Such as templates to clone."),
   };
@@ -89,13 +95,25 @@ function newSecret({ name, key }) {
   ];
 }
 
-const createKey = () =>
-  ask({
+/** @type {Field} */
+const TENANT_FIELD = {
+  label: "A tenant, with names of its own",
+  hint: "The key acme owns the disks, file systems and stores named acme.*, which no other tenant can have.",
+  value: "on",
+  check: true,
+  when: forTenants,
+};
+
+function createKey() {
+  const { role, ...scope } = rightsFields();
+  return ask({
     title: "Create a key",
     verb: "Create key",
     fields: {
       name: { label: "Name", half: true },
-      ...rightsFields(),
+      role,
+      tenant: TENANT_FIELD,
+      ...scope,
       quota: { ...sizeLimit("Quota"), when: forTenants },
       read_only: readOnlyField(),
     },
@@ -103,6 +121,7 @@ const createKey = () =>
       operation("key/create", {
         name: values.name,
         role: /** @type {Key["role"]} */ (values.role),
+        tenant: Boolean(values.tenant),
         pools: linesOf(values.pools),
         images: linesOf(values.images),
         also_read: linesOf(values.also_read),
@@ -112,6 +131,7 @@ const createKey = () =>
     afterwards: newSecret,
     done: ({ name }) => go("key", { name }),
   });
+}
 
 /** @param {string[]} all @param {string[]} others */
 const without = (all, others) => all.filter((each) => !others.includes(each));
@@ -127,15 +147,16 @@ const editRights = (key) =>
       const role = /** @type {Key["role"] | undefined} */ (edited.role);
       if (!forTenants(values)) return operation("key/edit", { name: key.name, role });
 
+      const images = key.tenant ? key.images : linesOf(values.images);
       return operation("key/edit", {
         name: key.name,
         role,
         all_pools: edited.pools === "",
-        all_images: edited.images === "",
+        all_images: !key.tenant && edited.images === "",
         pools: without(linesOf(values.pools), key.pools),
         remove_pools: without(key.pools, linesOf(values.pools)),
-        images: without(linesOf(values.images), key.images),
-        remove_images: without(key.images, linesOf(values.images)),
+        images: without(images, key.images),
+        remove_images: without(key.images, images),
         also_read: without(linesOf(values.also_read), key.also_read),
         remove_also_read: without(key.also_read, linesOf(values.also_read)),
         read_only: edited.read_only === "on",
@@ -172,19 +193,20 @@ const revokeOldSecrets = (name) =>
   });
 
 /** @param {Key} key */
-const removeKey = ({ name, role }) =>
+const removeKey = ({ name, role, tenant }) =>
   ask({
     title: `Remove ${name}`,
     verb: "Remove key",
     fields: {
       revoke: {
         label: "Also remove its exports and access keys",
-        hint: "Otherwise NFS and S3 clients keep their access.",
+        hint: tenant ? "Otherwise they work again when a volume is started." : "Otherwise NFS and S3 clients keep their access.",
         check: true,
         when: () => isTenantRole(role),
       },
+      force: { label: "Also where another key owns the volume", check: true, when: ({ revoke }) => !tenant && Boolean(revoke) },
     },
-    request: ({ revoke }) => operation("key/rm", { name, revoke_access: Boolean(revoke) }),
+    request: ({ revoke, force }) => operation("key/rm", { name, revoke_access: Boolean(revoke), force: Boolean(force) }),
     destroys: () => name,
     done: () => go("keys"),
   });
@@ -253,7 +275,7 @@ export function keyView() {
   const oldSecrets = key.secrets.length - 1;
   const about = facts([
     ["State", keyState(key) || badge("ok", "active")],
-    ["Role", key.role],
+    ["Role", key.tenant ? `${key.role} (tenant)` : key.role],
     ["Rights", describeRights(key), rowAction("key/edit", "Edit", "rights", () => editRights(key))],
     ["Secret", ["made ", ago(key.secrets.at(-1)?.created_ms)], rowAction("key/change", "Rotate", "secret", () => rotate(name))],
     [

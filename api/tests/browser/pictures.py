@@ -71,7 +71,7 @@ DIALOGS = [
     ("images", "Create image", {"name": "web-3"}),
     ("file-system", "Add export", {"to": "10.0.1.0/24"}),
     ("bucket", "Share harbour.jpg", {}),
-    ("keys", "Create key", {"name": "anna", "images": "anna-*", "quota": "10G"}),
+    ("keys", "Create key", {"name": "anna", "quota": "10G"}),
     ("key", "Edit rights", {"images": ""}),
     ("key", "Quota of key acme", {"quota": "1G"}),
 ]

@@ -62,6 +62,18 @@ def test_the_page_follows_a_tenants_quota_and_rights(tab, cluster, store):
 
 
 @pytest.mark.nightly
+def test_a_key_from_a_name_alone_is_a_tenants(page, cluster):
+    visit(page, "keys")
+    act(page, "Create key", "key create", name="acme")
+    button(page, "Close").click()
+    act(page, "Edit rights", "key edit", read_only="on")
+
+    key = next(key for key in cluster.call("key ls") if key["name"] == "acme")
+    assert (key["tenant"], key["read_only"]) == (True, True)
+    assert key["images"] == ["acme.*", "fs/acme.*", "s3/acme.*"]
+
+
+@pytest.mark.nightly
 def test_a_key_from_its_creation_to_its_removal(page, cluster, tmp_path):
     def save_key():
         subprocess.run(["sh", "-ec", snippet(page, "Save it on the client's host")], cwd=tmp_path, check=True)
@@ -79,7 +91,8 @@ def test_a_key_from_its_creation_to_its_removal(page, cluster, tmp_path):
 
     name = "anna"
     visit(page, "keys")
-    act(page, "Create key", "key create", name=name, images=f"a{MARKUP}, *\nfs/anna", pools="ssd", quota="10 gb")
+    patterns = f"a{MARKUP}, *\nfs/anna"
+    act(page, "Create key", "key create", name=name, tenant="", images=patterns, pools="ssd", quota="10 gb")
     save_key()
     assert works()
 
@@ -109,6 +122,6 @@ def test_a_key_from_its_creation_to_its_removal(page, cluster, tmp_path):
     assert works()
 
     cluster.call("fs create anna -p ssd --export 127.9.0.0/24")
-    act(page, "Remove", "key rm", destroys=name, revoke="on")
+    act(page, "Remove", "key rm", destroys=name, revoke="on", force="on")
     assert not works()
     assert cluster.call("fs info anna")["exports"] == []

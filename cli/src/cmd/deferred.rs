@@ -16,9 +16,9 @@ pub fn parse() -> Cli {
     DEFERS.set(false);
 
     let matches = parsed.unwrap_or_else(|_| parse_with_all_commands());
-    let cli =
+    let mut cli =
         Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
-    cli.global.remark(values::size_warnings(&matches));
+    cli.missing_units = values::missing_units(&matches);
     cli
 }
 

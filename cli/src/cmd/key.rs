@@ -20,6 +20,7 @@ pub enum KeyCommand {
     /// Make a key and print it. It is not shown again
     #[command(after_help = "Examples:
   drystone key create host7 --pool ssd --output host7.key
+  drystone key create acme --tenant --quota 500GiB --output acme.key     owns acme.*, fs/acme.* and s3/acme.*
   drystone key create backup --pool ssd --image 'vm*' --read-only
   drystone key create anna --role admin
 
@@ -52,7 +53,7 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
   drystone key edit anna --iops 2000 --bandwidth 200MiB
   drystone key edit anna --suspend")]
     Edit(WithConsent<Edit>),
-    /// Replace all rights of a key: without --pool and --image it gets all images. Its secrets stay, and its role unless --role is given
+    /// Replace all rights of a key: without --pool and --image it gets all images, unless it is a tenant's. Its secrets stay, and its role unless --role is given
     #[command(after_help = "Example:
   drystone key set backup --pool ssd --pool hdd --read-only")]
     Set(WithConsent<Set>),
@@ -97,7 +98,10 @@ fn table(keys: &[ListedKey]) -> String {
 
     Table::of(keys)
         .with("KEY", |key| &key.name)
-        .with("ROLE", |key| format!("{:?}", key.rights.role).to_lowercase())
+        .with("ROLE", |key| {
+            let role = format!("{:?}", key.rights.role).to_lowercase();
+            if key.tenant { role + " (tenant)" } else { role }
+        })
         .with("RIGHTS", |key| {
             if key.secrets.is_empty() {
                 "none: its record cannot be read".to_owned()

@@ -69,6 +69,8 @@ pub struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
+    #[arg(skip)]
+    missing_units: values::MissingUnits,
 }
 
 /// The commands.
@@ -210,7 +212,12 @@ fn usage_error(command: &str, why: &str) -> admin::Error {
 
 /// Runs the command.
 pub fn run(cli: Cli) -> Result<(), Error> {
-    let Cli { mut global, command } = cli;
+    let Cli { mut global, command, missing_units } = cli;
+    global.remark(&missing_units.warnings);
+    if missing_units.needs_consent && !global.json {
+        crate::consent::confirm("set a limit of so few bytes")?;
+    }
+
     let local = local_node(&command);
     // A node has its own secret, whatever the environment says.
     if !matches!(&command, Command::Node(args) if args.command.is_none()) {

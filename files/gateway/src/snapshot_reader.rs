@@ -266,12 +266,17 @@ impl GatewayState {
         error
     }
 
-    /// Also removes the readers whose threads have ended.
+    /// Whether a snapshot's tenant is suspended. Its reader needs no leader, so stopping the file system does not end it.
+    pub(crate) fn is_suspended(&self, snapshot: VolumeRef) -> bool {
+        self.hub.catalog().find(snapshot.image).is_some_and(|volume| volume.options.suspension.is_some())
+    }
+
+    /// Also removes the readers whose threads have ended, and those of suspended tenants.
     pub(crate) fn stop_idle_readers(&mut self, now: Mono) {
         let mut expired = Vec::new();
         for (&snapshot, reader) in &self.readers.running {
             let is_idle = !reader.ticket.is_shared() && reader.last_used.plus_ms(IDLE_TIMEOUT_MS) < now;
-            if is_idle || reader.thread.is_finished() {
+            if is_idle || reader.thread.is_finished() || self.is_suspended(snapshot) {
                 expired.push(snapshot);
             }
         }

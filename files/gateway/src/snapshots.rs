@@ -133,6 +133,10 @@ impl Gateway {
         let snapshot = volume_of(handle);
         let mut ticket = self.take_ticket(snapshot).await?;
         loop {
+            if self.state().is_suspended(snapshot) {
+                return Err(Error::Denied);
+            }
+
             let status = self.state().poll_reader(snapshot, &ticket)?;
             match status {
                 ReaderStatus::Ready => break,

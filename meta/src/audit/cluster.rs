@@ -335,6 +335,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         let key_name = name.strip_prefix(access::KEYS)?;
         let event = |action| AuditEvent::new(action, "key", key_name);
         self.claim(&access::use_of(key_name));
+        self.claim(&access::tenant_of(key_name));
         let old = self.old_value::<KeyRecord>(name);
         if self.deletes(name) {
             return Some(event("removed").with("old_rights", old.map(|old| old.rights.to_string())));

@@ -76,6 +76,7 @@ impl<S: Source> Classifier<'_, S> {
         self.classify_flatten(id);
         self.classify_snapshots(id);
         self.classify_options(id);
+        self.classify_fence(id);
         self.classify_hold(id);
         self.classify_notes(id);
         self.classify_send_history(id);
@@ -315,6 +316,14 @@ impl<S: Source> Classifier<'_, S> {
 
         for key in [key_of(layers::LAYERS, id), key::generation(id), key::hold(id)] {
             self.claim(&key);
+        }
+    }
+
+    /// A new generation that no change of the contents accounts for.
+    fn classify_fence(&mut self, id: ImageId) {
+        if self.new_value::<u64>(&key::generation(id)).is_some() {
+            self.events.push(image_event("fenced"));
+            self.claim(&key::generation(id));
         }
     }
 

@@ -11,6 +11,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Problem> {
     // The threads and programs of one host report through different nodes.
     let of_nodes = facts.view.troubles().client_stalls().values();
     let all = of_nodes.clone().flat_map(|node| &node.stalls);
+    let all = all.filter(|stall| !waits_for_tenant(facts.view, stall.requests.blocker));
     let summary = summarize(all.map(|stall| (&stall.reporter, &stall.requests)));
 
     let mut problems: Vec<Problem> = summary.stalls.iter().map(|stall| problem(facts.view, stall)).collect();
@@ -24,6 +25,12 @@ pub(super) fn check(facts: &Facts) -> Vec<Problem> {
         problems.push(Problem::new(ProblemKind::StallsOmitted, Subject::cluster(), sentence, remedy));
     }
     problems
+}
+
+/// Whether requests wait as a tenant's stop or suspension intends. `ProblemKind::TenantVolumeStopped` stands for them.
+fn waits_for_tenant(view: &View, blocker: Blocker) -> bool {
+    let Blocker::NoLeader { volume } = blocker else { return false };
+    view.layers.options.get(&volume).is_some_and(|options| options.fs.is_stopped_for_tenant())
 }
 
 fn problem(view: &View, ClientStall { reporter, requests }: &ClientStall) -> Problem {

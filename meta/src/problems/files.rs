@@ -108,6 +108,20 @@ impl VolumeCheck<'_> {
         Problem::new(kind, Subject::image(self.view, self.image), sentence, advice)
     }
 
+    /// A tenant's own affairs do not affect the cluster's health. `what` says that the volume is stopped.
+    fn stopped(&self, what: &str) -> Problem {
+        let start =
+            format!("`drystone {} start {}` serves it again", self.kind.command(), last_word(self.name));
+        let (kind, reason) = if self.options.suspension.is_some() {
+            (ProblemKind::TenantVolumeStopped, ", as its tenant is suspended or removed")
+        } else if self.options.stopped_by_user {
+            (ProblemKind::TenantVolumeStopped, " by a user")
+        } else {
+            (ProblemKind::FsStopped, "")
+        };
+        self.problem(kind, &format!("{what}{reason}: its clients wait"), start)
+    }
+
     /// The first reason for which clients cannot reach a volume that is offered to them.
     fn unreachable(&self) -> Option<Problem> {
         let offer = match self.options.port {
@@ -119,13 +133,7 @@ impl VolumeCheck<'_> {
         let word = last_word(self.name);
 
         if self.options.stopped {
-            let advice = format!("`drystone {} start {word}` serves it again", self.kind.command());
-            let start = if has_port { "is" } else { "is exported and" };
-            return Some(self.problem(
-                ProblemKind::FsStopped,
-                &format!("{start} stopped: its clients wait"),
-                advice,
-            ));
+            return Some(self.stopped(if has_port { "is stopped" } else { "is exported and stopped" }));
         }
         if let Some((why, advice)) = why_leaderless(self.view, self.image) {
             let start = if has_port { "" } else { "is exported and " };
@@ -143,9 +151,7 @@ impl VolumeCheck<'_> {
         self.view.image_records().get(&self.image).filter(|image| image.state() == ImageState::Ready)?;
 
         if self.options.stopped {
-            let what = format!("is mounted by {} and is stopped: its clients wait", self.describe_mounts()?);
-            let advice = format!("`drystone fs start {}` serves it again", last_word(self.name));
-            return Some(self.problem(ProblemKind::FsStopped, &what, advice));
+            return Some(self.stopped(&format!("is mounted by {} and is stopped", self.describe_mounts()?)));
         }
 
         let (why, advice) = why_leaderless(self.view, self.image)?;

@@ -252,6 +252,8 @@ kinds! {
     ServiceAddressRefused = "service_address_refused", Note;
     /// A volume is stopped, and has an unfinished repair.
     RepairUnfinished = "repair_unfinished", Note;
+    /// A volume that has clients was stopped with a user's key, or with its tenant's suspension.
+    TenantVolumeStopped = "tenant_volume_stopped", Note;
     /// Clients need no key.
     AccessOpen = "access_open", Note;
     /// A change of the cluster's secret is in progress.

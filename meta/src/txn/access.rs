@@ -1,10 +1,10 @@
 //! Transactions on the records of `placement::access`: clients' keys, who is let in, and asking for a new secret.
 
 use super::join::Grant;
-use super::{AdminError, Keys, NAME_BYTES_MAX, TxnBuilder, check_name, find_pool, put, some_of};
+use super::{AdminError, Keys, NAME_BYTES_MAX, TxnBuilder, check_name, find_pool, put, some_of, tenants};
 use placement::access::{
     ACCESS, ASK_KEY_COUNT, FEW_KEYS_MAX, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord,
-    KeySecret, SECRET_CHANGE, SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
+    KeySecret, SECRET_CHANGE, SECRETS_KEPT, SecretChange, SecretStep, key_of, tenant_of, use_of,
 };
 use placement::quotas::Account;
 use placement::{Feature, files, key};
@@ -40,6 +40,15 @@ pub enum AccessRefusal {
          stores with s3/"
     )]
     Pattern(String),
+    #[error(
+        "a tenant's name has no '{}', which ends that name in the names of its images",
+        tenants::SEPARATOR
+    )]
+    TenantName,
+    #[error(
+        "key {0} is a tenant's: its role is user or client, and its patterns are those that --tenant gives it"
+    )]
+    TenantPatterns(String),
     /// Limits were given with another role.
     #[error(
         "only the roles user and client have pools, images and --read-only: leave those out, or give --role user"
@@ -76,7 +85,7 @@ pub enum AccessRefusal {
 
 /// What the transactions on one key need to know.
 pub fn reads_key(name: &str) -> Vec<String> {
-    let own = [ACCESS.to_owned(), key_of(name), key::POOLS.to_owned()];
+    let own = [ACCESS.to_owned(), key_of(name), tenant_of(name), key::POOLS.to_owned()];
     own.into_iter().chain(super::quotas::reads_of(&Account::Key(name.to_owned()))).collect()
 }
 
@@ -236,6 +245,10 @@ pub fn create_key(
 /// Gives a key other rights.
 pub fn set_rights(keys: &Keys, name: &str, rights: &Rights) -> Result<(KeyRecord, MetaRequest), AdminError> {
     let record = find_key(keys, name)?;
+    if tenants::is_tenant(keys, &record) && rights.images != record.rights.images {
+        return Err(AccessRefusal::TenantPatterns(name.to_owned()).into());
+    }
+
     check_rights(keys, rights, &record.rights)?;
     store(keys, KeyRecord { rights: rights.clone(), ..record })
 }
@@ -274,13 +287,16 @@ pub fn keep_newest(
     }
 }
 
-/// Removes a key with its last use and its quotas.
+/// Removes a key with its last use, its quotas and the mark of a tenant.
 pub fn remove_key(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     check_exists(keys, name)?;
     let writes = [key_of(name), use_of(name), Account::Key(name.to_owned()).key()]
         .map(|key| Write::Delete { key })
         .to_vec();
-    Ok(MetaRequest::Txn { compares: vec![keys.unchanged(key_of(name))], writes })
+    let removal = MetaRequest::Txn { compares: vec![keys.unchanged(key_of(name))], writes };
+
+    let is_tenant = false;
+    Ok(super::quotas::join(removal, tenants::mark(keys, name, is_tenant)?))
 }
 
 /// Asks for an open cluster's first secret. Clients are then admitted with or without a key.

@@ -161,6 +161,9 @@ pub enum FsChange {
     Unexport(Vec<Network>),
     /// Stops or starts the volume: see `FsOptions::stopped`.
     Stopped(bool),
+    /// What a node makes of a user's `Stopped(true)`. No client sends it.
+    #[serde(skip)]
+    StoppedByUser,
     /// Changes the settings of a store. `None` leaves a setting as it is.
     Store {
         port: Option<Port>,
@@ -286,7 +289,18 @@ impl FsChange {
             Self::UnexportDirectory(path, networks) => {
                 change_directory(options, path, |exports| remove_exports(exports, networks));
             }
-            Self::Stopped(stopped) => options.stopped = *stopped,
+            Self::Stopped(false) => {
+                options.stopped = false;
+                options.stopped_by_user = false;
+                options.suspension = None;
+            }
+            Self::Stopped(true) | Self::StoppedByUser => {
+                options.stopped = true;
+                options.stopped_by_user = *self == Self::StoppedByUser;
+                if let Some(suspension) = &mut options.suspension {
+                    suspension.was_stopped = true;
+                }
+            }
             Self::Store { domains, keep_deleted_s, .. } => {
                 if let Some(domains) = domains {
                     options.domains = domains.iter().map(|domain| domain.to_ascii_lowercase()).collect();

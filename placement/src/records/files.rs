@@ -154,6 +154,12 @@ pub struct FsOptions {
     /// No service may open it. Its clients wait.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// It was stopped with a user's key, not by an administrator.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stopped_by_user: bool,
+    /// It is stopped because its tenant is suspended or removed. Gateways do not serve its snapshots either.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suspension: Option<Suspension>,
     /// The port at which every service answers for a store. Without one none does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
@@ -165,7 +171,19 @@ pub struct FsOptions {
     pub keep_deleted_s: Option<u64>,
 }
 
+/// What a suspended volume returns to when its tenant is resumed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Suspension {
+    /// It is also stopped for another reason.
+    pub was_stopped: bool,
+}
+
 impl FsOptions {
+    /// Whether it is stopped for a reason that concerns only its tenant.
+    pub fn is_stopped_for_tenant(&self) -> bool {
+        self.stopped && (self.stopped_by_user || self.suspension.is_some())
+    }
+
     /// Whether nothing is set.
     pub fn is_none(&self) -> bool {
         *self == Self::default()

@@ -1,6 +1,7 @@
 //! `key edit`, which changes only what it names.
 
 use super::rights::{effects, read_key, role_parser};
+use super::tenant;
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -9,7 +10,7 @@ use crate::operations::{ApplyResult, Done, Operation, PlanResult, Planned, Requi
 use crate::plan::Plan;
 use clap::Args;
 use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
-use meta::txn::{AdminError, Keys, quotas, some_of};
+use meta::txn::{AdminError, Keys, quotas, some_of, tenants};
 use placement::access::key_of;
 use placement::quotas::Account;
 use schemars::JsonSchema;
@@ -63,11 +64,11 @@ pub struct RightsEdit {
     #[arg(long)]
     #[serde(default)]
     pub read_write: bool,
-    /// Refuse the key and close its connections. It keeps its secrets and rights.
+    /// Refuse the key and close its connections. It keeps its secrets and rights. A tenant's images are closed to all their users.
     #[arg(long)]
     #[serde(default)]
     pub suspend: bool,
-    /// Accept a suspended key again.
+    /// Accept a suspended key again, and start what a tenant's suspension has stopped.
     #[arg(long)]
     #[serde(default)]
     pub resume: bool,
@@ -156,13 +157,15 @@ pub struct Edit {
 pub struct RightsChange {
     before: Rights,
     after: Rights,
+    /// The images of a tenant are suspended or resumed with its key, also if an earlier run has changed only the key.
+    includes_images: bool,
 }
 
 impl Edit {
     fn txn(
         &self,
         keys: &Keys,
-        RightsChange { before, after }: &RightsChange,
+        RightsChange { before, after, .. }: &RightsChange,
     ) -> Result<MetaRequest, AdminError> {
         // Storing `after` would undo what somebody else has changed since the plan was made.
         let now = find_key(keys, &self.name)?.rights;
@@ -192,20 +195,23 @@ impl Operation for Edit {
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let name = &self.name;
         let keys = read_key(cluster, &self.name)?;
-        let before = find_key(&keys, name)?.rights;
+        let record = find_key(&keys, name)?;
+        let includes_images =
+            tenants::is_tenant(&keys, &record) && (self.rights.suspend || self.rights.resume);
+        let before = record.rights;
 
         let what = format!("edit key {name}");
         if self.rights == RightsEdit::default() && self.quotas.is_empty() {
             return Err(Error::refused(what, "name what is to change"));
         }
         let after = self.rights.apply(&before).map_err(|why| Error::refused(what.clone(), why))?;
-        let change = RightsChange { before, after };
+        let change = RightsChange { before, after, includes_images };
         self.txn(&keys, &change)?;
 
-        let RightsChange { before, after } = &change;
+        let RightsChange { before, after, .. } = &change;
         let mut plan = if before != after {
             Plan::with(what, effects(cluster, name, before, after)?)
-        } else if self.quotas.is_empty() {
+        } else if self.quotas.is_empty() && !includes_images {
             return done(format!("key {name} has these rights already")).map(Planned::unchanged);
         } else {
             Plan::new(what, format!("its rights stay: {after}"))
@@ -218,7 +224,11 @@ impl Operation for Edit {
                 plan.warn(format!("it had all {noun}, and keeps only {}", some_of(new)));
             }
         }
-        if self.rights.suspend && after.role != KeyRole::Monitor {
+        if includes_images && after.suspended {
+            plan.extend(tenant::suspension_effects(cluster, name)?);
+        } else if includes_images {
+            plan.extend(["the file systems and stores that its suspension has stopped are started"]);
+        } else if self.rights.suspend && after.role != KeyRole::Monitor {
             plan.extend(["NFS exports and S3 access keys stay valid; `drystone fs stop` and `drystone s3 stop` pause them"]);
         }
         self.quotas.describe(cluster, &Account::Key(name.clone()), Some(after), &mut plan)?;
@@ -227,8 +237,19 @@ impl Operation for Edit {
         Ok(Planned::Confirm(change, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, change: RightsChange) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, change: RightsChange) -> ApplyResult<Self> {
         cluster.apply("the key", &reads_key(&self.name), |keys| self.txn(keys, &change))?;
+
+        if change.includes_images {
+            let follow = if change.after.suspended { tenant::suspend } else { tenant::resume };
+            follow(cluster, &self.name).inspect_err(|_| {
+                context.note(&format!(
+                    "key {} is changed, but not all its images: run this command again",
+                    self.name
+                ));
+            })?;
+        }
+
         let text = format!("key {}: {}", self.name, change.after);
         done(self.quotas.lines().fold(text, |text, line| format!("{text}; {line}")))
     }

@@ -2,6 +2,7 @@
 
 use crate::Error;
 use crate::access::growth::gains;
+use crate::access::overlap::Overlaps;
 use crate::access::{ConnectedClients, check_administrator, summarize_clients};
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -9,8 +10,9 @@ use crate::operations::{ApplyResult, Done, Operation, PlanResult, Planned, Requi
 use crate::plan::{Effect, Plan, warning};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-use meta::txn::Keys;
 use meta::txn::access::{self, find_key, reads_key};
+use meta::txn::{Keys, listed, some_of, tenants};
+use placement::access::KEYS;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use wire::access::{KeyRole, Rights};
@@ -75,6 +77,35 @@ impl RightsArgs {
     }
 }
 
+/// Names the keys with which a key comes to share images. `before` is `None` for a new key.
+pub(super) fn overlap_effects(
+    cluster: &mut Cluster,
+    name: &str,
+    before: Option<&Rights>,
+    after: &Rights,
+) -> Result<Vec<Effect>, Error> {
+    if !after.role.is_tenant() {
+        return Ok(Vec::new());
+    }
+
+    let keys = cluster.keys(&[KEYS.to_owned()])?;
+    let Overlaps { with_patterns, with_all_names } =
+        Overlaps::new(access::records(&keys), name, before, after);
+
+    let mut effects = Vec::new();
+    if !with_patterns.is_empty() {
+        let others = listed(&with_patterns, "key", "keys");
+        effects.push(warning(format!(
+            "the names of key {name} overlap with those of {others}: an image with such a name belongs to both. Keys that \
+             are made with --tenant never overlap with each other"
+        )));
+    }
+    if !with_all_names.is_empty() {
+        effects.push(format!("keys for whole pools own its images too: {}", some_of(&with_all_names)).into());
+    }
+    Ok(effects)
+}
+
 /// What follows when a key's rights change.
 pub(super) fn effects(
     cluster: &mut Cluster,
@@ -91,6 +122,7 @@ pub(super) fn effects(
     }
     if !gained.is_empty() {
         effects.push(warning(format!("key {name} gains rights. It can then {}", gained.join("; "))));
+        effects.extend(overlap_effects(cluster, name, Some(before), after)?);
     }
 
     let users =
@@ -129,8 +161,14 @@ impl Operation for Set {
 
         let keys = read_key(cluster, &self.name)?;
         let name = &self.name;
-        let before = find_key(&keys, name)?.rights;
-        let rights = Rights { suspended: before.suspended, ..self.rights.to_rights(before.role) };
+        let record = find_key(&keys, name)?;
+        let keeps_patterns = tenants::is_tenant(&keys, &record) && self.rights.images.is_empty();
+        let before = record.rights;
+
+        let mut rights = Rights { suspended: before.suspended, ..self.rights.to_rights(before.role) };
+        if keeps_patterns && rights.role.is_tenant() {
+            rights.images.clone_from(&before.images);
+        }
         access::set_rights(&keys, name, &rights)?;
         if rights == before {
             return done(format!("key {name} has these rights already")).map(Planned::unchanged);

@@ -207,6 +207,9 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         FsNearQuota => add_led_volume(world, "fs/home", json!({"quota_files": 10})),
         S3Unserved => add_volume(world, "s3/main", json!({"port": 9000})),
         S3Stopped => add_volume(world, "s3/main", json!({"port": 9000, "stopped": true})),
+        TenantVolumeStopped => {
+            add_volume(world, "s3/main", json!({"port": 9000, "stopped": true, "stopped_by_user": true}))
+        }
         S3Unanswered => add_led_volume(world, "s3/main", json!({"port": 9000})),
         S3NearQuota => add_led_volume(world, "s3/main", json!({"quota_files": 10})),
         DamagedNames => {

@@ -1,7 +1,7 @@
 //! Which keys of the metadata a caller sees and may write.
 
 use crate::view::View;
-use placement::access::{ACCESS, ASK, KEY_USES, KEYS, SECRET_CHANGE, SECRETS, SECRETS_KEPT};
+use placement::access::{ACCESS, ASK, KEY_USES, KEYS, SECRET_CHANGE, SECRETS, SECRETS_KEPT, TENANTS};
 use placement::key::{JOIN_TOKENS, PGS};
 use reactor::session::Accepted;
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use wire::access::Caller;
 use wire::control::{Change, Role, Write};
 
 /// What a caller without a key does not see once the cluster has a secret.
-const NOT_WITHOUT_KEY: [&str; 4] = [KEYS, KEY_USES, JOIN_TOKENS, placement::quotas::KEY_QUOTAS];
+const NOT_WITHOUT_KEY: [&str; 5] = [KEYS, KEY_USES, TENANTS, JOIN_TOKENS, placement::quotas::KEY_QUOTAS];
 
 /// Peers that are not restricted, by what they see. Those of one kind can share a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

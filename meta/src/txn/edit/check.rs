@@ -5,10 +5,11 @@ use super::{Edit, REPAIR_TARGET, SENDING, SnapshotPurpose, sending_key};
 use crate::flushes::FlushRequester;
 use crate::key::SEND_HISTORY;
 use crate::rights::{CLIENT_DENIED, image_of_key, reads_ancestors};
-use crate::txn::files::{FsChange, check_image_name};
+use crate::txn::files::{FsChange, Port, check_image_name};
 use crate::txn::snapshots::{GROUP_MAX, LayerError};
 use crate::txn::{AdminError, Keys, Source};
 use crate::view::View;
+use placement::files::FsOptions;
 use placement::key;
 use placement::layers::{self, Snapshot, key_of};
 use placement::losses::KnownLosses;
@@ -21,6 +22,8 @@ use wire::{ImageId, Layer};
 pub(super) const READERS_SNAPSHOTS_MAX: usize = 64;
 /// Targets to which one image is being sent.
 const TURNS_MAX: usize = 64;
+/// Lower ports are an administrator's to give: the hosts' own programs expect them, and clients trust what answers there.
+const USER_PORT_MIN: u16 = 1024;
 /// All that a key may write of an image that it only reads.
 const READERS_KEYS: [&str; 5] =
     [layers::LAYERS, layers::SNAPSHOTS, layers::SNAPSHOT_NAMES, SENDING, SEND_HISTORY];
@@ -161,6 +164,25 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         }
     }
 
+    /// Refuses the changes of a volume that take an administrator. `present` is `None` for a volume without options.
+    fn check_volume_change(&self, change: &FsChange, present: Option<&FsOptions>) -> Result<(), AdminError> {
+        match change {
+            _ if self.rights.role == KeyRole::Admin => Ok(()),
+            FsChange::Store { port: Some(Port::Number(port)), .. }
+                if port.get() < USER_PORT_MIN
+                    && present.and_then(|options| options.port) != Some(port.get()) =>
+            {
+                denied(format!(
+                    "give a store port {port}: a port below {USER_PORT_MIN} takes an administrator's key"
+                ))
+            }
+            FsChange::Stopped(false) if present.is_some_and(|options| options.suspension.is_some()) => {
+                denied("start what was suspended with its tenant: that takes an administrator's key")
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// A client's key makes only the edits that using an image involves: a live migration, an export, and the audit trail's
     /// note of what a leader has done. Any edit that is not listed here is denied.
     fn check_client_edit(&mut self, edit: &Edit) -> Result<(), AdminError> {
@@ -206,8 +228,16 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             Edit::Create { pool, name, .. }
             | Edit::BeginImport { pool, name, .. }
             | Edit::CreateFileSystem { pool, name, .. }
-            | Edit::CreateStore { pool, name, .. }
             | Edit::CreateClaimed { pool, name, .. } => self.require_name(pool, name),
+            Edit::CreateStore { pool, name, changes, .. } => {
+                self.require_name(pool, name)?;
+                changes.iter().try_for_each(|change| self.check_volume_change(change, None))
+            }
+            Edit::FileSystem { image, change } => {
+                self.require(*image, Right::Write)?;
+                let present = self.view.layers.options.get(image).map(|options| &options.fs);
+                self.check_volume_change(change, present)
+            }
             Edit::Rename { image, name } | Edit::Restore { image, name } => {
                 self.require(*image, Right::Write)?;
                 self.require_name(self.names(*image)?.pool, name)
@@ -279,7 +309,6 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             | Edit::Limit { image, .. }
             | Edit::Label { image, .. }
             | Edit::Schedule { image, .. }
-            | Edit::FileSystem { image, .. }
             | Edit::Admit { image, .. }
             | Edit::Trash { image, .. }
             | Edit::Remove { image, .. }

@@ -14,7 +14,7 @@ use crate::view::View;
 use placement::key;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use wire::access::Rights;
+use wire::access::{KeyRole, Rights};
 use wire::control::{MetaRequest, Write};
 
 /// Longest request with labels, exports or a group of snapshots, in bytes.
@@ -188,7 +188,12 @@ fn plan(
         Some(seal) if seal.now_ms.abs_diff(now_ms) <= OFF_MAX_MS => seal.now_ms,
         _ => now_ms,
     };
-    let (result, mut txn) = edit.plan(&keys, now_ms)?;
+    let (result, mut txn) = match edit {
+        Edit::FileSystem { image, change: FsChange::Stopped(true) } if rights.role == KeyRole::User => {
+            Edit::FileSystem { image: *image, change: FsChange::StoppedByUser }.plan(&keys, now_ms)?
+        }
+        _ => edit.plan(&keys, now_ms)?,
+    };
 
     let writes = checker.check_writes(&mut txn)?;
     let planned = Some((Purpose::of(edit), writes.to_vec()));

@@ -238,15 +238,25 @@ fn a_removal_names_the_access_that_outlives_the_key_or_revokes_it() {
     let access_keys = |name: &str| rig.json(&format!("s3 key ls --store {name}"));
     failure(rig.command("key rm boss --revoke-access"));
 
-    root(&rig, "key create app --image fs/bob --image s3/bob; key rm app --revoke-access");
+    let revocation_fails = |name: &str, reason: &str| {
+        let output = rig.command(&format!("--json key rm {name} --revoke-access")).output().unwrap();
+        assert!(!output.status.success() && said(&output).contains(reason), "{}", said(&output));
+        assert_eq!(listed(&rig, "key ls", name)["suspended"], true);
+    };
+    root(&rig, "key create app --image fs/bob --image s3/bob");
     root(&rig, "fs create common --export 127.0.0.7; key create reader --read-only --image fs/common");
-    root(&rig, "key rm reader --revoke-access");
+    revocation_fails("app", "key bob owns it too");
+    revocation_fails("reader", "could only read it");
     assert!(is_exported("bob") && is_exported("common"));
 
+    root(&rig, "key rm app; key rm reader --revoke-access --force");
+    assert!(is_exported("bob") && !is_exported("common"));
+
     root(&rig, "s3 stop anna");
-    assert!(!rig.command("key rm anna --revoke-access").output().unwrap().status.success());
-    assert_eq!(listed(&rig, "key ls", "anna")["suspended"], true);
-    root(&rig, "s3 start anna; key rm anna --revoke-access; key rm host --revoke-access");
+    revocation_fails("anna", "it is stopped");
+    root(&rig, "s3 start anna");
+    revocation_fails("anna", "key bob owns it too");
+    root(&rig, "key edit anna --remove-image fs/shared; key rm anna --revoke-access; key rm host");
     assert!(listed(&rig, "key ls", "anna").is_null());
     assert_eq!(access_keys("anna"), json!([]));
 

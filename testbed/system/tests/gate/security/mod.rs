@@ -11,4 +11,5 @@ mod quotas;
 mod rights;
 mod shares;
 mod stall_reports;
+mod tenant_keys;
 mod tenants;

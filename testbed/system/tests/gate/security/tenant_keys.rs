@@ -1,0 +1,236 @@
+//! Keys that are made with `--tenant`: their names, and what their suspension and removal close. The mount needs root.
+
+#![allow(clippy::disallowed_methods, reason = "these tests are clients of files and sockets")]
+
+use super::tenants::Tenants;
+use drystone::{IoError, OpenMode, blocking};
+use s3_protocol::AccessKey;
+use serde_json::{Value, json};
+use std::io::Write;
+use std::net::SocketAddr;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+use testbed_nfs_client::{Connection, Error, Status, v3};
+use testbed_system::api::Service;
+use testbed_system::files::mounted::Mounted;
+use testbed_system::hosts::assert_says;
+use testbed_system::s3::http_client::S3;
+use testbed_system::{LIMIT, binary, pattern, wait_until};
+
+/// What the manual promises.
+const CLOSING_LIMIT: Duration = Duration::from_secs(10);
+/// A request that is served takes far less.
+const SILENCE: Duration = Duration::from_secs(1);
+
+impl Tenants {
+    fn create_key(&self, name: &str, flags: &str) -> String {
+        self.ok("root", &format!("key create {name} {flags} --output {}", self.file(name).display()))
+    }
+
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_slice(&self.command("root", &format!("--json {line}")).output().unwrap().stdout)
+            .unwrap()
+    }
+
+    fn listed_key(&self, name: &str) -> Value {
+        let keys = self.json("key ls");
+        keys.as_array().unwrap().iter().find(|key| key["name"] == name).cloned().unwrap_or_default()
+    }
+
+    /// The severities of the problems of a volume.
+    fn severities(&self, image: &str) -> Vec<Value> {
+        let status = self.json("status");
+        let problems = status["problem_list"].as_array().unwrap().iter();
+        problems.filter(|it| it["subject"]["name"] == image).map(|it| it["severity"].clone()).collect()
+    }
+
+    fn serve_nfs(&self, nfs: SocketAddr) -> Service {
+        let line =
+            format!("serve --nfs {nfs} --portmap none --s3 127.0.0.1 --s3-threads 1 --api 127.0.0.1:0");
+        Service::start(self.command("root", &line))
+    }
+
+    /// Makes a store with the bucket `pics`, and returns a client of it.
+    fn store(&self, who: &str, name: &str, address: SocketAddr) -> S3 {
+        self.ok(who, &format!("s3 create {name} --port {}", address.port()));
+        let made = self.json(&format!("s3 key create app --store {name}"));
+        let text = |field: &str| made[field].as_str().unwrap_or_else(|| panic!("{made}")).to_owned();
+        let key = AccessKey { id: text("access_key"), secret: text("secret_key"), ..AccessKey::default() };
+
+        let s3 = S3 { address, key: Some(key) };
+        s3.put("/pics").ok();
+        s3
+    }
+}
+
+type Request = Box<dyn FnOnce() + Send>;
+
+/// Runs each request on a thread, and reports its name when it has been served.
+fn in_background(requests: Vec<(&'static str, Request)>) -> mpsc::Receiver<&'static str> {
+    let (sender, served) = mpsc::channel();
+    for (name, request) in requests {
+        let sender = sender.clone();
+        std::thread::spawn(move || {
+            request();
+            let _ = sender.send(name);
+        });
+    }
+    served
+}
+
+#[test]
+fn tenants_names_never_overlap_and_other_overlaps_are_named() {
+    let rig = Tenants::single();
+    for name in ["acme", "acme-labs"] {
+        assert!(!rig.create_key(name, "--tenant").contains("WARNING"));
+    }
+    rig.ok("acme-labs", "image create acme-labs.db --size 1M; fs create acme-labs.a; s3 create acme-labs.a");
+    assert!(!rig.ok("acme", "image create acme.db --size 1M; fs ls; s3 ls; image ls").contains("labs"));
+    rig.refuses("acme", "image create acme-labs.x --size 1M", "outside its pools and patterns");
+    rig.refuses("root", "key create acme.labs --tenant", "a tenant's name has no '.'");
+
+    for flags in ["--image x*", "--all-images", "--role admin"] {
+        rig.refuses("root", &format!("key edit acme {flags}"), "is a tenant's");
+    }
+    rig.ok("root", "key set acme --pool p; key change acme");
+    let key = rig.listed_key("acme");
+    assert_eq!(json!([key["tenant"], key["images"]]), json!([true, ["acme.*", "fs/acme.*", "s3/acme.*"]]));
+
+    assert_says(&rig.create_key("annabel", "--tenant"), "overlap with those of key anna:");
+    assert_says(&rig.create_key("wide", "--image s3/acme*"), "overlap with those of keys acme, acme-labs:");
+    assert_says(&rig.ok("root", "key edit bob --image acme.d?"), "overlap with those of key acme:");
+
+    // The same patterns alone make no tenant.
+    rig.ok("root", "key rm acme");
+    rig.ok("root", "key create acme --image acme.* --image fs/acme.* --image s3/acme.*");
+    assert_eq!(rig.listed_key("acme")["tenant"], false);
+    rig.ok("root", "key rm acme");
+    assert_says(&rig.ok("root", "key create acme --tenant"), "1 image has one of its names already");
+    assert!(!rig.ok("root", "log -n 100").contains("/tenants/"));
+}
+
+#[test]
+fn a_suspension_or_removal_closes_s3_nfs_mounts_and_disks_whichever_key_they_use() {
+    let rig = Tenants::single();
+    let ports = support_os::ports::free_ports(3).unwrap();
+    let _service = rig.serve_nfs(ports[0]);
+    rig.create_key("acme", "--tenant --pool p");
+    rig.create_key("acme-labs", "--tenant");
+    rig.create_key("hypervisor", "--pool p");
+
+    let s3 = rig.store("acme", "acme.s3", ports[1]);
+    let neighbour = rig.store("acme-labs", "acme-labs.s3", ports[2]);
+    rig.ok("acme", "fs create acme.home; fs export acme.home --to 127.0.0.1 --any-port --no-root-squash");
+    rig.ok("acme", "fs create acme.idle; fs stop acme.idle; image create acme.vm --size 1M");
+
+    let mut nfs = Connection::to(ports[0]).unwrap();
+    wait_until("the export", || nfs.mount("/acme.home").is_ok());
+    let root = nfs.mount("/acme.home").unwrap();
+    let file = nfs.make(&v3::create(&root, b"file", 0o644)).unwrap();
+    nfs.write(&file, 0, b"text").unwrap();
+    rig.ok("acme", "fs snap create acme.home@s");
+    let path = [&b".snapshots"[..], b"s", b"file"];
+    let old_file = path.iter().fold(root.clone(), |at, name| nfs.lookup(&at, name).unwrap());
+    assert_eq!(nfs.contents(&old_file).unwrap(), b"text");
+
+    let directory = rig.cluster.dir.path().join("mount");
+    let mount = Mounted::by(rig.command("hypervisor", ""), "acme.home", directory, &[]);
+    let data = pattern(1, 4096);
+
+    for (round, closing) in ["key edit acme --suspend", "key rm acme"].into_iter().enumerate() {
+        let disk = rig.open(["hypervisor", "root"][round], "acme.vm", OpenMode::ReadWrite);
+        disk.write_at(0, &data).unwrap();
+
+        let began = Instant::now();
+        rig.ok("root", closing);
+        wait_until("the disk to be fenced", || disk.write_at(0, &data).is_err());
+        assert!(began.elapsed() < CLOSING_LIMIT, "{closing}: {:?}", began.elapsed());
+        let read = || disk.read_at(0, &mut [0; 4096]);
+        wait_until("reads to be fenced", || matches!(read(), Err(blocking::Error::Io(IoError::FENCED))));
+        assert_eq!(nfs.contents(&old_file), Err(Error::Status(Status::ACCESS)));
+
+        let put = s3.put("/pics/object").body("text");
+        let mut writer = Connection::to(ports[0]).unwrap();
+        let file = file.clone();
+        let new_file = mount.at(format!("new{round}"));
+        let served = in_background(vec![
+            ("S3", Box::new(move || drop(put.ok()))),
+            ("NFS", Box::new(move || _ = writer.write(&file, 0, b"more").unwrap())),
+            ("mount", Box::new(move || std::fs::write(new_file, "text").unwrap())),
+        ]);
+        neighbour.put("/pics/object").body("text").ok();
+        rig.refuses("hypervisor", "s3 start acme.s3", "suspended with its tenant");
+        assert_eq!(rig.severities("s3/acme.s3"), ["note"]);
+        assert_eq!(served.recv_timeout(SILENCE), Err(mpsc::RecvTimeoutError::Timeout), "{closing}");
+
+        rig.ok("root", ["key edit acme --resume", "fs start acme.home; s3 start acme.s3"][round]);
+        for _ in 0..3 {
+            served.recv_timeout(LIMIT).unwrap();
+        }
+        assert_eq!(nfs.contents(&old_file).unwrap(), b"text");
+        assert_eq!(rig.json("fs info acme.idle")["state"], "stopped");
+    }
+    assert_says(&rig.ok("root", "log acme.vm"), "fenced image acme.vm");
+}
+
+#[test]
+fn a_suspended_tenants_access_is_revoked_beside_a_hypervisors_key() {
+    let rig = Tenants::single();
+    let _service = rig.serve();
+    rig.create_key("acme", "--tenant --role client");
+    rig.create_key("hypervisor", "--pool p");
+    let address = support_os::ports::free_ports(1).unwrap()[0];
+    let s3 = rig.store("root", "acme.s3", address);
+
+    rig.ok(
+        "root",
+        "fs create acme.home --export 127.0.0.7; key edit acme --suspend; key rm acme --revoke-access",
+    );
+    assert!(rig.listed_key("acme").is_null());
+    assert_eq!(rig.json("fs info acme.home")["exports"], json!([]));
+    assert_eq!(rig.json("s3 info acme.s3")["state"], "stopped");
+
+    rig.ok("root", &format!("s3 start acme.s3; s3 set acme.s3 --port {}", address.port()));
+    wait_until("the store's port", || std::net::TcpStream::connect(address).is_ok());
+    assert_eq!(s3.get("/pics").code(), "InvalidAccessKeyId");
+}
+
+#[test]
+fn a_user_takes_no_privileged_port_and_its_stop_is_no_warning() {
+    // No service runs, so nothing listens at these ports.
+    let rig = Tenants::single();
+    rig.refuses("anna", "s3 create anna --port 443", "a port below 1024");
+    rig.ok("anna", "s3 create anna --port 1024");
+    rig.refuses("anna", "s3 set anna --port 1023", "a port below 1024");
+    rig.ok("root", "s3 set anna --port 443");
+    rig.ok("anna", "s3 set anna --port 443 --quota 1G; s3 stop anna");
+    assert_eq!(rig.severities("s3/anna"), ["note"]);
+
+    rig.ok("root", "s3 stop anna");
+    assert_eq!(rig.severities("s3/anna"), ["warning"]);
+}
+
+#[test]
+fn a_limit_without_a_unit_is_confirmed_at_a_terminal() {
+    let rig = Tenants::single();
+    let at_terminal = |line: &str, answer: &str| {
+        let mut terminal = Command::new("script");
+        terminal.args(["-qec", &format!("{} {line}", binary().display()), "/dev/null"]);
+        terminal.env("DRYSTONE_CLUSTER", rig.cluster.fleet.cluster_flag());
+        terminal.env("DRYSTONE_KEY_FILE", rig.file("root"));
+
+        let mut child = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(answer.as_bytes()).unwrap();
+        String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap()
+    };
+
+    assert_says(&at_terminal("key create k --tenant --quota 20", "n\n"), "write 20G");
+    assert_says(&at_terminal("key create k --tenant --bandwidth 200", "n\n"), "write 200M");
+    assert!(rig.listed_key("k").is_null());
+    at_terminal("key create k --tenant --quota 20", "y\n");
+
+    rig.ok("root", "key edit k --bandwidth 100MB/s --max-metadata 2000");
+    let key = rig.listed_key("k");
+    assert_eq!(json!([key["quota"]["bytes"], key["limits"]["bytes_per_second"]]), json!([20, 100 << 20]));
+}
