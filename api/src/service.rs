@@ -336,7 +336,8 @@ impl Service {
         let _cancel_on_drop = CancelOnDrop(control.clone());
 
         let work = move || {
-            let mut cluster = connect_with_timeout(&contact)?;
+            // The viewer has just reached the cluster. A new connection may yet meet a node that hangs, and needs time to leave it.
+            let mut cluster = contact.connect()?;
             cluster.read_from(view.mirror, view.identity.rights);
             control.attach(&mut cluster);
 

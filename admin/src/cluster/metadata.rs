@@ -288,7 +288,7 @@ impl Cluster {
     /// The sums of a voter, with all that was changed before this call. `None` if the caller has to read the keys and sum them.
     pub(crate) fn sums(&mut self) -> Result<Option<Assessment>, Error> {
         // A mirror has the keys at hand.
-        if self.reads_mirror() {
+        if self.mirrors(key::STATS) {
             return Ok(None);
         }
 

@@ -186,7 +186,12 @@ impl Cluster {
 
     /// Whether images are read from a mirror.
     pub(crate) fn reads_mirror(&self) -> bool {
-        self.mirror_source.as_ref().is_some_and(|source| source.mirror.holds(key::IMAGES))
+        self.mirrors(key::IMAGES)
+    }
+
+    /// Whether the keys with a prefix are read from a mirror.
+    pub(crate) fn mirrors(&self, prefix: &str) -> bool {
+        self.mirror_source.as_ref().is_some_and(|source| source.mirror.holds(prefix))
     }
 
     /// Serves later reads from a mirror, which is filled with `rights`. The client must then make no changes.
