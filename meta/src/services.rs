@@ -49,6 +49,9 @@ pub struct ServiceDetails {
     pub part_failures: Vec<PartFailure>,
     /// Why nothing expires in these stores, which it leads.
     pub clock_waits: BTreeMap<ImageId, String>,
+    /// For each store, a bucket whose policy tests the client's address, if the service was not told whether it has proxies.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub source_ip_buckets: BTreeMap<ImageId, String>,
     /// The node on its host is excluded, or its own links to most nodes are faulty.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_excluded: bool,

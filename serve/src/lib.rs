@@ -28,6 +28,7 @@ pub use s3_server::{BUFFER_BYTES as S3_BUFFER_BYTES, DEFAULT_WORKERS_MAX as S3_D
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
+use placement::files::Network;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -66,6 +67,8 @@ pub struct Settings {
     pub s3_master_key: Option<PathBuf>,
     /// The file to which a line of JSON is appended for each S3 request.
     pub s3_access_log: Option<PathBuf>,
+    /// The proxies that may name their clients to S3. An empty list says that there are none, and `None` says nothing.
+    pub s3_trusted_proxies: Option<Vec<Network>>,
     /// The number of threads that serve S3. The default is one for each core, and at most 8.
     pub s3_threads: Option<usize>,
     /// The settings of the API and its page.
@@ -97,6 +100,7 @@ impl Default for Settings {
             s3_key: None,
             s3_master_key: None,
             s3_access_log: None,
+            s3_trusted_proxies: None,
             s3_threads: None,
             api: None,
             migrate_after: MIGRATE_AFTER,

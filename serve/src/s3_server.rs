@@ -11,7 +11,7 @@ use placement::legacy;
 use rustix::process::{Resource, getrlimit};
 use s3_crypto::MasterKeyFile;
 use s3_gateway::StoreProtocol;
-use s3_http::EndpointConfig;
+use s3_http::{EndpointConfig, TrustedProxies};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -94,13 +94,16 @@ impl S3Server {
         // Objects that are not encrypted are served without it, and `check_files` reports the error.
         let _ = master_keys.reload();
 
+        let trusted_proxies =
+            settings.s3_trusted_proxies.as_deref().map(|networks| TrustedProxies(networks.into()));
+
         // Where the number of cores is unknown, one worker is safe.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let worker_count = settings.s3_threads.unwrap_or(cores.min(DEFAULT_WORKERS_MAX));
 
         Ok(Self {
             ip,
-            config: EndpointConfig { tls, master_keys, access_log },
+            config: EndpointConfig { tls, master_keys, access_log, trusted_proxies },
             access_log_path: settings.s3_access_log.clone(),
             access_log_thread,
             gateways: Vec::new(),
@@ -220,6 +223,7 @@ impl S3Server {
             domains: domains.to_vec(),
             config: self.config.clone(),
             needed_master_key: Default::default(),
+            source_ip_buckets: Default::default(),
             counts,
             shutdown,
         });
@@ -245,6 +249,12 @@ impl S3Server {
             failures: self.failures.clone(),
             failure_codes: self.failure_codes.clone(),
         }
+    }
+
+    /// For each store, a bucket whose policy may take a proxy's address for the client's.
+    pub(crate) fn source_ip_buckets(&self) -> BTreeMap<ImageId, String> {
+        let ports = self.ports.iter();
+        ports.filter_map(|(image, port)| Some((*image, port.context.source_ip_buckets.first()?))).collect()
     }
 
     pub(crate) fn connections(&self) -> usize {

@@ -9,7 +9,7 @@ use admin::Error;
 use admin::error::doing;
 use futures_util::future::{Either, select};
 use s3_gateway::{Gateway, StoreProtocol};
-use s3_http::{Endpoint, EndpointConfig, EndpointCounters};
+use s3_http::{Endpoint, EndpointConfig, EndpointCounters, SourceIpBuckets};
 use std::net::{TcpListener, TcpStream};
 use std::pin::pin;
 use std::rc::Rc;
@@ -29,6 +29,8 @@ use wire::ImageId;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a worker then tries to give back its reservations.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How often the policies that `status` warns of are read again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// What the connections to one store's port share. A change of the store's domains replaces it.
@@ -37,6 +39,7 @@ pub(crate) struct PortContext {
     pub domains: Vec<String>,
     pub config: EndpointConfig,
     pub needed_master_key: NeededMasterKey,
+    pub source_ip_buckets: SourceIpBuckets,
     pub counts: Arc<EndpointCounters>,
     /// Nothing is ever sent on this channel. Its sender is dropped when the port is closed.
     pub shutdown: watch::Receiver<()>,
@@ -121,8 +124,13 @@ impl EndpointCache {
         }
 
         let store = gateway.store(port.image);
-        let endpoint =
-            Rc::new(Endpoint::new(store, port.domains.clone(), port.config.clone(), port.counts.clone()));
+        let endpoint = Rc::new(Endpoint::new(
+            store,
+            port.domains.clone(),
+            port.config.clone(),
+            port.counts.clone(),
+            port.source_ip_buckets.clone(),
+        ));
         self.0.push(CachedEndpoint { port: port.clone(), endpoint: endpoint.clone() });
         endpoint
     }
@@ -176,6 +184,7 @@ impl S3Worker {
                     let listener = tokio::net::TcpListener::from_std(listener)
                         .map_err(doing("accept S3 connections"))?;
                     spawn_local(follow_master_key(port.clone(), gateway.store(port.image)));
+                    spawn_local(follow_source_ip_buckets(port.clone(), gateway.store(port.image)));
                     spawn_local(async move {
                         let accepting = accept_loop(&port, listener, &table, &workers);
                         select(pin!(accepting), pin!(port.closed())).await;
@@ -214,6 +223,16 @@ async fn drive_gateway(gateway: Gateway, local: LocalGateway<StoreProtocol>) -> 
 
 async fn follow_master_key(port: Arc<PortContext>, store: s3_gateway::Store) {
     select(pin!(port.needed_master_key.follow(store)), pin!(port.closed())).await;
+}
+
+async fn follow_source_ip_buckets(port: Arc<PortContext>, store: s3_gateway::Store) {
+    while port.is_open() {
+        // An idle store is not woken for this.
+        if store.has_leader() {
+            port.source_ip_buckets.recheck(&store).await;
+        }
+        sleep(RECHECK_INTERVAL).await;
+    }
 }
 
 async fn accept_loop(

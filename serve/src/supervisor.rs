@@ -419,6 +419,7 @@ impl Supervisor {
             ports: self.parts.ports(),
             part_failures: self.parts.failures().chain(self.rechecks.failure()).collect(),
             clock_waits: self.clock_waits(),
+            source_ip_buckets: s3.map(|server| server.source_ip_buckets()).unwrap_or_default(),
             is_excluded: self.is_excluded(),
             leads_on_demand: None,
         };

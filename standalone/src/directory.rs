@@ -30,10 +30,17 @@ pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 pub const RELEASE_POLL: Duration = Duration::from_millis(20);
 
 /// An S3 access key.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     pub access_key: String,
     pub secret_key: String,
+}
+
+/// Keeps the secret out of logs.
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "access key {}", self.access_key)
+    }
 }
 
 /// What neither `node.toml` nor the cluster's metadata holds. Later releases may only add fields.
@@ -42,11 +49,22 @@ pub struct Credentials {
 pub struct State {
     pub nfs_port: Option<u16>,
     pub api_port: Option<u16>,
+    /// The key that the first start has drawn, unless it was given one.
     pub credentials: Option<Credentials>,
+    /// The key that was last given to a start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub given_credentials: Option<Credentials>,
     /// The address under which this host may mount the file system.
     pub exported_to: Option<IpAddr>,
     /// Once this is set no resource is created again, so what the user removes stays removed.
     pub provisioned: bool,
+}
+
+impl State {
+    /// The key that clients are told.
+    pub fn current_credentials(&self) -> Option<&Credentials> {
+        self.given_credentials.as_ref().or(self.credentials.as_ref())
+    }
 }
 
 /// A directory that this process has locked.
@@ -78,8 +96,8 @@ fn check_empty_or_own(path: &Path) -> Result<(), Error> {
     let is_empty = entries.all(|entry| entry.file_name() == "lost+found");
 
     // Users remove lock files that they take for stale.
-    let is_own =
-        path.join(LOCK_FILE).exists() || read_state(path).is_ok_and(|state| state.credentials.is_some());
+    let is_own = path.join(LOCK_FILE).exists()
+        || read_state(path).is_ok_and(|state| state.current_credentials().is_some());
     if is_empty || is_own {
         return Ok(());
     }

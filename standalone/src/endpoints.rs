@@ -2,8 +2,10 @@
 
 use crate::directory::{Credentials, Directory, write_private};
 use crate::host::Host;
-use crate::provision::{BUCKET, FILE_SYSTEM, IMAGE, STORE, find_file_system, find_store};
+use crate::options::Options;
+use crate::provision::{FILE_SYSTEM, IMAGE, STORE, find_file_system, find_store};
 use crate::retry::retry;
+use crate::s3_access::BUCKET;
 use crate::space::require_space;
 use crate::supervisor::OVERRIDING_VARIABLES;
 use admin::Error;
@@ -47,7 +49,7 @@ pub struct Endpoints {
 pub struct S3Endpoint {
     pub store: &'static str,
     pub endpoint: String,
-    pub bucket: Option<&'static str>,
+    pub bucket: Option<String>,
     /// The key's id. Its secret is only in the environment file, because a service's output ends up in logs.
     pub access_key: Option<String>,
 }
@@ -76,17 +78,19 @@ impl Endpoints {
         cluster: &mut Cluster,
         directory: &Directory,
         host: &Host,
+        options: &Options,
         stop: &Stop,
     ) -> Result<Self, Error> {
         let deadline = Deadline::after(READY_TIMEOUT);
-        let credentials = directory.state.credentials.as_ref();
+        let credentials = directory.state.current_credentials();
+        let bucket = options.buckets.first().map_or(BUCKET, String::as_str);
         let mut warnings = Vec::new();
         let mut warn = |error: Error| warnings.push(error.to_string());
 
         retry(deadline, stop, || check_active(cluster, host)).unwrap_or_else(&mut warn);
         require_space(&directory.disk_file())?;
 
-        let s3 = retry(deadline, stop, || S3Endpoint::read(cluster, host, credentials));
+        let s3 = retry(deadline, stop, || S3Endpoint::read(cluster, host, credentials, bucket));
         let s3 = s3.map_err(&mut warn).ok().flatten();
         let link = retry(deadline, stop, || api::console::request_link(cluster, Some(host.api)));
         let console = link.map_err(&mut warn).ok().map(|link| link.url);
@@ -129,7 +133,7 @@ impl Endpoints {
         }
 
         if let Some(S3Endpoint { endpoint, access_key: Some(id), .. }) = &self.s3
-            && let Some(credentials) = &directory.state.credentials
+            && let Some(credentials) = directory.state.current_credentials()
         {
             lines.push("unset AWS_PROFILE AWS_SESSION_TOKEN".to_owned());
             lines.push(access_keys::shell_exports(id, &credentials.secret_key, Some(endpoint)));
@@ -155,6 +159,7 @@ impl S3Endpoint {
         cluster: &mut Cluster,
         host: &Host,
         credentials: Option<&Credentials>,
+        bucket: &str,
     ) -> Result<Option<Self>, Error> {
         let Some(store) = find_store(cluster)? else { return Ok(None) };
         let (Some(port), VolumeState::Served | VolumeState::Unserved) = (store.port, store.status.state)
@@ -167,7 +172,7 @@ impl S3Endpoint {
         let buckets = buckets::list(cluster, Some(STORE))?;
         let store = StoreDetails::read(cluster, store.status.id)?;
 
-        let address = SocketAddr::new(host.ip(), port).to_string();
+        let address = SocketAddr::new(host.s3_client_ip(), port).to_string();
         let Some(endpoint) = store.endpoints.into_iter().find(|url| url.ends_with(&address)) else {
             return Err(Error::refused(format!("serve S3 at {address} yet"), "`drystone status` says why"));
         };
@@ -176,7 +181,7 @@ impl S3Endpoint {
         Ok(Some(Self {
             store: STORE,
             endpoint,
-            bucket: buckets.iter().any(|bucket| bucket.name == BUCKET).then_some(BUCKET),
+            bucket: buckets.into_iter().map(|bucket| bucket.name).find(|name| name == bucket),
             access_key: keys.into_iter().map(|key| key.access_key).find(|id| Some(id) == saved_id),
         }))
     }

@@ -29,6 +29,8 @@ const ANY_PORT: u16 = 0;
 pub struct Host {
     pub config: NodeConfig,
     pub nfs: SocketAddr,
+    /// It may be a wildcard. The store has the port.
+    pub s3: IpAddr,
     /// It is always on loopback, because the API needs TLS anywhere else.
     pub api: SocketAddr,
     pub socket: PathBuf,
@@ -55,8 +57,9 @@ impl Host {
             ports::CONTROL.choose(ip, options.control_port.or(previous.map(|control| control.port())))?;
         let nfs = ports::NFS.choose(ip, options.nfs_port.or(directory.state.nfs_port))?;
         let api = ports::API.choose(LOOPBACK, options.api_port.or(directory.state.api_port))?;
+        let s3 = options.s3_address.unwrap_or(ip);
         if options.s3_port.is_some() {
-            ports::S3.choose(ip, options.s3_port)?;
+            ports::S3.choose(s3, options.s3_port)?;
         }
 
         directory.state.nfs_port = Some(nfs.port());
@@ -76,11 +79,16 @@ impl Host {
         missing::check(directory, &config, context)?;
         warn_of_ignored_flags(directory, &config, options, context);
         wait_for_release(&config)?;
-        Ok(Self { socket: directory.prepare_socket(&config)?, config, nfs, api })
+        Ok(Self { socket: directory.prepare_socket(&config)?, config, nfs, s3, api })
     }
 
     pub fn ip(&self) -> IpAddr {
         self.config.control.ip()
+    }
+
+    /// The address that the service gives its S3 clients.
+    pub fn s3_client_ip(&self) -> IpAddr {
+        if self.s3.is_unspecified() { self.ip() } else { self.s3 }
     }
 }
 

@@ -16,6 +16,7 @@ mod ports;
 mod provision;
 mod relocation;
 mod retry;
+mod s3_access;
 mod space;
 mod supervisor;
 
@@ -62,9 +63,9 @@ pub fn run(options: &Options, context: &dyn Context, on_ready: OnReady<'_>) -> R
 
     provision::prepare_store_port(&mut cluster, &host, options)?;
     supervisor.start_gateways(&host, &stop)?;
-    provision::run(&mut cluster, &mut directory, &host, options, &stop)?;
+    provision::run(&mut cluster, &mut directory, &host, options, context, &stop)?;
 
-    let endpoints = Endpoints::wait_for(&mut cluster, &directory, &host, &stop)?;
+    let endpoints = Endpoints::wait_for(&mut cluster, &directory, &host, options, &stop)?;
     drop(choice_lock);
     drop(cluster);
     endpoints.write_env_file(&directory, &host, &options.program)?;

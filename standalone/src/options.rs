@@ -1,11 +1,17 @@
 //! What the caller chooses.
 
+pub use crate::directory::Credentials;
+
 use crate::space::DISK_SIZE_MIN;
 use admin::units::ByteSize;
+use admin_volumes::{access_keys, buckets};
 use node::Error;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;
+
+/// The variable with the secret of [`Options::credentials`]. A flag would show it to all users of the host.
+pub const SECRET_VARIABLE: &str = "DRYSTONE_START_SECRET_KEY";
 
 /// An address or port that is not given stays as it was at the last start.
 #[derive(Debug)]
@@ -27,6 +33,12 @@ pub struct Options {
     pub nfs_port: Option<u16>,
     pub s3_port: Option<u16>,
     pub api_port: Option<u16>,
+    /// Where S3 listens in place of `address`, at this start only. It may be a wildcard.
+    pub s3_address: Option<IpAddr>,
+    /// The S3 key that the store is to have, in place of the one that was given before.
+    pub credentials: Option<Credentials>,
+    /// The buckets that are created unless they exist.
+    pub buckets: Vec<String>,
 }
 
 impl Options {
@@ -49,13 +61,29 @@ impl Options {
                 return Err(Error::refused(format!("use port {port} twice"), "give each service its own"));
             }
         }
+
+        if let Some(Credentials { access_key, secret_key }) = &self.credentials {
+            access_keys::check_imported(access_key, secret_key)?;
+        }
+        self.buckets.iter().try_for_each(|name| buckets::check_bucket_name(name))?;
+
+        if let Some(address) =
+            self.s3_address.filter(|address| !address.is_unspecified() && !is_own(*address))
+        {
+            let why = "it is not an address of this host. Give --s3-address 0.0.0.0, or one that `ip address` lists";
+            return Err(Error::refused(format!("listen on {address}"), why));
+        }
         self.address.map_or(Ok(()), check_address)
     }
 }
 
+fn is_own(address: IpAddr) -> bool {
+    !address.is_multicast() && UdpSocket::bind((address, 0)).is_ok()
+}
+
 /// A node publishes its address to clients, so a wildcard will not do.
 pub(crate) fn check_address(address: IpAddr) -> Result<(), Error> {
-    if address.is_unspecified() || address.is_multicast() || UdpSocket::bind((address, 0)).is_err() {
+    if address.is_unspecified() || !is_own(address) {
         let why = "it is not an address of this host. Give --address one that `ip address` lists";
         return Err(Error::refused(format!("listen on {address}"), why));
     }

@@ -1,40 +1,37 @@
 //! Creates the resources of a new cluster, and keeps them reachable when a flag changes the address or the port.
 
-use crate::directory::{Credentials, Directory};
+use crate::directory::Directory;
 use crate::host::{Host, LOOPBACK};
 use crate::options::Options;
-use crate::ports;
 use crate::retry::retry;
+use crate::{ports, s3_access};
 use admin::cluster::Cluster;
-use admin::context::Unattended;
+use admin::context::{Context, Unattended};
 use admin::files::{FsDetails, StoreDetails};
 use admin::operations::{Operation, files, pool, stores};
 use admin::{Error, Failure, Kind};
-use admin_volumes::{access_keys, buckets};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::time::Duration;
+use support_os::Stop;
 use support_os::deadline::Deadline;
-use support_os::{Stop, random_bytes};
 
 const POOL: &str = "main";
 pub const IMAGE: &str = "disk1";
 pub const FILE_SYSTEM: &str = "files";
 pub const STORE: &str = "objects";
-pub const BUCKET: &str = "bucket1";
-const S3_USER: &str = "admin";
 const IMAGE_BYTES_MAX: u64 = 10 << 30;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const MIB: u64 = 1 << 20;
 
 /// Runs an operation with the fields of its route in the HTTP API, so that all others have their defaults.
-fn perform<O: Operation + DeserializeOwned>(cluster: &mut Cluster, fields: Value) -> Result<(), Error> {
+pub fn perform<O: Operation + DeserializeOwned>(cluster: &mut Cluster, fields: Value) -> Result<(), Error> {
     serde_json::from_value::<O>(fields)?.run(cluster, &Unattended).map(drop)
 }
 
 /// A start that was killed may have created the resource.
-fn allow_existing<T>(result: Result<T, Error>) -> Result<(), Error> {
+pub fn allow_existing<T>(result: Result<T, Error>) -> Result<(), Error> {
     match result {
         Err(error) if error.kind() != Kind::Exists => Err(error),
         _ => Ok(()),
@@ -59,16 +56,24 @@ pub fn run(
     directory: &mut Directory,
     host: &Host,
     options: &Options,
+    context: &dyn Context,
     stop: &Stop,
 ) -> Result<(), Error> {
     if !directory.state.provisioned {
-        let credentials = saved_credentials(directory)?;
         create_pool_and_image(cluster, host)?;
         create_file_system(cluster, host)?;
         create_store(cluster, host, options)?;
-        retry(Deadline::after(LEADER_TIMEOUT), stop, || create_key_and_bucket(cluster, &credentials))?;
-        directory.state.provisioned = true;
     }
+
+    match retry(Deadline::after(LEADER_TIMEOUT), stop, || s3_access::provide(cluster, directory, options)) {
+        // A store that is stopped or full can be repaired only while the cluster runs.
+        Err(error) if directory.state.provisioned => {
+            stop.check()?;
+            context.note(&format!("warning: the S3 key and buckets are not as they were given: {error}"));
+        }
+        result => result?,
+    }
+    directory.state.provisioned = true;
 
     let address = client_address(host);
     if let Some(previous) = directory.state.exported_to.filter(|previous| *previous != address) {
@@ -83,22 +88,11 @@ pub fn prepare_store_port(cluster: &mut Cluster, host: &Host, options: &Options)
     let Some(store) = find_store(cluster)? else { return Ok(()) };
     let Some(port) = options.s3_port.or(store.port) else { return Ok(()) };
 
-    ports::S3.choose(host.ip(), Some(port))?;
+    ports::S3.choose(host.s3, Some(port))?;
     if store.port != Some(port) {
         perform::<stores::Change>(cluster, json!({ "name": STORE, "port": port }))?;
     }
     Ok(())
-}
-
-/// The key is saved before the store gets it, so that no key exists whose secret was lost.
-fn saved_credentials(directory: &mut Directory) -> Result<Credentials, Error> {
-    let fresh = Credentials {
-        access_key: hex::encode_upper(random_bytes::<10>()?),
-        secret_key: hex::encode(random_bytes::<20>()?),
-    };
-    let credentials = directory.state.credentials.get_or_insert(fresh).clone();
-    directory.save_state()?;
-    Ok(credentials)
 }
 
 fn create_pool_and_image(cluster: &mut Cluster, host: &Host) -> Result<(), Error> {
@@ -119,20 +113,10 @@ fn create_file_system(cluster: &mut Cluster, host: &Host) -> Result<(), Error> {
 
 fn create_store(cluster: &mut Cluster, host: &Host, options: &Options) -> Result<(), Error> {
     if find_store(cluster)?.is_none() {
-        let port = ports::S3.choose(host.ip(), options.s3_port)?.port();
+        let port = ports::S3.choose(host.s3, options.s3_port)?.port();
         perform::<stores::Create>(cluster, json!({ "name": STORE, "pool": POOL, "port": port }))?;
     }
     Ok(())
-}
-
-/// Fails until the store has a leader.
-fn create_key_and_bucket(cluster: &mut Cluster, credentials: &Credentials) -> Result<(), Error> {
-    let Credentials { access_key, secret_key } = credentials;
-    let key = json!({ "store": STORE, "user": S3_USER, "access_key": access_key, "secret_key": secret_key });
-    allow_existing(perform::<access_keys::Create>(cluster, key))?;
-
-    let bucket = json!({ "store": STORE, "name": BUCKET, "owner": S3_USER });
-    allow_existing(perform::<buckets::Create>(cluster, bucket))
 }
 
 /// Moves this host's export, with its options, unless the user has removed it. Another machine may get the old address.

@@ -2,7 +2,7 @@
 
 use crate::directory::Directory;
 use crate::host::Host;
-use crate::options::Options;
+use crate::options::{Options, SECRET_VARIABLE};
 use admin::Error;
 use admin::context::Context;
 use admin::error::doing;
@@ -119,7 +119,7 @@ impl<'a> Supervisor<'a> {
         let flags = [
             format!("--nfs={}", host.nfs),
             "--portmap=none".to_owned(),
-            format!("--s3={}", host.ip()),
+            format!("--s3={}", host.s3),
             format!("--api={}", host.api),
         ];
         self.start("serve", &flags, stop)?;
@@ -130,7 +130,10 @@ impl<'a> Supervisor<'a> {
     fn start(&mut self, name: &'static str, flags: &[String], stop: &Stop) -> Result<(), Error> {
         let mut command = child::command(&self.options.program);
         command.arg(name).args(flags).args(&self.options.service_flags).stdout(Stdio::piped());
-        command.env("DRYSTONE_CONFIG", &self.config_file).env_remove("NOTIFY_SOCKET");
+        command
+            .env("DRYSTONE_CONFIG", &self.config_file)
+            .env_remove("NOTIFY_SOCKET")
+            .env_remove(SECRET_VARIABLE);
         for variable in OVERRIDING_VARIABLES {
             command.env_remove(variable);
         }

@@ -110,6 +110,11 @@ impl KeyPair {
     }
 }
 
+/// Refuses a key that could not be taken over.
+pub fn check_imported(id: &str, secret: &str) -> Result<(), Error> {
+    KeyPair::imported(id, secret).map(drop)
+}
+
 fn random_text<const N: usize>(alphabet: &[u8]) -> Result<String, Error> {
     let letter = |byte: u8| alphabet.iter().cycle().nth(byte.into()).copied().map(char::from);
     Ok(random_bytes::<N>()?.into_iter().filter_map(letter).collect())

@@ -48,7 +48,7 @@ pub struct BucketSummary {
     pub versioning: &'static str,
     /// Whether it has object lock.
     pub object_lock: bool,
-    /// Whether its policy lets clients without an access key use some of it.
+    /// Whether its policy or its ACLs may let clients without an access key use some of it.
     pub public: bool,
     /// All versions, and delete markers.
     pub objects: u64,
@@ -197,7 +197,8 @@ pub struct Create {
     pub store: Option<String>,
 }
 
-pub(crate) fn check_bucket_name(name: &str) -> Result<(), Error> {
+/// Refuses what no bucket can be called.
+pub fn check_bucket_name(name: &str) -> Result<(), Error> {
     if !is_bucket_name(name) {
         let why = "a bucket's name has 3 to 63 small letters, digits, '-' or '.', begins and ends with a letter or digit, \
                    and is no IP address";

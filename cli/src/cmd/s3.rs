@@ -1,6 +1,6 @@
 //! `drystone s3`: stores for S3's clients.
 
-mod inside;
+pub(super) mod inside;
 mod object;
 
 use super::snap::SnapCommand;

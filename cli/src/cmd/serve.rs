@@ -4,6 +4,7 @@ use super::{Global, values};
 use admin::Error;
 use admin::operations::fields::OrNone;
 use admin::units::Seconds;
+use placement::files::Network;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
@@ -41,6 +42,10 @@ pub struct ServeArgs {
     /// Append a line of JSON for each S3 request to this file
     #[arg(long, env = "DRYSTONE_SERVE_S3_ACCESS_LOG", value_name = "FILE")]
     s3_access_log: Option<PathBuf>,
+    /// Believe X-Forwarded-For and X-Forwarded-Proto from the proxy at this address or in this network, or from none; may be repeated
+    #[arg(long, env = "DRYSTONE_SERVE_S3_TRUSTED_PROXY", value_name = "NETWORK|none")]
+    #[arg(value_delimiter = ',', value_parser = values::network_or_none)]
+    s3_trusted_proxy: Option<Vec<OrNone<Network>>>,
     /// Threads that answer S3 [default: by the number of cores]
     #[arg(long, env = "DRYSTONE_SERVE_S3_THREADS", value_name = "N")]
     s3_threads: Option<NonZeroU16>,
@@ -93,6 +98,8 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     settings.s3_key = args.s3_key;
     settings.s3_master_key = args.s3_master_key;
     settings.s3_access_log = args.s3_access_log;
+    settings.s3_trusted_proxies =
+        args.s3_trusted_proxy.map(|given| given.into_iter().filter_map(|proxy| proxy.0).collect());
     settings.s3_threads = args.s3_threads.map(|count| count.get().into());
     settings.listen = args.listen;
     settings.host = args.host;

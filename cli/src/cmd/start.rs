@@ -1,13 +1,15 @@
 //! `drystone start`: a cluster of one host in a directory, and the lines with which it is used.
 
-use super::Global;
+use super::s3::inside::read_secret;
+use super::{Global, values};
+use admin::Error;
 use admin::error::doing;
 use admin::units::ByteSize;
 use admin::words::shell_word;
 use clap::{Args, value_parser};
 use meta::txn::quoted;
 use standalone::endpoints::{Endpoints, NbdEndpoint, NfsEndpoint, S3Endpoint};
-use standalone::options::Options;
+use standalone::options::{Credentials, Options, SECRET_VARIABLE};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -20,6 +22,7 @@ use std::path::PathBuf;
 
 The first start creates a cluster with an image, a file system and an S3 store. It needs no root, and
 serves until Ctrl-C. Later starts have the same data, address and ports.")]
+#[command(mut_args = values::unset_if_blank)]
 pub struct StartArgs {
     /// The cluster's directory: a new or empty one, or that of an earlier start
     dir: PathBuf,
@@ -47,6 +50,41 @@ pub struct StartArgs {
     /// Port for the console and the HTTP API [at first: 7790, or a free one]
     #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     api_port: Option<u16>,
+    /// Where S3 listens at this start, such as 0.0.0.0 in a container [default: where the node does]
+    #[arg(long, env = "DRYSTONE_START_S3_ADDRESS", value_name = "IP")]
+    s3_address: Option<IpAddr>,
+    /// The S3 access key, in place of the one that was given before; its secret is in DRYSTONE_START_SECRET_KEY [at first: a random one]
+    #[arg(long, env = "DRYSTONE_START_ACCESS_KEY", value_name = "ID")]
+    access_key: Option<String>,
+    /// Read that secret from this file instead
+    #[arg(long, env = "DRYSTONE_START_SECRET_FILE", value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// Create this bucket unless it exists; may be repeated [at first: bucket1]
+    #[arg(long = "bucket", env = "DRYSTONE_START_BUCKETS", value_name = "NAME")]
+    #[arg(value_delimiter = ',', value_parser = values::trimmed)]
+    buckets: Vec<String>,
+}
+
+fn given_credentials(global: &Global, args: &StartArgs) -> Result<Option<Credentials>, Error> {
+    let refused = |why: String| Err(Error::refused("use the given S3 key", why));
+
+    let in_variable = std::env::var(SECRET_VARIABLE).ok().filter(|secret| !secret.is_empty());
+    let secret = match (in_variable, &args.secret_file) {
+        (Some(_), Some(_)) => return refused(format!("give either {SECRET_VARIABLE} or --secret-file")),
+        (None, Some(file)) => Some(read_secret(global, Some(file))?),
+        (in_variable, None) => in_variable,
+    };
+
+    match (args.access_key.clone(), secret) {
+        (Some(access_key), Some(secret_key)) => Ok(Some(Credentials { access_key, secret_key })),
+        (Some(_), None) => {
+            refused(format!("its secret is missing: set {SECRET_VARIABLE}, or give --secret-file"))
+        }
+        (None, Some(_)) => {
+            refused("its id is missing: set DRYSTONE_START_ACCESS_KEY, or give --access-key".to_owned())
+        }
+        (None, None) => Ok(None),
+    }
 }
 
 /// Runs the command.
@@ -57,6 +95,7 @@ pub fn run(global: &Global, args: StartArgs) -> Result<(), node::Error> {
     let options = Options {
         program: std::env::current_exe().map_err(doing("find this program"))?,
         service_flags,
+        credentials: given_credentials(global, &args)?,
         dir: args.dir,
         disks: args.disks,
         force: args.force,
@@ -66,6 +105,8 @@ pub fn run(global: &Global, args: StartArgs) -> Result<(), node::Error> {
         nfs_port: args.nfs_port,
         s3_port: args.s3_port,
         api_port: args.api_port,
+        s3_address: args.s3_address,
+        buckets: args.buckets.into_iter().filter(|name| !name.is_empty()).collect(),
     };
     standalone::run(&options, global, &|endpoints| {
         global.remark(endpoints.warnings.iter().map(|warning| format!("warning: {warning}")));
@@ -114,7 +155,7 @@ fn s3_section(s3: &S3Endpoint) -> String {
         return format!("{heading}, has no saved key: see `drystone s3 key create --help`.");
     }
 
-    let bucket = s3.bucket.unwrap_or_default();
+    let bucket = s3.bucket.as_deref().unwrap_or_default();
     format!(
         "{heading}:\n  rclone ls drystone:{bucket}\n  aws --endpoint-url {} s3 ls s3://{bucket}",
         quoted(&s3.endpoint)

@@ -4,6 +4,7 @@ use admin::operations::fields::OrNone;
 use clap::builder::{BoolishValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use placement::files::{Network, NotANetwork};
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
@@ -40,6 +41,10 @@ fn is_none(text: &str) -> bool {
 
 pub(super) fn address_or_none(text: &str) -> Result<OrNone<SocketAddr>, &'static str> {
     if is_none(text) { Ok(OrNone(None)) } else { Ok(OrNone(Some(address(text)?))) }
+}
+
+pub(super) fn network_or_none(text: &str) -> Result<OrNone<Network>, NotANetwork> {
+    text.trim().parse()
 }
 
 pub(super) fn ip_or_none(text: &str) -> Result<OrNone<IpAddr>, &'static str> {

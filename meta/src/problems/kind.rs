@@ -168,6 +168,8 @@ kinds! {
     ServiceAddressUncovered = "service_address_uncovered", Warning;
     /// Services differ in their NFS port or in TLS, so a failover would break clients.
     ServicesDiffer = "services_differ", Warning;
+    /// A bucket's policy tests the client's address, and a gateway was not told whether it is behind a proxy.
+    S3ProxyUndeclared = "s3_proxy_undeclared", Warning;
     /// Nothing expires in a store, because clocks disagree.
     LifecycleWaiting = "lifecycle_waiting", Warning;
     /// A clone inherits from an image in another pool, of which a part does not serve.

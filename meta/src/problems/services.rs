@@ -51,6 +51,15 @@ fn of_service(view: &View, record: &Record) -> Vec<Problem> {
             "set the clock that is wrong",
         ));
     }
+    for (store, bucket) in &details.source_ip_buckets {
+        let subject = Subject::image(view, *store);
+        let name = display_name(&subject.name);
+        let sentence = format!(
+            "{name}: the policy of bucket {bucket} tests aws:SourceIp, and the service on {host} would take a proxy's address for the client's"
+        );
+        let remedy = "give the service --s3-trusted-proxy (in serve.env: DRYSTONE_SERVE_S3_TRUSTED_PROXY) with its proxies' addresses, or with none";
+        problems.push(Problem::new(ProblemKind::S3ProxyUndeclared, subject, sentence, remedy));
+    }
     problems
 }
 

@@ -26,6 +26,7 @@ pub(crate) async fn put_policy(ctx: &mut RequestContext) -> Result<Response> {
     }
 
     set_document(ctx, POLICY, Some(text)).await?;
+    ctx.note_policy(&ctx.request.bucket, &policy);
     Ok(Response::no_content())
 }
 

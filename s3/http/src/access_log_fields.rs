@@ -1,6 +1,6 @@
 //! What the access log says of a request.
 //!
-//! A line has neither the query nor a header besides `User-Agent`, since they carry signatures, tokens and keys. It names only an
+//! A line has neither the query nor a header besides `User-Agent` and a forwarded address, since they carry signatures, tokens and keys. It names only an
 //! access key whose signature was right: a client that has swapped its credentials sends the secret in that place.
 
 use crate::access_log::AccessLogEntry;
@@ -30,11 +30,14 @@ pub(crate) fn log_fields(ctx: &RequestContext, outcome: &RequestOutcome) -> Valu
     let request = &ctx.request;
     let signer = ctx.signer.as_ref();
     let session = signer.and_then(|signer| signer.session.as_ref());
+    let client = ctx.client_address();
+    let proxy = Some(ctx.link.peer).filter(|peer| Some(*peer) != client);
 
     json!({
         "store": ctx.endpoint.store.name(),
         "request_id": ctx.id,
-        "client": ctx.link.peer.to_string(),
+        "client": client.map(|address| address.to_string()),
+        "proxy": proxy.map(|address| address.to_string()),
         "user": ctx.user(),
         "access_key": signer.map(|signer| &signer.key.id),
         "temporary_key": session.map(|session| &session.access_key),

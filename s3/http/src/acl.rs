@@ -7,6 +7,7 @@ use crate::bucket::apply_setting;
 use crate::context::{RequestContext, Target};
 use crate::error::{ErrorCode, Result, S3Error, access_denied, ensure};
 use crate::permissions::is_block_enabled;
+use crate::policy::NamedVersion;
 use crate::request::Request;
 use crate::response::Response;
 use crate::write::update_object;
@@ -119,7 +120,7 @@ impl AclSettings {
     }
 }
 
-fn are_in_force(begin_reply: &BeginReply) -> bool {
+pub(crate) fn are_in_force(begin_reply: &BeginReply) -> bool {
     AclSettings::of(begin_reply).are_enabled() && !is_block_enabled(begin_reply, "IgnorePublicAcls")
 }
 
@@ -132,8 +133,8 @@ pub(crate) fn is_listable(begin_reply: &BeginReply) -> bool {
 pub(crate) fn allows(action: &str, target: Target<'_>) -> bool {
     let object = target.begin_reply.object.as_ref();
     match action {
-        // Whoever deletes or replaces a public object means to withdraw it, so its versions are not public.
-        "GetObject" if target.version.is_none() => {
+        // Whoever deletes or replaces a public object means to withdraw it, so its old versions are not public.
+        "GetObject" | "GetObjectAttributes" if target.named_version() != NamedVersion::Other => {
             object.is_some_and(|object| object.details.is_public()) && are_in_force(target.begin_reply)
         }
         "ListBucket" => is_listable(target.begin_reply),

@@ -204,6 +204,14 @@ pub(crate) fn empty_setting(root: &'static str) -> Response {
     Response::xml(XmlWriter::new(root))
 }
 
+/// Tools remove all notifications by putting an empty configuration, which is what every bucket has.
+pub(crate) async fn put_notifications(ctx: &mut RequestContext) -> Result<Response> {
+    if !ctx.read_xml().await?.children.is_empty() {
+        return Err(S3Error::not_implemented("a notification"));
+    }
+    Ok(Response::ok())
+}
+
 pub(crate) fn request_payment() -> Response {
     let mut xml = XmlWriter::new("RequestPaymentConfiguration");
     xml.element("Payer", "BucketOwner");

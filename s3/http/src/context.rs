@@ -7,6 +7,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{ErrorCode, Result, S3Error, access_denied, ensure};
 use crate::payload::{Payload, RequestBody};
 use crate::permissions::access_documents;
+use crate::policy::NamedVersion;
 use crate::request::Request;
 use crate::signature::SignatureChain;
 use crate::xml::{Element, malformed};
@@ -32,6 +33,16 @@ pub(crate) struct Target<'a> {
     pub begin_reply: &'a BeginReply,
     pub key: &'a str,
     pub version: Option<VersionId>,
+}
+
+impl Target<'_> {
+    pub fn named_version(self) -> NamedVersion {
+        let Some(version) = self.version else { return NamedVersion::None };
+
+        let entry = self.begin_reply.object.as_ref().map(|object| &object.entry);
+        let is_current = entry.is_some_and(|entry| entry.is_latest && entry.version == version);
+        if is_current { NamedVersion::Current } else { NamedVersion::Other }
+    }
 }
 
 pub(crate) struct RequestContext {

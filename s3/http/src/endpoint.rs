@@ -11,13 +11,14 @@ use crate::metrics::EndpointCounters;
 use crate::payload::RequestBody;
 use crate::permissions::access_documents;
 use crate::policy::Policy;
+use crate::proxy::{SourceIpBuckets, TrustedProxies};
 use crate::request::Request;
 use crate::response::{Body, Response};
 use crate::route::{Operation, check_headers, route};
 use crate::signature::Authorization;
 use crate::{
-    access, acl, bucket, copy, cors, delete, encryption, form, lifecycle, list, lock, multipart, read, sts,
-    tags, write,
+    access, acl, bucket, copy, cors, delete, encryption, form, lifecycle, list, list_buckets, lock,
+    multipart, read, sts, tags, write,
 };
 use hyper::Method;
 use hyper::body::Incoming;
@@ -37,6 +38,8 @@ pub struct EndpointConfig {
     pub tls: Option<Tls>,
     pub master_keys: MasterKeyFile,
     pub access_log: Option<AccessLogSink>,
+    /// `None` if nobody has said whether there are proxies. None is trusted then.
+    pub trusted_proxies: Option<TrustedProxies>,
 }
 
 /// Serves the S3 requests for one store on one thread.
@@ -44,6 +47,7 @@ pub struct Endpoint {
     pub(crate) store: Store,
     pub(crate) config: EndpointConfig,
     pub(crate) counters: Arc<EndpointCounters>,
+    pub(crate) source_ip_buckets: SourceIpBuckets,
     pub(crate) signing_keys: MemoCache<ring::hmac::Key>,
     pub(crate) policies: MemoCache<Result<Policy>>,
     pub(crate) session_policies: MemoCache<Result<Policy>>,
@@ -60,6 +64,7 @@ impl Endpoint {
         domains: Vec<String>,
         config: EndpointConfig,
         counters: Arc<EndpointCounters>,
+        source_ip_buckets: SourceIpBuckets,
     ) -> Self {
         let first_request_id = match generate(&SystemRandom::new()) {
             Ok(random) => u64::from_le_bytes(random.expose()),
@@ -71,6 +76,7 @@ impl Endpoint {
             store,
             config,
             counters,
+            source_ip_buckets,
             signing_keys: MemoCache::default(),
             policies: MemoCache::default(),
             session_policies: MemoCache::default(),
@@ -126,6 +132,8 @@ impl RequestHandler for Endpoint {
 
         let mut response = cors::add_headers(&ctx, response)
             .header("x-amz-request-id", &ctx.id)
+            // A browser must not take an upload for a page or a script, unless its type says so.
+            .static_header("x-content-type-options", "nosniff")
             .static_header("server", "Drystone");
         if !ctx.body.has_ended() {
             ctx.link.has_unread.set(true);
@@ -294,7 +302,7 @@ async fn dispatch(ctx: &mut RequestContext, operation: Operation) -> Result<Resp
         Operation::ListObjectsV2 => list::objects_v2(ctx).await,
         Operation::ListObjectVersions => list::versions(ctx).await,
         Operation::ListMultipartUploads => list::uploads(ctx).await,
-        Operation::ListBuckets => list::buckets(ctx).await,
+        Operation::ListBuckets => list_buckets::list(ctx).await,
 
         Operation::GetObjectTagging => tags::get(ctx),
         Operation::PutObjectTagging => tags::put(ctx).await,
@@ -346,6 +354,7 @@ async fn dispatch(ctx: &mut RequestContext, operation: Operation) -> Result<Resp
         Operation::GetBucketNotificationConfiguration => {
             Ok(bucket::empty_setting("NotificationConfiguration"))
         }
+        Operation::PutBucketNotificationConfiguration => bucket::put_notifications(ctx).await,
         Operation::GetBucketRequestPayment => Ok(bucket::request_payment()),
         Operation::GetBucketWebsite => Err(bucket::no_setting(ErrorCode::NoSuchWebsiteConfiguration)),
         Operation::GetBucketReplication => {

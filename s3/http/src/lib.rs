@@ -29,6 +29,7 @@ mod form_policy;
 mod health;
 mod lifecycle;
 mod list;
+mod list_buckets;
 mod lock;
 mod metrics;
 mod multipart;
@@ -36,6 +37,7 @@ mod payload;
 mod permissions;
 mod policy;
 mod presign;
+mod proxy;
 mod read;
 mod request;
 mod response;
@@ -54,6 +56,7 @@ pub use metrics::{EndpointCounters, EndpointStats};
 pub use permissions::{PUBLIC_ACCESS_BLOCK, access_documents, is_public};
 pub use policy::policy_error;
 pub use presign::{PresignedGet, attachment};
+pub use proxy::{SourceIpBuckets, TrustedProxies};
 pub use signature::PRESIGNED_S_MAX;
 
 /// The decoders of untrusted input, for the fuzzer (`sim/decoders`).
@@ -69,7 +72,7 @@ pub mod internals {
     pub use crate::lifecycle::parse as parse_lifecycle;
     pub use crate::multipart::parse as parse_parts;
     pub use crate::payload::Payload;
-    pub use crate::policy::{AccessRequest, Policy};
+    pub use crate::policy::{AccessRequest, NamedVersion, Policy};
     pub use crate::read::resolve_range;
     pub use crate::request::{Request, decode, encode_path, header};
     pub use crate::route::{check_headers, route};

@@ -1,24 +1,23 @@
-//! Listings of objects, versions, uploads and buckets.
+//! Listings of objects, versions and uploads.
 
 use crate::context::{RequestContext, Target};
 use crate::details::{is_metadata, storage_class};
-use crate::error::{ErrorCode, Result, access_denied};
+use crate::error::{ErrorCode, Result};
 use crate::request::{Request, encode, encode_path};
 use crate::response::Response;
 use crate::time::Iso;
 use crate::xml::{XmlWriter, is_forbidden, replace_forbidden};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use s3_protocol::{
-    BUCKETS_MAX, Bucket, DetailedPage, Details, Entry, Error, ListDetail, ListPage, ListQuery, ListScope,
-    Object, Op, PAGE_MAX,
+    DetailedPage, Details, Entry, Error, ListDetail, ListPage, ListQuery, ListScope, Object, Op, PAGE_MAX,
 };
 
 /// A continuation token holds the name after which the next page begins.
-fn encode_token(after: &str) -> String {
+pub(crate) fn encode_token(after: &str) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(after)
 }
 
-fn decode_token(request: &Request) -> Result<Option<String>> {
+pub(crate) fn decode_token(request: &Request) -> Result<Option<String>> {
     let token = request.parameter_or_empty("continuation-token");
     if token.is_empty() {
         return Ok(None);
@@ -46,7 +45,8 @@ fn withhold_details(ctx: &RequestContext, listed: &mut DetailedPage, scope: List
     let mut begin_reply = ctx.begin_reply.clone();
     for (entry, details) in listed.page.entries.iter().zip(&mut listed.details) {
         // Conditions on tags and the ACL refer to the object.
-        begin_reply.object = Some(Object { details: details.clone(), ..Object::default() });
+        begin_reply.object =
+            Some(Object { entry: entry.clone(), details: details.clone(), ..Object::default() });
         let version = if scope == ListScope::Objects { None } else { Some(entry.version) };
         let target = Target { begin_reply: &begin_reply, key: &entry.key, version };
 
@@ -327,53 +327,5 @@ pub(crate) async fn uploads(ctx: &RequestContext) -> Result<Response> {
         xml.close("Upload");
     }
     listing.write_common_prefixes(&mut xml);
-    Ok(Response::xml(xml))
-}
-
-/// Fetches pages of the user's buckets until there are more than `limit`, or none is left.
-async fn fetch_buckets(ctx: &RequestContext, user: &str, limit: usize) -> Result<Vec<Bucket>> {
-    let prefix = ctx.request.parameter_or_empty("prefix");
-    let mut after = decode_token(&ctx.request)?.unwrap_or_default();
-
-    let mut buckets = Vec::new();
-    while buckets.len() <= limit {
-        let op =
-            Op::Buckets { owner: Some(user.to_owned()), prefix: prefix.to_owned(), after, limit: PAGE_MAX };
-        let page: Vec<Bucket> = ctx.call(op).await?;
-        let Some(last) = page.last() else { break };
-
-        after = last.name.clone();
-        buckets.extend(page);
-    }
-    Ok(buckets)
-}
-
-/// Lists the buckets that the sender owns.
-pub(crate) async fn buckets(ctx: &RequestContext) -> Result<Response> {
-    let user = ctx.user().ok_or_else(access_denied)?;
-    let limit = ctx.request.parse_parameter("max-buckets")?.unwrap_or(BUCKETS_MAX);
-    if !(1..=BUCKETS_MAX).contains(&limit) {
-        return Err(ErrorCode::InvalidArgument.error("max-buckets has to be from 1 to 10,000"));
-    }
-
-    let mut buckets = fetch_buckets(ctx, user, limit).await?;
-    let is_truncated = buckets.len() > limit;
-    buckets.truncate(limit);
-
-    let mut xml = XmlWriter::new("ListAllMyBucketsResult");
-    xml.user("Owner", user);
-    xml.open("Buckets");
-    for bucket in &buckets {
-        xml.open("Bucket");
-        xml.element("Name", &bucket.name);
-        xml.element("CreationDate", Iso(bucket.created_ms));
-        xml.close("Bucket");
-    }
-    xml.close("Buckets");
-
-    if is_truncated && let Some(last) = buckets.last() {
-        xml.element("ContinuationToken", encode_token(&last.name));
-    }
-    xml.optional("Prefix", ctx.request.parameter("prefix"));
     Ok(Response::xml(xml))
 }

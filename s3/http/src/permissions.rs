@@ -6,13 +6,13 @@ use crate::context::{RequestContext, Target};
 use crate::encryption::header_of_upload;
 use crate::error::{Result, access_denied};
 use crate::lock::{hold_name, mode_name};
-use crate::policy::{AccessRequest, ConditionKey, Effect, Policy};
+use crate::policy::{AccessRequest, ConditionKey, Effect, NamedVersion, Policy};
 use crate::request::decode;
 use crate::route::Operation;
 use crate::signature::ALGORITHM;
 use crate::time::Iso;
 use s3_protocol::{ACL, BeginReply, DAY_MS, ENCRYPTION, POLICY, Tag};
-use std::borrow::Cow;
+use std::net::IpAddr;
 use std::rc::Rc;
 
 /// A bucket's documents are named after their subresources.
@@ -28,14 +28,17 @@ pub(crate) fn is_block_enabled(begin_reply: &BeginReply, setting: &str) -> bool 
     begin_reply.document(PUBLIC_ACCESS_BLOCK).is_some_and(|text| text.contains(&format!("<{setting}>true<")))
 }
 
-/// Whether a bucket's policy or its own ACL lets anonymous clients do something, and its public access block does not prevent that.
+/// Whether some client without a key may get something from a bucket: by its policy, even if only from certain addresses, or
+/// because ACLs are in force, by which any of its objects may be public.
 pub fn is_public(begin_reply: &BeginReply) -> bool {
-    if acl::is_listable(begin_reply) {
-        return true;
-    }
+    acl::are_in_force(begin_reply)
+        || policy_in_force(begin_reply).is_some_and(|policy| policy.admits_anonymous())
+}
 
-    let Some(Ok(policy)) = begin_reply.document(POLICY).map(Policy::parse) else { return false };
-    policy.is_public() && !is_restricted(&policy, begin_reply)
+/// The bucket's policy, if it can allow anything.
+fn policy_in_force(begin_reply: &BeginReply) -> Option<Policy> {
+    let policy = Policy::parse(begin_reply.document(POLICY)?).ok()?;
+    if is_restricted(&policy, begin_reply) { None } else { Some(policy) }
 }
 
 /// Whether the public access block keeps a policy from allowing anything.
@@ -43,17 +46,9 @@ fn is_restricted(policy: &Policy, begin_reply: &BeginReply) -> bool {
     is_block_enabled(begin_reply, "RestrictPublicBuckets") && policy.is_public()
 }
 
-/// Some actions have another name when they are on a specific version, such as `GetObjectVersion`.
-fn action_name<'a>(action: &'a str, target: Target<'_>) -> Cow<'a, str> {
-    let has_versioned_name = matches!(action, "GetObject" | "DeleteObject")
-        || action.ends_with("ObjectTagging")
-        || action.ends_with("ObjectAcl");
-
-    if target.version.is_some() && has_versioned_name {
-        Cow::Owned(action.replace("Object", "ObjectVersion"))
-    } else {
-        Cow::Borrowed(action)
-    }
+/// Whether a bucket's policy names this user in an `Allow` that is in force.
+pub(crate) fn is_granted_to(begin_reply: &BeginReply, user: &str) -> bool {
+    policy_in_force(begin_reply).is_some_and(|policy| policy.grants_by_name(user))
 }
 
 /// `BUCKET` or `BUCKET/KEY`.
@@ -117,7 +112,36 @@ impl RequestContext {
     /// The result of parsing the bucket's policy, if it has one.
     pub fn policy(&self, begin_reply: &BeginReply) -> Option<Rc<Result<Policy>>> {
         let text = begin_reply.document(POLICY)?;
-        Some(self.endpoint.policies.get_or_insert_with(text, Policy::parse))
+        let parsed = self.endpoint.policies.get_or_insert_with(text, Policy::parse);
+
+        if let (Ok(policy), Some(bucket)) = (&*parsed, &begin_reply.bucket) {
+            self.note_policy(&bucket.name, policy);
+        }
+        Some(parsed)
+    }
+
+    /// Behind a proxy that this gateway does not know of, a policy would take all clients for that proxy.
+    pub fn note_policy(&self, bucket: &str, policy: &Policy) {
+        if self.endpoint.config.trusted_proxies.is_none() && policy.tests_source_ip() {
+            self.endpoint.source_ip_buckets.note(bucket);
+        }
+    }
+
+    /// The address of the client, which may be behind trusted proxies.
+    pub fn client_address(&self) -> Option<IpAddr> {
+        match &self.endpoint.config.trusted_proxies {
+            Some(proxies) => proxies.client(self.link.peer, &self.request),
+            None => Some(self.link.peer),
+        }
+    }
+
+    fn is_secure_transport(&self) -> bool {
+        let config = &self.endpoint.config;
+        let forwarded = config
+            .trusted_proxies
+            .as_ref()
+            .and_then(|proxies| proxies.is_secure(self.link.peer, &self.request));
+        forwarded.unwrap_or(config.tls.is_some())
     }
 
     /// Fails unless the sender may perform the action on the request's own bucket or object.
@@ -132,7 +156,8 @@ impl RequestContext {
         let bucket = target.begin_reply.bucket.as_ref().map_or(&self.request.bucket, |bucket| &bucket.name);
         policy.evaluate(&AccessRequest {
             user: self.user(),
-            action: &action_name(action, target),
+            action,
+            version: target.named_version(),
             resource: &resource_name(bucket, action, target.key),
             values_of: &|key| self.condition_values(key, action, target),
         })
@@ -176,6 +201,7 @@ impl RequestContext {
         let request = AccessRequest {
             user: None,
             action,
+            version: NamedVersion::None,
             resource: &resource_name(&self.request.bucket, action, &self.request.key),
             values_of: &|_| Vec::new(),
         };
@@ -196,8 +222,8 @@ impl RequestContext {
         };
 
         let value = match key {
-            ConditionKey::SourceIp => Some(self.link.peer.to_string()),
-            ConditionKey::SecureTransport => Some(self.endpoint.config.tls.is_some().to_string()),
+            ConditionKey::SourceIp => self.client_address().map(|address| address.to_string()),
+            ConditionKey::SecureTransport => Some(self.is_secure_transport().to_string()),
             ConditionKey::Time => Some((target.begin_reply.now_ms / 1000).to_string()),
             ConditionKey::User => self.user().map(str::to_owned),
             ConditionKey::UserArn => self.user().map(|user| format!("arn:aws:iam:::user/{user}")),

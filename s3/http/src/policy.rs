@@ -1,14 +1,17 @@
 //! The policies of buckets and of temporary keys. A policy with anything that is not understood is refused when it is put.
 
+mod action;
 mod condition;
 mod pattern;
 mod validation;
 
+pub use action::NamedVersion;
 pub use condition::ConditionKey;
 
 use crate::error::{ErrorCode, Result, S3Error};
+use action::ActionNames;
 use condition::Condition;
-use pattern::{USER_VARIABLE, substitute_user, wildcard_match};
+use pattern::{Pattern, USER_VARIABLE, has_unknown_variable, wildcard_match};
 use serde_json::{Map, Value};
 
 const ARN: &str = "arn:aws:s3:::";
@@ -30,6 +33,7 @@ pub struct AccessRequest<'a> {
     pub user: Option<&'a str>,
     /// The action's name, without `s3:`.
     pub action: &'a str,
+    pub version: NamedVersion,
     /// `BUCKET` or `BUCKET/KEY`.
     pub resource: &'a str,
     /// Returns the request's values for a condition key.
@@ -98,7 +102,7 @@ fn check_keys(value: &Value, known: &[&str]) -> Result<()> {
 
 fn parse_string(value: &Value) -> Result<String> {
     match value {
-        Value::String(text) if text.replace(USER_VARIABLE, "").contains("${") => {
+        Value::String(text) if has_unknown_variable(text) => {
             Err(malformed(format_args!("{text} has another variable than {USER_VARIABLE}")))
         }
         Value::String(text) => Ok(text.clone()),
@@ -249,16 +253,25 @@ impl Statement {
         Ok(Self { effect, users, actions, resources, conditions })
     }
 
-    /// Whether the statement names this user and this action, which has to be in lower case.
-    fn covers(&self, user: Option<&str>, action: &str) -> bool {
+    /// Whether the actions that it lists are denied, or left out of an `Allow`.
+    fn forbids_its_actions(&self) -> bool {
+        match self.effect {
+            Effect::Allow => self.actions.is_negated,
+            Effect::Deny => !self.actions.is_negated,
+        }
+    }
+
+    /// Whether the statement names this user and this action.
+    fn covers(&self, user: Option<&str>, action: &ActionNames) -> bool {
+        let names = if self.forbids_its_actions() { &action.forbidding } else { &action.permitting };
+
         self.users.matches(|principal| principal == "*" || Some(principal) == user)
-            && self.actions.matches(|pattern| wildcard_match(pattern, action))
+            && self.actions.matches(|pattern| names.iter().any(|name| wildcard_match(pattern, name)))
     }
 
     fn covers_resource(&self, request: &AccessRequest<'_>) -> bool {
         self.resources.matches(|pattern| {
-            substitute_user(pattern, request.user)
-                .is_some_and(|pattern| wildcard_match(&pattern, request.resource))
+            Pattern::new(pattern, request.user).is_some_and(|pattern| pattern.matches(request.resource))
         })
     }
 }
@@ -298,7 +311,7 @@ impl Policy {
 
     /// Returns `None` if no statement applies. A `Deny` overrides every `Allow`.
     pub fn evaluate(&self, request: &AccessRequest<'_>) -> Option<Effect> {
-        let action = request.action.to_ascii_lowercase();
+        let action = ActionNames::of(request.action, request.version);
 
         let mut decision = None;
         for statement in &self.statements {
@@ -319,14 +332,32 @@ impl Policy {
 
     /// Whether there is any object or version on which the user might be allowed this.
     pub(crate) fn could_allow(&self, user: Option<&str>, action: &str) -> bool {
-        let on_object = action.to_ascii_lowercase();
-        let on_version = action.replace("Object", "ObjectVersion").to_ascii_lowercase();
+        let on_object = ActionNames::of(action, NamedVersion::None);
+        let on_version = ActionNames::of(action, NamedVersion::Other);
 
         self.allow_statements()
             .any(|statement| statement.covers(user, &on_object) || statement.covers(user, &on_version))
     }
 
-    /// Whether the policy allows something to everybody.
+    /// Whether a client without a key may be allowed something, from whichever address.
+    pub(crate) fn admits_anonymous(&self) -> bool {
+        self.allow_statements().any(|statement| {
+            statement.users.matches(|user| user == "*")
+                && !statement.conditions.iter().any(Condition::needs_signature)
+        })
+    }
+
+    /// Whether an `Allow` names this user, and not just everybody.
+    pub(crate) fn grants_by_name(&self, user: &str) -> bool {
+        self.allow_statements().any(|statement| statement.users.matches(|principal| principal == user))
+    }
+
+    pub(crate) fn tests_source_ip(&self) -> bool {
+        let mut conditions = self.statements.iter().flat_map(|statement| &statement.conditions);
+        conditions.any(|condition| condition.key == ConditionKey::SourceIp)
+    }
+
+    /// Whether the policy is public as AWS defines it for the public access block. One that is limited to a network is not.
     pub fn is_public(&self) -> bool {
         self.allow_statements().any(|statement| {
             statement.users.matches(|user| user == "*")
@@ -369,7 +400,8 @@ mod tests {
             (Some("bob"), "PutObject", "b/bob/x.key", None),
             (None, "GetObject", "b/all1", None),
         ] {
-            let request = AccessRequest { user, action, resource, values_of: &|_| vec![] };
+            let request =
+                AccessRequest { user, action, version: NamedVersion::None, resource, values_of: &|_| vec![] };
             assert_eq!(policy.evaluate(&request), verdict, "{user:?} {resource}");
         }
 
@@ -398,7 +430,13 @@ mod tests {
             ("'Null': {'s3:if-none-match': 'true'}", "", true),
         ] {
             let values_of = &|_: &ConditionKey| found.split_whitespace().map(str::to_owned).collect();
-            let request = AccessRequest { user: None, action: "A", resource: "b", values_of };
+            let request = AccessRequest {
+                user: None,
+                action: "A",
+                version: NamedVersion::None,
+                resource: "b",
+                values_of,
+            };
             let verdict = conditional(condition).unwrap().evaluate(&request);
             assert_eq!(verdict.is_some(), holds, "{condition} of {found}");
         }

@@ -59,7 +59,7 @@ operations! {
         PutObject: PUT "" "PutObject",
         CopyObject: PUT "" "PutObject",
         DeleteObject: DELETE "" "DeleteObject",
-        GetObjectAttributes: GET "attributes" "GetObject",
+        GetObjectAttributes: GET "attributes" "GetObjectAttributes",
         CreateMultipartUpload: POST "uploads" "PutObject",
         UploadPart: PUT "uploadId" "PutObject",
         UploadPartCopy: PUT "uploadId" "PutObject",
@@ -118,6 +118,7 @@ operations! {
         GetBucketAccelerateConfiguration: GET "accelerate" "GetAccelerateConfiguration",
         GetBucketLogging: GET "logging" "GetBucketLogging",
         GetBucketNotificationConfiguration: GET "notification" "GetBucketNotification",
+        PutBucketNotificationConfiguration: PUT "notification" "PutBucketNotification",
         GetBucketRequestPayment: GET "requestPayment" "GetBucketRequestPayment",
         GetBucketWebsite: GET "website" "GetBucketWebsite",
         GetBucketReplication: GET "replication" "GetReplicationConfiguration",
@@ -169,7 +170,7 @@ const HEADERS: &[&str] = &[
     // These ask for nothing that could be missed.
     "user-agent", "api-version", "te", "cf-id", "request-payer", "optional-object-attributes", "bucket-object-lock-token",
     "object-annotation-directive",
-    "confirm-remove-self-bucket-access",
+    "confirm-remove-self-bucket-access", "skip-destination-validation",
 ];
 
 /// Whether a parameter of this name chooses an operation.

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use s3_http::internals::{
-    AccessRequest, Authorization, ChunkDecoder, Digests, Element, FormDecoder, MemoCache, OBJECT_TAGS_MAX,
-    Payload, Policy, Request, SessionToken, SignatureChain, XmlWriter, check_form_policy, check_headers,
-    decode, encode_path, header, http_time, parse_cors, parse_delete, parse_http, parse_iso, parse_lifecycle,
-    parse_parts, resolve_range, route, signing_key, tags_from_header, tags_from_xml,
+    AccessRequest, Authorization, ChunkDecoder, Digests, Element, FormDecoder, MemoCache, NamedVersion,
+    OBJECT_TAGS_MAX, Payload, Policy, Request, SessionToken, SignatureChain, XmlWriter, check_form_policy,
+    check_headers, decode, encode_path, header, http_time, parse_cors, parse_delete, parse_http, parse_iso,
+    parse_lifecycle, parse_parts, resolve_range, route, signing_key, tags_from_header, tags_from_xml,
 };
 
 /// Takes one input. Its first byte chooses the decoder, and its second how the rest is cut into pieces.
@@ -37,7 +37,14 @@ fn bucket_policy(text: &str) {
     let Ok(policy) = Policy::parse(text).or_else(|_| Policy::parse_session(text)) else { return };
 
     let values_of = &|_: &_| vec!["10.0.0.1".to_owned(), "1".to_owned()];
-    policy.evaluate(&AccessRequest { user: Some("u"), action: "GetObject", resource: "b/k", values_of });
+    let version = NamedVersion::Current;
+    policy.evaluate(&AccessRequest {
+        user: Some("u"),
+        action: "GetObject",
+        version,
+        resource: "b/k",
+        values_of,
+    });
     policy.is_public();
     let _ = policy.validate("b");
 }

@@ -53,7 +53,7 @@ A user owns the buckets that it creates, and reaches others only by `drystone s3
     Rm(WithConsent<access_keys::Remove>),
 }
 
-fn read_secret(global: &Global, file: Option<&Path>) -> Result<String, Error> {
+pub(in crate::cmd) fn read_secret(global: &Global, file: Option<&Path>) -> Result<String, Error> {
     let file = file.filter(|file| *file != Path::new("-"));
     let failed = at("read the secret from", file.unwrap_or(Path::new("standard input")));
 

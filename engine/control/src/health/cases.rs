@@ -230,6 +230,10 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
             add_volume(world, "s3/main", json!({}));
             add_service(world, 1, json!({"details": {"clock_waits": {"2": "the clock is ahead"}}}));
         }
+        S3ProxyUndeclared => {
+            add_volume(world, "s3/main", json!({}));
+            add_service(world, 1, json!({"details": {"source_ip_buckets": {"2": "intranet"}}}));
+        }
         ServiceAddressRefused => {
             world.patch(files::ADDRESS, json!("10.0.0.9/24"));
             add_service(world, 1, json!({"address_failure": "it is not root"}));

@@ -1,7 +1,7 @@
 //! The conditions of a policy's statements: their keys and operators.
 
-use super::pattern::{substitute_user, wildcard_match};
-use super::{AccessRequest, malformed, parse_strings, principal_user};
+use super::pattern::{Pattern, wildcard_match};
+use super::{AccessRequest, NamedVersion, malformed, parse_strings, principal_user};
 use crate::error::Result;
 use crate::time::parse_iso;
 use ipnet::IpNet;
@@ -279,9 +279,36 @@ impl Condition {
     }
 
     fn accepts(&self, actual: &str, user: Option<&str>) -> bool {
-        let mut expected_values = self.values.iter().filter_map(|value| substitute_user(value, user));
-        let matches = expected_values.any(|expected| self.operator.apply(actual, &expected) == Some(true));
+        let mut expected_values = self.values.iter().filter_map(|value| Pattern::new(value, user));
+        let matches = expected_values.any(|expected| match self.operator {
+            Operator::Like => expected.matches(actual),
+            operator => operator.apply(actual, &expected.into_text()) == Some(true),
+        });
         matches != self.is_negated
+    }
+
+    /// Whether it holds for a request that has no value for its key.
+    pub fn holds_without_value(&self) -> bool {
+        let version = NamedVersion::None;
+        self.holds(&AccessRequest {
+            user: None,
+            action: "",
+            version,
+            resource: "",
+            values_of: &|_| Vec::new(),
+        })
+    }
+
+    /// Whether it fails for every anonymous request.
+    pub fn needs_signature(&self) -> bool {
+        let is_of_signer = matches!(
+            self.key,
+            ConditionKey::User
+                | ConditionKey::UserArn
+                | ConditionKey::SignatureVersion
+                | ConditionKey::AuthType
+        );
+        is_of_signer && !self.holds_without_value()
     }
 
     /// Whether the condition holds only for certain users or networks.

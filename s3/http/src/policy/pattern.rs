@@ -1,49 +1,113 @@
-//! The wildcards and the variable in the patterns of a policy.
+//! The wildcards, the variable and the escapes in the patterns of a policy.
 
-use std::borrow::Cow;
+use std::str::Chars;
 
 pub(super) const USER_VARIABLE: &str = "${aws:username}";
+/// IAM's escapes, each with the text that it stands for.
+const ESCAPES: [(&str, &str); 3] = [("${*}", "*"), ("${?}", "?"), ("${$}", "$")];
 
-/// Matches a text against a pattern in which `*` is any text, and `?` any character.
-pub(super) fn wildcard_match(pattern: &str, text: &str) -> bool {
-    let mut pattern = pattern.chars();
-    let mut text = text.chars();
-    // The pattern after the last star, and the text that this star has not consumed.
-    let mut backtrack = None;
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Symbol {
+    /// `*`
+    AnyText,
+    /// `?`
+    AnyCharacter,
+    Literal(char),
+}
 
-    loop {
-        let expected = pattern.next();
-        if expected == Some('*') {
-            backtrack = Some((pattern.clone(), text.clone()));
-            continue;
+/// A pattern for one user. What its variables and escapes stand for is never a wildcard.
+#[derive(Clone)]
+pub(super) struct Pattern<'a> {
+    rest: &'a str,
+    /// What remains of the variable or escape before `rest`.
+    inserted: Chars<'a>,
+    user: &'a str,
+}
+
+/// If the text begins with the variable or an escape, returns what that stands for, and the text after it.
+fn split_variable<'a>(text: &'a str, user: &'a str) -> Option<(&'a str, &'a str)> {
+    if !text.starts_with('$') {
+        return None;
+    }
+
+    let mut known = ESCAPES.into_iter().chain([(USER_VARIABLE, user)]);
+    known.find_map(|(name, value)| Some((value, text.strip_prefix(name)?)))
+}
+
+pub(super) fn has_unknown_variable(text: &str) -> bool {
+    text.match_indices("${").any(|(start, _)| split_variable(&text[start..], "").is_none())
+}
+
+impl<'a> Pattern<'a> {
+    /// Returns `None` if the pattern needs a name, and the user is anonymous.
+    pub fn new(text: &'a str, user: Option<&'a str>) -> Option<Self> {
+        if user.is_none() && text.contains(USER_VARIABLE) {
+            return None;
+        }
+        Some(Self { rest: text, inserted: "".chars(), user: user.unwrap_or_default() })
+    }
+
+    fn next_symbol(&mut self) -> Option<Symbol> {
+        loop {
+            if let Some(inserted) = self.inserted.next() {
+                return Some(Symbol::Literal(inserted));
+            }
+            let Some((value, rest)) = split_variable(self.rest, self.user) else { break };
+            self.inserted = value.chars();
+            self.rest = rest;
         }
 
-        match (expected, text.next()) {
-            (None, None) => return true,
-            (Some(expected), Some(actual)) if expected == actual || expected == '?' => {}
-            _ => {
-                // After a mismatch the last star consumes one more character.
-                let Some((after_star, unconsumed)) = &mut backtrack else { return false };
-                if unconsumed.next().is_none() {
-                    return false;
+        let mut characters = self.rest.chars();
+        let first = characters.next()?;
+        self.rest = characters.as_str();
+        Some(match first {
+            '*' => Symbol::AnyText,
+            '?' => Symbol::AnyCharacter,
+            literal => Symbol::Literal(literal),
+        })
+    }
+
+    /// The text for an operator that knows no wildcards.
+    pub fn into_text(mut self) -> String {
+        let characters = std::iter::from_fn(|| self.next_symbol()).map(|symbol| match symbol {
+            Symbol::AnyText => '*',
+            Symbol::AnyCharacter => '?',
+            Symbol::Literal(literal) => literal,
+        });
+        characters.collect()
+    }
+
+    pub fn matches(mut self, text: &str) -> bool {
+        let mut text = text.chars();
+        // The pattern after the last star, and the text that this star has not consumed.
+        let mut backtrack = None;
+
+        loop {
+            let expected = self.next_symbol();
+            if expected == Some(Symbol::AnyText) {
+                backtrack = Some((self.clone(), text.clone()));
+                continue;
+            }
+
+            match (expected, text.next()) {
+                (None, None) => return true,
+                (Some(Symbol::AnyCharacter), Some(_)) => {}
+                (Some(Symbol::Literal(expected)), Some(actual)) if expected == actual => {}
+                _ => {
+                    // After a mismatch the last star consumes one more character.
+                    let Some((after_star, unconsumed)) = &mut backtrack else { return false };
+                    if unconsumed.next().is_none() {
+                        return false;
+                    }
+                    self = after_star.clone();
+                    text = unconsumed.clone();
                 }
-                pattern = after_star.clone();
-                text = unconsumed.clone();
             }
         }
     }
 }
 
-/// Puts the user's name into a pattern. Returns `None` if the pattern needs a name, and the user is anonymous or has a name
-/// that would act as a wildcard.
-pub(super) fn substitute_user<'a>(pattern: &'a str, user: Option<&str>) -> Option<Cow<'a, str>> {
-    if !pattern.contains(USER_VARIABLE) {
-        return Some(Cow::Borrowed(pattern));
-    }
-
-    let user = user?;
-    if user.contains(['*', '?']) {
-        return None;
-    }
-    Some(Cow::Owned(pattern.replace(USER_VARIABLE, user)))
+/// Matches a text against a pattern that depends on no user.
+pub(super) fn wildcard_match(pattern: &str, text: &str) -> bool {
+    Pattern::new(pattern, None).is_some_and(|pattern| pattern.matches(text))
 }

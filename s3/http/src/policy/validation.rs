@@ -3,9 +3,10 @@
 //! They are refused when a policy is put, and not when it is read, so stored policies go on working. A mistake that only allows
 //! less than was meant is accepted, since its author notices it at once.
 
+use super::action::versioned_name;
 use super::condition::{Condition, ConditionKey};
 use super::pattern::wildcard_match;
-use super::{ARN, AccessRequest, Effect, Policy, Statement, malformed};
+use super::{ARN, Effect, Policy, Statement, malformed};
 use crate::error::Result;
 
 /// AWS's actions on objects, including those that are not implemented here.
@@ -70,7 +71,9 @@ impl Action {
         match key {
             ConditionKey::Parameter(_) => name.starts_with("list"),
             ConditionKey::CopySource => self.is_on_object && !name.starts_with("delete"),
-            ConditionKey::Version => name.contains("objectversion") || is_lock,
+            ConditionKey::Version => {
+                name.contains("objectversion") || versioned_name(name).is_some() || is_lock
+            }
             ConditionKey::ExistingTag(_) => {
                 self.is_on_object && !matches!(name, "putobject" | "deleteobject" | "deleteobjectversion")
             }
@@ -93,9 +96,7 @@ impl Action {
 
 impl Condition {
     fn can_hold_for(&self, action: &Action) -> bool {
-        let without_value =
-            AccessRequest { user: None, action: "", resource: "", values_of: &|_| Vec::new() };
-        action.supports(&self.key) || self.holds(&without_value)
+        action.supports(&self.key) || self.holds_without_value()
     }
 }
 
@@ -115,11 +116,7 @@ impl Statement {
             return Err(malformed("a Deny names no principal"));
         }
 
-        let forbids_its_actions = match self.effect {
-            Effect::Allow => self.actions.is_negated,
-            Effect::Deny => !self.actions.is_negated,
-        };
-        if forbids_its_actions {
+        if self.forbids_its_actions() {
             for pattern in &self.actions.patterns {
                 self.validate_action(pattern, known)?;
             }
@@ -201,7 +198,7 @@ mod tests {
             ("'s3:DeleteBucket'", "b/*", ""),
             ("'s3:DeleteObject'", "b/*", "'StringEquals': {'s3:ExistingObjectTag/keep': 'yes'}"),
             ("'s3:DeleteObject'", "b/*", "'StringLike': {'s3:prefix': 'keep/*'}"),
-            ("'s3:DeleteObject'", "b/*", "'Null': {'s3:VersionId': false}"),
+            ("'s3:PutObject'", "b/*", "'Null': {'s3:VersionId': false}"),
         ] {
             let action = format!("'Action': {action}");
             assert!(
@@ -218,6 +215,7 @@ mod tests {
         for (action, resource, condition) in [
             ("s3:*", "b", "'Bool': {'aws:SecureTransport': false}"),
             ("s3:Delete*", "b/*", ""),
+            ("s3:DeleteObject", "b/*", "'Null': {'s3:VersionId': false}"),
             ("s3:PutBucketWebsite", "b", ""),
             ("s3:GetObject", "b/*", "'StringEquals': {'s3:ExistingObjectTag/secret': 'yes'}"),
             ("s3:DeleteObject", "b/*", "'StringNotEquals': {'s3:ExistingObjectTag/keep': 'no'}"),

@@ -27,6 +27,14 @@ fn health_paths_and_the_settings_of_absent_features_answer() {
     }
     assert_eq!(s3.put("/box?logging").body("<BucketLoggingStatus/>").code(), "NotImplemented");
 
+    s3.put("/box?notification").body("<NotificationConfiguration/>").ok();
+    let queue = "<NotificationConfiguration><QueueConfiguration/></NotificationConfiguration>";
+    assert_eq!(s3.put("/box?notification").body(queue).code(), "NotImplemented");
+
+    let page = anybody.get("/").with("accept", "text/html,*/*").send();
+    assert!(page.status == 403 && page.text().contains("drystone console"), "{page:?}");
+    assert_eq!(s3.get("/minio/health/live").ok().header("x-content-type-options"), "nosniff");
+
     let tags = "<CreateBucketConfiguration><Tags><Tag><Key>a</Key><Value>b</Value></Tag></Tags></CreateBucketConfiguration>";
     s3.put("/tagged").body(tags).ok();
     assert_eq!(s3.get("/tagged?tagging").ok().all("Value"), ["b"]);

@@ -12,4 +12,5 @@ mod habits;
 mod http;
 mod http_bad_input;
 mod on_demand;
+mod policies;
 mod temporary_keys;

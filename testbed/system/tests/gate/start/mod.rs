@@ -6,3 +6,4 @@ mod mounts;
 mod next_steps;
 mod pages;
 mod rig;
+mod variables;
