@@ -2,4 +2,5 @@
 
 mod connections;
 mod http;
+mod policies;
 mod suite;
