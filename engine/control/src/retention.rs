@@ -175,7 +175,7 @@ fn next_scheduled_step(
     for (&seconds, &keep) in options.schedule.iter().rev().filter(|_| options.trashed.is_none()) {
         let rule = Rule { image, period: Period { seconds, at_s: options.at_s.unwrap_or(0) }, keep };
         let steps: [&dyn Fn() -> NextStep; 2] =
-            [&|| rule.prune(view, mirror, readers, time), &|| rule.add(view, mirror, time, pending)];
+            [&|| rule.prune(view, mirror, readers, time), &|| rule.add(view, mirror, readers, time, pending)];
 
         for step in steps {
             match step() {
@@ -207,19 +207,57 @@ impl Rule {
         let mut wait_ms = u64::MAX;
         for surplus in self.snapshots(view).filter(|snapshot| !snapshot.protected).skip(self.keep as usize) {
             // A date that jumps makes further snapshots. They must not push out those whose periods have not really passed.
-            let end_ms = self.period.begin_after_ms(surplus.created_ms, self.keep);
-            let left_ms = end_ms.saturating_sub(surplus.created_ms).saturating_sub(age_ms(surplus, time));
+            let left_ms = self.time_left_ms(surplus, time);
 
             wait_ms = wait_ms.min(left_ms);
             if left_ms == 0 && !readers.may_be_read(mirror, surplus) {
                 oldest = Some(surplus);
             }
         }
-        oldest.map_or(NextStep::After(wait_ms), |surplus| remove(mirror, surplus, self.keep).into())
+
+        let Some(surplus) = oldest else { return NextStep::After(wait_ms) };
+        remove(mirror, surplus, &format!("its schedule keeps the newest {}", self.keep)).into()
+    }
+
+    /// The running time until a snapshot is as many periods old as the rule keeps.
+    fn time_left_ms(&self, snapshot: &Snapshot, time: ClusterTime) -> u64 {
+        let end_ms = self.period.begin_after_ms(snapshot.created_ms, self.keep);
+        end_ms.saturating_sub(snapshot.created_ms).saturating_sub(age_ms(snapshot, time))
+    }
+
+    /// The step of a rule that a quota keeps from adding snapshots. They expire as if it had gone on, or deleting would never free space.
+    ///
+    /// The last one is replaced, so that one is always left. Doing that for all would let a volume's database, which may pass the quota,
+    /// do so once for each.
+    fn expire(
+        &self,
+        view: &View,
+        mirror: &Mirror,
+        readers: &SnapshotReaders,
+        time: ClusterTime,
+    ) -> Option<CleanupTxn> {
+        let unprotected = || self.snapshots(view).filter(|snapshot| !snapshot.protected);
+        let oldest = unprotected().last()?;
+        if self.time_left_ms(oldest, time) > 0 || readers.may_be_read(mirror, oldest) {
+            return None;
+        }
+
+        let removal = remove(mirror, oldest, "it has expired while a quota pauses its schedule")?;
+        if unprotected().nth(1).is_some() {
+            return Some(removal);
+        }
+        take(view, mirror, self.image, self.period, time, Some(removal.request))
     }
 
     /// Takes the snapshot of the present period.
-    fn add(&self, view: &View, mirror: &Mirror, time: ClusterTime, pending: u64) -> NextStep {
+    fn add(
+        &self,
+        view: &View,
+        mirror: &Mirror,
+        readers: &SnapshotReaders,
+        time: ClusterTime,
+        pending: u64,
+    ) -> NextStep {
         // A snapshot that is much older than a period was taken while the date was ahead, and does not stand for this period.
         let recent_ms = self.period.seconds.saturating_mul(RECENT_MS_PER_S);
         let begin_ms = self.period.begin_ms(time.date_ms);
@@ -229,10 +267,16 @@ impl Rule {
             let next_period_ms = self.period.begin_after_ms(time.date_ms, 1).saturating_sub(time.date_ms);
             return NextStep::After(next_period_ms.min(recent_ms - age_ms(taken, time)));
         }
-        if !mirror.accounts.admits_scheduled_snapshot(view, self.image, pending) {
-            return NextStep::After(0);
+
+        let is_admitted_beside =
+            |pending| mirror.accounts.admits_scheduled_snapshot(view, self.image, pending);
+        if is_admitted_beside(pending) {
+            take(view, mirror, self.image, self.period, time, None).into()
+        } else if is_admitted_beside(0) {
+            NextStep::After(0)
+        } else {
+            self.expire(view, mirror, readers, time).into()
         }
-        take(view, mirror, self.image, self.period, time).into()
     }
 }
 
@@ -241,7 +285,7 @@ fn age_ms(snapshot: &Snapshot, time: ClusterTime) -> u64 {
     time.running_ms.saturating_sub(snapshot.running_ms.unwrap_or(snapshot.created_ms))
 }
 
-fn remove(mirror: &Mirror, snapshot: &Snapshot, keep: u32) -> Option<CleanupTxn> {
+fn remove(mirror: &Mirror, snapshot: &Snapshot, reason: &str) -> Option<CleanupTxn> {
     let image = snapshot.image;
     let layer = snapshot.lineage.layer;
     let keys = Keys::of(mirror, &snapshots::reads(image, layer));
@@ -249,16 +293,18 @@ fn remove(mirror: &Mirror, snapshot: &Snapshot, keep: u32) -> Option<CleanupTxn>
     let image = keys.get::<Image>(&key::image(image)).ok()??.name;
     let name = &snapshot.name;
     let taken = date(snapshot.created_ms);
-    let expiry = format!("removed snapshot {image}@{name} of {taken}: its schedule keeps the newest {keep}");
+    let expiry = format!("removed snapshot {image}@{name} of {taken}: {reason}");
     Some(CleanupTxn { request, report: Some(expiry) })
 }
 
+/// The next step towards a new snapshot. `removal` is done in the same transaction as its creation.
 fn take(
     view: &View,
     mirror: &Mirror,
     image: ImageId,
     period: Period,
     time: ClusterTime,
+    removal: Option<MetaRequest>,
 ) -> Option<CleanupTxn> {
     let mut name = period.name(time.date_ms);
     if mirror.get(&layers::snapshot_name_key(image, &name)).is_some() {
@@ -275,7 +321,13 @@ fn take(
 
     let keys = Keys::of(mirror, &reads);
     let mark = |snapshot: &mut Snapshot| snapshot.running_ms = Some(time.running_ms);
-    let (_, request) = snapshots::create_marked(&keys, &new, time.date_ms, mark).ok()?;
+    let (_, mut request) = snapshots::create_marked(&keys, &new, time.date_ms, mark).ok()?;
+    if let Some(MetaRequest::Txn { compares: more_compares, writes: more_writes }) = removal
+        && let MetaRequest::Txn { compares, writes } = &mut request
+    {
+        compares.extend(more_compares);
+        writes.extend(more_writes);
+    }
 
     let overdue_ms = time.date_ms.saturating_sub(period.begin_ms(time.date_ms));
     let half_period_ms = period.seconds.saturating_mul(1000) / 2;
