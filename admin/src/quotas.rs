@@ -75,14 +75,43 @@ fn owners_by_name(cluster: &mut Cluster, pool: &str, image: &str) -> Result<Vec<
     Ok(access::records(&keys).filter(|key| owns(&key.rights, pool, image)).map(|key| key.name).collect())
 }
 
-/// What the tightest quota that the caller can see leaves to an image of this name in this pool.
+/// A quota of bytes that holds for an image.
+pub struct SpaceQuota {
+    /// `pool NAME` or `key NAME`.
+    pub owner: String,
+    pub bytes_left: u64,
+}
+
+/// Says which limit keeps an image from taking more data, if the caller can see one.
+pub fn limit_met(cluster: &mut Cluster, image: &Image) -> Result<Option<String>, Error> {
+    for id in image.pools().iter() {
+        let Some(pool) = cluster.value::<Pool>(&key::pool(id))? else { continue };
+        if cluster.is_full(id)? {
+            return Ok(Some(format!("pool {} is full", pool.name)));
+        }
+
+        if id == image.pool
+            && let Some(SpaceQuota { owner, bytes_left: 0 }) = tightest_quota(cluster, &pool, &image.name)?
+        {
+            return Ok(Some(format!("{owner} has reached its quota of space (--quota)")));
+        }
+    }
+    Ok(None)
+}
+
+/// What [`tightest_quota`] leaves.
 pub(crate) fn bytes_left(cluster: &mut Cluster, pool: &Pool, image: &str) -> Result<Option<u64>, Error> {
+    Ok(tightest_quota(cluster, pool, image)?.map(|quota| quota.bytes_left))
+}
+
+/// Of the quotas that the caller can see, the one that leaves least to an image of this name in this pool.
+pub fn tightest_quota(cluster: &mut Cluster, pool: &Pool, image: &str) -> Result<Option<SpaceQuota>, Error> {
     // A tenant cannot read its key's record, and the report has no other key.
     let rights = cluster.rights()?;
     let scope = if rights.role.is_tenant() { KeyScope::All } else { KeyScope::Named(String::new()) };
     let UsageReport { keys, pools, .. } = cluster.usage_report(scope)?.unwrap_or_default();
 
-    let mut accounts = Vec::from_iter(pools.into_iter().filter(|row| row.name == pool.name));
+    let mut accounts = Vec::new();
     if owns(&rights, &pool.name, image) {
         accounts.extend(keys);
     }
@@ -90,7 +119,13 @@ pub(crate) fn bytes_left(cluster: &mut Cluster, pool: &Pool, image: &str) -> Res
         let report = cluster.usage_report(KeyScope::Named(owner.clone()))?.unwrap_or_default();
         accounts.extend(report.keys.into_iter().filter(|row| row.name == owner));
     }
-    Ok(accounts.iter().filter_map(AccountUsage::bytes_left).min())
+
+    let quota_of = |kind: &str, row: &AccountUsage| {
+        Some(SpaceQuota { owner: format!("{kind} {}", row.name), bytes_left: row.bytes_left()? })
+    };
+    let of_pool = pools.iter().filter(|row| row.name == pool.name).filter_map(|row| quota_of("pool", row));
+    let of_keys = accounts.iter().filter_map(|row| quota_of("key", row));
+    Ok(of_pool.chain(of_keys).min_by_key(|quota| quota.bytes_left))
 }
 
 /// A sentence for each quota that is nearly or wholly used.

@@ -42,14 +42,18 @@ struct Rename<'a> {
 }
 
 impl Rename<'_> {
-    /// Whether a file is replaced, or an NFS client deletes one that it has open, by a "silly rename".
-    fn deletes(&self) -> bool {
+    /// Whether an NFS client deletes a file that it has open, by a "silly rename".
+    fn is_silly(&self) -> bool {
         const SILLY_NAME_BYTES_MAX: usize = 32;
 
-        let is_silly =
-            self.target_name.starts_with(b".nfs") && self.target_name.len() <= SILLY_NAME_BYTES_MAX;
-        self.mode != RenameMode::Exchange
-            && (self.displaced.is_some() || (is_silly && self.is_within_one_dir()))
+        self.target_name.starts_with(b".nfs")
+            && self.target_name.len() <= SILLY_NAME_BYTES_MAX
+            && self.is_within_one_dir()
+    }
+
+    /// Whether the entries take more space afterwards.
+    fn grows(&self) -> bool {
+        self.displaced.is_none() && self.target_name.len() > self.source_name.len() && !self.is_silly()
     }
 
     fn is_within_one_dir(&self) -> bool {
@@ -471,7 +475,10 @@ impl State {
         let is_same_file = displaced.is_some_and(|displaced| displaced.id == file.id);
         if !is_same_file {
             self.check_rename(caller, &rename)?;
-            require(!self.is_out_of_space() || rename.deletes(), Error::NoSpace)?;
+
+            // The length of a name is bounded, so a full pool can afford a longer one.
+            let lacks_space = self.is_out_of_space() && self.limits.is_reserve_low;
+            require(!lacks_space || !rename.grows(), Error::NoSpace)?;
             self.apply_rename(&mut rename)?;
         }
 

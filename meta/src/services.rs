@@ -8,6 +8,8 @@ use wire::ImageId;
 
 /// The format that every release can lead.
 pub const FIRST_FORMAT: u32 = 1;
+/// The most master keys that a service lists in its record.
+pub const LISTED_MASTER_KEYS_MAX: usize = 128;
 
 /// The newest volume formats that a service can lead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -55,6 +57,9 @@ pub struct ServiceDetails {
     /// Whether it has all its warm leaders, and takes further volumes only on demand: see `wanted`. `None` before release 0.12.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leads_on_demand: Option<bool>,
+    /// The IDs of the master keys that its S3 has. `None` before release 0.12.0, without S3, and above [`LISTED_MASTER_KEYS_MAX`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub master_keys: Option<Vec<String>>,
 }
 
 /// The whole record of a service.
@@ -111,6 +116,16 @@ impl Record {
     pub fn leads_max(&self) -> usize {
         let knows_demand = self.details.as_ref().is_some_and(|details| details.leads_on_demand.is_some());
         if knows_demand { LEADS_MAX } else { WARM_LEADERS }
+    }
+
+    /// Whether it answers S3 for a store.
+    pub fn serves_store(&self, store: ImageId) -> bool {
+        self.s3.as_ref().is_some_and(|s3| s3.stores.contains(&store))
+    }
+
+    /// The IDs of its master keys, if it says which it has.
+    pub fn master_keys(&self) -> Option<&[String]> {
+        self.details.as_ref()?.master_keys.as_deref()
     }
 
     /// Whether it competes for volumes of a kind.

@@ -6,7 +6,8 @@ use crate::stored::encode;
 use reactor::invariant::{OrBug, holds};
 use s3_protocol::{
     ACL, BUCKETS_MAX, Bucket, BucketId, BucketSetting, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, ENCRYPTION, Error,
-    NAME_BYTES_MAX, PAGE_MAX, Quota, RULES_MAX, Rule, Usage, Versioning, is_bucket_name,
+    NAME_BYTES_MAX, PAGE_MAX, POLICY, PUBLIC_ACCESS_BLOCK, Quota, RULES_MAX, Rule, Usage, Versioning,
+    is_bucket_name,
 };
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -61,10 +62,13 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
 }
 
-/// Whether a setting may be needed to regain space, so that a full pool allows it.
-fn helps_regain_space(setting: &BucketSetting) -> bool {
+/// Whether a setting may be needed to regain space or to end somebody's access, so that a full pool allows it.
+fn is_allowed_when_full(setting: &BucketSetting) -> bool {
     match setting {
-        BucketSetting::Document { text, .. } => text.is_none(),
+        // Only gateways can tell whether a text grants or denies. A bucket has one of each, so their growth is bounded.
+        BucketSetting::Document { name, text, .. } => {
+            text.is_none() || [POLICY, PUBLIC_ACCESS_BLOCK, ACL].contains(&name.as_str())
+        }
         BucketSetting::Versioning(is_enabled) => !is_enabled,
         BucketSetting::Lifecycle { .. } | BucketSetting::Owner(_) => true,
         // An administrator stops the bucket that fills the pool.
@@ -324,7 +328,7 @@ impl State {
 
     pub(crate) fn set_bucket(&mut self, id: BucketId, setting: &BucketSetting) -> Outcome {
         let cached = self.buckets.get(id)?;
-        if !helps_regain_space(setting) {
+        if !is_allowed_when_full(setting) {
             self.require_free_pool()?;
         }
 

@@ -2,12 +2,17 @@
 //!
 //! Gateways encrypt and decrypt. The leader never has a key that it could use.
 
+use crate::CONTENTS;
 use crate::state::{Outcome, State};
 use s3_protocol::{
     BeginReply, BucketId, Details, ENCRYPTION, Error, KeyId, KeySelection, NAME_BYTES_MAX, Placement,
     STORE_KEYS_MAX, SealedStoreKey,
 };
-use volume::{Database, Result, Row, params, require};
+use volume::{Database, Device, Result, Row, params, require};
+
+/// A setting with this prefix and the ID of a master key says that a rotation has replaced that key. Each adds a store key, too, which
+/// bounds their number.
+const FORMER_MASTER_PREFIX: &str = "former master key ";
 
 fn read_store_key(row: &Row<'_>) -> rusqlite::Result<SealedStoreKey> {
     Ok(SealedStoreKey { id: KeyId(row.get(1)?), master: KeyId(row.get(2)?), sealed: row.get(3)? })
@@ -26,7 +31,18 @@ pub fn read_store_keys(db: &Database, selection: KeySelection) -> Result<Vec<Sea
     }
 }
 
+/// Reads the sealed keys of a store that no leader is changing, such as a snapshot.
+pub fn store_keys_on(device: Box<dyn Device>) -> Result<Vec<SealedStoreKey>> {
+    let db = Database::open_snapshot(device, &CONTENTS)?;
+    read_store_keys(&db, KeySelection::All)
+}
+
 impl State {
+    pub(crate) fn former_master_keys(&self) -> Result<Vec<KeyId>> {
+        let sql = "SELECT unhex(substr(name, length(?1) + 1)) FROM settings WHERE name GLOB ?1 || '*'";
+        self.db.query_all(sql, [FORMER_MASTER_PREFIX], |row| row.get(0).map(KeyId))
+    }
+
     pub(crate) fn store_keys(&self, selection: KeySelection) -> Outcome<Vec<SealedStoreKey>> {
         self.require_third_format()?;
         Ok(read_store_keys(&self.db, selection)?)
@@ -41,6 +57,10 @@ impl State {
         require(resealed.iter().map(|key| key.id).eq(existing.iter().map(|key| key.id)), Error::Changed)?;
 
         self.use_third_format()?;
+        if let Some(former) = existing.last() {
+            self.db.set(&format!("{FORMER_MASTER_PREFIX}{}", former.master), 1)?;
+        }
+
         self.db.execute("DELETE FROM store_keys", [])?;
         for key in keys {
             let values = params![key.id.0, key.master.0, key.sealed];

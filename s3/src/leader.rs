@@ -374,6 +374,7 @@ impl State {
                 Reply::Done
             }
             Op::StoreKeys(selection) => Reply::StoreKeys(self.store_keys(*selection)?),
+            Op::FormerMasterKeys => Reply::MasterKeys(self.former_master_keys()?),
             Op::SetStoreKeys(keys) => {
                 self.set_store_keys(keys)?;
                 Reply::Done

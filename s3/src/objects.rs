@@ -347,7 +347,11 @@ impl State {
         if version.is_none() && versioning != Versioning::Off {
             check_key(name)?;
             let plan = self.plan_version(name, condition)?;
-            if plan.replaced.is_none() {
+
+            // A marker frees nothing. But no version gets more than one that hides it, so a full pool can afford those.
+            let hides_version = plan.superseded.as_ref().is_some_and(|row| !row.entry().is_marker);
+            let may_use_reserve = hides_version && !self.config.limits.is_reserve_low;
+            if plan.replaced.is_none() && !may_use_reserve {
                 self.require_free_pool()?;
             }
 

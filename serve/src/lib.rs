@@ -20,6 +20,7 @@ mod readings;
 mod rechecks;
 mod s3_server;
 mod s3_worker;
+mod space;
 mod supervisor;
 mod visits;
 

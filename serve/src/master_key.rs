@@ -35,6 +35,12 @@ impl NeededMasterKey {
         }
     }
 
+    /// The store's key, if it is not among these.
+    pub(crate) fn missing_in(&self, keys: &MasterKeys) -> Option<KeyId> {
+        let needed = locked(&self.0).as_ref()?.master_key;
+        keys.find(needed).is_err().then_some(needed)
+    }
+
     /// Says what a service with these keys lacks.
     pub(crate) fn check(&self, keys: &MasterKeys) -> Result<(), String> {
         let Some(Need { store, master_key }) = locked(&self.0).clone() else { return Ok(()) };

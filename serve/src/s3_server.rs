@@ -3,15 +3,18 @@
 use crate::leader_thread::LocalGateway;
 use crate::parts::PartThread;
 use crate::s3_worker::{PortContext, S3Worker, WorkerCommand, WorkerHandle, total_connections};
-use crate::{Settings, access_log, client_error};
+use crate::{Settings, access_log, client_error, space};
 use admin::Error;
 use admin::files::ReservedPorts;
+use meta::services::LISTED_MASTER_KEYS_MAX;
+use meta::view::View;
 use placement::files::{FsOptions, ListenFailure, S3Service};
 use placement::legacy;
 use rustix::process::{Resource, getrlimit};
 use s3_crypto::MasterKeyFile;
 use s3_gateway::StoreProtocol;
-use s3_http::EndpointConfig;
+use s3_http::{EndpointConfig, StoreCondition};
+use s3_protocol::KeyId;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -100,7 +103,7 @@ impl S3Server {
 
         Ok(Self {
             ip,
-            config: EndpointConfig { tls, master_keys, access_log },
+            config: EndpointConfig { tls, master_keys, access_log, condition: Default::default() },
             access_log_path: settings.s3_access_log.clone(),
             access_log_thread,
             gateways: Vec::new(),
@@ -131,6 +134,31 @@ impl S3Server {
         }
 
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; it ")) }
+    }
+
+    /// The master keys for the service's record.
+    pub(crate) fn master_key_ids(&self) -> Option<Vec<String>> {
+        let keys = self.config.master_keys.keys();
+        let is_listable = keys.ids().count() <= LISTED_MASTER_KEYS_MAX;
+        is_listable.then(|| keys.ids().map(|id| id.to_string()).collect())
+    }
+
+    /// Tells the endpoints what the metadata says of their stores.
+    pub(crate) fn update_conditions(&self, view: &View) {
+        let keys = self.config.master_keys.keys();
+
+        for (store, port) in &self.ports {
+            // If no gateway has the key, they all go on serving the objects that need none.
+            let is_elsewhere = |id: &KeyId| {
+                let gateways = view.files.records.values().filter(|record| record.serves_store(*store));
+                gateways.filter_map(|record| record.master_keys()).any(|ids| ids.contains(&id.to_string()))
+            };
+
+            port.context.config.condition.set(StoreCondition {
+                space_limit: view.image_records().get(store).and_then(|image| space::limit_met(view, image)),
+                missing_master_key: port.context.needed_master_key.missing_in(&keys).filter(is_elsewhere),
+            });
+        }
     }
 
     fn start_worker(&mut self, setup: ClientConfig) -> Result<(), Error> {
@@ -218,7 +246,7 @@ impl S3Server {
         let context = Arc::new(PortContext {
             image,
             domains: domains.to_vec(),
-            config: self.config.clone(),
+            config: EndpointConfig { condition: Default::default(), ..self.config.clone() },
             needed_master_key: Default::default(),
             counts,
             shutdown,

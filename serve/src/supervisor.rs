@@ -8,7 +8,7 @@ use crate::parts::Parts;
 use crate::readings::ClusterReadings;
 use crate::rechecks::Rechecks;
 use crate::visits::{Leadership, Visits};
-use crate::{Settings, client_error, locked, master_key};
+use crate::{Settings, client_error, locked, master_key, space};
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
@@ -16,7 +16,7 @@ use admin::files::ReservedPorts;
 use client::{AdminDone, AdminError, AdminTicket};
 use meta::view::{View, ViewChange};
 use placement::files::{self as records, FsOptions, Kind, Network, S3Service, Service};
-use placement::{Image, ImageState, access, key, layers};
+use placement::{Image, ImageState, SliceStat, access, key, layers};
 use reactor::backend::available_memory;
 use reactor::{ConnId, Env, Event, Mono, Planted};
 use serve_election::{
@@ -36,7 +36,7 @@ use volume_client::{ClientConfig, EventLoop};
 use wire::access::Keyring;
 use wire::control::{Change, MetaReply, MetaRequest};
 use wire::subscription::key_and_item;
-use wire::{ImageId, PoolId, Status};
+use wire::{ImageId, PoolId, SliceId, Status};
 
 /// How long the start waits for the cluster. A boot must go on without one.
 const REGISTRATION_MS: u64 = 3_000;
@@ -379,6 +379,10 @@ impl Supervisor {
             self.routed_ip = Some(ip);
         }
 
+        if let Some(s3) = &self.parts.s3.running {
+            s3.update_conditions(&self.view);
+        }
+
         // A service has to know the date before it can take over a store.
         let may_lead_store = self.keyring.is_some() && self.view.volumes(Kind::Store).next().is_some();
         if !self.leaders.is_empty() || may_lead_store {
@@ -421,6 +425,7 @@ impl Supervisor {
             clock_waits: self.clock_waits(),
             is_excluded: self.is_excluded(),
             leads_on_demand: None,
+            master_keys: s3.and_then(|server| server.master_key_ids()),
         };
 
         // A record without this part would say that the service's release cannot lead stores.
@@ -525,32 +530,25 @@ impl Supervisor {
 
     fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
         let quota_left = self.readings.quota_left.get(&image.id).copied();
+        let is_pool_full = space::limit_met(&self.view, image).is_some();
         Limits {
             bytes: options.quota_bytes,
             files: options.quota_files,
             pool_free_bytes: self.pool_free_bytes(image.pool).into_iter().chain(quota_left).min(),
-            is_pool_full: image.pools().iter().any(|pool| self.is_pool_full(pool))
-                || self.view.files.is_over_quota(image.id),
+            is_pool_full,
+            is_reserve_low: is_pool_full && space::is_reserve_low(&self.view, image, self.slice_stats()),
         }
     }
 
-    fn is_pool_full(&self, pool: PoolId) -> bool {
-        let full_slices = self.view.full();
-        if full_slices.is_empty() {
-            return false;
-        }
-
-        let mut acting_slices = self.view.pgs_of_pool(pool).flat_map(|(_, pg)| pg.record.acting.iter());
-        acting_slices.any(|slice| full_slices.contains(slice))
+    /// A slice whose name cannot be parsed counts as one that has not reported.
+    fn slice_stats(&self) -> impl Iterator<Item = (SliceId, &SliceStat)> {
+        let reported = self.readings.reports.0.values().flat_map(|report| &report.slices);
+        reported.filter_map(|(name, stats)| Some((name.parse().ok()?, stats)))
     }
 
     fn pool_free_bytes(&self, pool: PoolId) -> Option<u64> {
         let pool = self.view.pools().get(&pool)?;
-
-        // A slice whose name cannot be parsed counts as one that has not reported.
-        let reported = self.readings.reports.0.values().flat_map(|report| &report.slices);
-        let slices = reported.filter_map(|(name, stats)| Some((name.parse().ok()?, stats)));
-        meta::space::available(&self.view, pool, slices)
+        meta::space::available(&self.view, pool, self.slice_stats())
     }
 
     /// What the leader of a volume has to know. It allows no migration until `update_leaders` has set the format.

@@ -53,4 +53,6 @@ pub struct Limits {
     pub pool_free_bytes: Option<u64>,
     /// In a full pool only the database may still be written, so that files can be removed.
     pub is_pool_full: bool,
+    /// Half of the space above `full` is used too, in the pool of the database. The rest is only for changes that free space.
+    pub is_reserve_low: bool,
 }

@@ -25,6 +25,7 @@ use serde::de::IgnoredAny;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
+/// The route of [`RollBack`] is in `admin_volumes`, which can read the master key of a store's snapshot.
 pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Create>("snap/create"),
     Definition::of::<Remove>("snap/rm"),
@@ -32,7 +33,6 @@ pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Rename>("snap/rename"),
     Definition::of::<Protect>("snap/protect"),
     Definition::of::<Unprotect>("snap/unprotect"),
-    Definition::of::<RollBack>("snap/rollback"),
     Definition::of::<Schedule>("snap/schedule"),
 ];
 
@@ -336,7 +336,7 @@ pub struct RollBack {
     /// The snapshot.
     #[arg(value_name = "IMAGE@SNAPSHOT")]
     pub snapshot: String,
-    /// Also while it is open: whoever uses it is fenced, and gets errors.
+    /// Also while it is open: whoever uses it is fenced, and gets errors. For a store, also if no gateway has the snapshot's master key.
     #[arg(long)]
     #[serde(default)]
     pub force: bool,

@@ -1,7 +1,7 @@
 //! Blocking calls to the leader of one file system.
 
 use admin::Error;
-use admin::cluster::Cluster;
+use admin::cluster::{Cluster, Contact};
 use admin::context::Context;
 use admin::files::{FsDetails, Services, VolumeState, display_name, start_command, strip_volume_prefix};
 use files_gateway::{ClientConfig, Gateway};
@@ -82,9 +82,17 @@ pub(crate) fn leader_timeout(what: String, limit: Duration) -> Error {
     Error::NoLeader { what, why }
 }
 
+/// Says which limit has made a leader refuse for lack of space. Its error does not, so the cluster is asked.
+pub(crate) fn limit_met(contact: &Contact, volume: ImageId) -> Option<String> {
+    let mut cluster = contact.connect().ok()?;
+    let image = cluster.image_by_id(volume).ok()?;
+    admin::quotas::limit_met(&mut cluster, &image).ok()?
+}
+
 /// A connection to the leader of a file system.
 pub struct Leader {
     gateway: Gateway,
+    contact: Contact,
     /// The file system's root.
     pub(crate) root: Handle,
     /// What the calls are for, in errors.
@@ -100,7 +108,9 @@ impl Leader {
         let gateway = Gateway::start(&config).map_err(|error| gateway_error(&what, error))?;
 
         match gateway.block_on(CALL_LIMIT, gateway.open(name)).and_then(|opened| opened) {
-            Ok(root) if root.image == image.id => Ok(Self { gateway, root, what }),
+            Ok(root) if root.image == image.id => {
+                Ok(Self { gateway, contact: cluster.contact.clone(), root, what })
+            }
             Ok(_) => Err(Error::Changed { what: display_name(&image.name) }),
             Err(error) => Err(gateway_error(&what, error)),
         }
@@ -121,6 +131,10 @@ impl Leader {
             Refusal::ReadOnly | Refusal::Denied | Refusal::NotPermitted => AdminError::Denied(what).into(),
             Refusal::NotFound | Refusal::NotDirectory | Refusal::NameTooLong | Refusal::Invalid => {
                 Error::refused(what, refusal.to_string())
+            }
+            Refusal::NoSpace => {
+                let why = limit_met(&self.contact, self.root.image).unwrap_or_else(|| refusal.to_string());
+                Error::Volume { what, why }
             }
             _ => Error::Volume { what, why: refusal.to_string() },
         }

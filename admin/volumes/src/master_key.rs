@@ -1,4 +1,11 @@
-//! The master key of server-side encryption: its file, and its rotation.
+//! The master key of server-side encryption: its file, its rotation, and who needs which.
+
+mod gateways;
+mod needs;
+mod rollback;
+
+pub use needs::{NeededKeys, SnapshotMasterKey, StoreWithKeys};
+pub use rollback::RollBack;
 
 use crate::leader::audit;
 use crate::store::Store;
@@ -9,7 +16,9 @@ use admin::error::at;
 use admin::operations::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use admin::plan::Plan;
 use clap::Args;
+use gateways::KeyCoverage;
 use meta::note::{Note, NoteAction};
+use meta::txn::{last_word, some_of};
 use s3_crypto::{MasterKey, MasterKeys};
 use s3_gateway::KeyError;
 use schemars::JsonSchema;
@@ -19,8 +28,10 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-pub(super) const OPERATIONS: &[Definition] =
-    &[Definition::of::<Rotate>("s3/master-key-rotate").command("s3 master-key rotate")];
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Rotate>("s3/master-key-rotate").command("s3 master-key rotate"),
+    Definition::of::<RollBack>("snap/rollback"),
+];
 
 const FILE_MODE: u32 = 0o600;
 const LOSS_WARNING: &str = "if this key is lost, so are the objects that were encrypted with it, also in snapshots and backups: \
@@ -148,12 +159,17 @@ pub struct Rotate {
     /// The store [default: the only one].
     #[arg(long, value_name = "NAME")]
     pub store: Option<String>,
+    /// Also if a gateway lacks the new key, or the store has had that key before.
+    #[arg(long)]
+    #[serde(default)]
+    pub force: bool,
 }
 
 pub struct Rotation {
     store: Store,
     keys: MasterKeys,
     summary: MasterKeySummary,
+    warnings: Vec<String>,
 }
 
 impl Operation for Rotate {
@@ -187,11 +203,31 @@ impl Operation for Rotate {
                 "keep master key {present} for as long as earlier snapshots, clones and backups"
             ));
         }
-        Ok(Planned::Proceed(Rotation { store, keys, summary }, plan))
+
+        let former = store.client.block_on(async |gateway| gateway.former_master_keys().await);
+        if former.map_err(|why| store.error_for(why))?.contains(&new) && !self.force {
+            let why = format!(
+                "the last key of the file, {new}, is one that an earlier rotation has replaced: move it to the top of the file, or give --force"
+            );
+            return Err(Error::refused(store.what, why));
+        }
+
+        let coverage = KeyCoverage::read(cluster, store.id, present, new)?;
+        if !coverage.losing.is_empty() && !self.force {
+            let hosts = some_of(&coverage.losing);
+            let why = format!(
+                "the gateways on {hosts} lack master key {new}: copy the file there first, or give --force"
+            );
+            return Err(Error::refused(store.what, why));
+        }
+
+        coverage.warn(&mut plan, new);
+        let warnings = plan.warnings.clone();
+        Ok(Planned::Proceed(Rotation { store, keys, summary, warnings }, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, rotation: Rotation) -> ApplyResult<Self> {
-        let Rotation { store, keys, summary } = rotation;
+        let Rotation { store, keys, summary, warnings: mut notes } = rotation;
         let rotated = store.client.block_on(async |gateway| gateway.rotate_master_key(&keys).await);
         rotated.map_err(|why| store.key_error(why))?;
 
@@ -199,6 +235,10 @@ impl Operation for Rotate {
         audit(cluster, context, store.id, note);
 
         let text = format!("store {} has master key {}", store.name, summary.master_key);
-        Ok(Outcome::new(summary, text))
+        notes.push(format!(
+            "`drystone s3 info {}` lists the master keys that its snapshots need",
+            last_word(&store.name)
+        ));
+        Ok(Outcome { reply: summary, text, notes })
     }
 }

@@ -1,8 +1,8 @@
 //! Blocking calls to the leader of one store.
 
-use crate::leader::{CALL_LIMIT, client_config, gateway_error, leader_timeout, require_leader};
+use crate::leader::{CALL_LIMIT, client_config, gateway_error, leader_timeout, limit_met, require_leader};
 use admin::Error;
-use admin::cluster::Cluster;
+use admin::cluster::{Cluster, Contact};
 use admin::files::strip_volume_prefix;
 use futures_util::future::try_join_all;
 use meta::txn::AdminError;
@@ -18,6 +18,7 @@ const LOOKUPS_IN_FLIGHT: usize = 64;
 /// A connection to the leader of a store.
 pub struct Store {
     pub(crate) client: BlockingClient,
+    contact: Contact,
     /// Its volume.
     pub(crate) id: ImageId,
     /// The store's name, without `s3/`.
@@ -36,7 +37,13 @@ impl Store {
         let config = client_config(cluster, Kind::Store)?;
         let client =
             BlockingClient::connect(&config, image.id).map_err(|error| gateway_error(&what, error))?;
-        Ok(Self { client, id: image.id, name: strip_volume_prefix(&image.name).to_owned(), what })
+        Ok(Self {
+            client,
+            contact: cluster.contact.clone(),
+            id: image.id,
+            name: strip_volume_prefix(&image.name).to_owned(),
+            what,
+        })
     }
 
     /// Connects as `to_read` does, and refuses a key that may not change the store.
@@ -59,9 +66,10 @@ impl Store {
         match why {
             Refusal::Denied | Refusal::ReadOnly => AdminError::Denied(what).into(),
             Refusal::Unavailable => leader_timeout(what, CALL_LIMIT),
-            Refusal::NoSpace => {
-                Error::NoRoom { what, why: format!("{why}, or a key or the pool is at its quota") }
-            }
+            Refusal::NoSpace => Error::NoRoom {
+                what,
+                why: limit_met(&self.contact, self.id).unwrap_or_else(|| why.to_string()),
+            },
             Refusal::QuotaExceeded => Error::NoRoom { what, why: why.to_string() },
             Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
             Refusal::Unsupported => Error::Volume {

@@ -140,7 +140,7 @@ pub enum MasterKeyCommand {
     #[command(after_help = "Example:
   drystone s3 master-key rotate --master-key /etc/drystone/s3-master.key
 
-Copy the file to every gateway first. Earlier snapshots and backups still need the former key.")]
+Copy the file to every gateway first. Earlier snapshots and backups still need the former key: see `drystone s3 info`.")]
     Rotate(WithConsent<master_key::Rotate>),
 }
 
@@ -211,8 +211,9 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
 
 fn info(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), Error> {
     let name = cluster.store_name(name)?;
-    let id = cluster.volume(Kind::Store, &name)?.id;
-    let about @ StoreDetails { name, status, attributes: of_image, .. } = &StoreDetails::read(cluster, id)?;
+    let image = cluster.volume(Kind::Store, &name)?;
+    let shown = master_key::StoreWithKeys::read(cluster, &image)?;
+    let about @ StoreDetails { name, status, attributes: of_image, .. } = &shown.store;
     let settings = [
         format!("quota     {}", describe_quota(about.quota_bytes, about.quota_objects, "objects")),
         format!("deleted   data stays for {}", Seconds(about.keep_deleted_s)),
@@ -226,6 +227,7 @@ fn info(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<()
     lines.extend(about.domains.iter().map(|domain| format!("domain    {domain}")));
     lines.extend(about.endpoint.iter().map(|url| format!("endpoint  {url}")));
     lines.extend(about.endpoints.iter().map(|url| format!("gateway   {url}")));
+    lines.extend(shown.keys.describe().iter().map(|key| format!("needs     {key}")));
     lines.extend(about.obstacle().map(|why| format!("\n{why}")));
-    global.either(about, &lines.join("\n"))
+    global.either(&shown, &lines.join("\n"))
 }

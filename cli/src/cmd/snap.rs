@@ -7,7 +7,8 @@ use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::data::stream::diff;
-use admin::operations::snapshot::{Create, Protect, Purge, Remove, Rename, RollBack, Schedule, Unprotect};
+use admin::operations::snapshot::{Create, Protect, Purge, Remove, Rename, Schedule, Unprotect};
+use admin_volumes::master_key::RollBack;
 use clap::{Args, Subcommand};
 
 /// What to do with snapshots.
@@ -76,7 +77,7 @@ impl SnapCommand {
             Self::Schedule(change) => vec![&mut change.request.image],
             Self::Protect(change) => vec![&mut change.request.snapshot],
             Self::Unprotect(change) => vec![&mut change.request.snapshot],
-            Self::Rollback(change) => vec![&mut change.request.snapshot],
+            Self::Rollback(change) => vec![&mut change.request.request.snapshot],
         }
     }
 }

@@ -17,6 +17,13 @@ pub enum KeyError {
     StoreKeyLost,
 }
 
+fn none_if_unsupported<T>(answer: Result<Vec<T>, Error>) -> Result<Vec<T>, Error> {
+    match answer {
+        Err(Error::Unsupported) => Ok(Vec::new()),
+        answer => answer,
+    }
+}
+
 impl Store {
     async fn store_keys(&self, selection: KeySelection) -> Result<Vec<SealedStoreKey>, Error> {
         self.call(Op::StoreKeys(selection)).await
@@ -30,11 +37,18 @@ impl Store {
 
     /// The master key that the store needs, if it has ever used one.
     pub async fn master_key_id(&self) -> Result<Option<KeyId>, Error> {
-        match self.store_keys(KeySelection::Newest).await {
-            Ok(keys) => Ok(keys.first().map(|key| key.master)),
-            Err(Error::Unsupported) => Ok(None),
-            Err(error) => Err(error),
-        }
+        let keys = none_if_unsupported(self.store_keys(KeySelection::Newest).await)?;
+        Ok(keys.first().map(|key| key.master))
+    }
+
+    /// All sealed keys, the oldest first. A store that cannot have any yet has none.
+    pub async fn all_store_keys(&self) -> Result<Vec<SealedStoreKey>, Error> {
+        none_if_unsupported(self.store_keys(KeySelection::All).await)
+    }
+
+    /// The master keys that rotations have replaced, as far as the leader knows.
+    pub async fn former_master_keys(&self) -> Result<Vec<KeyId>, Error> {
+        none_if_unsupported(self.call(Op::FormerMasterKeys).await)
     }
 
     /// The key that seals those of new objects. The first use creates it, under the newest of the master keys.

@@ -18,9 +18,9 @@ pub use blocking::BlockingClient;
 pub use gateway::{Gateway, StoreProtocol};
 pub use keys::KeyError;
 pub use reader::{ObjectChunk, ObjectReader};
-pub use s3::REPAIR_RULES;
+pub use s3::{REPAIR_RULES, store_keys_on};
 pub use store::Store;
-pub use volume_client::ClientConfig;
+pub use volume_client::{ClientConfig, VolumeReader};
 pub use writer::ObjectWriter;
 
 use placement::files::Kind;

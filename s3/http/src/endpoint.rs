@@ -37,6 +37,8 @@ pub struct EndpointConfig {
     pub tls: Option<Tls>,
     pub master_keys: MasterKeyFile,
     pub access_log: Option<AccessLogSink>,
+    /// Unlike the rest, each store has its own.
+    pub condition: crate::SharedCondition,
 }
 
 /// Serves the S3 requests for one store on one thread.
@@ -145,6 +147,7 @@ impl RequestHandler for Endpoint {
 
 /// Logs an error, and turns it into a response.
 fn report_error(ctx: &RequestContext, operation: &str, error: S3Error) -> Response {
+    let error = ctx.endpoint.config.condition.name_limit(error);
     let path = ctx.request.uri.path();
     let code = error.code;
     let why = &error.message;

@@ -4,6 +4,7 @@ use crate::context::RequestContext;
 use crate::error::Result;
 use crate::request::Request;
 use crate::response::Response;
+use s3_gateway::KeyError;
 use s3_protocol::{BeginRequest, Error};
 use std::time::Duration;
 use support_http::RejectReason;
@@ -44,6 +45,10 @@ impl Probe {
         if self == Self::Readiness {
             if ctx.link.reject_reason == Some(RejectReason::TooManyConnections) {
                 return Err(Error::SlowDown.into());
+            }
+
+            if let Some(id) = ctx.endpoint.config.condition.get().missing_master_key {
+                return Err(KeyError::Crypto(s3_crypto::Error::LacksMasterKey(id)).into());
             }
 
             if ctx.endpoint.last_leader_reply.get().is_none_or(|time| time.elapsed() > HEALTH_TIME) {

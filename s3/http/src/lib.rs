@@ -14,6 +14,7 @@ mod bounds;
 mod bucket;
 mod checksum;
 mod chunked;
+mod condition;
 mod context;
 mod copy;
 mod cors;
@@ -49,6 +50,7 @@ mod xml;
 
 pub use access_log::AccessLogSink;
 pub use acl::AclSettings;
+pub use condition::{SharedCondition, SpaceLimit, StoreCondition};
 pub use endpoint::{Endpoint, EndpointConfig};
 pub use metrics::{EndpointCounters, EndpointStats};
 pub use permissions::{PUBLIC_ACCESS_BLOCK, access_documents, is_public};

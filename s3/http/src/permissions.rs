@@ -15,8 +15,7 @@ use s3_protocol::{ACL, BeginReply, DAY_MS, ENCRYPTION, POLICY, Tag};
 use std::borrow::Cow;
 use std::rc::Rc;
 
-/// A bucket's documents are named after their subresources.
-pub const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
+pub use s3_protocol::PUBLIC_ACCESS_BLOCK;
 
 /// The names of the documents that every request to a bucket depends on.
 pub fn access_documents() -> Vec<String> {

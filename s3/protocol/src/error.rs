@@ -42,7 +42,7 @@ pub enum Error {
     InvalidPart,
     #[error("the quota of the bucket or the store is used up")]
     QuotaExceeded,
-    #[error("the pool has no space left")]
+    #[error("the pool has no space left, or the quota of the pool or of a key is reached")]
     NoSpace,
     #[error("there are too many already")]
     TooMany,

@@ -75,6 +75,8 @@ pub const LEASE_MS: u64 = 10 * 60 * 1000;
 pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The name of the document that holds a bucket's policy, as JSON.
 pub const POLICY: &str = "policy";
+/// The name of the document that holds a bucket's public access block.
+pub const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
 /// The name of the document that says which canned ACLs take effect in a bucket.
 pub const ACL: &str = "acl";
 /// The name of the document whose presence makes a bucket refuse new objects that are not encrypted.

@@ -281,6 +281,8 @@ pub enum Op {
     StoreKeys(KeySelection),
     /// Adds the last of these keys, and replaces the others. Fails with `Changed` unless those are exactly the ones that exist.
     SetStoreKeys(Vec<SealedStoreKey>),
+    /// Returns the master keys that rotations have replaced as `Reply::MasterKeys`. Leaders before 0.12.0 keep no record of theirs.
+    FormerMasterKeys,
 }
 
 impl Op {
@@ -297,6 +299,7 @@ impl Op {
                 | Self::IsIntact { .. }
                 | Self::ListDetailed(..)
                 | Self::StoreKeys(_)
+                | Self::FormerMasterKeys
         )
     }
 }

@@ -1,8 +1,8 @@
 //! Replies.
 
 use crate::{
-    AccessKey, Bucket, Details, Entry, Error, Expiry, ListScope, Object, Part, ReservationId, SealedStoreKey,
-    Upload, UploadId, Usage, VersionId, Versioning,
+    AccessKey, Bucket, Details, Entry, Error, Expiry, KeyId, ListScope, Object, Part, ReservationId,
+    SealedStoreKey, Upload, UploadId, Usage, VersionId, Versioning,
 };
 use serde::{Deserialize, Serialize};
 use wire::HoldNumber;
@@ -112,6 +112,7 @@ pub enum Reply {
     },
     DetailedPage(DetailedPage),
     StoreKeys(Vec<SealedStoreKey>),
+    MasterKeys(Vec<KeyId>),
 }
 
 /// Converts a reply into the type that its operation returns. Any other variant comes from a leader of another release.
@@ -143,4 +144,5 @@ impl_try_from_reply! {
     Usage: Reply::Usage(usage) => usage,
     DetailedPage: Reply::DetailedPage(page) => page,
     Vec<SealedStoreKey>: Reply::StoreKeys(keys) => keys,
+    Vec<KeyId>: Reply::MasterKeys(ids) => ids,
 }

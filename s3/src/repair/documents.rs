@@ -3,7 +3,7 @@
 use super::buckets::{Notice, Origin, RepairedBucket};
 use super::{Repair, record};
 use crate::state::clamp_to_sql;
-use s3_protocol::{DEFAULT_ENCRYPTION, ENCRYPTION, POLICY, Rule};
+use s3_protocol::{DEFAULT_ENCRYPTION, ENCRYPTION, POLICY, PUBLIC_ACCESS_BLOCK, Rule};
 use serde_json::json;
 use std::collections::BTreeSet;
 use volume::repair::{Rebuild, Salvaged, Value};
@@ -14,7 +14,6 @@ const INDEX: &str = "sqlite_autoindex_documents_1";
 
 // These names and texts are in the form in which gateways store them.
 const LIFECYCLE: &str = "lifecycle";
-const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
 const BLOCK_ALL: &str = "<PublicAccessBlockConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
     <BlockPublicAcls>true</BlockPublicAcls><IgnorePublicAcls>true</IgnorePublicAcls>\
     <BlockPublicPolicy>true</BlockPublicPolicy><RestrictPublicBuckets>true</RestrictPublicBuckets>\

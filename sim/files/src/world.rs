@@ -356,6 +356,7 @@ impl World {
         self.image.borrow_mut().is_full = is_full;
         // The leader may not have heard of it.
         self.limits.is_pool_full = is_full && self.rng.coin();
+        self.limits.is_reserve_low = self.limits.is_pool_full && self.rng.coin();
         self.groups.iter_mut().for_each(|group| group.batch.met_full_pool |= is_full);
     }
 

@@ -19,6 +19,7 @@ mod mailbox;
 mod openings;
 mod promise;
 mod protocol;
+mod reader;
 mod repair;
 mod replay_log;
 mod route;
@@ -36,6 +37,7 @@ pub use mailbox::{AnswerMailbox, CallMailbox, Mailbox};
 pub use openings::OpeningGuard;
 pub use promise::{Promise, promise};
 pub use protocol::{AnswerOf, Durability, LogEvent, Protocol, Replay, ReplayKey, send_message};
+pub use reader::VolumeReader;
 pub use repair::{RepairRequest, Repairer};
 pub use replay_log::ReplayLog;
 
@@ -61,6 +63,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the nodes have refused a write for lack of space.
+    pub fn is_no_space(&self) -> bool {
+        matches!(self, Self::Volume(volume::Error::Device(volume::Fault::NoSpace)))
+    }
+
     /// Wraps a failure to set up something that the event loop needs.
     pub fn transport(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         Self::Core(CoreError::Transport(error.into()))

@@ -179,7 +179,13 @@ impl Refusals {
                 let found = held.find(&name.key, *version);
                 self.condition(condition, found);
                 match version.is_none() && held.bucket.versioning != Versioning::Off {
-                    true => self.key(&name.key),
+                    true => {
+                        let limits = at.config.limits;
+                        let hides_nothing = found.is_none_or(|it| it.entry.is_marker);
+                        let lacks_space = limits.is_pool_full && (hides_nothing || limits.is_reserve_low);
+                        self.when(lacks_space && held.replaced(&name.key).is_none(), Error::NoSpace);
+                        self.key(&name.key);
+                    }
                     false => self.when(
                         found.is_some_and(|it| it.is_locked(at.date_ms, *bypasses_governance)),
                         Error::Locked,
@@ -289,18 +295,14 @@ impl Refusals {
 
         let may_only_grow =
             matches!(op, Op::Change { change: VersionChange::Tags(_), .. } | Op::AddAccessKey(_));
-        let is_versioned = bucket
-            .and_then(|id| model.held(id))
-            .is_some_and(|held| held.bucket.versioning != Versioning::Off);
-        let adds_marker = is_versioned && matches!(op, Op::Delete { version: None, .. });
-        all.perhaps(at.config.limits.is_pool_full && (may_only_grow || adds_marker), Error::NoSpace);
+        all.perhaps(at.config.limits.is_pool_full && may_only_grow, Error::NoSpace);
         let frees_nothing = match op {
-            Op::SetBucket { setting, .. } => matches!(
-                setting,
-                BucketSetting::Versioning(true)
-                    | BucketSetting::Lock(_)
-                    | BucketSetting::Document { text: Some(_), .. }
-            ),
+            Op::SetBucket { setting: BucketSetting::Document { name, text: Some(_), .. }, .. } => {
+                ![POLICY, PUBLIC_ACCESS_BLOCK, ACL].contains(&name.as_str())
+            }
+            Op::SetBucket { setting, .. } => {
+                matches!(setting, BucketSetting::Versioning(true) | BucketSetting::Lock(_))
+            }
             _ => matches!(op, Op::CreateBucket { .. }),
         };
         all.when(at.config.limits.is_pool_full && frees_nothing, Error::NoSpace);

@@ -255,6 +255,7 @@ impl World {
         let limits = &mut self.at.config.limits;
         image.is_full = is_full;
         limits.is_pool_full = is_full && self.rng.coin();
+        limits.is_reserve_low = limits.is_pool_full && self.rng.coin();
         limits.pool_free_bytes = is_full.then_some(BLOCK);
         // Downloads have to yield then.
         image.mapped.retain(|_| !is_full);

@@ -118,8 +118,6 @@ pub(super) fn judge_reserve() -> Checked {
     }
 
     let refused = [
-        rename("a", "longer", RenameMode::Replace),
-        rename("a", "b", RenameMode::Exchange),
         lock(LockKind::Write, 20, 29),
         lock(LockKind::Read, 4, 5),
         set(AttrChanges { uid: Some(7), ..AttrChanges::default() }),
@@ -129,7 +127,19 @@ pub(super) fn judge_reserve() -> Checked {
         ensure!(ask(&mut driver, &op)? == Err(Error::NoSpace), "{op:?} may use it");
     }
 
+    let longer = |from, to| rename(from, to, RenameMode::NoReplace);
+    ensure!(ask(&mut driver, &longer("a", "longer"))?.is_ok(), "a full pool refuses a longer name");
+
+    let limits = Limits { is_reserve_low: true, ..limits };
+    driver.leader.set_config(files::FileSystemConfig { limits, ..Default::default() });
+    ensure!(
+        ask(&mut driver, &longer("longer", "the longest"))? == Err(Error::NoSpace),
+        "a longer name may use the last space"
+    );
+
     let allowed = [
+        rename("longer", "a", RenameMode::NoReplace),
+        rename("a", "b", RenameMode::Exchange),
         rename("a", "b", RenameMode::Replace),
         rename("b", ".nfs000000000000000300000001", RenameMode::Replace),
         lock(LockKind::Write, 0, 9),
@@ -141,4 +151,9 @@ pub(super) fn judge_reserve() -> Checked {
         ensure!(ask(&mut driver, &op)?.is_ok(), "{op:?} is refused");
     }
     Ok(())
+}
+
+#[test]
+fn a_full_pool_keeps_its_reserve_for_deleting() {
+    judge_reserve().unwrap();
 }

@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
-use testbed_system::s3::http_client::{small_cluster, start};
+use testbed_system::s3::http_client::{S3, small_cluster, start};
 use testbed_system::{LIMIT, TestCluster, damage, pattern, wait_until};
 use volume::{Database, Io, VolumeKind};
 use volume_client::{ClientConfig, EventLoop, ImageDevice};
@@ -185,12 +185,17 @@ fn a_lock_that_is_released_at_a_read_only_leader_is_released_once_more_at_the_ne
 }
 
 #[test]
-fn a_full_pool_refuses_delete_markers_and_lets_versions_go() {
+fn a_full_pool_lets_access_end_and_objects_go() {
     let (rig, s3) = start(1);
     s3.put("/box?versioning")
         .body("<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
         .ok();
     let stored = s3.put("/box/kept").body("data").ok();
+    s3.put("/box/public").body("data").ok();
+    let guest = S3::new(&rig, 0, Some(&rig.add_key("guest")));
+    let anybody = S3::new(&rig, 0, None);
+    rig.cluster.run("s3 allow box --to guest");
+    rig.cluster.run("s3 allow box --public --yes");
 
     for threshold in ["nearfull", "backfillfull", "full"] {
         rig.cluster.run(&format!("set {threshold} 2%"));
@@ -204,8 +209,26 @@ fn a_full_pool_refuses_delete_markers_and_lets_versions_go() {
         admin_volumes::check::recheck(&mut rig.cluster.admin(), kind, "main", support_os::Stop::never());
     assert!(unattended.unwrap_err().to_string().contains("its pool is full"));
 
-    assert_eq!(s3.delete("/box/kept").send().status, 507);
-    assert_eq!(s3.get("/box/kept").ok().body, b"data");
-    s3.delete(&format!("/box/kept?versionId={}", stored.header("x-amz-version-id"))).ok();
+    wait_until("the limit's name", || {
+        s3.put("/box/empty").send().text().contains("the store's pool is full")
+    });
+    rig.cluster.refuses("s3 key create other", "full", "pool p is full");
+
+    let statuses = || [guest.get("/box"), anybody.get("/box/public")].map(|request| request.send().status);
+    assert_eq!(statuses(), [200, 200]);
+    let block = "<PublicAccessBlockConfiguration><RestrictPublicBuckets>true</RestrictPublicBuckets></PublicAccessBlockConfiguration>";
+    s3.put("/box?publicAccessBlock").body(block).ok();
+    assert_eq!(statuses()[1], 403);
+    rig.cluster.run("s3 disallow box --to guest");
+    s3.delete("/box?publicAccessBlock").ok();
+    assert_eq!(statuses(), [403, 200]);
+
+    // Only a marker that hides a version is taken, or their number would have no bound.
+    s3.delete("/box/kept").ok();
     assert_eq!(s3.get("/box/kept").send().status, 404);
+    assert_eq!(["/box/kept", "/box/never"].map(|path| s3.delete(path).send().status), [507, 507]);
+
+    let version = format!("/box/kept?versionId={}", stored.header("x-amz-version-id"));
+    s3.delete(&version).ok();
+    assert_eq!(s3.get(&version).send().status, 404);
 }

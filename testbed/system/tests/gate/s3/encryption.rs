@@ -305,6 +305,62 @@ fn the_master_key_changes_without_new_data_and_a_gateway_without_it_says_so() {
 }
 
 #[test]
+fn rotations_and_rollbacks_check_the_keys_of_the_gateways() {
+    let (mut rig, s3) = start(2);
+    let files = ["ahead", "behind"].map(|name| rig.cluster.dir.path().join(name));
+    let [ahead, behind] = files.each_ref().map(|file| file.to_str().unwrap());
+    let id_from = |line: &str| rig.cluster.data(line)["master_key"].as_str().unwrap().to_owned();
+    let first = id_from(&format!("s3 master-key create {behind}"));
+    let second = id_from(&format!("s3 master-key create {ahead}"));
+    let [second_key, first_key] = files.each_ref().map(|file| fs::read_to_string(file).unwrap());
+
+    fs::write(ahead, &first_key).unwrap();
+    (0..2).for_each(|index| rig.restart_with(index, "--s3-master-key", &files[index]));
+    let cluster = &rig.cluster;
+    cluster.run("s3 snap create main@plain");
+    s3.put("/box/k").with_all(&SERVER).body("secret").ok();
+    cluster.run("s3 snap create main@monday");
+
+    let rotate = format!("s3 master-key rotate --master-key {ahead}");
+    fs::write(ahead, format!("{first_key}{second_key}")).unwrap();
+    cluster.refuses(&rotate, "invalid", &format!("lack master key {second}"));
+    cluster.run(&format!("{rotate} --force"));
+    cluster.run("s3 snap create main@tuesday");
+
+    let health = || [0, 1].map(|index| S3::new(&rig, index, None).get("/_health").send().status);
+    wait_until("the gateway without the key to fail its probe", || health() == [200, 503]);
+
+    // A former key is appended, as for a restore.
+    fs::write(ahead, format!("{second_key}{first_key}")).unwrap();
+    cluster.refuses(&rotate, "invalid", "an earlier rotation has replaced");
+
+    files.iter().for_each(|file| fs::write(file, &second_key).unwrap());
+    wait_until("both gateways to have only the new key", || {
+        let view = cluster.admin().keys(&[placement::files::SERVICES.to_owned()]).unwrap().view().unwrap();
+        view.files.records.values().all(|record| record.master_keys() == Some(std::slice::from_ref(&second)))
+    });
+    wait_until("the probes to pass", || health() == [200, 200]);
+
+    let needs = |own: &str, other: &str, snapshot: &str| {
+        let expected = serde_json::json!([own, [{ "master_key": other, "snapshots": [snapshot] }]]);
+        wait_until("the list of keys", || {
+            let info = cluster.data("s3 info");
+            serde_json::json!([info["master_key"], info["snapshot_master_keys"]]) == expected
+        });
+    };
+    needs(&second, &first, "monday");
+
+    cluster.run("s3 stop main");
+    cluster.refuses("snap rollback s3/main@monday --yes", "invalid", &format!("need master key {first}"));
+    fs::write(ahead, format!("{first_key}{second_key}")).unwrap();
+    cluster.run("s3 snap rollback main@monday --yes");
+    needs(&first, &second, "tuesday");
+
+    cluster.run("s3 start main");
+    assert_eq!(s3.get("/box/k").ok().body, b"secret");
+}
+
+#[test]
 fn uploads_in_parts_keep_their_encryption_and_pass_a_policy_that_demands_it() {
     let (rig, s3, master_key) = start_with_master_key(1);
     assert!(!rig.cluster.fails(&["s3", "master-key", "create", &master_key]).contains("remove"));

@@ -2,7 +2,7 @@
 
 use super::tenants::Tenants;
 use drystone::{IoError, OpenMode, blocking};
-use files_protocol::{ClientId, Credentials, Files, Lock, LockKind, Op};
+use files_protocol::{ClientId, Credentials, Files, Lock, LockKind, Op, RenameMode};
 use meta::usage::{Resource, UsageReport};
 use std::time::Duration;
 use testbed_system::files::user::User;
@@ -160,6 +160,12 @@ fn files_and_objects_are_read_and_deleted_at_the_quota() {
     wait_for(false);
     assert_eq!(anna.put("more", b"x").err(), Some(files_protocol::Error::NoSpace));
     assert_eq!(put("more", b"x").err(), Some(s3_protocol::Error::NoSpace));
+    tenants.refuses("anna", "s3 key create other", "key anna has reached its quota of space");
+    for (from, to) in [("large", "a longer name"), ("a longer name", "large")] {
+        let rename =
+            Op::Rename { name: from.into(), to: anna.root, to_name: to.into(), mode: RenameMode::NoReplace };
+        anna.call(anna.root, rename).unwrap();
+    }
     bob.put("more", b"x").unwrap();
     assert!(anna.get("large").unwrap() == piece);
 
@@ -195,6 +201,37 @@ fn files_and_objects_are_read_and_deleted_at_the_quota() {
     wait_until("the count", || tenants.usage("anna").used.bytes > 16 * MIB);
     client.block_on(async |store| s3::delete(&store, bucket, "large").await).unwrap();
     wait_until("the space", || tenants.usage("anna").used.bytes < 12 * MIB);
+}
+
+#[test]
+fn scheduled_snapshots_expire_at_the_quota_and_one_is_always_left() {
+    let tenants = Tenants::single();
+    tenants.ok("anna", "image create anna-vm --size 1T");
+    let mut anna = Prober::new(&tenants, "anna", "anna-vm");
+    anna.image.write_at(0, &pattern(1, 8 * MIB as usize)).unwrap();
+
+    let mut root = tenants.admin("root");
+    let id = root.image("anna-vm").unwrap().id;
+    let mut layers = || {
+        let snapshots = root.snapshots(id).unwrap().into_iter().filter(|snapshot| !snapshot.hidden);
+        Vec::from_iter(snapshots.map(|snapshot| snapshot.lineage.layer))
+    };
+
+    tenants.ok("anna", "snap schedule anna-vm --every 1s --keep 3");
+    wait_until("the schedule", || layers().len() >= 2);
+    tenants.ok("root", "key edit anna --quota 4M");
+    anna.wait_for(false);
+
+    let mut last = Vec::new();
+    wait_until("all but one to expire", || {
+        last = layers();
+        last.len() == 1
+    });
+    wait_until("the last to be replaced", || {
+        let now = layers();
+        assert_eq!(now.len(), 1);
+        now != last
+    });
 }
 
 #[test]

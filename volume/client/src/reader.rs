@@ -1,0 +1,37 @@
+//! Reading the databases of snapshots one after the other, in the calling thread.
+
+use crate::{ClientConfig, Error, EventLoop, ImageDevice};
+use client::OpenMode;
+use std::cell::RefCell;
+use std::rc::Rc;
+use volume::Device;
+
+/// A client that has each image open only while it is read.
+pub struct VolumeReader {
+    event_loop: Rc<RefCell<EventLoop>>,
+    should_continue: Rc<dyn Fn() -> bool>,
+}
+
+impl VolumeReader {
+    /// Once `is_cancelled` has returned true, it has to go on doing so: a cancelled read may leave operations in flight.
+    pub fn start(setup: &ClientConfig, is_cancelled: impl Fn() -> bool + 'static) -> Result<Self, Error> {
+        let event_loop = Rc::new(RefCell::new(EventLoop::start(setup)?));
+        Ok(Self { event_loop, should_continue: Rc::new(move || !is_cancelled()) })
+    }
+
+    /// Gives `read` the device of `IMAGE[@SNAPSHOT]`.
+    pub fn read<T>(
+        &self,
+        spec: &str,
+        read: impl FnOnce(Box<dyn Device>) -> volume::Result<T>,
+    ) -> Result<T, Error> {
+        let should_continue = self.should_continue.clone();
+        let image = self.event_loop.borrow_mut().open(spec, OpenMode::ReadOnly, &*should_continue)?;
+
+        let outcome = read(ImageDevice::boxed(&self.event_loop, image, move || should_continue()));
+        self.event_loop.borrow_mut().with(|client, env| client.close(env, image));
+
+        // A cancellation makes the device fail, which must not be reported as damage.
+        outcome.map_err(|error| if (self.should_continue)() { error.into() } else { Error::Cancelled })
+    }
+}
