@@ -28,7 +28,7 @@ pub mod layout;
 pub mod links;
 pub mod listings;
 pub mod operations;
-mod periodic;
+pub mod periodic;
 mod pg_capacity;
 pub mod plan;
 pub mod quotas;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use support_os::process::spawn_thread;
 
 /// A thread that repeats a step until this is dropped.
-pub(crate) struct PeriodicThread {
+pub struct PeriodicThread {
     /// Nothing is ever sent. Dropping the sender ends the thread.
     shutdown: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,

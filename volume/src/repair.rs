@@ -23,6 +23,8 @@ use wire::BLOCK_BYTES;
 
 /// A repair goes through the database three times: to survey it, to copy its rows, and to reconcile them.
 const PASSES: u64 = 3;
+/// About the longest log of a repair: the pages that its cache holds, and those at which a checkpoint is due.
+const REPAIR_LOG_BYTES: u64 = 64 << 20;
 
 /// How far the work has come, in pages.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +65,12 @@ pub struct Damage {
 }
 
 impl Damage {
+    /// About the most that a repair writes, in bytes: the database, and the log and its mirror, through which all pages pass.
+    pub fn repair_bytes(&self) -> u64 {
+        let database_bytes = self.pages * BLOCK_BYTES as u64;
+        database_bytes + 2 * database_bytes.min(REPAIR_LOG_BYTES)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.lost_pages == 0 && !self.is_header_lost && !self.has_lost_commits
     }

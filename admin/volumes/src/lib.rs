@@ -17,6 +17,7 @@ pub mod master_key;
 pub mod objects;
 pub mod quota;
 pub mod repair;
+mod repair_space;
 mod store;
 
 use admin::operations::Definition;

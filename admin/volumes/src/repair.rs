@@ -7,6 +7,7 @@
 
 use crate::check::VolumeCheck;
 use crate::leader::{client_config, gateway_error};
+use crate::repair_space::{PoolWatch, shortfall};
 use admin::cluster::Cluster;
 use admin::context::{Context, ProgressEvent};
 use admin::data::stream::lost::bar_older_programs;
@@ -143,6 +144,13 @@ fn snapshots_of_repairs(cluster: &mut Cluster, image: &Image) -> Result<Vec<Snap
     Ok(snapshots)
 }
 
+fn remove_protected(cluster: &mut Cluster, snapshot: &Snapshot) -> Result<(), Error> {
+    let layer = snapshot.lineage.layer;
+    cluster.edit::<()>(Edit::Protect { image: snapshot.image, layer, protected: false })?;
+    cluster.remove_snapshot(snapshot)?;
+    Ok(())
+}
+
 fn command(kind: Kind, words: &str, image: &Image) -> String {
     format!("`drystone {} {words} {}`", kind.command(), last_word(strip_volume_prefix(&image.name)))
 }
@@ -204,7 +212,13 @@ impl VolumeRepair {
             &files_gateway::repair::REPAIR_RULES
         };
         let repairer = Repairer::start(&client_config(cluster, self.kind)?, rules, is_cancelled);
-        repairer.and_then(step).map_err(|error| gateway_error(&self.what(), error))
+        repairer.and_then(step).map_err(|error| {
+            if error.is_no_space() { self.pool_is_full() } else { gateway_error(&self.what(), error) }
+        })
+    }
+
+    fn pool_is_full(&self) -> Error {
+        Error::NoRoom { what: self.what(), why: "the pool of its names is full".to_owned() }
     }
 
     /// The source of a repair that was cut off. The volume's header has its date, which a rename leaves as it is.
@@ -254,13 +268,11 @@ impl VolumeRepair {
             return repair.plan_finish(cluster, context);
         }
 
-        let why = "its pool is full, and the new names need room beside the old: add a disk, remove images or snapshots, or delete files or objects";
-        require(!cluster.is_full(repair.image.pools().at(0))?, &repair.what(), why)?;
-
         let Some(source) = unfinished else { return repair.plan_rebuild(cluster, context) };
         let effect =
             format!("an earlier repair has not ended; it begins again from snapshot {}", source.name);
         let mut plan = Plan::new(repair.what(), effect);
+        plan.extend(["if its pool is or becomes full, it is rolled back to that snapshot instead"]);
         plan.extend(repair.retention_effect());
         Ok(Planned::Confirm(repair, plan))
     }
@@ -325,6 +337,9 @@ impl VolumeRepair {
     }
 
     fn plan_rebuild(mut self, cluster: &mut Cluster, context: &dyn Context) -> PlannedRepair {
+        let why = "its pool is full, and the new names need room beside the old: add a disk, remove images or snapshots, or delete files or objects";
+        require(!cluster.is_full(self.image.pools().at(0))?, &self.what(), why)?;
+
         let damage = self.survey(cluster, context)?;
         let mut findings = Vec::from_iter(self.retention_effect());
         if damage.is_empty() && findings.is_empty() {
@@ -343,6 +358,11 @@ impl VolumeRepair {
         } else if damage.is_empty() {
             self.step = Step::Rebuild { snapshot_prefix: RETENTION_PREFIX };
         }
+
+        if let Some(why) = shortfall(cluster, &self.image, damage.repair_bytes())? {
+            return Err(Error::NoRoom { what: self.what(), why });
+        }
+
         if damage.is_header_lost {
             findings.push("its header is lost".to_owned());
         }
@@ -457,12 +477,7 @@ impl VolumeRepair {
         snapshots: &[Snapshot],
     ) -> Result<Outcome<RepairedVolume>, Error> {
         for snapshot in snapshots {
-            cluster.edit::<()>(Edit::Protect {
-                image: snapshot.image,
-                layer: snapshot.lineage.layer,
-                protected: false,
-            })?;
-            cluster.remove_snapshot(snapshot)?;
+            remove_protected(cluster, snapshot)?;
         }
         let text = format!(
             "the repair is accepted; {} frees the data that belongs to nothing",
@@ -536,14 +551,68 @@ impl VolumeRepair {
         ));
     }
 
+    /// Gives back the space that a repair has taken, and lets the volume serve as before, so that its users can delete.
+    fn undo(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        source: &Snapshot,
+        fence: HoldNumber,
+        should_start: bool,
+    ) -> Result<(), Error> {
+        // The rollback must lose no leader's changes. None can open a marked volume, and the hold after the fence is this repair's.
+        let is_marked = self.unfinished(cluster, context)?.as_ref() == Some(source);
+        let is_stopped = cluster.options(self.image.id)?.fs.stopped;
+        let was_only_holder = is_stopped && hold_number(cluster, self.image.id)?.0 <= fence.0 + 1;
+        if !is_marked && !was_only_holder {
+            return Err(self.superseded());
+        }
+
+        cluster.edit::<()>(Edit::RollBack {
+            image: self.image.id,
+            layer: source.lineage.layer,
+            force: is_marked,
+        })?;
+        cluster.settle(cluster.committed())?;
+        if is_repair_snapshot(source) {
+            remove_protected(cluster, source)?;
+        }
+
+        if should_start { self.start(cluster) } else { Ok(()) }
+    }
+
+    /// Writes the new names, unless their pool becomes full.
+    fn write_names(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        source: &Snapshot,
+        fence: HoldNumber,
+        request: RepairRequest,
+    ) -> Result<Report, Error> {
+        let stop = context.stop()?;
+        let watch = PoolWatch::start(cluster, self.image.pools().at(0))?;
+        let was_full = watch.probe();
+
+        let report = with_bar(context, "repairing", |progress| {
+            let repair = |repairer: Repairer| {
+                repairer.repair(&self.spec(source), &self.image.name, fence, request, progress)
+            };
+            self.with_repairer(cluster, move || stop.is_requested() || was_full(), repair)
+        });
+        match report {
+            Err(Error::Interrupted) if watch.probe()() => Err(self.pool_is_full()),
+            report => report?.ok_or_else(|| self.superseded()),
+        }
+    }
+
     fn rebuild(
         &self,
         cluster: &mut Cluster,
         context: &dyn Context,
         snapshot_prefix: &str,
     ) -> Result<Outcome<RepairedVolume>, Error> {
-        let stop = context.stop()?;
-        stop.check()?;
+        context.stop()?.check()?;
 
         let mut fence = hold_number(cluster, self.image.id)?;
         let was_running = !cluster.options(self.image.id)?.fs.stopped;
@@ -565,14 +634,16 @@ impl VolumeRepair {
         let source = prepared?;
         let request = RepairRequest { token: source.created_ms, date_ms, retain_days: self.retain_days };
 
-        let report = with_bar(context, "repairing", |progress| {
-            let repair = |repairer: Repairer| {
-                repairer.repair(&self.spec(&source), &self.image.name, fence, request, progress)
-            };
-            self.with_repairer(cluster, move || stop.is_requested(), repair)
-        });
-        let report = report.and_then(|report| report.ok_or_else(|| self.superseded()));
-        let mut report = report.inspect_err(|_| self.note_failure(cluster, context))?;
+        let mut report =
+            self.write_names(cluster, context, &source, fence, request).inspect_err(|error| {
+                // After other failures it is better to run it again, which mounts outlast. A rollback ends them.
+                let lacks_space = matches!(error, Error::NoRoom { .. });
+                match lacks_space.then(|| self.undo(cluster, context, &source, fence, should_start)) {
+                    Some(Ok(())) => context.note("the repair is undone: make room, and run it again"),
+                    Some(Err(why)) => context.note(&format!("the repair could not be undone: {why}")),
+                    None => self.note_failure(cluster, context),
+                }
+            })?;
 
         // The report cannot be had again, so nothing that follows may fail the command.
         if report.has_loss_marks

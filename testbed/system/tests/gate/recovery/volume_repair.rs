@@ -88,6 +88,39 @@ fn kill_a_rebuild(cluster: &TestCluster, kind: &str, volume: &str) {
     kill_a_repair(cluster, kind, volume, || header() != sound);
 }
 
+fn refuse_without_room(cluster: &TestCluster, repair: &str) {
+    cluster.run("set nearfull 1%");
+    cluster.run("set backfillfull 1%");
+    cluster.refuses(repair, "full", "below backfillfull");
+    cluster.run("set backfillfull 90%");
+    cluster.run("set nearfull 85%");
+
+    cluster.run("pool set p --quota 4K");
+    cluster.refuses(repair, "full", "the quota of pool p leaves");
+    cluster.run("pool set p --quota none");
+}
+
+/// A repair that meets a full pool leaves the store as it was before the first attempt.
+fn undo_in_a_full_pool(cluster: &TestCluster) {
+    let mut admin = cluster.admin();
+    let image = admin.image("s3/main").unwrap();
+    kill_a_rebuild(cluster, "s3", "main");
+
+    for threshold in ["nearfull", "backfillfull", "full"] {
+        cluster.run(&format!("set {threshold} 1%"));
+    }
+    wait_until("the pool to be full", || admin.is_full(image.pool).unwrap());
+    wait_until("the killed repair's lock to end", || RepairLock::acquire(&admin, &image).is_ok());
+    cluster.refuses("s3 repair main --yes", "full", "the repair is undone");
+    assert!(!admin.options(image.id).unwrap().fs.stopped);
+    assert!(!admin.snapshots(image.id).unwrap().iter().any(admin::files::repairs::is_repair_snapshot));
+
+    for (threshold, percent) in [("full", 95), ("backfillfull", 90), ("nearfull", 85)] {
+        cluster.run(&format!("set {threshold} {percent}%"));
+    }
+    wait_until("room", || !admin.is_full(image.pool).unwrap());
+}
+
 /// From the warning to the check that names the damaged file. Returns the repair's report.
 fn repair(cluster: &TestCluster, kind: &str, volume: &str, damaged: &str) -> Value {
     wait_until("the warning", || cluster.run("status").contains(&format!("drystone {kind} repair")));
@@ -96,6 +129,7 @@ fn repair(cluster: &TestCluster, kind: &str, volume: &str, damaged: &str) -> Val
     assert_eq!(failing_check(cluster, kind, volume)["damaged_names"], true);
 
     let snapshots = || cluster.run(&format!("{kind} snap ls {volume}")).matches("repair-").count();
+    refuse_without_room(cluster, &format!("{kind} repair {volume} --yes"));
     cluster.run(&format!("{kind} repair {volume} --dry-run"));
     assert_eq!(snapshots(), 0);
 
@@ -273,6 +307,10 @@ fn a_store_goes_from_the_warning_to_the_restored_objects() {
     rescued.assert_damaged("box/film", &film());
 
     rig.start_service(0);
+    assert_eq!(s3.get(&path(VICTIM)).send().status, 500);
+    assert_eq!(s3.get(&path(0)).ok().body, b"0");
+
+    undo_in_a_full_pool(&rig.cluster);
     assert_eq!(s3.get(&path(VICTIM)).send().status, 500);
     assert_eq!(s3.get(&path(0)).ok().body, b"0");
 
