@@ -40,6 +40,8 @@ pub struct EndpointConfig {
     pub access_log: Option<AccessLogSink>,
     /// `None` if nobody has said whether there are proxies. None is trusted then.
     pub trusted_proxies: Option<TrustedProxies>,
+    /// Unlike the rest, each store has its own.
+    pub condition: crate::SharedCondition,
 }
 
 /// Serves the S3 requests for one store on one thread.
@@ -153,6 +155,7 @@ impl RequestHandler for Endpoint {
 
 /// Logs an error, and turns it into a response.
 fn report_error(ctx: &RequestContext, operation: &str, error: S3Error) -> Response {
+    let error = ctx.endpoint.config.condition.name_limit(error);
     let path = ctx.request.uri.path();
     let code = error.code;
     let why = &error.message;

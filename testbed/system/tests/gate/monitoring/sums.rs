@@ -45,13 +45,16 @@ fn status_and_metrics_have_the_voters_sums_and_only_who_watches_the_reports_gets
     wait_until("the nodes to do without them", || (3..NODES).all(|node| !gets_reports(&cluster, node)));
 
     // A mirror, as the API has it, sums by itself.
+    let mut watcher = at(&cluster, WATCHED);
+    let mirror = watcher.start_mirror_for_reads(&admin::state::reads_summary()).unwrap();
     let mut mirrored = at(&cluster, WATCHED);
-    mirrored.start_mirror_for_reads(&admin::state::reads_summary()).unwrap();
+    mirrored.read_from(mirror, watcher.rights().unwrap());
+
     let mut summed = at(&cluster, SCRAPED);
     let mut agree = |what: &str, holds: &dyn Fn(&Value) -> bool| {
         wait_until(what, || {
-            mirrored.poll_mirror(Duration::ZERO).unwrap();
-            mirrored.catch_up().unwrap();
+            watcher.poll_mirror(Duration::ZERO).unwrap();
+            watcher.catch_up().unwrap();
             let sums = figures(&mut summed);
             holds(&sums) && sums == figures(&mut mirrored)
         })
