@@ -215,6 +215,7 @@ fn a_file_system_goes_from_the_warning_to_the_restored_files() {
     assert_eq!(rescued.outcome["whole"], NAMES);
 
     rig.start_service(0);
+    wait_until("the mount's cached name to expire", || fs::read(path(VICTIM)).is_err());
     assert_eq!(fs::read(path(VICTIM)).unwrap_err().raw_os_error(), Some(libc::EIO));
     assert_eq!(fs::read(path(0)).unwrap(), b"0");
 
