@@ -106,7 +106,13 @@ impl S3Server {
 
         Ok(Self {
             ip,
-            config: EndpointConfig { tls, master_keys, access_log, trusted_proxies, condition: Default::default() },
+            config: EndpointConfig {
+                tls,
+                master_keys,
+                access_log,
+                trusted_proxies,
+                condition: Default::default(),
+            },
             access_log_path: settings.s3_access_log.clone(),
             access_log_thread,
             gateways: Vec::new(),
