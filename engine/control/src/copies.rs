@@ -1,5 +1,5 @@
 //! Copies of the durable metadata for whoever assembled the node: it keeps them outside the loops, on the node's disks and
-//! in its directory, in case that all voters are lost.
+//! in its directory, in case that all voters are lost. What no restore takes of PGs and scrubs is left out.
 //!
 //! The copy is a stream of parts: a *base* with all keys, and then the keys that have changed. These are handed out a moment after
 //! something has changed that only the metadata knows. A new base follows once an hour, and when the changes have outgrown the last.

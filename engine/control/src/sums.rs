@@ -32,7 +32,7 @@ impl ControlCore {
         matches!(&self.meta, MetaRoute::Remote(uplink) if uplink.lacks_pg_reports())
     }
 
-    /// Subscribes anew when the reports are needed, or no longer.
+    /// Subscribes again when the reports are needed, or no longer.
     pub(crate) fn tick_pg_reports(&mut self, env: &mut dyn Env) {
         let is_separate = self.view.separates_pg_reports();
         self.stats.set_separate_pgs(is_separate);

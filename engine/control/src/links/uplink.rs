@@ -177,7 +177,7 @@ impl Uplink {
         self.position = position;
     }
 
-    /// Subscribes anew, with or without the reports on PGs, once that costs only a difference. To be called on each tick.
+    /// Subscribes again, with or without the reports on PGs, once that costs only a difference. To be called on each tick.
     pub fn omit_pg_reports(&mut self, env: &mut dyn Env, omits: bool) {
         if std::mem::replace(&mut self.omits_pg_reports, omits) != omits {
             tracing::info!(omits, "this node changes its subscription to the reports on PGs");
