@@ -55,7 +55,14 @@ fn hosts_die_one_by_one_until_the_quorum_is_lost() {
     cluster.fleet.start_all().unwrap();
     cluster.run("pool create p --copies 3 --pgs 32");
     cluster.wait_clean();
-    cluster.import("vm", &pattern(1, 8 << 20));
+
+    // A quarter of the PGs have no copy on the first host to die, and each stripe lies in one PG.
+    const STRIPES: u64 = 128;
+    const STRIPE_BYTES: u64 = placement::PG_STRIPE_OBJECTS * wire::OBJECT_BYTES as u64;
+    cluster.run(&format!("image create vm -p p -s {}", STRIPES * STRIPE_BYTES));
+    let image = cluster.client().open("vm", drystone::OpenMode::ReadWrite).unwrap();
+    (0..STRIPES).for_each(|stripe| image.write_at(stripe * STRIPE_BYTES, &pattern(stripe, 4096)).unwrap());
+    drop(image);
     wait_for_rules(&cluster, 0..4, "absent(ALERTS) and max(drystone_health) == 0");
 
     cluster.fleet.kill(3).unwrap();
