@@ -65,6 +65,12 @@ impl Layered {
         (object.index < parent.size_bytes.div_ceil(OBJECT_BYTES as u64)).then_some(parent)
     }
 
+    /// Whether a whiteout in this object may hide data of the parent.
+    pub(crate) fn may_inherit_at(&self, object: ObjectId) -> bool {
+        self.parent_at(object).is_some()
+            && self.record().is_some_and(|record| !record.is_own_object(object.index))
+    }
+
     /// Where those blocks of an object are that no layer has.
     pub(crate) fn referral(&self, object: ObjectId, blocks: u32) -> Referral {
         let Some(parent) = self.parent_at(object) else { return Referral::default() };
@@ -90,8 +96,9 @@ impl Layered {
         }
 
         let flattened = before.parent.is_some() && record.parent.is_none();
+        let inherits_less = before.own_addresses_from.is_none() && record.own_addresses_from.is_some();
         self.record = Some(record);
-        rolled_back || flattened
+        rolled_back || flattened || inherits_less
     }
 
     /// Takes the head out of the tree. Returns whether it was there.

@@ -41,7 +41,7 @@ use reactor::Mono;
 use reactor::invariant::OrBug;
 use std::collections::{BTreeSet, VecDeque};
 use volume::{
-    Contents, Database, DriverBug, Fault, Io, Now, OpError, Outbox, Replies, ReplyTo, Result, Steps,
+    Contents, Database, DriverBug, Fault, Io, Limits, Now, OpError, Outbox, Replies, ReplyTo, Result, Steps,
     VolumeIdentity, VolumeKind, claim_volume, require,
 };
 
@@ -154,8 +154,8 @@ impl VolumeKind for FileSystemVolume {
         Ok(has_leases && claim.is_some())
     }
 
-    fn is_pool_full(&self) -> bool {
-        self.state.limits.is_pool_full
+    fn limits(&self) -> &Limits {
+        &self.state.limits
     }
 
     fn storage(&self) -> (&Database, &volume::Space) {

@@ -23,8 +23,8 @@ use s3_protocol::{Answer, Call, Error, ListDetail, ListQuery, Op, PAGE_MAX, Part
 use std::collections::VecDeque;
 use volume::lost::Losses;
 use volume::{
-    Contents, Database, DriverBug, Fault, Now, OpError, Outbox, Replies, ReplyTo, Result, Space, Steps,
-    TurnScope, VolumeIdentity, VolumeKind, claim_volume,
+    Contents, Database, DriverBug, Fault, Limits, Now, OpError, Outbox, Replies, ReplyTo, Result, Space,
+    Steps, TurnScope, VolumeIdentity, VolumeKind, claim_volume,
 };
 
 /// What the reads of one turn may cost, and what its changes may.
@@ -105,8 +105,8 @@ impl VolumeKind for StoreVolume {
         Ok(claim.is_some())
     }
 
-    fn is_pool_full(&self) -> bool {
-        self.state.config.limits.is_pool_full
+    fn limits(&self) -> &Limits {
+        &self.state.config.limits
     }
 
     fn storage(&self) -> (&Database, &Space) {

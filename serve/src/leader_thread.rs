@@ -1,5 +1,6 @@
 //! The thread that leads one file system or store: it holds the volume, publishes its address, and takes turns.
 
+mod clones;
 mod degraded;
 
 use crate::front::{Admission, Frontend, FrontendEvent};
@@ -281,6 +282,8 @@ struct LeaderLoop<'a, L: Lead> {
     uses: u64,
     tick_at: Mono,
     published: Option<PublishedRecord>,
+    /// When to look whether the volume is a clone that lacks its mark. `None` once it is known not to be.
+    mark_at: Option<Mono>,
 }
 
 impl<'a, L: Lead> LeaderLoop<'a, L> {
@@ -321,6 +324,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             uses: 0,
             tick_at: Mono(0),
             published: None,
+            mark_at: Some(Mono(0)),
         })
     }
 
@@ -357,6 +361,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             self.send_answers(now);
             if let Some(stats) = stats {
                 self.tick(now, stats);
+                self.mark_clone(now)?;
             }
             if self.has_recovered(now) {
                 break;
@@ -471,7 +476,8 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
         let mut shared = locked(&self.task.shared);
         if let Some(leader) = &mut self.leader {
-            leader.set_config(L::config(shared.config, shared.flush_request));
+            let config = StoreConfig { limits: leader.tighten(shared.config.limits), ..shared.config };
+            leader.set_config(L::config(config, shared.flush_request));
         }
 
         if self.is_busy(&shared, &stats) {

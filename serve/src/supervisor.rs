@@ -532,10 +532,12 @@ impl Supervisor {
     fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
         let quota_left = self.readings.quota_left.get(&image.id).copied();
         let is_pool_full = space::limit_met(&self.view, image).is_some();
+        let pool_free_bytes = self.pool_free_bytes(image.pool);
         Limits {
             bytes: options.quota_bytes,
             files: options.quota_files,
-            pool_free_bytes: self.pool_free_bytes(image.pool).into_iter().chain(quota_left).min(),
+            pool_free_bytes: pool_free_bytes.into_iter().chain(quota_left).min(),
+            names_free_bytes: image.names_pool.map_or(pool_free_bytes, |pool| self.pool_free_bytes(pool)),
             is_pool_full,
             is_reserve_low: is_pool_full && space::is_reserve_low(&self.view, image, self.slice_stats()),
         }

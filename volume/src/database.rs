@@ -4,8 +4,9 @@ use crate::disk::spares::{Renewal, VitalPages};
 use crate::disk::{Disk, LOG_BYTES_MAX, LostEnd, OpenMode, is_blank, writes_of_blocks};
 use crate::identity::{LOG_FILLED, VolumeIdentity, was_log_filled};
 use crate::step::OpenSteps;
+use crate::trim::TrimSchedule;
 use crate::vfs::Vfs;
-use crate::{Completion, Contents, Device, Error, FIRST_FORMAT, Io, Result};
+use crate::{Completion, Contents, Device, Error, FIRST_FORMAT, Io, Limits, Result};
 use reactor::Mono;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, Statement, params};
@@ -15,6 +16,8 @@ use wire::BLOCK_BYTES;
 const CHECKPOINT_BYTES: usize = 8 << 20;
 /// The same in a full pool, where a longer log would take the space that deletions need.
 const TIGHT_CHECKPOINT_BYTES: usize = 512 << 10;
+/// A pool with less room than this is treated alike. A long log, its mirror and their checkpoint would take all of it.
+pub(crate) const TIGHT_ROOM_BYTES: u64 = 3 * CHECKPOINT_BYTES as u64;
 /// The pause after a requested checkpoint has failed.
 const CHECKPOINT_RETRY_MS: u64 = 10_000;
 /// What the caches of a volume take at most, and those of a snapshot.
@@ -51,6 +54,7 @@ pub struct Database {
     failed_checkpoint_at: usize,
     /// When to try a checkpoint that was requested and has not succeeded yet.
     requested_checkpoint_at: Option<Mono>,
+    pub(crate) trim: TrimSchedule,
     vital_tables: &'static [(&'static str, VitalPages)],
 }
 
@@ -172,6 +176,7 @@ impl Database {
             steps: OpenSteps::default(),
             failed_checkpoint_at: 0,
             requested_checkpoint_at: None,
+            trim: TrimSchedule::default(),
             vital_tables: contents.vital_tables,
         })
     }
@@ -351,16 +356,22 @@ impl Database {
         self.requested_checkpoint_at = Some(Mono(0));
     }
 
+    pub(crate) fn is_checkpoint_requested(&self) -> bool {
+        self.requested_checkpoint_at.is_some()
+    }
+
     /// Whether a leader should make a checkpoint. After a failed one that nobody has requested, it waits until the log has grown as much again.
-    pub(crate) fn is_checkpoint_due(&self, is_pool_full: bool, now: Mono) -> bool {
-        let interval = if is_pool_full { TIGHT_CHECKPOINT_BYTES } else { CHECKPOINT_BYTES };
+    pub(crate) fn is_checkpoint_due(&self, limits: &Limits, now: Mono) -> bool {
+        let is_tight =
+            limits.is_pool_full || limits.names_free_bytes.is_some_and(|free| free < TIGHT_ROOM_BYTES);
+        let interval = if is_tight { TIGHT_CHECKPOINT_BYTES } else { CHECKPOINT_BYTES };
         let is_requested = self.requested_checkpoint_at.is_some_and(|due| due <= now);
         is_requested || self.vfs.disk.borrow().log_end >= self.failed_checkpoint_at + interval
     }
 
     /// Makes a checkpoint if the database's blocks can be written. If not, the log keeps the pages.
     pub(crate) fn try_checkpoint(&mut self, now: Mono) -> Result {
-        let result = self.checkpoint();
+        let result = self.checkpoint().and_then(|()| self.resume_trim());
         let mut disk = self.vfs.disk.borrow_mut();
         self.failed_checkpoint_at = disk.log_end;
 
@@ -410,47 +421,7 @@ impl Database {
 mod tests {
     use super::*;
     use crate::Migration;
-    use std::cell::RefCell;
-    use std::collections::BTreeMap;
-    use std::rc::Rc;
-
-    #[derive(Default)]
-    struct ImageState {
-        blocks: BTreeMap<u64, Vec<u8>>,
-        completions: Vec<Completion>,
-        reads: u64,
-    }
-
-    #[derive(Clone, Default)]
-    struct Image(Rc<RefCell<ImageState>>);
-
-    impl Device for Image {
-        fn submit(&mut self, io: Io, tag: u64) {
-            let ImageState { blocks, completions, reads } = &mut *self.0.borrow_mut();
-            let from = |address: u64| (address..).step_by(BLOCK_BYTES);
-            let mut read = Vec::new();
-            match io {
-                Io::Read { address, len } => {
-                    *reads += 1;
-                    for at in from(address).take(len / BLOCK_BYTES) {
-                        read.extend_from_slice(blocks.get(&at).map_or(&[0; BLOCK_BYTES], Vec::as_slice));
-                    }
-                }
-                Io::Write { address, bytes } => {
-                    blocks.extend(from(address).zip(bytes.chunks(BLOCK_BYTES).map(<[u8]>::to_vec)));
-                }
-                Io::Discard { .. } => {}
-            }
-            completions.push(Completion { tag, result: Ok(read) });
-        }
-
-        fn completed(&mut self, _: bool) -> Option<Completion> {
-            self.0.borrow_mut().completions.pop()
-        }
-    }
-
-    const CONTENTS: Contents =
-        Contents { name: "test", kind: 0, schema: "", migrations: &[], vital_tables: &[] };
+    use crate::memory_image::{CONTENTS, Image};
 
     #[test]
     fn a_cold_database_is_read_by_chunks_which_follow_its_changes() {
@@ -527,12 +498,6 @@ mod tests {
         ],
         ..FIRST
     };
-
-    impl Image {
-        fn open(&self, contents: &Contents) -> Result<Database> {
-            Database::open_live(Box::new(self.clone()), contents)
-        }
-    }
 
     #[test]
     fn a_migration_survives_a_crash_and_the_old_release_opens_only_what_it_understands() {

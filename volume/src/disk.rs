@@ -13,11 +13,13 @@ pub(crate) mod log;
 mod mirror;
 mod restored;
 pub(crate) mod spares;
+mod trim;
 
 pub(crate) use mirror::LostEnd;
 pub(crate) use restored::restored;
 
 use crate::chunks::{CHUNK_PAGES, ChunkCache};
+use crate::page::{FREE_PAGE_COUNT_OFFSET, word_at};
 use crate::{Completion, Device, Fault, Io};
 use reactor::invariant::holds;
 use std::collections::{BTreeMap, VecDeque};
@@ -46,6 +48,13 @@ pub(crate) enum OpenMode {
     ReadOnly,
 }
 
+/// What the pages take that are not free.
+#[derive(Clone, Copy)]
+pub(crate) struct UsedBytes {
+    pub checkpointed: u64,
+    pub committed: u64,
+}
+
 pub(crate) struct Disk {
     device: Box<dyn Device>,
     pub mode: OpenMode,
@@ -56,9 +65,11 @@ pub(crate) struct Disk {
     pub damage: damage::KnownDamage,
     log: log::Log,
     spares: spares::Spares,
+    trim: trim::Trim,
     /// Where the last write to the log ended.
     pub log_end: usize,
     pub database_bytes: u64,
+    checkpointed_bytes: u64,
     /// The pages that the next sync writes, by their numbers.
     dirty_pages: BTreeMap<u64, Vec<u8>>,
     pub chunks: ChunkCache,
@@ -66,6 +77,12 @@ pub(crate) struct Disk {
 
 fn address_of(page: u64) -> u64 {
     DATABASE_AT + page * BLOCK_BYTES as u64
+}
+
+fn used_bytes_of(first_page: &[u8]) -> u64 {
+    let pages = word_at(first_page, IN_HEADER_DATABASE_SIZE_OFFSET as usize).unwrap_or(0);
+    let free_pages = word_at(first_page, FREE_PAGE_COUNT_OFFSET).unwrap_or(0);
+    u64::from(pages.saturating_sub(free_pages)) * BLOCK_BYTES as u64
 }
 
 pub(crate) fn is_blank(bytes: &[u8]) -> bool {
@@ -106,8 +123,10 @@ impl Disk {
             damage: damage::KnownDamage::default(),
             log: log::Log::default(),
             spares: spares::Spares::default(),
+            trim: trim::Trim::default(),
             log_end: 0,
             database_bytes: 0,
+            checkpointed_bytes: 0,
             dirty_pages: BTreeMap::new(),
             chunks: ChunkCache::new(),
         }
@@ -123,10 +142,16 @@ impl Disk {
 
     fn poll_device(&mut self, wait: bool) -> Option<Completion> {
         loop {
-            if let Some(completion) = self.damage.absorb(self.device.completed(wait)?) {
+            let completion = self.device.completed(wait)?;
+            if let Some(completion) = self.absorb(completion) {
                 return Some(completion);
             }
         }
+    }
+
+    /// Consumes the completions for which nobody waits.
+    fn absorb(&mut self, completion: Completion) -> Option<Completion> {
+        self.damage.absorb(self.trim.absorb(completion)?)
     }
 
     pub(crate) fn has_completed(&self) -> bool {
@@ -199,11 +224,17 @@ impl Disk {
         let first_page = self.fetch_page(0)?;
         if let Some(page) = &first_page {
             copy_out(page, IN_HEADER_DATABASE_SIZE_OFFSET as usize, &mut pages)?;
+            self.checkpointed_bytes = used_bytes_of(page);
         }
 
         let exists = must_exist || first_page.is_none() || !self.log.is_block_blank(0);
         self.database_bytes = u64::from(u32::from_be_bytes(pages).max(exists.into())) * BLOCK_BYTES as u64;
         Ok(())
+    }
+
+    pub(crate) fn used_bytes(&self) -> UsedBytes {
+        let checkpointed = self.checkpointed_bytes;
+        UsedBytes { checkpointed, committed: self.log.page(1).map_or(checkpointed, used_bytes_of) }
     }
 
     /// Reads within one page.
@@ -234,6 +265,15 @@ impl Disk {
         }
         self.damage.add_page(page);
         Err(Fault::Damaged)
+    }
+
+    /// Reads a page by SQLite's number, which counts from 1, as the last checkpoint has left it. Returns `None` if it is lost.
+    fn read_page_if_intact(&mut self, number: u32) -> Result<Option<Vec<u8>>, Fault> {
+        let mut page = vec![0; BLOCK_BYTES];
+        match self.read_database(u64::from(number - 1) * BLOCK_BYTES as u64, &mut page) {
+            Err(Fault::Damaged) => Ok(None),
+            result => result.map(|()| Some(page)),
+        }
     }
 
     /// Reads a page from the device, or its spare copy if it is lost.
@@ -278,6 +318,9 @@ impl Disk {
             return Ok(());
         }
 
+        self.interrupt_trim()?;
+        let used_bytes = self.dirty_pages.get(&0).map_or(self.checkpointed_bytes, |page| used_bytes_of(page));
+
         let mut blocks = Vec::new();
         for (number, page) in std::mem::take(&mut self.dirty_pages) {
             self.damage.remove_page(number);
@@ -287,6 +330,9 @@ impl Disk {
             }
             blocks.push((address_of(number), page));
         }
-        self.write(writes_of_blocks(blocks))
+        self.write(writes_of_blocks(blocks))?;
+
+        self.checkpointed_bytes = used_bytes;
+        Ok(())
     }
 }

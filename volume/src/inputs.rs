@@ -51,6 +51,8 @@ pub struct Limits {
     pub files: Option<u64>,
     /// What the pool can still take within the quotas of keys and pools, if that is known.
     pub pool_free_bytes: Option<u64>,
+    /// What the pool of the database can still take below `full`, if that is known.
+    pub names_free_bytes: Option<u64>,
     /// In a full pool only the database may still be written, so that files can be removed.
     pub is_pool_full: bool,
     /// Half of the space above `full` is used too, in the pool of the database. The rest is only for changes that free space.

@@ -13,7 +13,10 @@
 
 use crate::disk::OpenMode;
 use crate::disk::spares::Renewal;
-use crate::{Contents, Database, Device, Error, Fault, Now, Replies, ReplyTo, Result, Space, VolumeIdentity};
+use crate::growth::Growth;
+use crate::{
+    Contents, Database, Device, Error, Fault, Limits, Now, Replies, ReplyTo, Result, Space, VolumeIdentity,
+};
 use placement::losses::Ledger;
 use reactor::Mono;
 use reactor::invariant::holds;
@@ -41,7 +44,7 @@ pub trait VolumeKind: Sized {
     /// Returns false if something is lost without which the volume can be read, but not changed.
     fn take_over(&mut self) -> Result<bool>;
 
-    fn is_pool_full(&self) -> bool;
+    fn limits(&self) -> &Limits;
 
     fn storage(&self) -> (&Database, &Space);
 
@@ -191,6 +194,7 @@ pub struct Leader<K: VolumeKind> {
     commits: u64,
     retry_at: Mono,
     is_takeover_complete: bool,
+    growth: Growth,
 }
 
 impl<K: VolumeKind> Leader<K> {
@@ -250,6 +254,7 @@ impl<K: VolumeKind> Leader<K> {
             commits: 0,
             retry_at: now.mono,
             is_takeover_complete: false,
+            growth: Growth::default(),
         };
         if !is_snapshot {
             leader.take_over()?;
@@ -314,6 +319,11 @@ impl<K: VolumeKind> Leader<K> {
         self.db().renew_spares(Renewal::Loss)
     }
 
+    /// The limits that this leader is to be given: the pool counts as full once the database's latest growth would fill it.
+    pub fn tighten(&self, limits: Limits) -> Limits {
+        self.growth.tighten(limits, self.db().disk().used_bytes())
+    }
+
     pub fn set_config(&mut self, config: K::Config) {
         self.kind.set_config(config);
     }
@@ -335,7 +345,8 @@ impl<K: VolumeKind> Leader<K> {
 
     /// Whether there is space that is still to be given back.
     pub fn has_garbage(&self) -> bool {
-        self.kind.storage().1.garbage_bytes() > 0
+        let (db, space) = self.kind.storage();
+        space.garbage_bytes() > 0 || db.wants_trim()
     }
 
     /// The number of transactions with changes that this leader has committed.
@@ -346,7 +357,7 @@ impl<K: VolumeKind> Leader<K> {
     /// When the next turn is due, unless a request or a completion comes before.
     pub fn due(&self) -> Mono {
         let (db, space) = self.kind.storage();
-        if db.has_completed() {
+        if db.has_completed() || db.disk().is_trim_step_due() {
             return Mono(0);
         }
 
@@ -382,7 +393,7 @@ impl<K: VolumeKind> Leader<K> {
         }
 
         // The checkpoint comes here, and not after the commit, whose answers would wait for it.
-        if self.db().is_checkpoint_due(self.kind.is_pool_full(), now.mono) && !self.is_snapshot {
+        if self.db().is_checkpoint_due(self.kind.limits(), now.mono) && !self.is_snapshot {
             self.commit()?;
             self.db_mut().try_checkpoint(now.mono)?;
         }
@@ -394,6 +405,12 @@ impl<K: VolumeKind> Leader<K> {
             self.tick_at = now.mono.plus_ms(TICK_MS);
             self.outbox.doubtful_ticks = self.outbox.doubtful_ticks.saturating_sub(1);
             self.kind.tick(&self.outbox.replies)?;
+
+            let used_bytes = self.db().disk().used_bytes();
+            self.growth.tick(used_bytes);
+
+            let is_pool_full = self.kind.limits().is_pool_full;
+            self.db_mut().plan_trim(is_pool_full)?;
         }
         if now.mono >= self.retry_at {
             self.retry_at = now.mono.plus_ms(RETRY_MS);
@@ -401,6 +418,7 @@ impl<K: VolumeKind> Leader<K> {
         }
         self.kind.do_background_work()?;
         self.sweep_garbage()?;
+        self.db_mut().step_trim()?;
 
         if self.kind.must_commit_before_writes() {
             self.commit()?;
@@ -465,6 +483,11 @@ impl<K: VolumeKind> Leader<K> {
         ledger.settle(Space::end(self.db())?);
         self.kind.set_ledger(ledger.clone());
         Ok(())
+    }
+
+    /// The first address that this volume has never given out.
+    pub fn next_address(&self) -> Result<u64> {
+        Space::end(self.db())
     }
 
     /// Bounds the memory that the database's caches take.

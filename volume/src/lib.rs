@@ -8,7 +8,7 @@
 //! | 1 MiB | the database's write-ahead log |
 //! | 260 MiB | spare copies of vital pages: see `disk::spares` |
 //! | 296 MiB | a compact copy of the log: see `disk::mirror` |
-//! | 1 GiB | the database |
+//! | 1 GiB | the database, whose free pages may be discarded: see `trim` |
 //! | 16 TiB | data. An address is never used twice: see `space` |
 //!
 //! It names no clock, thread or socket: all I/O goes to a [`Device`]. A lost page fails only the `step` that needs it.
@@ -22,15 +22,19 @@ mod device;
 mod disk;
 pub mod extract;
 mod format;
+mod growth;
 mod identity;
 mod inputs;
 mod leader;
 pub mod lost;
+#[cfg(test)]
+mod memory_image;
 pub mod page;
 pub mod repair;
 mod replies;
 mod space;
 mod step;
+mod trim;
 mod vfs;
 
 pub use check::{Findings, Soundness};

@@ -5,6 +5,9 @@ use wire::BLOCK_BYTES;
 
 /// The first page begins with the header of the file.
 const FILE_HEADER_BYTES: usize = 100;
+/// Where that header describes the freelist.
+pub(crate) const FIRST_TRUNK_OFFSET: usize = 32;
+pub(crate) const FREE_PAGE_COUNT_OFFSET: usize = 36;
 const INTERIOR_INDEX: u8 = 2;
 const INTERIOR_TABLE: u8 = 5;
 const LEAF_INDEX: u8 = 10;

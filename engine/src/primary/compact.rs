@@ -94,7 +94,7 @@ impl CompactedStack {
             return Ok(Some(Compaction::Delete(self.object.layer())));
         }
 
-        let mut inherits = layered.parent_at(self.object).is_some();
+        let mut inherits = layered.may_inherit_at(self.object);
         if cx.planted.has(Bug::WhiteoutsOfCloneDropped) {
             inherits = false;
         }
@@ -125,7 +125,7 @@ fn is_needless(cx: &PgContext, object: ObjectId) -> bool {
 
     let mut stack = store.stack(object);
     let Some(top) = stack.next() else { return false };
-    top.data == 0 && needless_whiteouts(head, top, stack, layered.parent_at(object).is_some()) == top.present
+    top.data == 0 && needless_whiteouts(head, top, stack, layered.may_inherit_at(object)) == top.present
 }
 
 impl Primary {

@@ -74,6 +74,7 @@ impl<S: Source> Classifier<'_, S> {
         self.classify_record(id, origin);
         self.classify_rollback(id);
         self.classify_flatten(id);
+        self.classify_own_addresses(id);
         self.classify_snapshots(id);
         self.classify_options(id);
         self.classify_fence(id);
@@ -344,6 +345,18 @@ impl<S: Source> Classifier<'_, S> {
             }
         }
         self.claim(&progress_key);
+    }
+
+    /// The mark that a cloned volume's first leader sets is routine.
+    fn classify_own_addresses(&mut self, id: ImageId) {
+        let key = key_of(layers::LAYERS, id);
+        let Some(new) = self.new_value::<Layers>(&key).filter(|new| new.own_addresses_from.is_some()) else {
+            return;
+        };
+
+        if self.old_value(&key) == Some(Layers { own_addresses_from: None, ..new }) {
+            self.claim(&key);
+        }
     }
 
     fn classify_snapshots(&mut self, id: ImageId) {

@@ -108,6 +108,17 @@ pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRe
     Ok((image, txn.finish()))
 }
 
+/// Records from which address on a cloned volume has only data of its own. Returns `None` if it is no clone, or has that record.
+/// Needs its layers.
+pub fn mark_own_addresses(keys: &Keys, image: ImageId, from: u64) -> Result<Option<MetaRequest>, AdminError> {
+    let is_unmarked = |record: &Layers| record.parent.is_some() && record.own_addresses_from.is_none();
+    let Some(record) = layers_of(keys, image)?.filter(is_unmarked) else { return Ok(None) };
+
+    let mut txn = TxnBuilder::new(keys);
+    txn.put_layers(&Layers { own_addresses_from: Some(from), ..record })?;
+    Ok(Some(txn.finish()))
+}
+
 /// The prefixes that `flatten` reads.
 pub fn reads_flatten(image: ImageId) -> Vec<String> {
     vec![key_of(layers::LAYERS, image), key_of(layers::FLATTENING, image)]

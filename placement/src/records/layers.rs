@@ -150,6 +150,19 @@ pub struct Layers {
     /// The layers that forgotten changes of the metadata may have used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub skipped: Option<super::skips::SkippedLayers>,
+    /// A cloned volume has given out the addresses from this one on itself, so its parent has no data there, up to the ledger. Programs
+    /// that ignore or drop this only keep needless whiteouts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_addresses_from: Option<u64>,
+}
+
+impl Layers {
+    /// Whether an object lies wholly within the addresses of `own_addresses_from`.
+    pub fn is_own_object(&self, index: u64) -> bool {
+        let object_bytes = wire::OBJECT_BYTES as u64;
+        let end = super::losses::LEDGER_AT / object_bytes;
+        self.own_addresses_from.is_some_and(|from| (from.div_ceil(object_bytes)..end).contains(&index))
+    }
 }
 
 /// An image as it was.

@@ -201,7 +201,7 @@ impl EventLoop {
     }
 
     /// Reads the first keys below a prefix, and blocks for at most `READ_KEY_MS`. All other events stay queued.
-    pub(crate) fn read_keys(&mut self, prefix: &str, limit: u32) -> Result<Vec<KeyValue>, Error> {
+    pub fn read_keys(&mut self, prefix: &str, limit: u32) -> Result<Vec<KeyValue>, Error> {
         let own = self
             .with(|client, env| client.meta(env, MetaRequest::Range { prefix: prefix.to_owned(), limit }));
 

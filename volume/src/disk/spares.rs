@@ -10,7 +10,7 @@
 
 use super::log::{HEADER_SALT, field, writes_of};
 use super::{Disk, OpenMode, SPARES_AT, address_of, is_blank, writes_of_blocks};
-use crate::page::{BtreePage, word_at};
+use crate::page::{BtreePage, FIRST_TRUNK_OFFSET, word_at};
 use crate::{Fault, Io};
 use reactor::invariant::holds;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,8 +25,6 @@ const SALT_BYTES: usize = HEADER_SALT.end - HEADER_SALT.start;
 const ENTRY_BYTES: usize = 12;
 const ENTRIES_PER_BLOCK: usize = (BLOCK_BYTES - SALT_BYTES) / ENTRY_BYTES;
 const HAS_LINKS_FLAG: u32 = 1 << 16;
-/// Where the first page names the start of the freelist.
-const FIRST_TRUNK_OFFSET: usize = 32;
 
 /// Which pages of a table or index are vital.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -168,14 +166,6 @@ impl Disk {
         Ok(restored)
     }
 
-    fn read_vital_page(&mut self, number: u32) -> Result<Option<Vec<u8>>, Fault> {
-        let mut page = vec![0; BLOCK_BYTES];
-        match self.read_database(u64::from(number - 1) * BLOCK_BYTES as u64, &mut page) {
-            Err(Fault::Damaged) => Ok(None),
-            result => result.map(|()| Some(page)),
-        }
-    }
-
     /// Copies the vital pages that have no copy yet, between transactions. `roots` has the first page of each tree.
     pub(crate) fn renew_spares(
         &mut self,
@@ -201,7 +191,7 @@ impl Disk {
             let is_in_database = logged.is_none() || renewal == Renewal::Checkpoint;
             let page = match logged {
                 None if spare.is_none_or(|spare| spare.has_links && role != Role::Tree(VitalPages::Root)) => {
-                    self.read_vital_page(number)?
+                    self.read_page_if_intact(number)?
                 }
                 logged => logged,
             };

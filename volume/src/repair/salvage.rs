@@ -11,7 +11,7 @@ mod pager;
 mod shape;
 
 use crate::identity::was_log_filled;
-use crate::page::{Trunk, Value};
+use crate::page::{FIRST_TRUNK_OFFSET, FREE_PAGE_COUNT_OFFSET, Trunk, Value};
 use crate::repair::{Damage, Progress, Rules};
 use crate::{Device, Result};
 use blocks::Blocks;
@@ -21,10 +21,6 @@ use shape::{SCHEMA_TABLE, Shape};
 use std::cell::RefCell;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
-
-// Where the file's header describes the freelist.
-const FIRST_TRUNK_OFFSET: usize = 32;
-const FREE_PAGE_COUNT_OFFSET: usize = 36;
 
 /// A row of the damaged database.
 #[derive(Clone, Debug)]

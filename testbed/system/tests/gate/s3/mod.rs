@@ -13,4 +13,5 @@ mod http;
 mod http_bad_input;
 mod on_demand;
 mod policies;
+mod space;
 mod temporary_keys;
