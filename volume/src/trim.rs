@@ -6,7 +6,7 @@ use crate::{Database, Error, Result};
 /// A pass is due when the freelist has grown by this many pages. Fewer would mostly be discarded only to be written again.
 const GROWTH_PAGES: u64 = 1024;
 /// The same in a full pool.
-const TIGHT_GROWTH_PAGES: u64 = 8;
+const TIGHT_GROWTH_PAGES: u64 = 1;
 /// The setting with the length of the freelist at the last complete pass, which saves the next leader another. It is only a hint.
 const TRIMMED_SETTING: &str = "trimmed pages";
 

@@ -179,7 +179,14 @@ impl Image {
 
     fn discard(&mut self, blocks: Range) {
         self.mapped.retain(|(_, until_ms)| self.now_ms < *until_ms);
-        if self.mapped.iter().any(|(mapped, _)| overlap(mapped, &blocks)) || blocks.start < DATA_AT / BLOCK {
+        // A page that is needed after its discard reads as lost, which fails the run.
+        let is_of_pages = blocks.start > DATABASE_AT / BLOCK && blocks.end <= DATA_AT / BLOCK;
+        if is_of_pages {
+            self.count("discards of free pages");
+        }
+
+        let is_misplaced = !is_of_pages && blocks.start < DATA_AT / BLOCK;
+        if self.mapped.iter().any(|(mapped, _)| overlap(mapped, &blocks)) || is_misplaced {
             self.wrong.get_or_insert(format!("blocks {blocks:?} are discarded while they may be read"));
         }
         for number in self.blocks.0.range(blocks).map(|(number, _)| *number).collect::<Vec<_>>() {

@@ -176,9 +176,12 @@ impl TokenStore for TokenFiles {
     }
 
     fn keep(&self, user: &User, token: FencingToken) {
-        if self.covers(user)
-            && let Err(error) = self.write(user, token)
-        {
+        if !self.covers(user) {
+            tracing::warn!(
+                ?user,
+                "this client is known only by its address, so its fencing will not survive a restart without --fence-addresses"
+            );
+        } else if let Err(error) = self.write(user, token) {
             tracing::warn!(?user, %error, folder = %self.folder_of(user).display(), "fencing will not survive a restart");
         }
     }

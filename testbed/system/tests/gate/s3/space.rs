@@ -23,7 +23,9 @@ fn tiny_cluster() -> TestCluster {
     let mut cluster = TestCluster { fleet: Fleet::prepare(plan).unwrap(), dir };
     cluster.fleet.start_all().unwrap();
     cluster.run("pool create p --copies 1 --pgs 2");
-    wait_until("the node's first report of its space", || cluster.wait_clean().pools[0].space.capacity_bytes > 0);
+    wait_until("the node's first report of its space", || {
+        cluster.wait_clean().pools[0].space.capacity_bytes > 0
+    });
     cluster
 }
 
