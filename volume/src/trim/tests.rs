@@ -91,8 +91,15 @@ fn the_next_leader_frees_what_an_earlier_release_has_left_and_the_one_after_it_d
 
 #[test]
 fn rows_that_take_free_pages_at_any_step_of_a_pass_outlast_it_and_a_crash() {
+    // There is none, one after which the pass begins again, or one after which it does not.
+    const CHECKPOINTS: [fn(&mut Database); 3] = [
+        |_| {},
+        |database| database.try_checkpoint(Mono(0)).unwrap(),
+        |database| database.checkpoint().unwrap(),
+    ];
+
     let mut steps_met = 0;
-    for (step, has_checkpoint) in (0..12).flat_map(|step| [(step, false), (step, true)]) {
+    for (step, checkpoint) in (0..12).flat_map(|step| CHECKPOINTS.map(|checkpoint| (step, checkpoint))) {
         let (image, mut database) = filled();
         delete(&mut database, (0..ROWS).filter(|id| id % 4 != 0));
         if !(0..=step).all(|_| turn(&mut database, false)) {
@@ -102,9 +109,7 @@ fn rows_that_take_free_pages_at_any_step_of_a_pass_outlast_it_and_a_crash() {
 
         assert_has_rows(&image, ROWS / 4);
         insert(&mut database, ROWS..ROWS + 900);
-        if has_checkpoint {
-            database.try_checkpoint(Mono(0)).unwrap();
-        }
+        checkpoint(&mut database);
         trim(&mut database);
         assert_has_rows(&image, ROWS / 4 + 900);
 
