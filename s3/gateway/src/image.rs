@@ -166,6 +166,21 @@ impl Store {
         }
     }
 
+    /// Fills a buffer. Fails with `Freed` if the store has been rolled back since this generation.
+    pub(crate) async fn read_addresses(
+        &self,
+        generation: u64,
+        address: u64,
+        buf: &IoBuf,
+    ) -> Result<(), Error> {
+        loop {
+            let image = self.ensure_open(generation, IoDirection::Read).await?.ok_or(Error::Freed)?;
+            if self.transfer(IoDirection::Read, image, address, buf).await? == IoOutcome::Done {
+                return Ok(());
+            }
+        }
+    }
+
     /// Reads into a buffer, or writes it.
     pub(crate) async fn transfer(
         &self,

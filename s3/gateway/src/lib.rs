@@ -6,6 +6,7 @@
 
 mod blocking;
 mod buffers;
+mod digest;
 mod gateway;
 mod image;
 mod keys;

@@ -1,17 +1,18 @@
 //! Reads a version's data from the primaries.
 //!
 //! Addresses are never used twice, and freed ones read as zeroes. So the leader has to be asked whether the data is still there only
-//! after a block of zeroes, and no clock is involved.
+//! after a block of zeroes, and no clock is involved. If it cannot tell, `digest` does.
 
 use crate::Store;
-use crate::image::{IoDirection, IoOutcome};
+use crate::digest::PlainPart;
 use crate::store::{join, with_timeout};
 use reactor::IoBuf;
 use s3_crypto::{DataKey, PackageSpan};
 use s3_protocol::{
-    BeginReply, Error, GarbageMark, ObjectName, Op, PACKAGE_BYTES, PAGE_MAX, PART_BYTES_MIN, Part, PartsFrom,
-    Placement, UploadId,
+    BeginReply, BeginRequest, Error, GarbageMark, ObjectName, Op, PACKAGE_BYTES, PAGE_MAX, PART_BYTES_MIN,
+    Part, PartsFrom, Placement, UploadId,
 };
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use tokio::task::{JoinHandle, spawn_local};
@@ -100,13 +101,20 @@ struct SourceVersion {
     number: u64,
     mark: GarbageMark,
     key: Option<DataKey>,
+    /// The parts that have been located, unless they are encrypted.
+    plain_parts: RefCell<Vec<Rc<PlainPart>>>,
 }
 
 impl SourceVersion {
     /// Finds some bytes of a part. A part without a number stands for a whole object.
     fn locate(&self, part: &Part, wanted: Range) -> Result<Segment, Error> {
         match (Placement::of(part.address), &self.key) {
-            (Placement::Plain(start), None) => Ok(Segment::Plain(start + wanted.start..start + wanted.end)),
+            (Placement::Plain(start), None) => {
+                self.plain_parts
+                    .borrow_mut()
+                    .push(Rc::new(PlainPart::new(start..start + part.size, part.etag.md5)));
+                Ok(Segment::Plain(start + wanted.start..start + wanted.end))
+            }
             (Placement::Encrypted(start), Some(_)) => Ok(Segment::Encrypted {
                 start,
                 span: PackageSpan { part: part.number, size: part.size, wanted },
@@ -116,20 +124,31 @@ impl SourceVersion {
         }
     }
 
-    async fn read_chunk(self: Rc<Self>, segment: Segment, mut buf: IoBuf) -> Result<ObjectChunk, Error> {
+    /// Fails unless the blocks of zeroes in this data are the version's own.
+    async fn verify_zeroes(&self, address: u64, data: &[u8]) -> Result<(), Error> {
         let store = &self.store;
-        let address = segment.addresses().start;
-        loop {
-            let image =
-                store.ensure_open(self.mark.generation, IoDirection::Read).await?.ok_or(Error::Freed)?;
-            if store.transfer(IoDirection::Read, image, address, &buf).await? == IoOutcome::Done {
-                break;
+        let part = self.plain_parts.borrow().iter().find(|part| part.addresses.contains(&address)).cloned();
+
+        if !part.as_ref().is_some_and(|part| part.is_digested()) {
+            let op = Op::IsIntact { name: self.name.clone(), number: self.number, mark: self.mark };
+            match store.call::<()>(op).await {
+                Err(Error::Freed) => {}
+                answer => return answer,
+            }
+
+            let present = store.call::<BeginReply>(Op::Begin(BeginRequest::default())).await?.mark;
+            if present.hold == self.mark.hold {
+                return Err(Error::Freed);
             }
         }
+        part.ok_or(Error::Freed)?.verify(store, self.mark, address, data).await
+    }
 
+    async fn read_chunk(self: Rc<Self>, segment: Segment, mut buf: IoBuf) -> Result<ObjectChunk, Error> {
+        let address = segment.addresses().start;
+        with_timeout(self.store.read_addresses(self.mark.generation, address, &buf)).await?;
         if zero_blocks(address, buf.as_slice()).next().is_some() {
-            let op = Op::IsIntact { name: self.name.clone(), number: self.number, mark: self.mark };
-            store.call::<()>(op).await?;
+            self.verify_zeroes(address, buf.as_slice()).await?;
         }
 
         let (Segment::Encrypted { span, .. }, Some(key)) = (segment, &self.key) else {
@@ -184,6 +203,7 @@ impl Store {
             number: object.content.number,
             mark: lookup.mark,
             key,
+            plain_parts: RefCell::default(),
         };
         let mut reader = ObjectReader {
             source: Rc::new(source),
@@ -195,10 +215,24 @@ impl Store {
         if let Some(upload) = object.entry.upload {
             reader.unmapped = Some(UnmappedRange { upload, range });
         } else if !range.is_empty() {
-            let whole = Part { address: object.content.address, size: object.entry.size, ..Part::default() };
+            let whole = Part {
+                address: object.content.address,
+                size: object.entry.size,
+                etag: object.entry.etag,
+                ..Part::default()
+            };
             reader.segments.push_back(reader.source.locate(&whole, range)?);
         }
         Ok(reader)
+    }
+}
+
+impl Drop for ObjectReader {
+    /// A read may be digesting a whole part, which nobody needs any more.
+    fn drop(&mut self) {
+        for read in &self.in_flight {
+            read.abort();
+        }
     }
 }
 
@@ -260,7 +294,7 @@ impl ObjectReader {
             if segment.is_empty() {
                 self.segments.pop_front();
             }
-            self.in_flight.push_back(spawn_local(with_timeout(self.source.clone().read_chunk(front, buf))));
+            self.in_flight.push_back(spawn_local(self.source.clone().read_chunk(front, buf)));
         }
         Ok(())
     }

@@ -120,6 +120,48 @@ fn a_download_outlasts_a_delete_and_fails_once_the_space_is_back() {
     });
 }
 
+#[test]
+fn a_download_with_zeroes_outlasts_an_overwrite_and_a_takeover_until_it_is_freed() {
+    let (mut rig, s3) = testbed_system::s3::http_client::start(1);
+    let data = [pattern(1, 300_000), vec![0; 1 << 20], pattern(2, 5000), vec![0; 100]].concat();
+    let part = [&data[..], &vec![0; 4 << 20]].concat();
+    s3.put("/box/whole").body(&data).ok();
+    s3.upload("/box/parts", &[], &[&part, &data]);
+
+    let client = rig.client();
+    let [whole, parts] =
+        ["whole", "parts"].map(|key| client.block_on(async |store| begin(&store, "box", key).await.unwrap()));
+    let size = (part.len() + data.len()) as u64;
+    let mut reader = client.block_on(async |store| store.reader(&parts, 0..size).unwrap());
+    let mut received = client.block_on(async |_| reader.next().await.unwrap().unwrap().as_ref().to_vec());
+
+    s3.put("/box/whole").body("new").ok();
+    s3.put("/box/parts").body("new").ok();
+    rig.kill(0);
+    rig.start_service(0);
+
+    client.block_on(async |store| {
+        while let Some(chunk) = reader.next().await.unwrap() {
+            received.extend_from_slice(chunk.as_ref());
+        }
+        assert!(received == [&part[..], &data].concat());
+        assert!(read(&store, &whole).await.unwrap() == data);
+
+        // These zeroes share their block with other bytes.
+        let mut reader = store.reader(&whole, 300_000..300_010).unwrap();
+        assert_eq!(reader.next().await.unwrap().unwrap().as_ref(), [0; 10]);
+    });
+
+    rig.cluster.ok(&["s3", "set", "main", "--keep-deleted", "1s"]);
+    wait_until("the data to be freed", || match client.block_on(async |store| read(&store, &whole).await) {
+        Ok(bytes) => {
+            assert!(bytes == data, "a reader has got other bytes");
+            false
+        }
+        Err(error) => error == Error::Freed,
+    });
+}
+
 /// To the snapshot `empty`. The client runs meanwhile, so that it closes the store.
 fn roll_back(rig: &S3Rig, client: &BlockingClient) {
     rig.cluster.ok(&["s3", "stop", "main"]);
