@@ -129,9 +129,11 @@ function domains(branches, name = "") {
   return nodes.length > 0 ? [...inner, [name, nodes]] : inner;
 }
 
-/** @param {Answer<"status">} now @param {Branch[]} tree */
+/** @param {Answer<"status">} now @param {Branch[]} [tree] without it the hosts are not grouped */
 function picture(now, tree) {
-  const [hosts, places, words] = [hostsOf(now), domains(tree), param("search").toLowerCase()];
+  const [hosts, words] = [hostsOf(now), param("search").toLowerCase()];
+  /** @type {[string, number[]][]} */
+  const places = tree ? domains(tree) : [["", [...hosts.keys()]]];
   const isRoomy = now.disks.length <= ROOMY_DISKS_MAX;
   const racks = places.flatMap(([name, nodes]) => {
     const all = nodes.flatMap((id) => hosts.get(id) ?? []);
@@ -207,7 +209,8 @@ export function hardware() {
         ["trouble", "Only those in trouble"],
       ]),
     ),
-    loaded(now, (data) => (tree.data ? picture(data, tree.data) : loaded(tree, () => null))),
+    // Without a majority the tree cannot be read, and the last status is all there is.
+    loaded(now, (data) => (tree.data || now.old || now.hangs ? picture(data, tree.data) : loaded(tree, () => null))),
     card("Services", null, loaded(now, services)),
   ];
 }

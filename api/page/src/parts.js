@@ -148,12 +148,12 @@ export const truncated = ({ items, total }, line) =>
 /** What a source has answered, or why it has not. Old figures are grey, and tell their age.
  * @template T @param {Live<T>} source @param {(data: T) => Child} show
  */
-export function loaded({ data, error, age, old }, show) {
+export function loaded({ data, error, age, old, hangs }, show) {
   const isLost = error?.isLoss;
   if (error && (data === undefined || error.kind === "not_found")) {
     return h("div.empty", {}, h("p", {}, isLost ? "No figures yet." : prose(error.message)));
   }
-  if (data === undefined) return h("div.empty.loading", { "aria-busy": true }, "Loading…");
+  if (data === undefined) return h("div.empty.loading", { "aria-busy": true }, hangs ? "No answer yet." : "Loading…");
   return [
     old && h("p.age", {}, icon("tasks"), `As of ${duration(age)} ago`, error && !isLost && [": ", prose(error.message)]),
     h("div.figures", { class: old && "old", "data-key": "figures" }, show(data)),

@@ -63,9 +63,13 @@ def test_a_lost_cluster_is_told_and_old_figures_are_grey(page, cluster):
     try:
         is_told(page, "The service has lost the cluster")
         expect(region(page, "Why the cluster does not answer")).to_contain_text("host2")
+        page.get_by_role("navigation").get_by_role("link", name="Hardware").click()
+        expect(page.locator(".figures.old .servers")).to_contain_text("host2")
+        expect(page.get_by_text("Loading…")).to_have_count(0)
     finally:
         for host in cluster.hosts:
             cluster.start(host)
+    visit(page, "overview")
     is_well(page)
 
 
