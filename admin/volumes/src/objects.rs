@@ -1,6 +1,7 @@
 //! The objects in a bucket, for whoever has a key of the cluster for their store. That key's rights count, and the bucket's policy
 //! does not. Quotas and object lock hold, since the leader enforces them.
 
+mod batch;
 mod listing;
 mod remove;
 mod share;
@@ -76,13 +77,18 @@ pub struct ObjectPath {
 }
 
 impl ObjectPath {
-    fn look_up(&self, store: Store, version: Option<&str>) -> Result<ObjectLookup, Error> {
-        if !(1..=KEY_BYTES_MAX).contains(&self.key.len()) {
+    fn check_key(key: &str) -> Result<(), Error> {
+        if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
             return Err(Error::refused(
                 "use that object key",
                 format!("it has to have 1 to {KEY_BYTES_MAX} bytes"),
             ));
         }
+        Ok(())
+    }
+
+    fn look_up(&self, store: Store, version: Option<&str>) -> Result<ObjectLookup, Error> {
+        Self::check_key(&self.key)?;
         let version =
             version.map(|text| text.parse().map_err(|_| Error::not_found("version", text))).transpose()?;
 

@@ -54,6 +54,8 @@ function update(old, fresh) {
   }
   for (const name of HANDLERS) Reflect.set(old, name, Reflect.get(fresh, name));
   const value = old.matches("input[value], select[value]") ? fresh.getAttribute("value") : null;
+  // After a click, the attribute no longer decides. A box with a name belongs to a form, and keeps its own state.
+  if (old.matches("input[type=checkbox]:not([name])")) Reflect.set(old, "checked", fresh.hasAttribute("checked"));
   merge(old, [...fresh.childNodes]);
   if (value !== null && old !== document.activeElement) Reflect.set(old, "value", value);
 }

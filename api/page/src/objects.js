@@ -6,7 +6,7 @@ import { account, call, Failure } from "./api.js";
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
 import { bytes, count, moment } from "./format.js";
-import { LEADER_MS, live } from "./live.js";
+import { LEADER_MS, live, redraw } from "./live.js";
 import { action, empty, icon, link, loaded, muted, none, notice, prose, rowAction, snippet, tag, toast } from "./parts.js";
 import { isOffered } from "./rights.js";
 import { go, param } from "./route.js";
@@ -17,6 +17,9 @@ import { chooseFiles, dropTarget } from "./uploads.js";
 /** @typedef {{store: string, bucket: string, prefix: string}} Folder */
 /** @typedef {{store: string, bucket: string, key: string, version?: Stored["version"]}} Target */
 /** @typedef {{key: string, object?: Stored}} Row A row without an object is a folder. */
+
+/** The keys that are ticked, and the page of the list that they are on. */
+let selection = { page: "", keys: /** @type {Set<string>} */ (new Set()) };
 
 /** @param {Target} target */
 async function download(target) {
@@ -72,6 +75,29 @@ const deleteObject = (target, losesData) =>
     destroys: () => losesData && "delete",
   });
 
+/**
+ * @param {Folder} folder @param {string} title @param {string[]} keys those of folders stand for all in them
+ * @param {boolean} keepsVersions
+ */
+const deleteAll = ({ store, bucket }, title, [key = "", ...more], keepsVersions) =>
+  ask({
+    title,
+    verb: "Delete",
+    request: () => operation("s3/object-rm", { store, bucket, key, more_keys: more, recursive: true }),
+    destroys: () => !keepsVersions && "delete",
+    done: () => selection.keys.clear(),
+  });
+
+/** Ticks or unticks all of these keys. @param {string} label @param {string[]} keys */
+function tickBox(label, keys) {
+  const isTicked = keys.every((key) => selection.keys.has(key));
+  const oninput = () => {
+    for (const key of keys) isTicked ? selection.keys.delete(key) : selection.keys.add(key);
+    redraw();
+  };
+  return h("input.tick", { type: "checkbox", "aria-label": label, checked: isTicked, oninput });
+}
+
 /** @param {Folder} folder */
 function createFolder({ store, bucket, prefix }) {
   const keyOf = (/** @type {string} */ name) => `${prefix}${name.replace(/\/+$/, "")}/`;
@@ -102,14 +128,21 @@ function breadcrumbs(folder) {
   return h("div.crumbs", { role: "group", "aria-label": "Path" }, icon("buckets"), folderLink(folder, "", folder.bucket), steps);
 }
 
-/** @param {Folder} folder @param {Row} row */
-function nameCell(folder, { key, object }) {
+/** @param {Folder} folder @param {Row} row @param {boolean} maySelect */
+function nameCell(folder, { key, object }, maySelect) {
   const name = key.slice(folder.prefix.length);
-  if (!object) return h("span.entry", {}, icon("file-systems"), folderLink(folder, key, name));
+  const box = maySelect && tickBox(`Select ${key}`, [key]);
+  if (!object) return h("span.entry", {}, box, icon("file-systems"), folderLink(folder, key, name));
 
   const notes = param("versions") && [object.delete_marker && tag("delete marker"), !object.latest && tag("older")];
   const isPast = object.delete_marker || !object.latest;
-  return h("span.entry", { class: isPast && "muted" }, icon("file"), h("span", {}, name || muted("(this folder)"), " ", notes));
+  return h(
+    "span.entry",
+    { class: isPast && "muted" },
+    box,
+    icon("file"),
+    h("span", {}, name || muted("(this folder)"), " ", notes),
+  );
 }
 
 /** @param {Folder} folder @param {Stored} object @param {{isOwn: boolean, keepsVersions: boolean}} how */
@@ -140,10 +173,30 @@ export function objectBrowser(store, bucket, isOwn) {
   );
   const mayUpload = isOwn && isOffered("s3/object-put") && !account.session?.why_not;
   const how = { isOwn, keepsVersions: bucket.versioning === "enabled" };
+  const maySelect = isOwn && !versions && isOffered("s3/object-rm");
+
+  const shown = JSON.stringify([folder, versions, param("search"), before]);
+  if (selection.page !== shown) selection = { page: shown, keys: new Set() };
+
+  /** @param {string} key */
+  const deleteFolder = (key) =>
+    maySelect && rowAction("s3/object-rm", "Delete", key, () => deleteAll(folder, `Delete ${key}`, [key], how.keepsVersions));
+
+  /** @param {string[]} keys of the rows */
+  function selectionBar(keys) {
+    const ticked = keys.filter((key) => selection.keys.has(key));
+    const title = `Delete ${count(ticked.length)} selected`;
+    return h(
+      "div.selection",
+      {},
+      h("label.entry", {}, tickBox("Select all on this page", keys), "Select all on this page"),
+      ticked.length > 0 && action("s3/object-rm", title, () => deleteAll(folder, title, ticked, how.keepsVersions)),
+    );
+  }
 
   /** @type {Column<Row>[]} */
   const columns = [
-    { title: "Name", look: "name", cell: (row) => nameCell(folder, row) },
+    { title: "Name", look: "name", cell: (row) => nameCell(folder, row, maySelect) },
     { title: "Version", look: "minor", omit: !versions, cell: ({ object }) => (object ? h("code", {}, object.version) : none()) },
     {
       title: "Size",
@@ -151,7 +204,7 @@ export function objectBrowser(store, bucket, isOwn) {
       cell: ({ object }) => (object && !object.delete_marker ? bytes(object.size_bytes) : none()),
     },
     { title: "Modified", look: "time", cell: ({ object }) => (object ? moment(object.modified_ms) : none()) },
-    { title: "", cell: ({ object }) => object && objectActions(folder, object, how) },
+    { title: "", cell: ({ key, object }) => (object ? objectActions(folder, object, how) : deleteFolder(key)) },
   ];
 
   /** @param {Answer<"objects">} page */
@@ -174,6 +227,7 @@ export function objectBrowser(store, bucket, isOwn) {
       ? empty("No name begins like this")
       : empty("No objects here", [mayUpload && "Drop files here to upload them.", h("br"), remove]);
     return [
+      maySelect && rows.length > 0 && selectionBar(rows.map(({ key }) => key)),
       rows.length > 0 ? table("Objects", rows, ({ key, object }) => `${key} ${object?.version}`, columns) : nothing,
       pager(before, next, `Page ${count(before.length + 1)}`),
     ];

@@ -48,6 +48,27 @@ def test_an_object_is_uploaded_downloaded_shared_and_never_run(page, cluster, st
     assert fetch(link) == 404
 
 
+def test_selected_objects_and_a_folder_are_deleted(page, cluster, store):
+    open_bucket(page, cluster, store, "tidy")
+    names = page.locator("td.name")
+    act(page, "Create folder", "s3 object put", name="old")
+    expect(page.get_by_role("group", name="Path")).to_contain_text("old")
+    upload(page, {"inner": b"x"})
+    expect(names).to_have_text(["inner"])
+    page.get_by_role("link", name="tidy").click()
+    expect(names).to_have_text(["old/"])
+    upload(page, {"a": b"x", "ab": b"x", "c": b"x"})
+    expect(names).to_have_text(["old/", "a", "ab", "c"])
+
+    page.get_by_role("checkbox", name="Select all on this page").check()
+    for key in ("old/", "ab"):
+        page.get_by_role("checkbox", name=f"Select {key}", exact=True).uncheck()
+    act(page, "Delete 2 selected", "s3 object rm", destroys="delete")
+    expect(names).to_have_text(["old/", "ab"])
+    act(page, "Delete old/", "s3 object rm", destroys="delete")
+    expect(names).to_have_text(["ab"])
+
+
 @pytest.mark.nightly
 @pytest.mark.refused
 def test_replacing_asks_first_and_old_versions_come_back(page, cluster, store):

@@ -1,5 +1,6 @@
-//! Deletes an object, or one of its versions.
+//! Deletes objects, or one version.
 
+use super::batch::{Batch, unless_replaced};
 use super::{ObjectLookup, ObjectPath};
 use crate::store::Store;
 use admin::Error;
@@ -10,20 +11,33 @@ use admin::plan::Plan;
 use admin::units::ByteSize;
 use clap::Args;
 use meta::date::date;
-use s3_protocol::{Condition, DeletedVersion, Error as Refusal, EtagMatch, Op, Versioning};
+use s3_protocol::{DeletedVersion, Error as Refusal, Op, Versioning};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-/// Deletes an object. In a bucket with versioning its data stays, unless a version is named.
+/// Deletes objects. In a bucket with versioning their data stays, unless a version is named.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
     #[command(flatten)]
     #[serde(flatten)]
     pub path: ObjectPath,
-    /// Destroy this version, or remove this delete marker.
+    /// The keys of further objects.
+    #[arg(value_name = "MORE")]
+    #[serde(default)]
+    pub more_keys: Vec<String>,
+    /// A key that ends with a slash stands for that folder and all in it, up to 100,000 objects.
+    #[arg(long)]
+    #[serde(default)]
+    pub recursive: bool,
+    /// Destroy this version of one object, or remove this delete marker.
     #[arg(long = "version-id", value_name = "ID")]
     pub version: Option<String>,
+}
+
+pub enum Removal {
+    One(Box<ObjectLookup>),
+    Several(Box<Batch>),
 }
 
 /// Describes the deletion of a named version, and refuses one that is locked.
@@ -59,26 +73,38 @@ fn destruction(size_bytes: u64) -> String {
 
 impl Operation for Remove {
     const ROLE: RequiredRole = RequiredRole::Client;
-    type Subject = ObjectLookup;
+    type Subject = Removal;
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let store = Store::to_change(cluster, self.path.store.as_deref(), "delete an object of")?;
+        if self.recursive || !self.more_keys.is_empty() {
+            require(self.version.is_none(), "delete the objects", "a version goes with a single object")?;
+            let keys = Vec::from_iter(std::iter::once(&self.path.key).chain(&self.more_keys));
+            let batch = Batch::find(store, &self.path.bucket, &keys, self.recursive)?;
+            let plan = batch.plan();
+            return Ok(Planned::Confirm(Removal::Several(Box::new(batch)), plan));
+        }
+
         let found = self.path.look_up(store, self.version.as_deref())?;
 
         let what = format!("delete {}", found.label());
         let effect =
             if found.version.is_some() { version_effect(&found, &what)? } else { object_effect(&found)? };
-        Ok(Planned::Confirm(found, Plan::new(what, effect)))
+        Ok(Planned::Confirm(Removal::One(Box::new(found)), Plan::new(what, effect)))
     }
 
-    fn apply(&self, _: &mut Cluster, _: &dyn Context, found: ObjectLookup) -> ApplyResult<Self> {
+    fn apply(&self, _: &mut Cluster, context: &dyn Context, removal: Removal) -> ApplyResult<Self> {
+        let found = match removal {
+            Removal::One(found) => found,
+            Removal::Several(batch) => return done(batch.delete(context)?),
+        };
+
         // A client may have replaced the object while a person read the plan.
-        let matches = found.entry().ok().map(|entry| EtagMatch::OneOf(vec![entry.etag.to_string()]));
         let op = Op::Delete {
             name: found.name.clone(),
             version: found.version,
-            condition: Condition { matches, ..Condition::default() },
+            condition: found.entry().map(unless_replaced).unwrap_or_default(),
             bypasses_governance: false,
         };
 

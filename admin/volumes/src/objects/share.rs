@@ -32,7 +32,7 @@ pub struct Share {
     /// How long the link works, at most 7d [default: 1d].
     #[arg(long, value_name = "TIME")]
     pub expires: Option<Seconds>,
-    /// The URL of a proxy in front of the store [default: the store's endpoint].
+    /// The URL of a proxy in front of the store [default: the store's first domain, or else its endpoint].
     #[arg(long, value_name = "URL")]
     pub endpoint: Option<String>,
 }
@@ -60,8 +60,14 @@ fn parse_endpoint(text: &str) -> Result<String, Error> {
 
 fn store_endpoint(cluster: &mut Cluster, store: &Store) -> Result<String, Error> {
     let details = StoreDetails::read(cluster, store.id)?;
-    details.endpoint.clone().ok_or_else(|| {
+    let endpoint = details.endpoint.clone().ok_or_else(|| {
         Error::refused(ACTION, details.obstacle().unwrap_or_else(|| "no service answers S3".to_owned()))
+    })?;
+
+    // A link is for outsiders, who know the store by its name and may not reach its address.
+    Ok(match (endpoint.split_once("://"), details.domains.first(), details.port) {
+        (Some((scheme, _)), Some(domain), Some(port)) => format!("{scheme}://{domain}:{port}"),
+        _ => endpoint,
     })
 }
 

@@ -23,7 +23,7 @@ pub enum ObjectCommand {
     Get(WithConsent<objects::Get>),
     /// Print a link with which anybody can download an object for a while
     Share(WithConsent<objects::Share>),
-    /// Delete an object, or one of its versions
+    /// Delete objects, a folder, or one version
     #[command(visible_alias = "remove")]
     Rm(WithConsent<objects::Remove>),
 }

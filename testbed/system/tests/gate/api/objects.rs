@@ -82,6 +82,15 @@ fn folders_and_versions_are_listed_downloaded_and_deleted() {
     assert!(failure(rig.command(&format!("s3 object get photos z {file}"))).contains("exists"));
     rig.ok(&format!("s3 object put {file} photos copy"));
     assert_eq!(rig.ok("s3 object get photos copy -"), "abc");
+
+    put(&api, "copy2", b"1").ok();
+    let several =
+        |keys: Value| json!({"bucket": "photos", "key": "a/", "more_keys": keys, "recursive": true});
+    api.post("s3/object-rm", several(json!(["cop"]))).refuses(404, "not_found", "photos/cop");
+    let plan = api.post("s3/object-rm?dry_run=true", several(json!(["copy", "a/x"]))).ok();
+    assert_eq!(plan["what"], "delete 3 objects in bucket photos");
+    rig.ok(&format!("{} --yes", plan["command"].as_str().unwrap().trim_start_matches("drystone")));
+    assert_eq!(names(&api, "recursive=true"), ["copy2", "z"]);
 }
 
 #[test]
@@ -114,6 +123,11 @@ fn a_browser_gets_an_object_only_as_an_attachment_and_only_that_one() {
         let s3 = Client { address: host.parse().unwrap(), key: String::new() };
         let shared = s3.get(&format!("/{path}"));
         assert!(shared.body == PAGE && shared.head.contains(attachment), "{}", shared.head);
+        rig.ok("s3 set main --domain s3.example.com");
+        let named = api.post("s3/object-share", object("other")).ok();
+        let origin = format!("http://s3.example.com:{}/photos/other?", s3.address.port());
+        assert!(named["url"].as_str().unwrap().starts_with(&origin), "{named}");
+
         rig.ok("s3 key rm anna --yes");
         assert_eq!(s3.get(&format!("/{path}")).status, 403);
         api.post("s3/object-share", object("other")).refuses(400, "invalid", "no access key");
