@@ -152,7 +152,7 @@ impl From<Error> for ApiError {
 
         // A key that lacks a right is forbidden. Every other denial means that the key itself is not accepted.
         match admin::access::denial_of(&error) {
-            None | Some(Denial::NoRight | Denial::NoRightToParent) => refusal,
+            None | Some(Denial::NoRight | Denial::NoRightToParent | Denial::Suspended) => refusal,
             Some(_) => refusal.status(StatusCode::UNAUTHORIZED),
         }
     }

@@ -141,6 +141,12 @@ impl ClientCore {
         self.openings.enable_at_most_once();
     }
 
+    /// For a service that passes images on to others, with whichever key: from now on it opens none of a suspended tenant, and a
+    /// suspension fences the handles. Nodes refuse only restricted keys, since administrators have to make backups.
+    pub fn obey_suspensions(&mut self) {
+        self.openings.obey_suspensions();
+    }
+
     /// Has the client read the label `detect-zeroes` of each image that it opens for writing from now on.
     pub fn enable_zero_detection(&mut self) {
         self.openings.enable_zero_detection();

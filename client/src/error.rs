@@ -208,6 +208,7 @@ const DENIALS: [(Denial, Status); Denial::ALL.len()] = [
     (Denial::BadProof, Status::Corrupt),
     (Denial::OtherCluster, Status::Exists),
     (Denial::NoRightToParent, Status::Inherited),
+    (Denial::Suspended, Status::StaleEpoch),
 ];
 
 fn denial_of(status: Status) -> Option<Denial> {
@@ -224,7 +225,7 @@ fn refused(at: &str, status: Status) -> String {
         _ => "",
     };
     match denial_of(status) {
-        Some(denial @ (Denial::NoRight | Denial::NoRightToParent)) => denial.to_string(),
+        Some(denial @ (Denial::NoRight | Denial::NoRightToParent | Denial::Suspended)) => denial.to_string(),
         Some(denial) => format!("refused at {at}: {denial}{}", advice(denial)),
         None if status == Status::Busy => {
             format!("the node at {at} refused the connection: this key has used up its share of connections")

@@ -97,7 +97,9 @@ pub(crate) struct OpenImage {
 
     /// The image is gone from the cluster or going, and was not opened for that.
     pub is_removed: bool,
-    /// A later generation has begun: all operations fail.
+    /// See `ClientCore::obey_suspensions`.
+    pub obeys_suspension: bool,
+    /// A later generation has begun, or its tenant was suspended: all operations fail.
     pub is_replaced: bool,
     /// The handle's user has gone: see `share`.
     pub is_abandoned: bool,
@@ -140,6 +142,7 @@ impl OpenImage {
             is_volume: placement::files::is_volume(&record.name),
             detects_zeroes: false,
             is_at_most_once: false,
+            obeys_suspension: false,
             fence: Fence::default(),
             leaves_hold: HoldState::Free,
             held_until: Mono(0),

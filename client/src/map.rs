@@ -19,6 +19,7 @@ use placement::connectivity::{NETWORK_VERDICT, NetworkVerdict};
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
 use placement::layout::LAYOUT;
+use placement::tenants::{SUSPENDED, TenantSet};
 use placement::{Feature, Hold, Image, Live, Node, PgRecord, Pool, Successor, key};
 use reactor::invariant::OrBug;
 use records::update;
@@ -118,6 +119,8 @@ pub(crate) struct ClusterMap {
     /// The hosts that are admitted for migrations, by their keys.
     admitted: BTreeMap<String, String>,
     generations: BTreeMap<ImageId, u64>,
+    /// Empty unless somebody subscribes to these records.
+    suspended: TenantSet,
     snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
     /// Each PG's members that act and are in sync.
     copies: BTreeMap<PgId, Vec<SliceId>>,
@@ -149,6 +152,11 @@ impl ClusterMap {
 
     pub(crate) fn image(&self, id: ImageId) -> Option<&Image> {
         self.images.get(&id).map(|(image, _)| image)
+    }
+
+    /// Whether an image's tenant is known to be suspended or removed.
+    pub(crate) fn is_suspended(&self, id: ImageId) -> bool {
+        self.image(id).is_some_and(|image| self.suspended.owns(&image.name))
     }
 
     /// When an image's record was last written.
@@ -284,6 +292,7 @@ impl ClusterMap {
         self.alive.clear();
         self.admitted.clear();
         self.generations.clear();
+        self.suspended = TenantSet::default();
         self.snapshots.clear();
         self.copies.clear();
         self.shards.clear();
@@ -321,7 +330,7 @@ impl ClusterMap {
 
             let is_under = |prefixes: &[&str]| prefixes.iter().any(|prefix| key.starts_with(prefix));
             changed.nodes |= is_under(&[key::NODES, key::LIVE, LAYOUT]);
-            changed.images |= is_under(&[key::IMAGES, key::POOLS, key::HOLDS, layers::SNAPSHOTS]);
+            changed.images |= is_under(&[key::IMAGES, key::POOLS, key::HOLDS, layers::SNAPSHOTS, SUSPENDED]);
         }
 
         self.resolve(changed, peer_of);
@@ -351,6 +360,7 @@ impl ClusterMap {
             _ if key.ends_with(ADMISSION_SUFFIX) => {
                 update(&mut self.admitted, key.to_owned(), item, |next: Successor, _| next.host)
             }
+            _ if self.suspended.apply(SUSPENDED, key, item.is_some()) => {}
             _ if key == NETWORK_VERDICT => {
                 self.verdict =
                     item.and_then(|item| serde_json::from_str(&item.value).ok()).unwrap_or_default();

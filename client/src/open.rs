@@ -17,7 +17,7 @@ use crate::pin::{Pin, UserHistory};
 use crate::subscriptions::{Subscriber, Subscription};
 use crate::zeroes;
 use placement::access::{ASK_IMAGE, MayOpen};
-use placement::{Image, key, layers};
+use placement::{Image, key, layers, tenants};
 use reactor::invariant::{OrBug, impossible};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
@@ -60,6 +60,7 @@ struct Opening {
     mode: OpenMode,
     is_private: bool,
     is_at_most_once: bool,
+    obeys_suspension: bool,
     deadline: Mono,
     stage: OpenStage,
 }
@@ -121,7 +122,11 @@ impl Opening {
                 let image: Image = parse(item, |json| serde_json::from_str(json).ok())?;
                 self.mode.admits_at(&image, self.snapshot)?;
 
-                let subscription = Subscription::to_image(image.pools(), image.id, self.snapshot, self.mode);
+                let mut subscription =
+                    Subscription::to_image(image.pools(), image.id, self.snapshot, self.mode);
+                if self.obeys_suspension {
+                    subscription.add(tenants::SUSPENDED);
+                }
                 cx.subscriptions.insert(Subscriber::Opening(self.ticket), subscription);
                 self.stage = OpenStage::Map { id: image.id, revision };
             }
@@ -138,6 +143,7 @@ impl Opening {
         let denial = match item.and_then(|item| serde_json::from_str(&item.value).ok()) {
             Some(MayOpen::NotItsParent) if self.mode != OpenMode::Removal => Denial::NoRightToParent,
             Some(MayOpen::No) => Denial::NoRight,
+            Some(MayOpen::Suspended) => Denial::Suspended,
             Some(MayOpen::Read) if self.mode.writes() && self.snapshot_name.is_none() => Denial::NoRight,
             _ => return Ok(()),
         };
@@ -159,6 +165,10 @@ impl Opening {
         holds: &Holds,
         id: ImageId,
     ) -> Result<NewHandle, AdminError> {
+        if self.obeys_suspension && cx.map.is_suspended(id) {
+            return Err(cx.control.denied(Denial::Suspended));
+        }
+
         let found = cx.pin(id, self.snapshot, cx.map.generation(id));
         let is_snapshot = self.snapshot.is_some();
         if let Some(pin) = self.pin {
@@ -170,6 +180,7 @@ impl Opening {
 
         let mut image = OpenImage::new(&cx.map, id, self.snapshot, self.mode)?;
         image.is_private = self.is_private;
+        image.obeys_suspension = self.obeys_suspension;
         image.is_at_most_once = self.is_at_most_once && self.mode == OpenMode::ReadWrite && !image.is_volume;
         if self.mode == OpenMode::Successor {
             image.fence.become_successor(cx.map.hold(id).map(|(hold, _)| hold));
@@ -195,6 +206,7 @@ pub(crate) struct Openings {
     calls: BTreeMap<CallId, OpenCall>,
     reads_labels: bool,
     is_at_most_once: bool,
+    obeys_suspensions: bool,
 }
 
 impl Openings {
@@ -204,6 +216,10 @@ impl Openings {
 
     pub(crate) fn enable_at_most_once(&mut self) {
         self.is_at_most_once = true;
+    }
+
+    pub(crate) fn obey_suspensions(&mut self) {
+        self.obeys_suspensions = true;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -235,6 +251,7 @@ impl Openings {
             mode: request.mode,
             is_private: request.is_private,
             is_at_most_once: self.is_at_most_once,
+            obeys_suspension: self.obeys_suspensions,
             deadline: env.now().plus_ms(cx.options.admin_timeout_ms),
             stage: OpenStage::Name,
         });

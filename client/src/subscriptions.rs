@@ -33,6 +33,10 @@ impl Subscription {
             user_of: is_use.then_some(Handle(id, snapshot, mode.writes())),
         }
     }
+
+    pub(crate) fn add(&mut self, prefix: &str) {
+        self.prefixes.push(prefix.to_owned());
+    }
 }
 
 pub(crate) fn node_keys() -> [String; 4] {

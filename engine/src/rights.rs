@@ -20,6 +20,8 @@ pub struct ImageName {
     pub pool_name: String,
     /// The image's name.
     pub name: String,
+    /// Its tenant is suspended or removed, so no restricted key reads or writes it.
+    pub is_suspended: bool,
 }
 
 /// The names of all images, once the cluster has a restricted key.
@@ -88,7 +90,9 @@ impl Shared {
                 let grant = match (scope.known.get(&image), settings.names.get(&image)) {
                     (Some(known), _) => *known,
                     (None, Some(named)) => {
-                        Grant { pool: named.pool, right: key.rights.to_image(&named.pool_name, &named.name) }
+                        let granted = key.rights.to_image(&named.pool_name, &named.name);
+                        let right = if named.is_suspended { granted.min(Right::See) } else { granted };
+                        Grant { pool: named.pool, right }
                     }
                     (None, None) if settings.images.was_removed(image) => return Err(Status::NotFound),
                     (None, None) => Grant { pool: PoolId(0), right: Right::None },

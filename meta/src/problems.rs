@@ -85,6 +85,8 @@ pub fn reads() -> Vec<String> {
         placement::stalls::CLIENT_STALLS,
         LEFT_OUT,
         placement::skips::SKIPS,
+        placement::tenants::TENANTS,
+        placement::tenants::SUSPENDED,
     ];
     [reads_images(), crate::txn::access::reads_access(), others.map(str::to_owned).to_vec()].concat()
 }

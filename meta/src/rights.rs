@@ -9,7 +9,7 @@ use crate::view::View;
 use placement::access::{self, MayOpen};
 use placement::key::{self, Key};
 use placement::layers::{self, ANCESTORS_MAX};
-use placement::{Hold, Successor, USERS, files, restored, trouble};
+use placement::{Hold, Successor, USERS, files, restored, tenants, trouble};
 use serde_json::from_str;
 use std::ops::RangeInclusive;
 use wire::access::{KeyRole, Right, Rights};
@@ -21,8 +21,7 @@ pub const CLIENT_DENIED: &str =
     "the role client only uses disks, file systems and stores, and cannot manage them";
 
 /// What a monitor does not see.
-const SECRET: [&str; 5] =
-    [access::KEYS, access::KEY_USES, access::TENANTS, key::JOIN_TOKENS, access::SECRETS];
+const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
 /// The keys that every user sees.
 const COMMON_KEYS: [&str; 11] = [
     key::CLUSTER,
@@ -98,9 +97,19 @@ pub fn sees(view: &View, rights: &Rights, key: &str) -> bool {
         rights.sees_pool(name)
     } else if let Some(pg) = trouble::parse_lost_key(key) {
         pool_name(pg.pool).is_some_and(|name| rights.sees_all_of(name))
+    } else if let Some(tenant) = key.strip_prefix(tenants::SUSPENDED) {
+        sees_suspension(rights, tenant)
     } else {
         COMMON_KEYS.contains(&key) || is_below(&COMMON_PREFIXES)
     }
+}
+
+/// Whether a key learns that a tenant is suspended: one for all names does, and one whose patterns name that tenant. Nodes and
+/// leaders refuse the others all the same.
+fn sees_suspension(rights: &Rights, tenant: &str) -> bool {
+    let mut patterns = rights.images.iter().chain(&rights.also_read);
+    rights.images.is_empty()
+        || patterns.any(|pattern| pattern == "*" || tenants::tenant_in(pattern) == Some(tenant))
 }
 
 /// Whether a key sees a pool: one that its rights name, or the names pool of a volume that it sees.
@@ -130,8 +139,9 @@ pub(crate) fn reads_ancestors(view: &View, rights: &Rights, mut image: ImageId) 
 
 /// How a key may open an image.
 pub fn may_open(view: &View, rights: &Rights, image: ImageId) -> MayOpen {
-    match view.right(rights, image) {
+    match view.granted_right(rights, image) {
         Right::None | Right::See => MayOpen::No,
+        _ if view.right(rights, image) < Right::Read => MayOpen::Suspended,
         _ if !reads_ancestors(view, rights, image) => MayOpen::NotItsParent,
         Right::Read => MayOpen::Read,
         Right::Write => MayOpen::Write,
@@ -159,7 +169,8 @@ pub fn may_hold(
         std::cmp::Ordering::Greater => last..=last.saturating_add(1 + HOLD_SLACK),
     };
 
-    view.right(rights, image) == Right::Write
+    // The holder of a suspended tenant's disk has to be able to give it back.
+    view.granted_right(rights, image) == Right::Write
         && (1..=HOLD_WRITES_MAX).contains(&writes.len())
         && writes.iter().all(|write| is_hold_write(write, hold_key, session, &numbers))
 }

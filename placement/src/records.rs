@@ -52,5 +52,6 @@ pub mod skips;
 pub mod split;
 pub mod stalls;
 pub mod state;
+pub mod tenants;
 pub mod trouble;
 pub mod users;

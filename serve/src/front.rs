@@ -27,6 +27,8 @@ pub(crate) struct Admission {
     pub image: String,
     /// Older gateways are refused, as the nodes give them none of the data.
     pub has_names_pool: bool,
+    /// The volume's tenant is suspended or removed, so only administrators are served.
+    pub is_suspended: bool,
 }
 
 impl Admission {
@@ -229,6 +231,12 @@ impl<L: Lead> Frontend<L> {
             self.close(env, conn);
             return;
         };
+
+        // A refusal would also reach the gateway that has heard of a resumption before this service.
+        if self.admission.is_suspended && connection.accepted.caller().is_restricted() {
+            self.close(env, conn);
+            return;
+        }
 
         let right = self.admission.right_of(&connection.accepted);
         let is_client =

@@ -111,6 +111,7 @@ impl S3Server {
                 master_keys,
                 access_log,
                 trusted_proxies,
+                policy_dialect: Default::default(),
                 condition: Default::default(),
             },
             access_log_path: settings.s3_access_log.clone(),
@@ -204,7 +205,7 @@ impl S3Server {
         for (&image, options) in stores {
             let Some(number) = options.port else { continue };
 
-            if let Err(why) = self.reconcile_port(image, number, &options.domains, reserved) {
+            if let Err(why) = self.reconcile_port(image, number, options, reserved) {
                 let is_in_use = why.kind() == std::io::ErrorKind::AddrInUse;
                 self.failure_codes.insert(image, ListenFailure { port: number, is_in_use });
 
@@ -222,7 +223,7 @@ impl S3Server {
         &mut self,
         image: ImageId,
         number: u16,
-        domains: &[String],
+        options: &FsOptions,
         reserved: &ReservedPorts,
     ) -> std::io::Result<()> {
         if let Some(why) = reserved.conflict(number) {
@@ -230,15 +231,19 @@ impl S3Server {
             return Err(std::io::Error::other(why));
         }
 
-        if self.ports.get(&image).is_some_and(|port| port.context.domains == domains) {
+        let is_current = |port: &StorePort| {
+            port.context.domains == options.domains
+                && port.context.config.policy_dialect == options.policy_dialect.unwrap_or_default()
+        };
+        if self.ports.get(&image).is_some_and(is_current) {
             return Ok(());
         }
-        self.open_port(image, number, domains)
+        self.open_port(image, number, options)
     }
 
     #[allow(clippy::disallowed_methods, reason = "these connections are Tokio's")]
-    fn open_port(&mut self, image: ImageId, number: u16, domains: &[String]) -> std::io::Result<()> {
-        // When only the domains change, the socket and the counters are kept.
+    fn open_port(&mut self, image: ImageId, number: u16, options: &FsOptions) -> std::io::Result<()> {
+        // When only the domains or the dialect change, the socket and the counters are kept.
         let counts = match self.ports.get(&image) {
             Some(previous) => previous.context.counts.clone(),
             None => Arc::default(),
@@ -254,8 +259,12 @@ impl S3Server {
         let (shutdown_sender, shutdown) = watch::channel(());
         let context = Arc::new(PortContext {
             image,
-            domains: domains.to_vec(),
-            config: EndpointConfig { condition: Default::default(), ..self.config.clone() },
+            domains: options.domains.clone(),
+            config: EndpointConfig {
+                policy_dialect: options.policy_dialect.unwrap_or_default(),
+                condition: Default::default(),
+                ..self.config.clone()
+            },
             needed_master_key: Default::default(),
             source_ip_buckets: Default::default(),
             counts,

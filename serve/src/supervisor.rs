@@ -58,7 +58,7 @@ const HTTP_NOT_FOUND: u16 = 404;
 const HTTP_INTERNAL_SERVER_ERROR: u16 = 500;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const WATCHED_PREFIXES: [&str; 20] = [
+const WATCHED_PREFIXES: [&str; 21] = [
     wire::subscription::ASK_NO_DISKS,
     meta::mounts::MOUNTS,
     meta::wanted::WANTED,
@@ -75,6 +75,7 @@ const WATCHED_PREFIXES: [&str; 20] = [
     layers::OPTIONS,
     access::ACCESS,
     access::KEYS,
+    placement::tenants::SUSPENDED,
     records::SERVICES,
     records::ADDRESS,
     placement::losses::VOLUME_LOSSES,
@@ -561,6 +562,7 @@ impl Supervisor {
             pool,
             image: image.name.clone(),
             has_names_pool: image.names_pool.is_some(),
+            is_suspended: self.view.is_suspended(volume),
         };
 
         let options = self.options(volume);

@@ -116,6 +116,11 @@ fn create_store(cluster: &mut Cluster, host: &Host, options: &Options) -> Result
         let port = ports::S3.choose(host.s3, options.s3_port)?.port();
         perform::<stores::Create>(cluster, json!({ "name": STORE, "pool": POOL, "port": port }))?;
     }
+
+    // A given access key stands for MinIO's root user, so the policies that follow were written for MinIO.
+    if options.credentials.is_some() {
+        perform::<stores::Change>(cluster, json!({ "name": STORE, "policy_dialect": "minio" }))?;
+    }
     Ok(())
 }
 

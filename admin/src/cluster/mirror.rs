@@ -142,7 +142,8 @@ impl Cluster {
             meta::CLUSTER_NAME,
             access::KEYS,
             access::KEY_USES,
-            access::TENANTS,
+            placement::tenants::TENANTS,
+            placement::tenants::SUSPENDED,
             placement::quotas::QUOTAS,
         ];
         self.start_mirror(&Vec::from_iter(of_state.iter().map(String::as_str).chain(others)))

@@ -106,7 +106,7 @@ fn of_plan(refusal: &PlanError) -> Kind {
         PlanError::Files(FilesRefusal::PortTaken(_)) => Kind::InUse,
         PlanError::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
         PlanError::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,
-        PlanError::Access(AccessRefusal::TooManyKeys) => Kind::Full,
+        PlanError::Access(AccessRefusal::TooManyKeys | AccessRefusal::TooManySuspended) => Kind::Full,
         PlanError::Layout(LayoutRefusal::TooFull { .. }) => Kind::Full,
         PlanError::Split(SplitRefusal::Busy { .. } | SplitRefusal::Restored) => Kind::Busy,
         PlanError::Store(_) => Kind::Unreachable,

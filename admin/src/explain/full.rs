@@ -25,6 +25,7 @@ const LIMITS_OF_SPACE: &[ProblemKind] = &[
     ProblemKind::CountNearQuota,
     ProblemKind::FsNearQuota,
     ProblemKind::S3NearQuota,
+    ProblemKind::TenantVolumeNearQuota,
     ProblemKind::MetadataFull,
     ProblemKind::SsdShareFull,
     ProblemKind::TooFewPgs,

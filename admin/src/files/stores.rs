@@ -9,7 +9,7 @@ use crate::family::ImageDetails;
 use meta::problems::why_unanswered;
 use meta::txn::last_word;
 use meta::view::FileMap;
-use placement::files::{KEEP_DELETED_S, Kind, ListenFailure, S3Service};
+use placement::files::{KEEP_DELETED_S, Kind, ListenFailure, PolicyDialect, S3Service};
 use schemars::JsonSchema;
 use serde::Serialize;
 use wire::ImageId;
@@ -42,6 +42,8 @@ pub struct StoreDetails {
     pub quota_objects: Option<u64>,
     /// How long the data of a deleted object is kept for downloads in flight, in seconds.
     pub keep_deleted_s: u64,
+    /// Whose rules its policies are judged by.
+    pub policy_dialect: PolicyDialect,
     #[serde(flatten)]
     pub attributes: ImageAttributes,
     /// Whether some service is about to lead the store, or to listen for it.
@@ -99,6 +101,7 @@ impl StoreDetails {
             quota_bytes: volume.quota_bytes,
             quota_objects: volume.quota_files,
             keep_deleted_s: options.keep_deleted_s.unwrap_or(KEEP_DELETED_S),
+            policy_dialect: options.policy_dialect.unwrap_or_default(),
             attributes: volume.attributes,
             is_starting: awaits_leader || awaits_listener,
             is_port_in_use,

@@ -22,10 +22,10 @@ use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
 use meta::txn::{AdminError, Keys, counted, quotas, tenants};
 use placement::Limits;
 use placement::access::{
-    ACCESS, ASK_KEY_COUNT, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, TENANTS,
-    use_of,
+    ACCESS, ASK_KEY_COUNT, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
 };
 use placement::quotas::{Account, KEY_QUOTAS, Quota, QuotaRecord};
+use placement::tenants::{SUSPENDED, TENANTS};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -247,7 +247,12 @@ impl Create {
 
         // An older node does not count the keys.
         let counted = if cluster.value::<usize>(ASK_KEY_COUNT)?.is_some() { ASK_KEY_COUNT } else { KEYS };
-        Ok([reads_key(&self.name), vec![counted.to_owned()]].concat())
+        let mut reads = reads_key(&self.name);
+        reads.push(counted.to_owned());
+        if self.tenant {
+            reads.push(SUSPENDED.to_owned());
+        }
+        Ok(reads)
     }
 
     fn txn(&self, keys: &Keys, secret: KeySecret) -> Result<(KeyRecord, MetaRequest), AdminError> {
@@ -260,7 +265,9 @@ impl Create {
         }
 
         let (record, creation) = access::create_key(keys, &self.name, &rights, secret)?;
-        let creation = quotas::join(creation, tenants::mark(keys, &self.name, self.tenant)?);
+        let mark =
+            if self.tenant { tenants::create(keys, &self.name)? } else { tenants::unmark(keys, &self.name) };
+        let creation = quotas::join(creation, mark);
 
         let is_new = true;
         let limiting = self.quotas.txn(keys, &Account::Key(self.name.clone()), is_new)?;
@@ -276,7 +283,8 @@ impl Operation for Create {
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let new_secret = NewSecret::new(cluster, self.output.as_ref())?;
         let reads = self.reads(cluster)?;
-        let (KeyRecord { rights, .. }, _) = self.txn(&cluster.keys(&reads)?, new_secret.record)?;
+        let keys = cluster.keys(&reads)?;
+        let (KeyRecord { rights, .. }, _) = self.txn(&keys, new_secret.record)?;
         if !matches!(new_secret.file_contents(), KeyFileContents::Nothing) {
             return Err(new_secret.overwrite_refusal("it exists"));
         }
@@ -285,9 +293,17 @@ impl Operation for Create {
         let mut plan = Plan::new(format!("create key {}", self.name), effect);
         plan.extend(rights::overlap_effects(cluster, &self.name, None, &rights)?);
         if self.tenant
-            && let count @ 1.. = tenant::TenantImages::read(cluster, &self.name)?.count()
+            && let count @ 1.. = tenant::count_images(cluster, &self.name)?
         {
             plan.warn(format!("{} its names already", counted(count, "image has one of", "images have")));
+        }
+        if tenants::is_suspended(&keys, &self.name) {
+            let fate = if self.tenant {
+                "are opened again, with their exports and access keys"
+            } else {
+                "stay closed"
+            };
+            plan.warn(format!("the images of the removed tenant {} {fate}", self.name));
         }
 
         self.quotas.describe(cluster, &Account::Key(self.name.clone()), Some(&rights), &mut plan)?;

@@ -18,7 +18,7 @@ use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, Port};
 use meta::txn::some_of;
 use placement::Image;
-use placement::files::{FsOptions, Kind};
+use placement::files::{FsOptions, Kind, PolicyDialect};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
 use std::collections::BTreeMap;
@@ -91,6 +91,10 @@ fn parse_port(text: &str) -> Result<Port, &'static str> {
     }
 }
 
+fn parse_dialect(text: &str) -> Result<PolicyDialect, &'static str> {
+    serde_json::from_value(text.into()).map_err(|_| "give aws or minio")
+}
+
 /// Reads a port from JSON.
 fn port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Port>, D::Error> {
     let text = fields::optional_text(deserializer)?;
@@ -118,6 +122,9 @@ pub struct StoreSettings {
     /// How long the data of a deleted object stays for downloads in flight, up to a day [a new store: 15m].
     #[arg(long, value_name = "TIME")]
     pub keep_deleted: Option<Seconds>,
+    /// Whose rules its policies are judged by. With `minio`, nothing is allowed that AWS or MinIO denies [a new store: aws].
+    #[arg(long, value_name = "aws|minio", value_parser = parse_dialect)]
+    pub policy_dialect: Option<PolicyDialect>,
 }
 
 impl StoreSettings {
@@ -134,13 +141,21 @@ impl StoreSettings {
             && self.quota.is_none()
             && self.max_objects.is_none()
             && self.keep_deleted.is_none()
+            && self.policy_dialect.is_none()
     }
 
     fn quota_change(&self) -> Result<QuotaChange, Error> {
         QuotaChange::new(self.quota, self.max_objects)
     }
 
-    /// The change of all but the quota.
+    fn apply_dialect(&self, cluster: &mut Cluster, store: ImageId) -> Result<(), Error> {
+        if let Some(dialect) = self.policy_dialect {
+            cluster.change_file_system(store, FsChange::PolicyDialect(dialect))?;
+        }
+        Ok(())
+    }
+
+    /// The change of all but the quota and the dialect.
     fn change(&self, port: Option<Port>) -> FsChange {
         let names = self.domains.iter().filter(|name| *name != "none").cloned();
         let domains = if self.domains.is_empty() { None } else { Some(names.collect()) };
@@ -220,6 +235,8 @@ impl Operation for Create {
         NewStore { edit, pool }: NewStore,
     ) -> ApplyResult<Self> {
         let image: Image = cluster.edit(edit)?;
+        self.settings.apply_dialect(cluster, image.id)?;
+
         let port = self.settings.port.or(Some(Port::FirstFree));
         let mut outcome = wait_for_port(cluster, image.id, port, &format!("created in pool {pool}"))?;
         if outcome.notes.is_empty() {
@@ -233,7 +250,7 @@ impl Operation for Create {
 /// Changes what is set for a store, also while it is in use. What is not given stays as it is.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[group(required = true, multiple = true, args = ["port", "domains", "quota", "max_objects", "keep_deleted"])]
+#[group(required = true, multiple = true, args = ["port", "domains", "quota", "max_objects", "keep_deleted", "policy_dialect"])]
 pub struct Change {
     /// The store.
     pub name: String,
@@ -271,6 +288,7 @@ impl Operation for Change {
         (image, quota): Self::Subject,
     ) -> ApplyResult<Self> {
         cluster.change_file_system(image.id, self.settings.change(self.settings.port))?;
+        self.settings.apply_dialect(cluster, image.id)?;
         if !quota.is_empty() {
             let change = FsChange::Quota { bytes: quota.bytes, files: quota.count };
             cluster.change_file_system(image.id, change)?;

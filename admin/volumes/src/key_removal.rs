@@ -22,7 +22,7 @@ use clap::Args;
 use meta::selection::{ImageSet, owners_of};
 use meta::txn::access::{self, find_key, reads_key};
 use meta::txn::edit::Edit;
-use meta::txn::files::{FsChange, Port};
+use meta::txn::files::FsChange;
 use meta::txn::tenants::is_tenant;
 use meta::txn::{Keys, some_of};
 use placement::access::KeyRecord;
@@ -46,7 +46,7 @@ const LISTING_LIMIT: Duration = Duration::from_secs(5);
 pub struct OwnedVolume {
     image: Image,
     options: FsOptions,
-    /// Whether it can be started without harm, although it is stopped.
+    /// Whether it is stopped only by its tenant's own choice, so that it can be started without harm.
     is_startable: bool,
     /// Why its exports or access keys may not be this key's to revoke.
     exemption: Option<String>,
@@ -84,8 +84,7 @@ fn owned_volumes(cluster: &mut Cluster, keys: &Keys, owner: &KeyRecord) -> Resul
 
         let ImageOptions { fs: options, copy_of, .. } = cluster.options(image.id)?;
         if kind == Kind::Store || options.is_exported() {
-            let was_running = options.suspension.is_some_and(|suspension| !suspension.was_stopped);
-            let is_startable = is_tenant && (was_running || (options.stopped_by_user && copy_of.is_none()));
+            let is_startable = is_tenant && options.stopped_by_user && copy_of.is_none();
             let exemption = if is_tenant { None } else { exemption(cluster, owner, &pool, &image)? };
             volumes.push(OwnedVolume { image, options, is_startable, exemption });
         }
@@ -141,11 +140,9 @@ impl OwnedVolume {
 
     fn revoke(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<(), Error> {
         if self.is_store() {
-            // Only a leader can remove access keys. Without a port, no S3 client reaches it meanwhile.
+            // Only a leader can remove access keys. The suspension keeps S3 clients away meanwhile.
             if self.is_startable {
-                let close_port =
-                    FsChange::Store { port: Some(Port::None), domains: None, keep_deleted_s: None };
-                self.change(cluster, [close_port, FsChange::Stopped(false)])?;
+                self.change(cluster, [FsChange::Stopped(false)])?;
             }
 
             let store = Store::to_change(cluster, Some(&self.image.name), "remove the access keys of")?;
@@ -179,7 +176,7 @@ impl OwnedVolume {
     }
 }
 
-/// Removes a key. Nodes close its connections. A tenant's file systems and stores are stopped, and the users of its disks fenced.
+/// Removes a key. Nodes close its connections. A tenant's images are closed to all their users.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
@@ -233,39 +230,19 @@ impl Remove {
             access::set_rights(keys, &self.name, &Rights { suspended: true, ..planned.clone() })
         })?;
 
-        self.end_access_of_suspended(cluster, context, &record).inspect_err(|_| {
+        self.revoke_all(cluster, context, &record).inspect_err(|_| {
             context.note(&format!("key {} stays suspended until this command succeeds", self.name));
         })
-    }
-
-    fn end_access_of_suspended(
-        &self,
-        cluster: &mut Cluster,
-        context: &dyn Context,
-        record: &KeyRecord,
-    ) -> Result<(), Error> {
-        let keys = read_key(cluster, &self.name)?;
-        if !is_tenant(&keys, record) {
-            return self.revoke_all(cluster, context, &keys, record);
-        }
-
-        tenant::suspend(cluster, &self.name)?;
-        if !self.revoke_access {
-            return Ok(());
-        }
-
-        let revoked = self.revoke_all(cluster, context, &keys, record);
-        revoked.and(tenant::stop_volumes(cluster, &self.name))
     }
 
     fn revoke_all(
         &self,
         cluster: &mut Cluster,
         context: &dyn Context,
-        keys: &Keys,
         record: &KeyRecord,
     ) -> Result<(), Error> {
-        let (revocable, exempt): (Vec<_>, Vec<_>) = owned_volumes(cluster, keys, record)?
+        let keys = read_key(cluster, &self.name)?;
+        let (revocable, exempt): (Vec<_>, Vec<_>) = owned_volumes(cluster, &keys, record)?
             .into_iter()
             .partition(|it| self.force || it.exemption.is_none());
 
@@ -289,11 +266,11 @@ impl Remove {
     }
 
     fn plan_for_tenant(&self, cluster: &mut Cluster, plan: &mut Plan) -> Result<(), Error> {
-        plan.extend(tenant::suspension_effects(cluster, &self.name)?);
+        plan.extend([tenant::suspension_effect(cluster, &self.name)?]);
         plan.extend([if self.revoke_access {
-            "their exports and access keys are removed, and the stores lose their ports"
+            "their exports and access keys are removed"
         } else {
-            "their exports and access keys work again if they are started; --revoke-access removes those"
+            "their exports and access keys work again if they are renamed or the tenant is resumed; --revoke-access removes those"
         }]);
         Ok(())
     }
@@ -329,7 +306,8 @@ impl Operation for Remove {
             && is_tenant(&keys, &record)
         {
             self.plan_for_tenant(cluster, &mut plan)?;
-            let removal = PlannedRemoval { revoked: Some(record.rights), remaining: Vec::new() };
+            let revoked = self.revoke_access.then_some(record.rights);
+            let removal = PlannedRemoval { revoked, remaining: Vec::new() };
             return Ok(Planned::Confirm(removal, plan));
         }
 

@@ -34,6 +34,7 @@ pub(crate) fn client_config(cluster: &Cluster, kind: Kind) -> Result<ClientConfi
     let mut config = ClientConfig::new(cluster.contact.addresses()?, format!("drystone {}", kind.command()));
     config.transport = cluster.contact.transport.unwrap_or(config.transport);
     config.key = cluster.contact.key.clone();
+    config.is_command = true;
     Ok(config)
 }
 

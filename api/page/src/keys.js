@@ -200,7 +200,7 @@ const removeKey = ({ name, role, tenant }) =>
     fields: {
       revoke: {
         label: "Also remove its exports and access keys",
-        hint: tenant ? "Otherwise they work again when a volume is started." : "Otherwise NFS and S3 clients keep their access.",
+        hint: tenant ? "Otherwise they work again if the tenant is resumed." : "Otherwise NFS and S3 clients keep their access.",
         check: true,
         when: () => isTenantRole(role),
       },

@@ -111,6 +111,7 @@ pub(crate) fn attach_for(cluster: &NodeAddresses, mode: OpenMode) -> Attach {
     service.client().set_host(drystone::this_host());
     service.client().set_boot_id(own_image::boot_id());
     service.client().enable_zero_detection();
+    service.client().obey_suspensions();
     service
 }
 

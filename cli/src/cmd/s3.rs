@@ -217,6 +217,7 @@ fn info(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<()
     let settings = [
         format!("quota     {}", describe_quota(about.quota_bytes, about.quota_objects, "objects")),
         format!("deleted   data stays for {}", Seconds(about.keep_deleted_s)),
+        format!("policies  in the dialect {}", about.policy_dialect.name()),
     ];
 
     let used = about.used_bytes.zip(about.objects);

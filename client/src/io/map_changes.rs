@@ -74,12 +74,14 @@ impl Io {
     }
 
     /// Fails all operations of images whose contents were replaced. Snapshots stay what they are, and the commands that replace
-    /// contents go on.
+    /// contents go on. A tenant's suspension ends handles in the same way, also those of snapshots.
     fn update_generations(&mut self, env: &mut dyn Env, map: &ClusterMap) {
         let mut replaced = Vec::new();
         for (index, image) in self.images.iter_mut() {
             let is_exposed = image.snapshot.is_none() && !image.mode.is_administrative();
-            if is_exposed && !image.is_replaced && map.generation(image.id) > image.generation {
+            let is_outdated = is_exposed && map.generation(image.id) > image.generation;
+            let is_suspended = image.obeys_suspension && map.is_suspended(image.id);
+            if (is_outdated || is_suspended) && !image.is_replaced {
                 image.is_replaced = true;
                 replaced.push(index);
             }

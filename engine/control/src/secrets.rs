@@ -205,11 +205,11 @@ impl Secrets {
         }
     }
 
-    /// Notes which image a change may have renamed. After a change of a pool's name, all names are forwarded again.
+    /// Notes which image a change may have renamed. After a change of a pool's name or of a suspension, all names are forwarded again.
     pub(crate) fn on_change(&mut self, change: &Change) {
         let Some(renamed) = &mut self.renamed else { return };
         let (name, _) = key_and_item(change);
-        if name.starts_with(key::POOL_NAMES) {
+        if name.starts_with(key::POOL_NAMES) || name.starts_with(placement::tenants::SUSPENDED) {
             self.renamed = None;
             self.is_stale = true;
             return;
@@ -284,7 +284,13 @@ impl ControlCore {
         {
             let name_of = |image| {
                 let (pool, pool_name, name) = self.view.names_of(image)?;
-                Some(Arc::new(ImageName { pool, pool_name: pool_name.to_owned(), name: name.to_owned() }))
+                let is_suspended = self.view.access.suspended.owns(name);
+                Some(Arc::new(ImageName {
+                    pool,
+                    pool_name: pool_name.to_owned(),
+                    name: name.to_owned(),
+                    is_suspended,
+                }))
             };
             let names: Arc<[_]> = std::mem::take(renamed).into_iter().map(|id| (id, name_of(id))).collect();
             self.feed.broadcast(|| ToData::Names(names.clone()));

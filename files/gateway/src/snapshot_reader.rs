@@ -266,9 +266,9 @@ impl GatewayState {
         error
     }
 
-    /// Whether a snapshot's tenant is suspended. Its reader needs no leader, so stopping the file system does not end it.
+    /// Whether a snapshot's tenant is suspended. Its reader needs no leader, so holding back the calls does not end it.
     pub(crate) fn is_suspended(&self, snapshot: VolumeRef) -> bool {
-        self.hub.catalog().find(snapshot.image).is_some_and(|volume| volume.options.suspension.is_some())
+        self.hub.catalog().is_suspended(snapshot.image)
     }
 
     /// Also removes the readers whose threads have ended, and those of suspended tenants.

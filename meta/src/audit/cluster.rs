@@ -15,6 +15,7 @@ use placement::layout;
 use placement::quotas::{Account, QUOTAS, QuotaRecord};
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::skips::{SKIPS, Skips};
+use placement::tenants;
 use placement::{DiskRecord, Drain, NewDisk, Node, PgRecord, Pool, ScrubRecord, Settings, key};
 use serde::Serialize;
 use serde_json::Value;
@@ -48,7 +49,7 @@ impl AuditEvent {
 
 impl<'a, S: Source> Classifier<'a, S> {
     /// The rule for each prefix or single key. A change that includes others comes before them.
-    const RULES: [(&'static str, Rule<'a, S>); 21] = [
+    const RULES: [(&'static str, Rule<'a, S>); 22] = [
         (key::POOLS, Self::classify_pool),
         (key::NODES, Self::classify_node),
         (key::JOINED, Self::classify_join),
@@ -65,6 +66,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         (RESTORED, Self::classify_confirmation),
         (SKIPS, Self::classify_skips),
         (access::KEYS, Self::classify_key),
+        (tenants::SUSPENDED, Self::classify_resumption),
         (QUOTAS, Self::classify_quota),
         (key::JOIN_TOKENS, Self::classify_token),
         (access::SECRET_CHANGE, Self::classify_secret),
@@ -331,11 +333,18 @@ impl<'a, S: Source> Classifier<'a, S> {
             .then(|| AuditEvent::new("confirmed", "restore", "").with("forgotten", old.findings.len()))
     }
 
+    /// Only a removed tenant is resumed without a change of its key.
+    fn classify_resumption(&mut self, name: &str) -> Option<AuditEvent> {
+        let tenant = name.strip_prefix(tenants::SUSPENDED)?;
+        self.deletes(name).then(|| AuditEvent::new("resumed", "key", tenant))
+    }
+
     fn classify_key(&mut self, name: &str) -> Option<AuditEvent> {
         let key_name = name.strip_prefix(access::KEYS)?;
         let event = |action| AuditEvent::new(action, "key", key_name);
         self.claim(&access::use_of(key_name));
-        self.claim(&access::tenant_of(key_name));
+        self.claim(&tenants::mark_of(key_name));
+        self.claim(&tenants::suspension_of(key_name));
         let old = self.old_value::<KeyRecord>(name);
         if self.deletes(name) {
             return Some(event("removed").with("old_rights", old.map(|old| old.rights.to_string())));

@@ -76,7 +76,6 @@ impl<S: Source> Classifier<'_, S> {
         self.classify_flatten(id);
         self.classify_snapshots(id);
         self.classify_options(id);
-        self.classify_fence(id);
         self.classify_hold(id);
         self.classify_notes(id);
         self.classify_send_history(id);
@@ -319,14 +318,6 @@ impl<S: Source> Classifier<'_, S> {
         }
     }
 
-    /// A new generation that no change of the contents accounts for.
-    fn classify_fence(&mut self, id: ImageId) {
-        if self.new_value::<u64>(&key::generation(id)).is_some() {
-            self.events.push(image_event("fenced"));
-            self.claim(&key::generation(id));
-        }
-    }
-
     /// The start and the cancellation of flattening are recorded. Its progress and its end are routine.
     fn classify_flatten(&mut self, id: ImageId) {
         let layers_key = key_of(layers::LAYERS, id);
@@ -467,6 +458,10 @@ impl<S: Source> Classifier<'_, S> {
         if old.keep_deleted_s != new.keep_deleted_s {
             let keep_deleted_s = new.keep_deleted_s.unwrap_or(files::KEEP_DELETED_S);
             self.events.push(image_event("changed").with("keep_deleted_s", keep_deleted_s));
+        }
+        if old.policy_dialect != new.policy_dialect {
+            let dialect = new.policy_dialect.unwrap_or_default();
+            self.events.push(image_event("changed").with("policy_dialect", dialect.name()));
         }
         if old.stopped != new.stopped {
             self.events.push(image_event(if new.stopped { "stopped" } else { "started" }));

@@ -27,10 +27,10 @@ pub(super) fn check(facts: &Facts) -> Vec<Problem> {
     problems
 }
 
-/// Whether requests wait as a tenant's stop or suspension intends. `ProblemKind::TenantVolumeStopped` stands for them.
+/// Whether requests wait as a user's stop intends. `ProblemKind::TenantVolumeStopped` stands for them.
 fn waits_for_tenant(view: &View, blocker: Blocker) -> bool {
     let Blocker::NoLeader { volume } = blocker else { return false };
-    view.layers.options.get(&volume).is_some_and(|options| options.fs.is_stopped_for_tenant())
+    view.layers.options.get(&volume).is_some_and(|options| options.fs.stopped && options.fs.stopped_by_user)
 }
 
 fn problem(view: &View, ClientStall { reporter, requests }: &ClientStall) -> Problem {

@@ -12,6 +12,7 @@ use placement::ImageState;
 use placement::files::{self as records, FsOptions, Service};
 use placement::layers::Snapshot;
 use placement::losses::VolumeVerdict;
+use placement::tenants::tenant_in;
 use wire::ImageId;
 
 /// How many failed services or waiting mounts are named.
@@ -112,9 +113,7 @@ impl VolumeCheck<'_> {
     fn stopped(&self, what: &str) -> Problem {
         let start =
             format!("`drystone {} start {}` serves it again", self.kind.command(), last_word(self.name));
-        let (kind, reason) = if self.options.suspension.is_some() {
-            (ProblemKind::TenantVolumeStopped, ", as its tenant is suspended or removed")
-        } else if self.options.stopped_by_user {
+        let (kind, reason) = if self.options.stopped_by_user {
             (ProblemKind::TenantVolumeStopped, " by a user")
         } else {
             (ProblemKind::FsStopped, "")
@@ -122,8 +121,23 @@ impl VolumeCheck<'_> {
         self.problem(kind, &format!("{what}{reason}: its clients wait"), start)
     }
 
+    fn suspended(&self) -> Option<Problem> {
+        if self.options.port.is_none() && !self.options.is_exported() {
+            self.describe_mounts()?;
+        }
+
+        let advice =
+            format!("`drystone key edit {} --resume` opens it again", last_word(tenant_in(self.name)?));
+        let what = "is closed, as its tenant is suspended or removed: its clients wait";
+        Some(self.problem(ProblemKind::TenantVolumeStopped, what, advice))
+    }
+
     /// The first reason for which clients cannot reach a volume that is offered to them.
     fn unreachable(&self) -> Option<Problem> {
+        if self.view.is_suspended(self.image) {
+            return self.suspended();
+        }
+
         let offer = match self.options.port {
             Some(port) => format!("has port {port}"),
             None if !self.options.is_exported() => return self.waiting_mounts(),
@@ -263,7 +277,14 @@ impl VolumeCheck<'_> {
             "remove {things}, or raise the limit that `drystone {} info {word}` shows",
             self.kind.command()
         );
-        Some(self.problem(ProblemKind::FsNearQuota, &what, advice))
+
+        let is_tenants = self.view.access.tenants.owns(self.name) || self.view.is_suspended(self.image);
+        let kind = if is_tenants || self.options.quota_by_user {
+            ProblemKind::TenantVolumeNearQuota
+        } else {
+            ProblemKind::FsNearQuota
+        };
+        Some(self.problem(kind, &what, advice))
     }
 }
 

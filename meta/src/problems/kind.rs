@@ -254,8 +254,10 @@ kinds! {
     ServiceAddressRefused = "service_address_refused", Note;
     /// A volume is stopped, and has an unfinished repair.
     RepairUnfinished = "repair_unfinished", Note;
-    /// A volume that has clients was stopped with a user's key, or with its tenant's suspension.
+    /// A volume that has clients was stopped with a user's key, or its tenant is suspended or removed.
     TenantVolumeStopped = "tenant_volume_stopped", Note;
+    /// A volume has used 90 % or more of a quota, and is a tenant's or got that quota from a user.
+    TenantVolumeNearQuota = "tenant_volume_near_quota", Note;
     /// Clients need no key.
     AccessOpen = "access_open", Note;
     /// A change of the cluster's secret is in progress.

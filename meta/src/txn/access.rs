@@ -4,9 +4,10 @@ use super::join::Grant;
 use super::{AdminError, Keys, NAME_BYTES_MAX, TxnBuilder, check_name, find_pool, put, some_of, tenants};
 use placement::access::{
     ACCESS, ASK_KEY_COUNT, FEW_KEYS_MAX, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord,
-    KeySecret, SECRET_CHANGE, SECRETS_KEPT, SecretChange, SecretStep, key_of, tenant_of, use_of,
+    KeySecret, SECRET_CHANGE, SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
 };
 use placement::quotas::Account;
+use placement::tenants::{SEPARATOR, mark_of, suspension_of};
 use placement::{Feature, files, key};
 use std::collections::BTreeSet;
 use thiserror::Error;
@@ -40,11 +41,13 @@ pub enum AccessRefusal {
          stores with s3/"
     )]
     Pattern(String),
-    #[error(
-        "a tenant's name has no '{}', which ends that name in the names of its images",
-        tenants::SEPARATOR
-    )]
+    #[error("a tenant's name has no '{}', which ends that name in the names of its images", SEPARATOR)]
     TenantName,
+    #[error(
+        "{} tenants are suspended or removed: `drystone key edit NAME --resume` opens the names of one that has no images left",
+        tenants::SUSPENDED_MAX
+    )]
+    TooManySuspended,
     #[error(
         "key {0} is a tenant's: its role is user or client, and its patterns are those that --tenant gives it"
     )]
@@ -85,7 +88,7 @@ pub enum AccessRefusal {
 
 /// What the transactions on one key need to know.
 pub fn reads_key(name: &str) -> Vec<String> {
-    let own = [ACCESS.to_owned(), key_of(name), tenant_of(name), key::POOLS.to_owned()];
+    let own = [ACCESS.to_owned(), key_of(name), mark_of(name), suspension_of(name), key::POOLS.to_owned()];
     own.into_iter().chain(super::quotas::reads_of(&Account::Key(name.to_owned()))).collect()
 }
 
@@ -242,15 +245,22 @@ pub fn create_key(
     store(keys, KeyRecord { name: name.to_owned(), rights: rights.clone(), secrets: vec![secret] })
 }
 
-/// Gives a key other rights.
+/// Gives a key other rights. A tenant's names are closed exactly while its key is suspended.
 pub fn set_rights(keys: &Keys, name: &str, rights: &Rights) -> Result<(KeyRecord, MetaRequest), AdminError> {
     let record = find_key(keys, name)?;
-    if tenants::is_tenant(keys, &record) && rights.images != record.rights.images {
+    let is_tenant = tenants::is_tenant(keys, &record);
+    if is_tenant && rights.images != record.rights.images {
         return Err(AccessRefusal::TenantPatterns(name.to_owned()).into());
     }
 
     check_rights(keys, rights, &record.rights)?;
-    store(keys, KeyRecord { rights: rights.clone(), ..record })
+    let (record, change) = store(keys, KeyRecord { rights: rights.clone(), ..record })?;
+    if !is_tenant {
+        return Ok((record, change));
+    }
+
+    let names = if rights.suspended { tenants::suspend(keys, name)? } else { tenants::resume(keys, name) };
+    Ok((record, super::quotas::join(change, names)))
 }
 
 /// Gives a key a further secret. At the bound, the oldest of those that are `unused` makes room.
@@ -287,7 +297,7 @@ pub fn keep_newest(
     }
 }
 
-/// Removes a key with its last use, its quotas and the mark of a tenant.
+/// Removes a key with its last use, its quotas and the mark of a tenant, whose names it closes.
 pub fn remove_key(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     check_exists(keys, name)?;
     let writes = [key_of(name), use_of(name), Account::Key(name.to_owned()).key()]
@@ -295,8 +305,13 @@ pub fn remove_key(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
         .to_vec();
     let removal = MetaRequest::Txn { compares: vec![keys.unchanged(key_of(name))], writes };
 
-    let is_tenant = false;
-    Ok(super::quotas::join(removal, tenants::mark(keys, name, is_tenant)?))
+    let mut txn = TxnBuilder::new(keys);
+    txn.include(removal);
+    txn.include(tenants::unmark(keys, name));
+    if find_key(keys, name).is_ok_and(|record| tenants::is_tenant(keys, &record)) {
+        txn.include(tenants::suspend(keys, name)?);
+    }
+    Ok(txn.finish())
 }
 
 /// Asks for an open cluster's first secret. Clients are then admitted with or without a key.

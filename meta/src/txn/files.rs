@@ -5,8 +5,8 @@ use super::{AdminError, Keys, TxnBuilder, check_name, image_of, unconditional};
 use crate::note::Note;
 use crate::selection::ImageSet;
 use placement::files::{
-    self, EXPORTS_MAX, Export, ExportPath, ExportedDirectory, FsOptions, Kind, Network, STORE_PORT,
-    VOLUME_BYTES, is_volume,
+    self, EXPORTS_MAX, Export, ExportPath, ExportedDirectory, FsOptions, Kind, Network, PolicyDialect,
+    STORE_PORT, VOLUME_BYTES, is_volume,
 };
 use placement::layers::{self, ImageOptions};
 use placement::{Image, key};
@@ -161,9 +161,6 @@ pub enum FsChange {
     Unexport(Vec<Network>),
     /// Stops or starts the volume: see `FsOptions::stopped`.
     Stopped(bool),
-    /// What a node makes of a user's `Stopped(true)`. No client sends it.
-    #[serde(skip)]
-    StoppedByUser,
     /// Changes the settings of a store. `None` leaves a setting as it is.
     Store {
         port: Option<Port>,
@@ -178,6 +175,8 @@ pub enum FsChange {
     ExportDirectory(ExportedDirectory),
     /// Removes a directory's exports for these networks.
     UnexportDirectory(ExportPath, Vec<Network>),
+    /// Chooses how a store's policies are judged.
+    PolicyDialect(PolicyDialect),
 }
 
 /// The port that a store is to have.
@@ -255,7 +254,7 @@ impl FsChange {
             Self::Export(_) | Self::ExportDirectory(_) if kind != Kind::FileSystem => {
                 Err(FilesRefusal::IsOtherKind(Kind::FileSystem, image_name.to_owned()))
             }
-            Self::Store { .. } if kind != Kind::Store => {
+            Self::Store { .. } | Self::PolicyDialect(_) if kind != Kind::Store => {
                 Err(FilesRefusal::IsOtherKind(Kind::Store, image_name.to_owned()))
             }
             Self::Store { keep_deleted_s: Some(keep_s), .. } if *keep_s > KEEP_DELETED_S_MAX => {
@@ -277,6 +276,7 @@ impl FsChange {
             Self::Quota { bytes, files } => {
                 options.quota_bytes = limit(bytes, options.quota_bytes);
                 options.quota_files = limit(files, options.quota_files);
+                options.quota_by_user = false;
             }
             Self::Export(exports) => add_exports(&mut options.exports, exports),
             Self::Unexport(networks) => remove_exports(&mut options.exports, networks),
@@ -289,17 +289,13 @@ impl FsChange {
             Self::UnexportDirectory(path, networks) => {
                 change_directory(options, path, |exports| remove_exports(exports, networks));
             }
-            Self::Stopped(false) => {
-                options.stopped = false;
+            Self::Stopped(stopped) => {
+                options.stopped = *stopped;
                 options.stopped_by_user = false;
-                options.suspension = None;
             }
-            Self::Stopped(true) | Self::StoppedByUser => {
-                options.stopped = true;
-                options.stopped_by_user = *self == Self::StoppedByUser;
-                if let Some(suspension) = &mut options.suspension {
-                    suspension.was_stopped = true;
-                }
+            Self::PolicyDialect(dialect) => {
+                options.policy_dialect =
+                    Some(*dialect).filter(|dialect| *dialect != PolicyDialect::default());
             }
             Self::Store { domains, keep_deleted_s, .. } => {
                 if let Some(domains) = domains {

@@ -55,19 +55,6 @@ pub fn roll_back(
     raise(keys, id, txn.finish())
 }
 
-/// Fences an image's users, and leaves its contents as they are. It needs to know the keys below `key::hold`.
-pub(super) fn fence(keys: &Keys, id: ImageId) -> Result<MetaRequest, AdminError> {
-    let mut txn = TxnBuilder::new(keys);
-    match keys.get::<Hold>(&key::hold(id))? {
-        Some(last) if !last.free => {
-            txn.put(key::hold(id), &fencing_hold(Some(last)))?;
-            txn.delete(key::holder_alive(id));
-        }
-        _ => txn.require_unchanged(key::hold(id)),
-    }
-    raise(keys, id, txn.finish())
-}
-
 /// The hold of a holder that is dead from the start. Nodes refuse the former holder's changes for good, and those of older clients that
 /// share the image until somebody opens it again. Newer ones name their generation.
 fn fencing_hold(last: Option<Hold>) -> Hold {

@@ -4,9 +4,10 @@ use super::{View, ViewChange, parse, parse_with_revision, set};
 use crate::owners::OwnerIndex;
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::key;
+use placement::tenants::{SUSPENDED, TENANTS, TenantSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use wire::access::{Caller, NamedRights, Policy, Right, Rights, SecretId, Verifier};
+use wire::access::{Caller, KeyRole, NamedRights, Policy, Right, Rights, SecretId, Verifier};
 use wire::control::KeyValue;
 use wire::{ImageId, NodeId, PoolId, Revision};
 
@@ -32,6 +33,10 @@ pub struct AccessMap {
     /// The revision of that change which each node has stored.
     pub kept: BTreeMap<NodeId, Revision>,
     pub owners: OwnerIndex,
+    /// The tenants that have a key.
+    pub tenants: TenantSet,
+    /// The tenants whose names are closed.
+    pub suspended: TenantSet,
     /// Keys and tokens, by the names of their records.
     principals: BTreeMap<String, Principal>,
 }
@@ -61,7 +66,9 @@ impl AccessMap {
             let token =
                 verifier.map(|verifier| Principal { verifiers: vec![verifier], caller: Caller::Token });
             set(&mut self.principals, name.to_owned(), token);
-        } else {
+        } else if self.tenants.apply(TENANTS, name, item.is_some()) {
+            return Some(ViewChange::Other);
+        } else if !self.suspended.apply(SUSPENDED, name, item.is_some()) {
             return None;
         }
         Some(ViewChange::Access)
@@ -134,8 +141,20 @@ impl View {
         Some((pool, &self.pools.get(&pool)?.name, name))
     }
 
-    /// What a key may do with an image.
+    /// Whether an image has a name of a tenant that is suspended or removed.
+    pub fn is_suspended(&self, image: ImageId) -> bool {
+        self.names_of(image).is_some_and(|(_, _, name)| self.access.suspended.owns(name))
+    }
+
+    /// What a key may do with an image. Of a suspended tenant's, only an administrator may do more than see it.
     pub fn right(&self, rights: &Rights, image: ImageId) -> Right {
+        let granted = self.granted_right(rights, image);
+        let is_closed = granted > Right::See && rights.role != KeyRole::Admin && self.is_suspended(image);
+        if is_closed { Right::See } else { granted }
+    }
+
+    /// What a key may do with an image whose tenant is not suspended.
+    pub(crate) fn granted_right(&self, rights: &Rights, image: ImageId) -> Right {
         self.names_of(image).map_or(Right::None, |(_, pool, name)| rights.to_image(pool, name))
     }
 }

@@ -5,7 +5,6 @@
 //! | `/access` | [`Policy`](wire::access::Policy) | `cluster create`, `cluster secure` |
 //! | `/keys/NAME` | [`KeyRecord`] | `key create` / `change` / `rm` |
 //! | `/key-uses/NAME` | [`KeyUse`] | a node that the key connects to |
-//! | `/tenants/NAME` | `true`, for a tenant's key. Older commands would drop a field of the key's record | `key create --tenant` / `rm` |
 //! | `/secret-change` | [`SecretChange`] | whoever asks for it, then the leader |
 //! | `/secrets/next` | the cluster's next secret, while it is handed out. Only nodes see it, and no backup has it | the leader |
 //! | `/secrets-kept/NODE` | the revision of `/secret-change` that the node has written to its file | that node |
@@ -25,8 +24,6 @@ pub const ACCESS: &str = "/access";
 pub const KEYS: &str = "/keys/";
 /// Prefix of [`KeyUse`] keys.
 pub const KEY_USES: &str = "/key-uses/";
-/// Prefix of the marks of tenants' keys.
-pub const TENANTS: &str = "/tenants/";
 /// [`SecretChange`].
 pub const SECRET_CHANGE: &str = "/secret-change";
 /// Prefix of what only nodes see.
@@ -68,11 +65,6 @@ pub fn key_of(name: &str) -> String {
 /// Key of its last use.
 pub fn use_of(name: &str) -> String {
     format!("{KEY_USES}{name}")
-}
-
-/// Key of the mark that it is a tenant's.
-pub fn tenant_of(name: &str) -> String {
-    format!("{TENANTS}{name}")
 }
 
 /// Key of how far a node has followed a change.
@@ -164,6 +156,8 @@ pub enum MayOpen {
     No,
     /// It is a clone, and the key may not read one of its ancestors.
     NotItsParent,
+    /// Its tenant is suspended or removed. An older client opens it, and its requests are refused.
+    Suspended,
     /// Read it.
     Read,
     /// Change it, too.

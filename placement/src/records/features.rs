@@ -82,6 +82,8 @@ features! {
         .with_hello_bit(FLAG_DIFFERENCES),
     /// An older node publishes and reports the usage of all keys in one value, and would stop enforcing quotas.
     ManyKeys = Row::announced("many_keys", "clusters with more than 1,024 keys", Release(0, 12), WhenDown::AsRegistered),
+    /// An older node would let other keys use the images of a suspended tenant.
+    Suspensions = Row::announced("suspensions", "suspensions of tenants", Release(0, 12), WhenDown::AsRegistered),
 }
 
 /// The major and minor number of a version.

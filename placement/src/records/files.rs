@@ -157,9 +157,9 @@ pub struct FsOptions {
     /// It was stopped with a user's key, not by an administrator.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stopped_by_user: bool,
-    /// It is stopped because its tenant is suspended or removed. Gateways do not serve its snapshots either.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub suspension: Option<Suspension>,
+    /// Its quota was set with a user's key, not by an administrator.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub quota_by_user: bool,
     /// The port at which every service answers for a store. Without one none does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
@@ -169,21 +169,33 @@ pub struct FsOptions {
     /// How long a store keeps the data of deleted objects; [`KEEP_DELETED_S`] if not set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_deleted_s: Option<u64>,
+    /// How a store's policies are judged. `None` is the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub policy_dialect: Option<PolicyDialect>,
 }
 
-/// What a suspended volume returns to when its tenant is resumed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Suspension {
-    /// It is also stopped for another reason.
-    pub was_stopped: bool,
+/// Whose rules a store's policies are judged by.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum PolicyDialect {
+    /// Those of AWS.
+    #[default]
+    Aws,
+    /// Those of both AWS and MinIO, so that nothing is allowed that either denies.
+    Minio,
+}
+
+impl PolicyDialect {
+    /// As flags and JSON spell it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Aws => "aws",
+            Self::Minio => "minio",
+        }
+    }
 }
 
 impl FsOptions {
-    /// Whether it is stopped for a reason that concerns only its tenant.
-    pub fn is_stopped_for_tenant(&self) -> bool {
-        self.stopped && (self.stopped_by_user || self.suspension.is_some())
-    }
-
     /// Whether nothing is set.
     pub fn is_none(&self) -> bool {
         *self == Self::default()

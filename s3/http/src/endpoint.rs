@@ -40,7 +40,8 @@ pub struct EndpointConfig {
     pub access_log: Option<AccessLogSink>,
     /// `None` if nobody has said whether there are proxies. None is trusted then.
     pub trusted_proxies: Option<TrustedProxies>,
-    /// Unlike the rest, each store has its own.
+    /// Unlike the rest, each store has its own dialect and condition.
+    pub policy_dialect: placement::files::PolicyDialect,
     pub condition: crate::SharedCondition,
 }
 

@@ -154,6 +154,7 @@ impl RequestContext {
     fn evaluate(&self, policy: &Policy, action: &str, target: Target<'_>) -> Option<Effect> {
         let bucket = target.begin_reply.bucket.as_ref().map_or(&self.request.bucket, |bucket| &bucket.name);
         policy.evaluate(&AccessRequest {
+            dialect: self.endpoint.config.policy_dialect,
             user: self.user(),
             action,
             version: target.named_version(),
@@ -198,6 +199,7 @@ impl RequestContext {
         let Some(Ok(policy)) = policy.as_deref() else { return false };
 
         let request = AccessRequest {
+            dialect: self.endpoint.config.policy_dialect,
             user: None,
             action,
             version: NamedVersion::None,

@@ -2,6 +2,7 @@
 
 mod action;
 mod condition;
+mod minio;
 mod pattern;
 mod validation;
 
@@ -12,6 +13,7 @@ use crate::error::{ErrorCode, Result, S3Error};
 use action::ActionNames;
 use condition::Condition;
 use pattern::{Pattern, USER_VARIABLE, has_unknown_variable, wildcard_match};
+use placement::files::PolicyDialect;
 use serde_json::{Map, Value};
 
 const ARN: &str = "arn:aws:s3:::";
@@ -28,7 +30,9 @@ const STATEMENT_KEYS: &[&str] = &[
 ];
 
 /// An action that a user wants to perform on a resource.
+#[derive(Clone, Copy)]
 pub struct AccessRequest<'a> {
+    pub dialect: PolicyDialect,
     /// An anonymous request has no user.
     pub user: Option<&'a str>,
     /// The action's name, without `s3:`.
@@ -44,6 +48,11 @@ pub struct AccessRequest<'a> {
 pub enum Effect {
     Allow,
     Deny,
+}
+
+/// The decision on a request that needs both of two decisions.
+fn stricter(one: Option<Effect>, other: Option<Effect>) -> Option<Effect> {
+    if one == Some(Effect::Deny) || other == Some(Effect::Deny) { Some(Effect::Deny) } else { one.and(other) }
 }
 
 /// The patterns of an element such as `Action`, one of which has to match, or of `NotAction`, none of which may.
@@ -64,6 +73,8 @@ enum PolicyKind {
 struct Statement {
     effect: Effect,
     users: PatternSet,
+    /// On MinIO it would stand in a user's own policy: it is a temporary key's, or names its users.
+    is_of_user: bool,
     /// The patterns of actions are in lower case.
     actions: PatternSet,
     resources: PatternSet,
@@ -250,7 +261,8 @@ impl Statement {
 
         let resources = patterns("Resource", ARN, is_foreign_resource)?;
         let conditions = parse_conditions(value)?;
-        Ok(Self { effect, users, actions, resources, conditions })
+        let is_of_user = kind == PolicyKind::Session || !users.matches(|user| user == "*");
+        Ok(Self { effect, users, is_of_user, actions, resources, conditions })
     }
 
     /// Whether the actions that it lists are denied, or left out of an `Allow`.
@@ -261,18 +273,35 @@ impl Statement {
         }
     }
 
+    fn binds(&self, user: Option<&str>) -> bool {
+        self.users.matches(|principal| principal == "*" || Some(principal) == user)
+    }
+
     /// Whether the statement names this user and this action.
     fn covers(&self, user: Option<&str>, action: &ActionNames) -> bool {
         let names = if self.forbids_its_actions() { &action.forbidding } else { &action.permitting };
 
-        self.users.matches(|principal| principal == "*" || Some(principal) == user)
+        self.binds(user)
             && self.actions.matches(|pattern| names.iter().any(|name| wildcard_match(pattern, name)))
     }
 
-    fn covers_resource(&self, request: &AccessRequest<'_>) -> bool {
-        self.resources.matches(|pattern| {
-            Pattern::new(pattern, request.user).is_some_and(|pattern| pattern.matches(request.resource))
-        })
+    /// Whether it is a `Deny` that spells out this action. Of an action on a bucket, its `BUCKET/*` can only mean the bucket.
+    fn denies_by_name(&self, action: &str) -> bool {
+        self.effect == Effect::Deny
+            && !self.actions.is_negated
+            && self.actions.patterns.iter().any(|pattern| pattern.eq_ignore_ascii_case(action))
+    }
+
+    /// Whether its resources and conditions match. With `includes_contents`, a bucket is also known as `BUCKET/`.
+    fn covers_target(&self, request: &AccessRequest<'_>, includes_contents: bool) -> bool {
+        let is_on_bucket = !request.resource.contains('/');
+        let is_match = |pattern: Pattern<'_>| {
+            pattern.clone().matches(request.resource)
+                || (includes_contents && is_on_bucket && pattern.matches(&format!("{}/", request.resource)))
+        };
+
+        self.resources.matches(|text| Pattern::of(text, request).is_some_and(is_match))
+            && self.conditions.iter().all(|condition| condition.holds(request))
     }
 }
 
@@ -309,19 +338,28 @@ impl Policy {
         Ok(Self { statements })
     }
 
-    /// Returns `None` if no statement applies. A `Deny` overrides every `Allow`.
+    /// Returns `None` if nothing allows or denies the request. MinIO's dialect only ever takes away from what AWS allows.
     pub fn evaluate(&self, request: &AccessRequest<'_>) -> Option<Effect> {
+        let by_aws = self.evaluate_as_aws(&AccessRequest { dialect: PolicyDialect::Aws, ..*request });
+        match request.dialect {
+            PolicyDialect::Aws => by_aws,
+            PolicyDialect::Minio => stricter(by_aws, minio::evaluate(self, request)),
+        }
+    }
+
+    fn evaluate_as_aws(&self, request: &AccessRequest<'_>) -> Option<Effect> {
         let action = ActionNames::of(request.action, request.version);
+        self.decide(|statement| {
+            let includes_contents =
+                statement.denies_by_name(request.action) && !statement.resources.is_negated;
+            statement.covers(request.user, &action) && statement.covers_target(request, includes_contents)
+        })
+    }
 
+    /// The effect of the statements that apply. A `Deny` overrides every `Allow`.
+    fn decide(&self, applies: impl Fn(&Statement) -> bool) -> Option<Effect> {
         let mut decision = None;
-        for statement in &self.statements {
-            let applies = statement.covers(request.user, &action)
-                && statement.covers_resource(request)
-                && statement.conditions.iter().all(|condition| condition.holds(request));
-            if !applies {
-                continue;
-            }
-
+        for statement in self.statements.iter().filter(|statement| applies(statement)) {
             match statement.effect {
                 Effect::Deny => return Some(Effect::Deny),
                 Effect::Allow => decision = Some(Effect::Allow),
@@ -400,8 +438,14 @@ mod tests {
             (Some("bob"), "PutObject", "b/bob/x.key", None),
             (None, "GetObject", "b/all1", None),
         ] {
-            let request =
-                AccessRequest { user, action, version: NamedVersion::None, resource, values_of: &|_| vec![] };
+            let request = AccessRequest {
+                dialect: PolicyDialect::Aws,
+                user,
+                action,
+                version: NamedVersion::None,
+                resource,
+                values_of: &|_| vec![],
+            };
             assert_eq!(policy.evaluate(&request), verdict, "{user:?} {resource}");
         }
 
@@ -431,6 +475,7 @@ mod tests {
         ] {
             let values_of = &|_: &ConditionKey| found.split_whitespace().map(str::to_owned).collect();
             let request = AccessRequest {
+                dialect: PolicyDialect::Aws,
                 user: None,
                 action: "A",
                 version: NamedVersion::None,

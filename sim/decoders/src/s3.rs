@@ -39,6 +39,7 @@ fn bucket_policy(text: &str) {
     let values_of = &|_: &_| vec!["10.0.0.1".to_owned(), "1".to_owned()];
     let version = NamedVersion::Current;
     policy.evaluate(&AccessRequest {
+        dialect: placement::files::PolicyDialect::Minio,
         user: Some("u"),
         action: "GetObject",
         version,

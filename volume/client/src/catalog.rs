@@ -4,6 +4,7 @@ use placement::files::{self, FsOptions, Kind, Leader};
 use placement::key;
 use placement::layers::{self, ImageOptions};
 use placement::losses::{KnownLosses, VOLUME_LOSSES};
+use placement::tenants::{SUSPENDED, TenantSet};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,6 +32,8 @@ pub struct VolumeInfo {
     /// The image's name without the prefix of its kind.
     pub name: String,
     pub options: FsOptions,
+    /// Its tenant is suspended or removed.
+    is_suspended: bool,
 }
 
 /// It has only the volumes that the client's key may see.
@@ -40,6 +43,7 @@ pub struct Catalog {
     options_by_key: BTreeMap<String, ImageOptions>,
     leaders: BTreeMap<ImageId, Leader>,
     generations: BTreeMap<ImageId, u64>,
+    suspended: TenantSet,
     pub(crate) losses: KnownLosses,
     pub(crate) loss_updates: u64,
     volumes: Option<Rc<[VolumeInfo]>>,
@@ -78,15 +82,19 @@ impl Catalog {
         self.loss_updates
     }
 
-    /// The prefixes of the keys whose changes `apply` needs.
-    pub(crate) fn watched_prefixes(kind: Kind) -> Vec<String> {
-        vec![
+    /// The prefixes of the keys whose changes `apply` needs. The catalog of a command knows of no suspension.
+    pub(crate) fn watched_prefixes(kind: Kind, is_command: bool) -> Vec<String> {
+        let mut prefixes = vec![
             wire::subscription::ASK_NO_DISKS.to_owned(),
             key::image_name(kind.prefix()),
             layers::OPTIONS.to_owned(),
             key::HOLDS.to_owned(),
             VOLUME_LOSSES.to_owned(),
-        ]
+        ];
+        if !is_command {
+            prefixes.push(SUSPENDED.to_owned());
+        }
+        prefixes
     }
 
     pub(crate) fn apply(&mut self, kind: Kind, changes: &[Change]) {
@@ -103,6 +111,8 @@ impl Catalog {
                 insert_or_remove(&mut self.leaders, image, parse(item));
             } else if let Some(image) = key::parse_generation(key) {
                 insert_or_remove(&mut self.generations, image, parse(item));
+            } else {
+                is_list_stale |= self.suspended.apply(SUSPENDED, key, item.is_some());
             }
         }
 
@@ -121,7 +131,8 @@ impl Catalog {
                 Some(&options) => options.clone(),
                 None => FsOptions::default(),
             };
-            volumes.push(VolumeInfo { image, name: name.clone(), options });
+            let is_suspended = self.suspended.owns(name);
+            volumes.push(VolumeInfo { image, name: name.clone(), options, is_suspended });
         }
         self.positions = volumes.iter().enumerate().map(|(index, volume)| (volume.image, index)).collect();
         self.volumes = Some(volumes.into());
@@ -141,9 +152,14 @@ impl Catalog {
         self.volumes.is_some() && self.find(image).is_none()
     }
 
-    /// The volume, if it is listed and not stopped.
+    /// Whether a volume's tenant is known to be suspended or removed.
+    pub fn is_suspended(&self, image: ImageId) -> bool {
+        self.find(image).is_some_and(|volume| volume.is_suspended)
+    }
+
+    /// The volume, if it is listed, not stopped and not suspended.
     pub fn find_running(&self, image: ImageId) -> Option<&VolumeInfo> {
-        self.find(image).filter(|volume| !volume.options.stopped)
+        self.find(image).filter(|volume| !volume.options.stopped && !volume.is_suspended)
     }
 
     pub fn generation(&self, image: ImageId) -> Option<u64> {

@@ -30,6 +30,8 @@ pub struct ClientConfig {
     /// The name under which this program is listed as a user of images.
     pub program: String,
     pub key: KeySource,
+    /// A command works on the volumes of suspended tenants too, if its key may. A gateway that serves clients does not.
+    pub is_command: bool,
 }
 
 impl ClientConfig {
@@ -40,6 +42,7 @@ impl ClientConfig {
             transport: TransportChoice::from_environment(),
             program: program.into(),
             key: KeySource::default(),
+            is_command: false,
         }
     }
 }

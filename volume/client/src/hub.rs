@@ -62,7 +62,8 @@ impl<P: Protocol> Hub<P> {
     /// Creates the hub. It connects to the cluster with the first poll of its event loop.
     pub fn start(setup: &ClientConfig) -> Result<Self, Error> {
         let mut event_loop = EventLoop::with_wait_mode(setup, P::WAIT_MODE)?;
-        event_loop.with(|client, env| client.watch(env, Catalog::watched_prefixes(P::KIND)));
+        event_loop
+            .with(|client, env| client.watch(env, Catalog::watched_prefixes(P::KIND, setup.is_command)));
 
         let claim = SessionClaim(event_loop.with(|_, env| env.random()));
         let instance_id = event_loop.with(|_, env| env.random());
@@ -317,6 +318,7 @@ impl<P: Protocol> Hub<P> {
             notes.extend(route.sample_stalls(volume.image, self.catalog.leader_address(*volume), now));
         }
 
+        notes.retain(|note| !self.catalog.is_suspended(note.image));
         for mut note in notes {
             note.name = self.catalog.find(note.image).map(|volume| P::KIND.image_name(&volume.name));
             self.event_loop.with(|client, _| client.note_stall(now, note));
@@ -326,6 +328,10 @@ impl<P: Protocol> Hub<P> {
     /// Has the client probe the leaders for which calls wait.
     fn note_leaders(&mut self, now: Mono) {
         for (volume, route) in self.routes.iter_mut().filter(|(volume, _)| volume.snapshot.is_none()) {
+            if self.catalog.is_suspended(volume.image) {
+                continue;
+            }
+
             let leader = self.catalog.leader(*volume).map(|leader| (leader.host.as_str(), leader.address));
             let note = LeaderNote { volume: volume.image, leader, waited_ms: route.sample_wait(now) };
             self.event_loop.with(|client, env| client.note_leader(env, note));
@@ -346,6 +352,13 @@ impl<P: Protocol> Hub<P> {
 
         let mut timeout = Duration::MAX;
         for (volume, route) in &mut self.routes {
+            // The calls to a suspended tenant's volume wait, as if its leader were out of reach. So do all until the catalog tells.
+            let is_closed = self.catalog.volumes().is_none() || self.catalog.is_suspended(volume.image);
+            if is_closed && volume.snapshot.is_none() {
+                route.disconnect(&mut self.event_loop);
+                continue;
+            }
+
             let leader = self.catalog.leader_address(*volume);
             route.flush(&mut self.event_loop, leader, &mut self.ids, now);
 

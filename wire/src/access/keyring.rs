@@ -180,11 +180,14 @@ pub enum Denial {
         "it is a clone, and this key may not read its parent: allow that with --also-read, or flatten it"
     )]
     NoRightToParent = 7,
+    /// The image has a name of a tenant that is suspended or removed.
+    #[error("its tenant is suspended or removed")]
+    Suspended = 8,
 }
 
 impl Denial {
     /// All of them, by their numbers.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::NoKey,
         Self::UnknownKey,
         Self::NoRight,
@@ -192,6 +195,7 @@ impl Denial {
         Self::BadProof,
         Self::OtherCluster,
         Self::NoRightToParent,
+        Self::Suspended,
     ];
 
     /// The one with this number.
@@ -206,7 +210,7 @@ impl Denial {
         match self {
             Self::NoKey => "no_key",
             Self::UnknownKey => "unknown_key",
-            Self::NoRight | Self::NoRightToParent => "no_right",
+            Self::NoRight | Self::NoRightToParent | Self::Suspended => "no_right",
             Self::OpenCluster => "open_cluster",
             Self::BadProof => "bad_proof",
             Self::OtherCluster => "other_cluster",

@@ -7,7 +7,7 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::operations::quota_settings::QuotaSettings;
 use crate::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done};
-use crate::plan::Plan;
+use crate::plan::{Plan, warning};
 use clap::Args;
 use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
 use meta::txn::{AdminError, Keys, quotas, some_of, tenants};
@@ -68,7 +68,7 @@ pub struct RightsEdit {
     #[arg(long)]
     #[serde(default)]
     pub suspend: bool,
-    /// Accept a suspended key again, and start what a tenant's suspension has stopped.
+    /// Accept a suspended key again, and open a tenant's images, also those of a removed one.
     #[arg(long)]
     #[serde(default)]
     pub resume: bool,
@@ -157,15 +157,21 @@ pub struct Edit {
 pub struct RightsChange {
     before: Rights,
     after: Rights,
-    /// The images of a tenant are suspended or resumed with its key, also if an earlier run has changed only the key.
-    includes_images: bool,
 }
 
 impl Edit {
+    fn resumes_removed_tenant(&self, keys: &Keys) -> bool {
+        let only_resumes =
+            self.rights == RightsEdit { resume: true, ..RightsEdit::default() } && self.quotas.is_empty();
+        let has_key = find_key(keys, &self.name)
+            .is_ok_and(|record| tenants::is_tenant(keys, &record) || record.rights.suspended);
+        only_resumes && !has_key && tenants::is_suspended(keys, &self.name)
+    }
+
     fn txn(
         &self,
         keys: &Keys,
-        RightsChange { before, after, .. }: &RightsChange,
+        RightsChange { before, after }: &RightsChange,
     ) -> Result<MetaRequest, AdminError> {
         // Storing `after` would undo what somebody else has changed since the plan was made.
         let now = find_key(keys, &self.name)?.rights;
@@ -189,15 +195,26 @@ impl Edit {
 
 impl Operation for Edit {
     const ROLE: RequiredRole = RequiredRole::Administrator;
-    type Subject = RightsChange;
+    /// `None` for a removed tenant, which has no key to change.
+    type Subject = Option<RightsChange>;
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let name = &self.name;
         let keys = read_key(cluster, &self.name)?;
+        if self.resumes_removed_tenant(&keys) {
+            let effect = warning("its images can be used again, with their exports and access keys");
+            return Ok(Planned::Confirm(
+                None,
+                Plan::with(format!("resume the removed tenant {name}"), [effect]),
+            ));
+        }
+
         let record = find_key(&keys, name)?;
         let includes_images =
             tenants::is_tenant(&keys, &record) && (self.rights.suspend || self.rights.resume);
+        // An older command suspends and resumes only the key.
+        let changes_images = includes_images && tenants::is_suspended(&keys, name) != self.rights.suspend;
         let before = record.rights;
 
         let what = format!("edit key {name}");
@@ -205,13 +222,13 @@ impl Operation for Edit {
             return Err(Error::refused(what, "name what is to change"));
         }
         let after = self.rights.apply(&before).map_err(|why| Error::refused(what.clone(), why))?;
-        let change = RightsChange { before, after, includes_images };
+        let change = RightsChange { before, after };
         self.txn(&keys, &change)?;
 
-        let RightsChange { before, after, .. } = &change;
+        let RightsChange { before, after } = &change;
         let mut plan = if before != after {
             Plan::with(what, effects(cluster, name, before, after)?)
-        } else if self.quotas.is_empty() && !includes_images {
+        } else if self.quotas.is_empty() && !changes_images {
             return done(format!("key {name} has these rights already")).map(Planned::unchanged);
         } else {
             Plan::new(what, format!("its rights stay: {after}"))
@@ -225,31 +242,31 @@ impl Operation for Edit {
             }
         }
         if includes_images && after.suspended {
-            plan.extend(tenant::suspension_effects(cluster, name)?);
+            plan.extend([tenant::suspension_effect(cluster, name)?]);
         } else if includes_images {
-            plan.extend(["the file systems and stores that its suspension has stopped are started"]);
+            plan.extend(["its images can be used again"]);
         } else if self.rights.suspend && after.role != KeyRole::Monitor {
             plan.extend(["NFS exports and S3 access keys stay valid; `drystone fs stop` and `drystone s3 stop` pause them"]);
         }
         self.quotas.describe(cluster, &Account::Key(name.clone()), Some(after), &mut plan)?;
 
         context.note_warnings(&plan);
-        Ok(Planned::Confirm(change, plan))
+        Ok(Planned::Confirm(Some(change), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, change: RightsChange) -> ApplyResult<Self> {
-        cluster.apply("the key", &reads_key(&self.name), |keys| self.txn(keys, &change))?;
-
-        if change.includes_images {
-            let follow = if change.after.suspended { tenant::suspend } else { tenant::resume };
-            follow(cluster, &self.name).inspect_err(|_| {
-                context.note(&format!(
-                    "key {} is changed, but not all its images: run this command again",
-                    self.name
-                ));
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, change: Self::Subject) -> ApplyResult<Self> {
+        let reads = reads_key(&self.name);
+        let Some(change) = change else {
+            cluster.apply("the tenant", &reads, |keys| {
+                if !self.resumes_removed_tenant(keys) {
+                    return Err(AccessRefusal::Changed(self.name.clone()).into());
+                }
+                Ok(tenants::resume(keys, &self.name))
             })?;
-        }
+            return done(format!("the names of the removed tenant {} are open again", self.name));
+        };
 
+        cluster.apply("the key", &reads, |keys| self.txn(keys, &change))?;
         let text = format!("key {}: {}", self.name, change.after);
         done(self.quotas.lines().fold(text, |text, line| format!("{text}; {line}")))
     }

@@ -210,6 +210,9 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         TenantVolumeStopped => {
             add_volume(world, "s3/main", json!({"port": 9000, "stopped": true, "stopped_by_user": true}))
         }
+        TenantVolumeNearQuota => {
+            add_led_volume(world, "s3/main", json!({"quota_files": 10, "quota_by_user": true}))
+        }
         S3Unanswered => add_led_volume(world, "s3/main", json!({"port": 9000})),
         S3NearQuota => add_led_volume(world, "s3/main", json!({"quota_files": 10})),
         DamagedNames => {

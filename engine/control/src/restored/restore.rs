@@ -42,7 +42,7 @@ pub(super) const NOT_TAKEN: [&str; 13] = [
 ];
 /// Only the newest state knows which hosts and disks there are and how they stand, which blocks are lost, how long the cluster has run, and which
 /// keys and tokens were removed. Quotas go with the keys.
-const OF_THE_NEWEST: [&str; 16] = [
+const OF_THE_NEWEST: [&str; 17] = [
     placement::layout::NODES,
     placement::layout::DISKS,
     key::NODES,
@@ -55,7 +55,8 @@ const OF_THE_NEWEST: [&str; 16] = [
     crate::clock::CLOCK,
     access::KEYS,
     access::KEY_USES,
-    access::TENANTS,
+    placement::tenants::TENANTS,
+    placement::tenants::SUSPENDED,
     placement::quotas::QUOTAS,
     key::JOIN_TOKENS,
     placement::skips::SKIPS,

@@ -1,15 +1,18 @@
 //! Which keys of the metadata a caller sees and may write.
 
 use crate::view::View;
-use placement::access::{ACCESS, ASK, KEY_USES, KEYS, SECRET_CHANGE, SECRETS, SECRETS_KEPT, TENANTS};
+use placement::access::{ACCESS, ASK, KEY_USES, KEYS, SECRET_CHANGE, SECRETS, SECRETS_KEPT};
 use placement::key::{JOIN_TOKENS, PGS};
+use placement::tenants::{SUSPENDED, TENANTS};
 use reactor::session::Accepted;
 use std::collections::BTreeSet;
 use wire::access::Caller;
 use wire::control::{Change, Role, Write};
 
 /// What a caller without a key does not see once the cluster has a secret.
-const NOT_WITHOUT_KEY: [&str; 5] = [KEYS, KEY_USES, TENANTS, JOIN_TOKENS, placement::quotas::KEY_QUOTAS];
+const NOT_WITHOUT_KEY: [&str; 4] = [KEYS, KEY_USES, JOIN_TOKENS, placement::quotas::KEY_QUOTAS];
+/// What such a caller sees, and may not write.
+const READ_ONLY_WITHOUT_KEY: [&str; 5] = [ACCESS, SECRET_CHANGE, SECRETS_KEPT, TENANTS, SUSPENDED];
 
 /// Peers that are not restricted, by what they see. Those of one kind can share a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -53,7 +56,7 @@ impl Visibility {
             }
         };
 
-        let needs_key = || NOT_WITHOUT_KEY.iter().chain(&[ACCESS, SECRET_CHANGE, SECRETS_KEPT]).any(touches);
+        let needs_key = || NOT_WITHOUT_KEY.iter().chain(&READ_ONLY_WITHOUT_KEY).any(touches);
         let is_reserved = || [SECRETS, ASK, meta::audit::LOG].iter().any(touches);
         match self {
             Self::Node => true,

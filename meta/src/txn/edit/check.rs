@@ -67,11 +67,19 @@ impl<'a, S: Source> RightsChecker<'a, S> {
 
     fn require(&self, image: ImageId, right: Right) -> Result<(), AdminError> {
         let ImageNames { pool, name } = self.names(image)?;
+        self.require_not_suspended(name)?;
         match self.rights.to_image(pool, name) {
             granted if granted >= right => Ok(()),
             Right::Read => denied(format!("change image {name:?}: it may only read it")),
             _ => denied(format!("read image {name:?}")),
         }
+    }
+
+    fn require_not_suspended(&self, name: &str) -> Result<(), AdminError> {
+        if self.rights.role != KeyRole::Admin && self.view.access.suspended.owns(name) {
+            return denied(format!("use image {name:?}: its tenant is suspended or removed"));
+        }
+        Ok(())
     }
 
     fn require_ancestors(&self, image: ImageId) -> Result<(), AdminError> {
@@ -85,6 +93,10 @@ impl<'a, S: Source> RightsChecker<'a, S> {
 
     fn require_name(&self, pool: &str, name: &str) -> Result<(), AdminError> {
         check_image_name(name)?;
+        if self.rights.to_image(pool, name) > Right::None {
+            self.require_not_suspended(name)?;
+        }
+
         match self.rights.to_image(pool, name) {
             Right::Write => Ok(()),
             _ if self.rights.read_only => denied(format!("make image {name:?}: it is read-only")),
@@ -175,9 +187,6 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 denied(format!(
                     "give a store port {port}: a port below {USER_PORT_MIN} takes an administrator's key"
                 ))
-            }
-            FsChange::Stopped(false) if present.is_some_and(|options| options.suspension.is_some()) => {
-                denied("start what was suspended with its tenant: that takes an administrator's key")
             }
             _ => Ok(()),
         }

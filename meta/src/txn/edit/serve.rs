@@ -11,7 +11,9 @@ use crate::rights::sees;
 use crate::txn::files::FsChange;
 use crate::txn::{AdminError, Keys, Source};
 use crate::view::View;
+use placement::files::FsOptions;
 use placement::key;
+use placement::layers::{ImageOptions, OPTIONS};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use wire::access::{KeyRole, Rights};
@@ -167,6 +169,31 @@ fn may_be_long(edit: &Edit) -> bool {
     )
 }
 
+/// Records that a volume's stop or quota is a user's own, so that it does not affect the cluster's health.
+fn attribute_to_user(edit: &Edit, txn: &mut MetaRequest) -> Result<(), AdminError> {
+    let attribute: fn(&mut FsOptions) = match edit {
+        Edit::FileSystem { change: FsChange::Stopped(true), .. } => |options| options.stopped_by_user = true,
+        Edit::FileSystem { change: FsChange::Quota { .. }, .. }
+        | Edit::CreateFileSystem { .. }
+        | Edit::CreateStore { .. } => {
+            |options| options.quota_by_user = options.quota_bytes.or(options.quota_files).is_some()
+        }
+        _ => return Ok(()),
+    };
+
+    let MetaRequest::Txn { writes, .. } = txn else { return Ok(()) };
+    for write in writes {
+        if let Write::Put { key, value, .. } = write
+            && key.starts_with(OPTIONS)
+        {
+            let mut options: ImageOptions = serde_json::from_str(value).map_err(unreadable)?;
+            attribute(&mut options.fs);
+            *value = serde_json::to_string(&options).map_err(unreadable)?;
+        }
+    }
+    Ok(())
+}
+
 /// Plans and checks an edit. The transaction is handed out only if the plan has the seal `to_commit`.
 fn plan(
     source: &impl Source,
@@ -188,12 +215,10 @@ fn plan(
         Some(seal) if seal.now_ms.abs_diff(now_ms) <= OFF_MAX_MS => seal.now_ms,
         _ => now_ms,
     };
-    let (result, mut txn) = match edit {
-        Edit::FileSystem { image, change: FsChange::Stopped(true) } if rights.role == KeyRole::User => {
-            Edit::FileSystem { image: *image, change: FsChange::StoppedByUser }.plan(&keys, now_ms)?
-        }
-        _ => edit.plan(&keys, now_ms)?,
-    };
+    let (result, mut txn) = edit.plan(&keys, now_ms)?;
+    if rights.role == KeyRole::User {
+        attribute_to_user(edit, &mut txn)?;
+    }
 
     let writes = checker.check_writes(&mut txn)?;
     let planned = Some((Purpose::of(edit), writes.to_vec()));

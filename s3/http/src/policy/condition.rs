@@ -266,20 +266,20 @@ impl Condition {
         let is_absent = actual_values.is_empty();
 
         if self.operator == Operator::Null {
-            return self.accepts(&is_absent.to_string(), request.user);
+            return self.accepts(&is_absent.to_string(), request);
         }
         if is_absent && self.if_exists {
             return true;
         }
 
         match self.quantifier {
-            Quantifier::All => actual_values.iter().all(|actual| self.accepts(actual, request.user)),
-            Quantifier::Any => actual_values.iter().any(|actual| self.accepts(actual, request.user)),
+            Quantifier::All => actual_values.iter().all(|actual| self.accepts(actual, request)),
+            Quantifier::Any => actual_values.iter().any(|actual| self.accepts(actual, request)),
         }
     }
 
-    fn accepts(&self, actual: &str, user: Option<&str>) -> bool {
-        let mut expected_values = self.values.iter().filter_map(|value| Pattern::new(value, user));
+    fn accepts(&self, actual: &str, request: &AccessRequest<'_>) -> bool {
+        let mut expected_values = self.values.iter().filter_map(|value| Pattern::of(value, request));
         let matches = expected_values.any(|expected| match self.operator {
             Operator::Like => expected.matches(actual),
             operator => operator.apply(actual, &expected.into_text()) == Some(true),
@@ -291,6 +291,7 @@ impl Condition {
     pub fn holds_without_value(&self) -> bool {
         let version = NamedVersion::None;
         self.holds(&AccessRequest {
+            dialect: Default::default(),
             user: None,
             action: "",
             version,

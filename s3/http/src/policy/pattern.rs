@@ -1,10 +1,14 @@
 //! The wildcards, the variable and the escapes in the patterns of a policy.
 
+use super::AccessRequest;
+use placement::files::PolicyDialect;
 use std::str::Chars;
 
 pub(super) const USER_VARIABLE: &str = "${aws:username}";
-/// IAM's escapes, each with the text that it stands for.
-const ESCAPES: [(&str, &str); 3] = [("${*}", "*"), ("${?}", "?"), ("${$}", "$")];
+/// An escape, and the text that it stands for.
+type Escape = (&'static str, &'static str);
+/// IAM's escapes.
+const ESCAPES: &[Escape] = &[("${*}", "*"), ("${?}", "?"), ("${$}", "$")];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Symbol {
@@ -22,29 +26,36 @@ pub(super) struct Pattern<'a> {
     /// What remains of the variable or escape before `rest`.
     inserted: Chars<'a>,
     user: &'a str,
+    /// MinIO knows none, and takes their characters as they stand.
+    escapes: &'static [Escape],
 }
 
 /// If the text begins with the variable or an escape, returns what that stands for, and the text after it.
-fn split_variable<'a>(text: &'a str, user: &'a str) -> Option<(&'a str, &'a str)> {
+fn split_variable<'a>(text: &'a str, user: &'a str, escapes: &[Escape]) -> Option<(&'a str, &'a str)> {
     if !text.starts_with('$') {
         return None;
     }
 
-    let mut known = ESCAPES.into_iter().chain([(USER_VARIABLE, user)]);
+    let mut known = escapes.iter().copied().chain([(USER_VARIABLE, user)]);
     known.find_map(|(name, value)| Some((value, text.strip_prefix(name)?)))
 }
 
 pub(super) fn has_unknown_variable(text: &str) -> bool {
-    text.match_indices("${").any(|(start, _)| split_variable(&text[start..], "").is_none())
+    text.match_indices("${").any(|(start, _)| split_variable(&text[start..], "", ESCAPES).is_none())
 }
 
 impl<'a> Pattern<'a> {
     /// Returns `None` if the pattern needs a name, and the user is anonymous.
+    pub fn of(text: &'a str, request: &AccessRequest<'a>) -> Option<Self> {
+        let escapes = if request.dialect == PolicyDialect::Minio { &[] } else { ESCAPES };
+        Some(Self { escapes, ..Self::new(text, request.user)? })
+    }
+
     pub fn new(text: &'a str, user: Option<&'a str>) -> Option<Self> {
         if user.is_none() && text.contains(USER_VARIABLE) {
             return None;
         }
-        Some(Self { rest: text, inserted: "".chars(), user: user.unwrap_or_default() })
+        Some(Self { rest: text, inserted: "".chars(), user: user.unwrap_or_default(), escapes: ESCAPES })
     }
 
     fn next_symbol(&mut self) -> Option<Symbol> {
@@ -52,7 +63,7 @@ impl<'a> Pattern<'a> {
             if let Some(inserted) = self.inserted.next() {
                 return Some(Symbol::Literal(inserted));
             }
-            let Some((value, rest)) = split_variable(self.rest, self.user) else { break };
+            let Some((value, rest)) = split_variable(self.rest, self.user, self.escapes) else { break };
             self.inserted = value.chars();
             self.rest = rest;
         }

@@ -163,3 +163,45 @@ fn a_user_lists_the_buckets_that_it_owns_or_was_granted_and_acls_show_as_public(
     S3::new(&rig, 0, None).get("/box/k?versionId=null").ok();
     assert!(is_shown_as_public(&rig));
 }
+
+#[test]
+fn minios_dialect_denies_what_only_aws_allows() {
+    let (rig, s3) = start(1);
+    let guest = S3::new(&rig, 0, Some(&rig.add_key("guest")));
+    s3.put("/box/$k").body("x").ok();
+
+    let of_guest = |effect, action, keys| statement(effect, "guest", action, keys);
+    let mut listing = of_guest("Allow", "ListBucket", "");
+    listing["Resource"] = json!("arn:aws:s3:::box");
+    let download = guest.get("/box/%24k");
+    let cases = [
+        (vec![of_guest("Allow", "*", "*"), of_guest("Deny", "GetObjectVersion", "*")], download.clone()),
+        (vec![of_guest("Allow", "DeleteObjectVersion", "*")], guest.delete("/box/other?versionId=null")),
+        (
+            vec![of_guest("Allow", "GetObject", "*")],
+            guest.get("/box/%24k?attributes").with("x-amz-object-attributes", "ETag"),
+        ),
+        (vec![listing, of_guest("Deny", "*", "*")], guest.get("/box")),
+        (vec![readable_if("*", json!({"Null": {"aws:Referer": true}}))], download.clone()),
+        (vec![of_guest("Allow", "GetObject", "${$}k")], download.clone()),
+    ];
+
+    for (policy, request) in &cases {
+        put_policy(&s3, policy);
+        request.ok();
+    }
+
+    // The port's connections are closed when the dialect changes.
+    let mut idle = guest.connect();
+    idle.ask(&download);
+    rig.cluster.ok(&["s3", "set", "main", "--policy-dialect", "minio"]);
+    wait_until("the connection to close", || idle.is_closed());
+    wait_until("the dialect", || download.code() == "AccessDenied");
+    for (policy, request) in &cases {
+        put_policy(&s3, policy);
+        assert_eq!(request.code(), "AccessDenied", "{policy:?}");
+    }
+
+    put_policy(&s3, &[of_guest("Allow", "GetObject", "*")]);
+    download.ok();
+}

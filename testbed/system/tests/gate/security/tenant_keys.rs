@@ -15,6 +15,7 @@ use testbed_nfs_client::{Connection, Error, Status, v3};
 use testbed_system::api::Service;
 use testbed_system::files::mounted::Mounted;
 use testbed_system::hosts::assert_says;
+use testbed_system::nbd::{self, Attached, Raw};
 use testbed_system::s3::http_client::S3;
 use testbed_system::{LIMIT, binary, pattern, wait_until};
 
@@ -49,6 +50,35 @@ impl Tenants {
         let line =
             format!("serve --nfs {nfs} --portmap none --s3 127.0.0.1 --s3-threads 1 --api 127.0.0.1:0");
         Service::start(self.command("root", &line))
+    }
+
+    /// An NBD service with the cluster's secret, as on a node's host.
+    fn attach(&self) -> Attached {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("nbd");
+        let child = nbd::serving(&mut self.command("root", &format!("attach --socket {}", socket.display())));
+        Attached { child, dir, socket }
+    }
+
+    fn connect(&self, who: &str) -> blocking::Cluster {
+        blocking::Cluster::connect_with_key(&self.cluster.fleet.controls(), Default::default(), self.key(who))
+            .unwrap()
+    }
+
+    fn open_when_allowed(&self, who: &str, image: &str) -> blocking::Image {
+        let client = self.connect(who);
+        wait_until(image, || client.open(image, OpenMode::ReadOnly).is_ok());
+        client.open(image, OpenMode::ReadWrite).unwrap()
+    }
+
+    /// The node applies a change a moment after the command has ended.
+    fn wait_until_closed(&self, who: &str, image: &str) {
+        let client = self.connect(who);
+        wait_until(image, || {
+            client
+                .open(image, OpenMode::ReadOnly)
+                .is_err_and(|why| why.to_string().contains("tenant is suspended"))
+        });
     }
 
     /// Makes a store with the bucket `pics`, and returns a client of it.
@@ -137,18 +167,27 @@ fn a_suspension_or_removal_closes_s3_nfs_mounts_and_disks_whichever_key_they_use
     let directory = rig.cluster.dir.path().join("mount");
     let mount = Mounted::by(rig.command("hypervisor", ""), "acme.home", directory, &[]);
     let data = pattern(1, 4096);
+    let attached = rig.attach();
 
     for (round, closing) in ["key edit acme --suspend", "key rm acme"].into_iter().enumerate() {
-        let disk = rig.open(["hypervisor", "root"][round], "acme.vm", OpenMode::ReadWrite);
-        disk.write_at(0, &data).unwrap();
+        let mut disk = Raw::connect(&attached.socket, "acme.vm");
+        disk.write(0, &data).unwrap();
 
         let began = Instant::now();
         rig.ok("root", closing);
-        wait_until("the disk to be fenced", || disk.write_at(0, &data).is_err());
+        wait_until("the disk to be fenced", || disk.read(0, 4096).is_err());
+        wait_until("the snapshot to close", || nfs.contents(&old_file) == Err(Error::Status(Status::ACCESS)));
         assert!(began.elapsed() < CLOSING_LIMIT, "{closing}: {:?}", began.elapsed());
-        let read = || disk.read_at(0, &mut [0; 4096]);
-        wait_until("reads to be fenced", || matches!(read(), Err(blocking::Error::Io(IoError::FENCED))));
-        assert_eq!(nfs.contents(&old_file), Err(Error::Status(Status::ACCESS)));
+
+        let info = Command::new("nbdinfo").arg(attached.uri("acme.vm")).output().unwrap();
+        assert!(!info.status.success(), "the disk can be attached again");
+        // These commands need the leaders, and give every gateway the time to hear of the suspension.
+        rig.ok(
+            "root",
+            &format!(
+                "s3 bucket create new{round} --owner app --store acme.s3; fs snap create acme.home@{round}"
+            ),
+        );
 
         let put = s3.put("/pics/object").body("text");
         let mut writer = Connection::to(ports[0]).unwrap();
@@ -160,18 +199,84 @@ fn a_suspension_or_removal_closes_s3_nfs_mounts_and_disks_whichever_key_they_use
             ("mount", Box::new(move || std::fs::write(new_file, "text").unwrap())),
         ]);
         neighbour.put("/pics/object").body("text").ok();
-        rig.refuses("hypervisor", "s3 start acme.s3", "suspended with its tenant");
         assert_eq!(rig.severities("s3/acme.s3"), ["note"]);
         assert_eq!(served.recv_timeout(SILENCE), Err(mpsc::RecvTimeoutError::Timeout), "{closing}");
 
-        rig.ok("root", ["key edit acme --resume", "fs start acme.home; s3 start acme.s3"][round]);
+        rig.ok("root", "key edit acme --resume");
         for _ in 0..3 {
             served.recv_timeout(LIMIT).unwrap();
         }
         assert_eq!(nfs.contents(&old_file).unwrap(), b"text");
         assert_eq!(rig.json("fs info acme.idle")["state"], "stopped");
     }
-    assert_says(&rig.ok("root", "log acme.vm"), "fenced image acme.vm");
+
+    let log = rig.ok("root", "log -n 100");
+    assert_eq!(log.matches("resumed key acme").count(), 2, "{log}");
+    assert!(!log.contains("suspended-tenants"), "{log}");
+}
+
+#[test]
+fn only_an_administrator_uses_the_names_of_a_suspended_tenant_also_those_that_come_later() {
+    let rig = Tenants::single();
+    rig.create_key("acme", "--tenant");
+    rig.create_key("hypervisor", "--pool p");
+    rig.ok("acme", "image create acme.vm --size 1M; snap create acme.vm@s");
+    rig.ok("acme", "image create acme.old --size 1M; trash move acme.old");
+
+    let hypervisor = rig.connect("hypervisor");
+    let disk = hypervisor.open("acme.vm", OpenMode::Exclusive).unwrap();
+    let data = pattern(1, 4096);
+    disk.write_at(0, &data).unwrap();
+    let snapshot = hypervisor.open("acme.vm@s", OpenMode::ReadOnly).unwrap();
+
+    rig.ok("root", "key edit acme --suspend; image create acme.new --size 1M; trash restore acme.old");
+    for image in [&disk, &snapshot] {
+        let read = || image.read_at(0, &mut [0; 4096]);
+        wait_until("reads to be refused", || matches!(read(), Err(blocking::Error::Io(IoError::DENIED))));
+    }
+    assert!(disk.write_at(0, &[0; 4096]).is_err());
+
+    drop((disk, snapshot));
+    let root = rig.connect("root");
+    wait_until("the hold to be given back", || root.open("acme.vm", OpenMode::ReadWrite).is_ok());
+
+    for image in ["acme.vm", "acme.vm@s", "acme.new", "acme.old"] {
+        rig.wait_until_closed("hypervisor", image);
+    }
+    for line in ["image create acme.x --size 1M", "image rename acme.vm mine", "image clone acme.vm@s mine"] {
+        rig.refuses("hypervisor", line, "tenant is suspended");
+    }
+
+    let backup = rig.cluster.dir.path().join("backup");
+    rig.ok("root", &format!("key rm acme; image export acme.vm {}", backup.display()));
+    assert!(std::fs::read(&backup).unwrap().starts_with(&data));
+    rig.wait_until_closed("hypervisor", "acme.vm");
+
+    rig.ok("root", "pool create q --copies 1 --pgs 8; image move acme.new --pool q; image rm acme.new");
+    rig.ok("root", "image rename acme.vm kept");
+    rig.open_when_allowed("hypervisor", "kept").write_at(0, &data).unwrap();
+
+    assert_says(&rig.ok("root", "key create acme --tenant"), "are opened again");
+    rig.open_when_allowed("hypervisor", "acme.old").write_at(0, &data).unwrap();
+}
+
+#[test]
+fn a_volume_at_a_quota_is_no_warning_if_it_is_a_tenants_or_a_user_has_set_the_quota() {
+    let rig = Tenants::single();
+    let _service = rig.serve();
+    rig.create_key("acme", "--tenant");
+    let ports = support_os::ports::free_ports(2).unwrap();
+
+    for (store, address, setter) in [("acme.s3", ports[0], "root"), ("anna", ports[1], "anna")] {
+        rig.store("root", store, address).put("/pics/object").body("text").ok();
+        rig.ok(setter, &format!("s3 set {store} --max-objects 1"));
+    }
+    wait_until("the notes", || {
+        ["s3/acme.s3", "s3/anna"].iter().all(|store| rig.severities(store) == ["note"])
+    });
+
+    rig.ok("root", "s3 set anna --max-objects 1");
+    wait_until("the warning", || rig.severities("s3/anna") == ["warning"]);
 }
 
 #[test]
@@ -189,10 +294,8 @@ fn a_suspended_tenants_access_is_revoked_beside_a_hypervisors_key() {
     );
     assert!(rig.listed_key("acme").is_null());
     assert_eq!(rig.json("fs info acme.home")["exports"], json!([]));
-    assert_eq!(rig.json("s3 info acme.s3")["state"], "stopped");
 
-    rig.ok("root", &format!("s3 start acme.s3; s3 set acme.s3 --port {}", address.port()));
-    wait_until("the store's port", || std::net::TcpStream::connect(address).is_ok());
+    rig.ok("root", "key edit acme --resume");
     assert_eq!(s3.get("/pics").code(), "InvalidAccessKeyId");
 }
 

@@ -32,6 +32,7 @@ fn the_compose_file_gives_a_key_and_buckets_and_a_changed_key_revokes_the_old_on
     first.put("/uploads/k").body("kept").ok();
     assert!(!(running.stdout() + &running.stderr()).contains("change-this-secret"));
     assert_eq!(user.ok(". data/env; rclone -q cat drystone:uploads/k"), "kept");
+    assert!(user.ok(". data/env; \"$DRYSTONE\" s3 info").contains("dialect minio"));
     running.interrupt();
 
     let running = start("DRYSTONE_START_SECRET_KEY=another-secret DRYSTONE_START_BUCKETS=uploads,logs");

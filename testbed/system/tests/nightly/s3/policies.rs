@@ -210,15 +210,14 @@ impl MinioAdmin {
     }
 }
 
-/// A request that only one of the servers allows.
-struct Difference<'a> {
+/// A request that only MinIO allows.
+struct Refusal<'a> {
     statements: &'a [Statement],
     is_signed: bool,
     probe: Probe,
-    is_allowed_here: bool,
 }
 
-impl Difference<'_> {
+impl Refusal<'_> {
     fn has_action(&self, action: &str) -> bool {
         self.statements.iter().any(|statement| statement.actions.contains(&action))
     }
@@ -232,28 +231,19 @@ impl Difference<'_> {
         conditions.any(|condition| condition.get(operator).is_some())
     }
 
-    /// The subject of the row in the manual's table that explains it. Where the store allows more, it follows AWS or an earlier release.
+    /// The subject of the row in the manual's table that explains it.
     fn subject(&self) -> Option<&'static str> {
         use Operation::*;
         let Probe { operation, version, directory, referer, .. } = self.probe;
-        let is_download = matches!(operation, Get | Head | CopyFrom);
+        let is_download = matches!(operation, Get | Head | CopyFrom | Attributes);
         let is_on_bucket = matches!(operation, List | ListVersions | ListUploads | Location);
-        let deletes_version = matches!(operation, Delete | DeleteMany) && version == Version::Old;
-        let needs_own_action =
-            version == Version::Old || (operation == PutTags && version == Version::Current);
-        let is_stricter = !self.is_allowed_here;
+        let needs_own_action = version == Version::Old
+            || (matches!(operation, PutTags | Attributes) && version == Version::Current);
 
         let rows = [
-            ("A request with a version id", is_stricter && needs_own_action),
-            ("Listing versions", is_stricter && operation == ListVersions),
-            (
-                "`s3:GetObjectVersion`",
-                is_download
-                    && (is_stricter || version == Version::Unnamed)
-                    && self.has_action("s3:GetObjectVersion"),
-            ),
-            ("`s3:DeleteObjectVersion`", deletes_version && self.has_action("s3:DeleteObjectVersion")),
-            ("`s3:GetObjectAttributes`", operation == Attributes),
+            ("A request with a version id", needs_own_action),
+            ("Listing versions", operation == ListVersions),
+            ("`s3:GetObjectVersion`", is_download && self.has_action("s3:GetObjectVersion")),
             ("`BUCKET/*` in a user's policy", is_on_bucket && self.is_signed && self.has_resource("box/*")),
             (
                 "Escapes such as `${$}`",
@@ -276,8 +266,9 @@ fn setting(name: &str) -> Option<u64> {
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "as a client would")]
-fn policies_differ_from_minios_only_where_the_manual_says() {
+fn policies_allow_nothing_that_minio_denies_and_deny_more_only_where_the_manual_says() {
     let mut rig = S3Rig::on(small_cluster(), 1, false);
+    rig.cluster.ok(&["s3", "set", "main", "--policy-dialect", "minio"]);
     // MinIO believes X-Forwarded-For from everybody.
     rig.restart_with(0, "--s3-trusted-proxy", Path::new("127.0.0.0/8"));
     let key = rig.add_key(USER);
@@ -331,9 +322,9 @@ fn policies_differ_from_minios_only_where_the_manual_says() {
             let outcome = match (is_allowed_here, minio.allows(is_signed, probe)) {
                 (true, true) => Some("allowed by both"),
                 (false, false) => Some("denied by both"),
-                _ => {
-                    let subject =
-                        Difference { statements: &statements, is_signed, probe, is_allowed_here }.subject();
+                (true, false) => None,
+                (false, true) => {
+                    let subject = Refusal { statements: &statements, is_signed, probe }.subject();
                     subject.filter(|subject| MANUAL.contains(&format!("\n| {subject} |")))
                 }
             };

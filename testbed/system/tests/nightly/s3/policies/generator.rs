@@ -105,7 +105,7 @@ impl Generator {
             json!({"StringLike": {"aws:Referer": "https://a.test/*"}}),
             json!({"StringNotLike": {"aws:Referer": "https://a.test/*"}}),
             json!({"StringEqualsIgnoreCase": {"aws:Referer": "HTTPS://B.TEST/"}}),
-            json!({"Null": {"aws:Referer": true}}),
+            json!({"Null": {"aws:Referer": self.pick(&[true, false])}}),
             json!({"Bool": {"aws:SecureTransport": self.pick(&["true", "false"])}}),
             json!({"StringEquals": {"aws:username": USER}}),
             json!({"DateGreaterThan": {"aws:CurrentTime": self.pick(&["2001-01-01T00:00:00Z", "2201-01-01T00:00:00Z"])}}),
