@@ -141,7 +141,12 @@ pub const MEMORY_LOG_BYTES_MAX: u64 = 16 << 20;
 /// Keys that do not exist yet leave one part in this many of the space to those that do: a cluster must be able to write
 /// its records when a node returns, and each of them grows by a seventh at most.
 pub const NEW_KEYS_LEAVE_PART: u64 = 8;
-/// New keys with these prefixes may use most of that part. They are written when an image is opened, when a node or a disk fails,
+/// A transaction that compares this key may use half of that part. It belongs to using, copying out or giving up what exists.
+/// The key is never written, so the comparison changes nothing for a leader that does not know it.
+pub const UPKEEP_KEY: &str = "/upkeep";
+/// Such a transaction leaves one part in this many to vital keys and to those that exist.
+pub const UPKEEP_LEAVES_PART: u64 = 16;
+/// New keys with these prefixes may use most of the former part. They are written when an image is opened, when a node or a disk fails,
 /// leaves or comes back, when damage is found, and when something is to expire.
 pub const VITAL_PREFIXES: [&str; 19] = [
     "/holds/",

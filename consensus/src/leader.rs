@@ -14,7 +14,7 @@
 
 use crate::bounds::{
     EPHEMERAL_BYTES_MAX, LEASE_TTL_MAX_MS, LEASE_TTL_MIN_MS, LEASES_MAX, NEW_KEYS_LEAVE_PART, PROPOSALS_MAX,
-    VITAL_KEYS_LEAVE_PART, VITAL_PREFIXES,
+    UPKEEP_KEY, UPKEEP_LEAVES_PART, VITAL_KEYS_LEAVE_PART, VITAL_PREFIXES,
 };
 use crate::codec::{Command, Op, RequestId, TxnDecision};
 use crate::kv::{Kv, item_bytes};
@@ -46,6 +46,8 @@ struct Growth {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 enum Priority {
     New,
+    /// A new key of a transaction that compares [`UPKEEP_KEY`].
+    Upkeep,
     /// A new key that the cluster needs to go on with what it has.
     Vital,
     #[default]
@@ -57,10 +59,18 @@ impl Priority {
         if VITAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) { Self::Vital } else { Self::New }
     }
 
+    /// The least that a transaction with these comparisons has.
+    fn claimed_by(compares: &[Compare]) -> Self {
+        let is_claim =
+            |compare: &Compare| matches!(compare, Compare::ModRevision { key, .. } if key == UPKEEP_KEY);
+        if compares.iter().any(is_claim) { Self::Upkeep } else { Self::New }
+    }
+
     /// The room that it leaves to those above it.
     fn reserved(self, durable_max: u64) -> u64 {
         match self {
             Self::New => durable_max / NEW_KEYS_LEAVE_PART,
+            Self::Upkeep => durable_max / UPKEEP_LEAVES_PART,
             Self::Vital => durable_max / VITAL_KEYS_LEAVE_PART,
             Self::Existing => 0,
         }
@@ -278,8 +288,8 @@ impl LeaderState {
             return TxnDecision::CompareFailed(index as u32);
         }
 
-        match self.check_space(machine, writes, durable_max).and_then(|()| self.check_leases(machine, writes))
-        {
+        let space = self.check_space(machine, writes, Priority::claimed_by(compares), durable_max);
+        match space.and_then(|()| self.check_leases(machine, writes)) {
             Ok(()) => TxnDecision::Apply,
             Err(status) => TxnDecision::refused(status),
         }
@@ -294,7 +304,13 @@ impl LeaderState {
     }
 
     /// What does not grow always fits, because deleting and overwriting are the way out of a full store.
-    fn check_space(&self, machine: &StateMachine, writes: &[Write], durable_max: u64) -> Result<(), Status> {
+    fn check_space(
+        &self,
+        machine: &StateMachine,
+        writes: &[Write],
+        claimed: Priority,
+        durable_max: u64,
+    ) -> Result<(), Status> {
         let growth = self.growth(machine, writes);
         let mut durable_bytes = machine.kv().durable_bytes() + growth.durable;
         let mut ephemeral_bytes = machine.kv().ephemeral_bytes() + growth.ephemeral;
@@ -303,7 +319,7 @@ impl LeaderState {
             ephemeral_bytes += proposal.growth.ephemeral;
         }
 
-        let reserved = growth.priority.reserved(durable_max);
+        let reserved = growth.priority.max(claimed).reserved(durable_max);
         let durable_fits = growth.durable == 0 || durable_bytes <= durable_max - reserved;
         let ephemeral_fits = growth.ephemeral == 0 || ephemeral_bytes <= EPHEMERAL_BYTES_MAX;
         if durable_fits && ephemeral_fits { Ok(()) } else { Err(Status::NoSpace) }
@@ -458,6 +474,12 @@ mod tests {
         assert!(!fits(&[sized("/holds/1", 40), sized("/images/2", 40)]));
         assert!(fits(&[sized("/images/1", 3_200)]) && !fits(&[sized("/images/1", 3_201)]));
         assert!(fits(&[Write::Delete { key: "/images/1".into() }, sized("/layers/1", 2_800)]));
+
+        let upkeep = [Compare::ModRevision { key: UPKEEP_KEY.into(), revision: wire::Revision(0) }];
+        let fits = |bytes| {
+            serving.decide(&machine, &upkeep, &[sized("/images/2", bytes)], 3_200) == TxnDecision::Apply
+        };
+        assert!(fits(200) && !fits(201));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use super::Cluster;
 use super::metadata::{decode, malformed};
 use crate::Error;
-use meta::txn::edit::{Edit, EditPlan, EditRefusal, EditRequest};
+use meta::txn::edit::{Edit, EditPlan, EditRefusal, EditRequest, Purpose};
 use meta::txn::{AdminError, put};
 use placement::access::ASK_EDIT;
 use placement::{Image, key};
@@ -85,7 +85,8 @@ impl Cluster {
                 return cluster.commit_by_node(&edit, plan);
             }
 
-            let (result, request) = edit.plan(&cluster.keys(&edit.reads())?, wall_ms())?;
+            let (result, mut request) = edit.plan(&cluster.keys(&edit.reads())?, wall_ms())?;
+            Purpose::of(&edit).claim_reserve(&mut request);
             check(cluster)?;
             Ok(cluster.commit(request)?.then_some(result))
         })?;

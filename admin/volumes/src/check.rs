@@ -2,7 +2,6 @@
 
 use crate::leader::{CALL_LIMIT, Leader, audit, client_config, gateway_error, require_leader};
 use crate::store::Store;
-use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::data::stream::changes::ImageView;
@@ -15,6 +14,7 @@ use admin::operations::{
 };
 use admin::plan::Plan;
 use admin::units::ByteSize;
+use admin::{Error, Failure as _};
 use clap::Args;
 use client::OpenMode;
 use files_gateway::Findings;
@@ -304,8 +304,13 @@ impl VolumeCheck {
         }
 
         // Restored metadata allows no snapshot until it is confirmed, and the check is what that decision rests on.
+        // A key at its share of the metadata gets none either.
+        let allows_none = |error: &Error| {
+            matches!(error, Error::Plan(AdminError::Layers(LayerError::Restored)))
+                || error.kind() == admin::Kind::Full
+        };
         let refusal = match take_temporary(cluster, image.id, "check") {
-            Err(refusal @ Error::Plan(AdminError::Layers(LayerError::Restored))) if !self.free => refusal,
+            Err(refusal) if allows_none(&refusal) && !self.free => refusal,
             result => return result.map(Source::Temporary),
         };
 
@@ -317,7 +322,7 @@ impl VolumeCheck {
         let command = self.kind.command();
         let word = last_word(strip_volume_prefix(&image.name));
         context.note(&format!(
-            "to check it before the metadata is confirmed, stop it first: `drystone {command} stop {word}`"
+            "to check it without a snapshot, stop it first: `drystone {command} stop {word}`"
         ));
         Err(refusal)
     }

@@ -190,9 +190,7 @@ fn defer_expiry(cluster: &Cluster, image: &Image) -> Result<Option<ClusterLock>,
 fn refusal_reason(error: Error) -> Result<String, Error> {
     match error {
         Error::Plan(meta::txn::AdminError::Layers(why)) => Ok(why.to_string()),
-        Error::Admin { source: client::AdminError::NoAnswer { last: wire::Status::NoSpace }, .. } => {
-            Ok(error.to_string())
-        }
+        _ if error.kind() == crate::Kind::Full => Ok(error.to_string()),
         _ => Err(error),
     }
 }

@@ -14,8 +14,9 @@ use crate::view::View;
 use placement::key;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use wire::Revision;
 use wire::access::{KeyRole, Rights};
-use wire::control::{MetaRequest, Write};
+use wire::control::{Compare, MetaRequest, Write};
 
 /// Longest request with labels, exports or a group of snapshots, in bytes.
 const ASK_BYTES_MAX: usize = 96 << 10;
@@ -75,7 +76,20 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    fn of(edit: &Edit) -> Self {
+    /// Lets a transaction of this purpose use the part of full metadata that is kept for it.
+    pub fn claim_reserve(self, request: &mut MetaRequest) {
+        /// The metadata store knows such a transaction by this key, which never exists.
+        const UPKEEP_KEY: &str = "/upkeep";
+
+        if self != Self::Growth
+            && let MetaRequest::Txn { compares, writes } = request
+            && !writes.is_empty()
+        {
+            compares.push(Compare::ModRevision { key: UPKEEP_KEY.to_owned(), revision: Revision(0) });
+        }
+    }
+
+    pub fn of(edit: &Edit) -> Self {
         match edit {
             Edit::Remove { .. }
             | Edit::RemoveSnapshot { .. }
@@ -209,6 +223,7 @@ fn plan(
     let seal = PlanSeal { now_ms, checksum };
 
     if to_commit == Some(seal) {
+        Purpose::of(edit).claim_reserve(&mut txn);
         Ok(EditResponse {
             txn: Some(txn),
             reply: encode_success(&EditPlan { result, seal, writes: Vec::new() })?,
