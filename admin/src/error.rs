@@ -96,10 +96,10 @@ pub enum Error {
     },
 
     /// Flattening waits for space.
-    #[error("image {image} still depends on its parent: its pool is full, or a quota is reached")]
-    Full { image: String },
+    #[error("image {image} still depends on its parent: {why}")]
+    Full { image: String, why: String },
 
-    /// A copy does not fit below `backfillfull`.
+    /// Something does not fit in a pool or a quota.
     #[error("cannot {what}: {why}")]
     NoRoom { what: String, why: String },
 
@@ -248,6 +248,11 @@ impl Error {
     /// Whether a read failed because no copy of a block is readable.
     pub fn is_lost_block(&self) -> bool {
         matches!(self, Self::ImageIo { cause: Some(client::IoError::Corrupt | client::IoError::Device), .. })
+    }
+
+    /// Whether a write failed because the pool is full or a quota is reached.
+    pub fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::ImageIo { cause: Some(client::IoError::NoSpace), .. })
     }
 
     /// An operation on an image was not accepted.

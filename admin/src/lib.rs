@@ -23,6 +23,7 @@ pub mod explain;
 pub mod family;
 pub mod files;
 pub mod formats;
+pub mod headroom;
 pub mod health;
 pub mod layout;
 pub mod links;

@@ -60,7 +60,7 @@ pub fn usage_of(cluster: &mut Cluster, key: Option<&str>, pool: Option<&str>) ->
 /// Whether an image's pool, or a key that owns it, has reached its quota of bytes, as far as the caller can see.
 pub fn is_at_quota(cluster: &mut Cluster, image: &Image) -> Result<bool, Error> {
     let Some(pool) = cluster.value::<Pool>(&key::pool(image.pool))? else { return Ok(false) };
-    Ok(bytes_left(cluster, &pool, &image.name)? == Some(0))
+    Ok(tightest_quota(cluster, &pool, &image.name)?.is_some_and(|quota| quota.bytes_left == 0))
 }
 
 /// The names of the keys that own an image. Only an administrator sees any.
@@ -97,11 +97,6 @@ pub fn limit_met(cluster: &mut Cluster, image: &Image) -> Result<Option<String>,
         }
     }
     Ok(None)
-}
-
-/// What [`tightest_quota`] leaves.
-pub(crate) fn bytes_left(cluster: &mut Cluster, pool: &Pool, image: &str) -> Result<Option<u64>, Error> {
-    Ok(tightest_quota(cluster, pool, image)?.map(|quota| quota.bytes_left))
 }
 
 /// Of the quotas that the caller can see, the one that leaves least to an image of this name in this pool.

@@ -126,6 +126,11 @@ impl ClusterState {
         Self::read_prefixes(cluster, &without_images(reads_map()))
     }
 
+    /// Like [`Self::of_hardware`], for any key and without the voters. A user sees no reports, and only its own pools.
+    pub(crate) fn of_visible_hardware(cluster: &mut Cluster) -> Result<Self, Error> {
+        Self::from_keys(cluster.keys(&without_images(reads_map()))?, Roster::default())
+    }
+
     fn with_usage(mut self, cluster: &mut Cluster) -> Result<Self, Error> {
         // Nodes of older releases do not answer this, and have no quotas.
         self.usage = cluster.usage_report(meta::usage::KeyScope::Tight)?.unwrap_or_default();

@@ -49,8 +49,8 @@ pub enum IoError {
     /// `Options::io_timeout_ms` went by. A write may have happened, in whole, in part or not at all.
     #[error("timed out")]
     TimedOut,
-    /// No space left in the pool.
-    #[error("no space left in the pool")]
+    /// The pool is full, or the quota of the pool or of a key that owns the image is reached. Nodes answer both alike.
+    #[error("no space left in the pool, or within a quota (`drystone usage` shows which)")]
     NoSpace,
     /// The device failed on every try.
     #[error("device I/O error")]

@@ -96,8 +96,26 @@ impl<'a> Pipeline<'a> {
     /// Does the work, and then waits for what a failure has left in flight.
     pub fn run<T>(mut self, work: impl FnOnce(&mut Self) -> Result<T, Error>) -> Result<T, Error> {
         let result = work(&mut self);
+        self.finish(result)
+    }
+
+    /// Ends the work that has led to this result.
+    pub fn finish<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
         self.settle()?;
-        result
+        result.map_err(|error| self.name_limit(error))
+    }
+
+    /// Nodes refuse a write alike for every limit, so this asks which one it has met. Without an answer the error stays as it is.
+    fn name_limit(&mut self, mut error: Error) -> Error {
+        if error.is_out_of_space()
+            && let Error::ImageIo { why, .. } = &mut error
+            && let Some(id) = self.cluster.id_of(self.image)
+            && let Ok(image) = self.cluster.image_by_id(id)
+            && let Ok(Some(limit)) = crate::quotas::limit_met(self.cluster, &image)
+        {
+            *why = format!("no space left: {limit}");
+        }
+        error
     }
 
     fn buffer(&mut self, len: u64) -> Result<IoBuf, Error> {
@@ -273,6 +291,27 @@ impl ImportSource {
             Self::Stream(stream) => stream,
         }
     }
+}
+
+/// The bytes that an import of this file writes. The file is read for that, and rewound.
+pub(crate) fn count_data_bytes(file: &mut File, stop: &Stop) -> Result<u64, Error> {
+    let mut source = ImportSource::Sparse(file.try_clone().map_err(read_failed)?);
+    let mut chunk = vec![0; CHUNK_BYTES as usize];
+    let mut position = 0;
+    let mut data_bytes = 0;
+
+    while let Some(offset) = source.seek_next_chunk(position).map_err(read_failed)? {
+        stop.check()?;
+        let len = read_full(source.reader(), &mut chunk, stop)?;
+        data_bytes += data_runs(&chunk[..len]).iter().map(|run| run.len() as u64).sum::<u64>();
+        position = offset + len as u64;
+        if len < chunk.len() {
+            break;
+        }
+    }
+
+    file.rewind().map_err(read_failed)?;
+    Ok(data_bytes)
 }
 
 fn run_import(pipeline: &mut Pipeline<'_>, import: Import<'_>) -> Result<TransferStats, Error> {

@@ -11,6 +11,7 @@ use crate::data::footprint::sum_bytes;
 use crate::data::stream::source::{has_writer, take_temporary};
 use crate::family::{ImageDetails, Progress};
 use crate::files::display_name;
+use crate::headroom::JobTarget;
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
@@ -238,9 +239,9 @@ impl Duplicate {
         image: &Image,
     ) -> Result<(), Error> {
         match wait_until_flat(context, cluster, image, "copying") {
-            Err(Error::Full { .. }) => {
+            Err(Error::Full { why, .. }) => {
                 let cleanup = abort_copy(cluster, image)?;
-                let why = format!("the pool is full up to backfillfull, or a quota is reached; {cleanup}");
+                let why = format!("{why}; {cleanup}");
                 Err(Error::NoRoom { what: self.what(), why })
             }
             result => result,
@@ -265,10 +266,11 @@ impl Operation for Duplicate {
         let pool = self.to.pool(cluster, &source)?;
         let name = self.to.name(cluster, source.id)?.to_owned();
 
-        let target = self.validate_destination(cluster, &source, named.as_ref(), &pool, name)?;
+        let target = self.validate_destination(cluster, &source, named.as_ref(), &pool, name.clone())?;
+        let destination = JobTarget::data_of(&name, &target);
 
         let layer = named.as_ref().map(|named| named.lineage.layer);
-        let plan = cost::plan(cluster, self.what(), &source, &target, |scan| {
+        let plan = cost::plan(cluster, self.what(), &source, destination, |scan| {
             Ok(scan.readable(&source, layer)?.map(sum_bytes))
         })?;
         if named.is_none() && has_writer(cluster, source.id)? {
@@ -279,11 +281,8 @@ impl Operation for Duplicate {
         }
 
         // Whoever waits for all data is spared a copy that cannot finish.
-        if !self.no_wait
-            && !context.is_dry_run()
-            && let Some(why) = plan.cost.and_then(cost::shortfall)
-        {
-            return Err(Error::NoRoom { what: plan.what, why });
+        if !self.no_wait && !context.is_dry_run() {
+            cost::require_room(cluster, &plan, destination)?;
         }
         Ok(Planned::Confirm(PlannedCopy { source, named, pool }, plan))
     }
@@ -368,7 +367,7 @@ impl Operation for Flatten {
         }
 
         let pool = cluster.pool_of(&image)?;
-        let plan = cost::plan(cluster, what, &image, &pool, |scan| {
+        let plan = cost::plan(cluster, what, &image, JobTarget::data_of(&image.name, &pool), |scan| {
             Ok(scan.left_to_flatten(&image)?.map(sum_bytes))
         })?;
         Ok(Planned::Confirm(image, plan))
@@ -479,13 +478,25 @@ fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error>
 fn flatten_blocker(cluster: &mut Cluster, image: &Image) -> Result<Option<JobBlocker>, Error> {
     let blocker = wait_of(&ClusterState::read_visible(cluster, image.id)?.view, image, Job::Flatten);
     match &blocker {
-        Some(JobBlocker::Stall(Stall::Full)) => Err(Error::Full { image: image.name.clone() }),
+        Some(JobBlocker::Stall(Stall::Full)) => {
+            Err(Error::Full { image: image.name.clone(), why: limit_of_flattening(cluster, image)? })
+        }
         Some(lost @ JobBlocker::Stall(Stall::Lost { offset, .. })) => {
             let why = format!("{lost}. Image {} stays a clone; {}", image.name, lost.advice());
             Err(Error::ImageIo { what: "flatten the image", offset: *offset, why, cause: None })
         }
         _ => Ok(blocker),
     }
+}
+
+/// Names the limit at which flattening waits for space.
+fn limit_of_flattening(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
+    if let Some(limit) = crate::quotas::limit_met(cluster, image)? {
+        return Ok(limit);
+    }
+
+    let hidden_quota = if cluster.sees_all_images()? { "" } else { ", or a quota is reached" };
+    Ok(format!("its pool is full up to backfillfull{hidden_quota}"))
 }
 
 /// Shows the progress of flattening, and each reason for which it waits, until the image has no parent.

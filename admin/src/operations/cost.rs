@@ -3,30 +3,32 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::data::footprint::FootprintScan;
+use crate::headroom::{Headroom, JobTarget};
 use crate::plan::{Cost, Plan};
 use crate::state::ClusterState;
 use crate::units::{ByteSize, disk_size};
 use client::{IoError, OpenMode};
-use meta::space::available_below;
 use meta::txn::counted;
-use placement::{Image, Pool};
+use placement::Image;
 use std::time::Duration;
 use support_os::Stop;
 
 /// How long the nodes may take over one question. A plan does without the number rather than wait for a PG that is down.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The plan of copying into `pool` the bytes of `source` that `count` finds.
+/// The plan of copying to a target the bytes of `source` that `count` finds.
 pub(super) fn plan(
     cluster: &mut Cluster,
     what: String,
     source: &Image,
-    pool: &Pool,
+    target: JobTarget<'_>,
     count: impl FnOnce(&mut FootprintScan<'_>) -> Result<Option<u64>, Error>,
 ) -> Result<Plan, Error> {
     let copy_bytes = count_bytes(cluster, source, count)?;
-    let ClusterState { view, reports, .. } = &ClusterState::read_visible(cluster, source.id)?;
-    let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, reports.slices());
+    let view = ClusterState::read_visible(cluster, source.id)?.view;
+    let headroom = Headroom::at(cluster, target)?;
+    let fits_bytes = headroom.pool_bytes;
+    let pool = target.pool;
 
     let copied = match (copy_bytes, disk_size(source.size_bytes)) {
         (Some(bytes), _) => format!("about {} are copied", ByteSize(bytes)),
@@ -53,8 +55,8 @@ pub(super) fn plan(
 
     let cost = Cost { copy_bytes, fits_bytes };
     let mut plan = Plan { cost: Some(cost), ..Plan::with(what, effects) };
-    if shortfall(cost).is_some() {
-        plan.warn("it does not fit: copying stops at backfillfull until there is room");
+    if let Some(why) = copy_bytes.and_then(|bytes| headroom.shortfall(bytes)) {
+        plan.warn(format!("it does not fit, and copying stops at the limit: {why}"));
     }
     Ok(plan)
 }
@@ -75,12 +77,10 @@ fn count_bytes(
     }
 }
 
-/// Explains why the data does not fit in the pool, if it is known not to.
-pub(super) fn shortfall(cost: Cost) -> Option<String> {
-    let copy = ByteSize(cost.copy_bytes?);
-    let fits = ByteSize(cost.fits_bytes?);
-    if copy <= fits {
-        return None;
+/// Refuses a job whose plan is known not to fit.
+pub(super) fn require_room(cluster: &mut Cluster, plan: &Plan, target: JobTarget<'_>) -> Result<(), Error> {
+    match plan.cost.and_then(|cost| cost.copy_bytes) {
+        Some(bytes) => target.require(cluster, &plan.what, bytes),
+        None => Ok(()),
     }
-    Some(format!("the pool is full before it ends: it needs {copy}, and {fits} fit below backfillfull"))
 }

@@ -17,6 +17,7 @@ use crate::data::transfer::{
 };
 use crate::error::StreamError;
 use crate::formats::{ContainerFormat, HEAD_BYTES, VHD_FOOTER_BYTES};
+use crate::headroom::{Headroom, JobTarget};
 use crate::plan::Plan;
 use crate::units::ByteSize;
 use crate::{Error, users};
@@ -30,7 +31,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use std::fs::{File, OpenOptions};
 use std::io::{Cursor, Read, Seek, SeekFrom};
-use std::os::unix::fs::{FileExt, FileTypeExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use support_os::Stop;
 
@@ -260,11 +261,12 @@ fn import_stream(
     stop: &Stop,
 ) -> ApplyResult<Import> {
     let check_stop = &mut || Ok(stop.check()?);
+    let mut data_bytes = None;
     let mut source: Box<dyn Read> = match source {
         ImportSource::Stream(pipe) => pipe,
         // A file can be verified before anything is written.
         ImportSource::Sparse(mut file) => {
-            format::verify(&mut file, check_stop)?;
+            data_bytes = Some(format::verify(&mut file, check_stop)?.data_bytes);
             file.rewind().map_err(|source| Error::io("read the stream", source))?;
             Box::new(file)
         }
@@ -274,6 +276,9 @@ fn import_stream(
     check_stream_flags(request)?;
     if request.again {
         remove_leftover(context, cluster, &request.name, stop)?;
+    }
+    if let Some(bytes) = data_bytes {
+        require_room_for_stream(cluster, request, bytes)?;
     }
 
     let bar = context.image_bar("importing", reader.header.size_bytes());
@@ -290,6 +295,41 @@ fn import_stream(
 
     let what = format!("snapshot {}@{} imported", request.name, reader.header.snapshot.name);
     Ok(Outcome::new(stats, stats.summary(&what)))
+}
+
+fn require_room_for_stream(cluster: &mut Cluster, request: &Import, data_bytes: u64) -> Result<(), Error> {
+    // Of a stream that was cut off, an unknown part has its space already.
+    if receive::unfinished(cluster, &request.name)?.is_some() {
+        return Ok(());
+    }
+
+    let pool = match (receive::find_image(cluster, &request.name)?, &request.pool) {
+        (Some(image), _) => cluster.pool_of(&image)?,
+        (None, Some(pool)) => cluster.pool(pool)?,
+        (None, None) => return Ok(()),
+    };
+    JobTarget::data_of(&request.name, &pool).require(cluster, &format!("import {}", request.name), data_bytes)
+}
+
+/// Blocks of zeroes are not written, so a file whose allocated size does not fit is read once to count the others.
+fn require_room_for_file(
+    cluster: &mut Cluster,
+    image: &Image,
+    file: &mut File,
+    stop: &Stop,
+) -> Result<(), Error> {
+    /// The unit of `st_blocks`.
+    const SECTOR_BYTES: u64 = 512;
+
+    let pool = cluster.pool_of(image)?;
+    let target = JobTarget::data_of(&image.name, &pool);
+    let sectors = file.metadata().map_err(|source| Error::io("read the source", source))?.blocks();
+    if Headroom::at(cluster, target)?.shortfall(sectors * SECTOR_BYTES).is_none() {
+        return Ok(());
+    }
+
+    let data_bytes = transfer::count_data_bytes(file, stop)?;
+    target.require(cluster, &format!("import {}", image.name), data_bytes)
 }
 
 fn import_disk(
@@ -409,11 +449,15 @@ fn begin(cluster: &mut Cluster, request: &Import, pool: &str, size_bytes: u64) -
 fn write_and_finish(
     cluster: &mut Cluster,
     image: &Image,
-    import: transfer::Import<'_>,
+    mut import: transfer::Import<'_>,
     size: Option<u64>,
     options: TransferOptions<'_>,
 ) -> Result<TransferStats, Error> {
     let open = cluster.open_exactly(image, OpenMode::Import)?;
+    if let ImportSource::Sparse(file) = &mut import.source {
+        require_room_for_file(cluster, image, file, options.stop)?;
+    }
+
     let stats = transfer::import(cluster, open, import, options)?;
 
     // Nothing was written past the end of a pipe: the record alone becomes smaller.

@@ -11,6 +11,7 @@ use crate::data::stream::relocate;
 use crate::data::transfer::TransferOptions;
 use crate::family::{CloneGraph, ImageDetails};
 use crate::files::display_name;
+use crate::headroom::JobTarget;
 use crate::plan::Plan;
 use clap::Args;
 use meta::txn::codes::Protection;
@@ -74,14 +75,20 @@ impl MoveImage {
     fn describe(&self, cluster: &mut Cluster, images: &MoveImages) -> Result<Plan, Error> {
         let MoveImages { source, staging, pool } = images;
         // This uses a separate client: a count that is given up stays in flight, and must not be taken for a write of the move.
-        let mut plan = cost::plan(&mut cluster.contact.connect()?, self.what(), source, pool, |scan| {
-            let copied = match staging {
-                Some(staging) => scan.total_bytes(staging)?,
-                None => Some(0),
-            };
-            let total = scan.total_bytes(source)?;
-            Ok(total.zip(copied).map(|(total, copied)| total.saturating_sub(copied)))
-        })?;
+        let mut plan = cost::plan(
+            &mut cluster.contact.connect()?,
+            self.what(),
+            source,
+            JobTarget::data_of(&source.name, pool),
+            |scan| {
+                let copied = match staging {
+                    Some(staging) => scan.total_bytes(staging)?,
+                    None => Some(0),
+                };
+                let total = scan.total_bytes(source)?;
+                Ok(total.zip(copied).map(|(total, copied)| total.saturating_sub(copied)))
+            },
+        )?;
 
         plan.extend(["it keeps its name, snapshots, schedule, limits and labels, and gets a new number"]);
         if source.pool == pool.id {
@@ -168,18 +175,9 @@ impl Operation for MoveImage {
         }
 
         let images = MoveImages { source, staging, pool };
-        let mut plan = self.describe(cluster, &images)?;
-        if let Some(needed) = plan.cost.and_then(|cost| cost.copy_bytes)
-            && let Some(left) = crate::quotas::bytes_left(cluster, &images.pool, &images.source.name)?
-            && left < needed
-        {
-            let left = crate::units::ByteSize(left);
-            plan.warn(format!("a quota leaves only {left}, and the image counts twice until it has moved"));
-        }
-        if !context.is_dry_run()
-            && let Some(why) = plan.cost.and_then(cost::shortfall)
-        {
-            return Err(Error::NoRoom { what: plan.what, why });
+        let plan = self.describe(cluster, &images)?;
+        if !context.is_dry_run() {
+            cost::require_room(cluster, &plan, JobTarget::data_of(&images.source.name, &images.pool))?;
         }
         Ok(Planned::Confirm(images, plan))
     }
@@ -202,7 +200,12 @@ impl Operation for MoveImage {
         let bar = context.image_bar("moving", source.size_bytes);
         let moved = relocate::run(cluster, source.id, &staging, TransferOptions::new(&bar, &stop));
         bar.report(ProgressEvent::End);
-        if moved.is_err() {
+
+        // At a quota or in a full pool, what was copied would keep clients from writing. At `backfillfull` it does not.
+        let has_no_space = moved.as_ref().is_err_and(Error::is_out_of_space);
+        if has_no_space && relocate::abort(cluster, source.id).is_ok() {
+            context.note("the move is undone: make room, and run it again");
+        } else if moved.is_err() {
             context.note(&format!(
                 "what was copied is kept: repeat the command to resume, or use {}",
                 abort_command(&source)

@@ -134,7 +134,7 @@ impl Leader {
             }
             Refusal::NoSpace => {
                 let why = limit_met(&self.contact, self.root.image).unwrap_or_else(|| refusal.to_string());
-                Error::Volume { what, why }
+                Error::NoRoom { what, why }
             }
             _ => Error::Volume { what, why: refusal.to_string() },
         }

@@ -7,7 +7,7 @@
 
 use crate::check::VolumeCheck;
 use crate::leader::{client_config, gateway_error};
-use crate::repair_space::{PoolWatch, shortfall};
+use crate::repair_space::{PoolWatch, require_room};
 use admin::cluster::Cluster;
 use admin::context::{Context, ProgressEvent};
 use admin::data::stream::lost::bar_older_programs;
@@ -337,7 +337,7 @@ impl VolumeRepair {
     }
 
     fn plan_rebuild(mut self, cluster: &mut Cluster, context: &dyn Context) -> PlannedRepair {
-        let why = "its pool is full, and the new names need room beside the old: add a disk, remove images or snapshots, or delete files or objects";
+        let why = "the pool of its names is full, and the new names need room beside the old: add a disk, remove images or snapshots, or delete files or objects";
         require(!cluster.is_full(self.image.pools().at(0))?, &self.what(), why)?;
 
         let damage = self.survey(cluster, context)?;
@@ -359,9 +359,7 @@ impl VolumeRepair {
             self.step = Step::Rebuild { snapshot_prefix: RETENTION_PREFIX };
         }
 
-        if let Some(why) = shortfall(cluster, &self.image, damage.repair_bytes())? {
-            return Err(Error::NoRoom { what: self.what(), why });
-        }
+        require_room(cluster, &self.image, &self.what(), damage.repair_bytes())?;
 
         if damage.is_header_lost {
             findings.push("its header is lost".to_owned());

@@ -2,12 +2,9 @@
 
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
+use admin::headroom::JobTarget;
 use admin::periodic::PeriodicThread;
-use admin::quotas::{SpaceQuota, tightest_quota};
-use admin::state::ClusterState;
-use admin::units::ByteSize;
-use meta::space::available_below;
-use placement::Image;
+use placement::{Image, Pool, key};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,37 +12,18 @@ use wire::PoolId;
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Says why these bytes of names do not fit below `backfillfull` and within the quotas, if they do not.
-pub(crate) fn shortfall(
+/// Refuses a repair whose new names do not fit beside the old.
+pub(crate) fn require_room(
     cluster: &mut Cluster,
     image: &Image,
+    what: &str,
     needed_bytes: u64,
-) -> Result<Option<String>, Error> {
-    let ClusterState { view, reports, .. } = ClusterState::of_hardware(cluster)?;
-    let need = format!("the new names need {} beside the old", ByteSize(needed_bytes));
+) -> Result<(), Error> {
+    let pool = cluster.pool_of(image)?;
+    let names_pool = cluster.value::<Pool>(&key::pool(image.pools().at(0)))?;
 
-    if let Some(pool) = view.pools().get(&image.pools().at(0))
-        && let Some(fits) =
-            available_below(view.settings().backfillfull_percent, &view, pool, reports.slices())
-        && fits < needed_bytes
-    {
-        return Ok(Some(format!(
-            "{need}, and pool {} takes {} below backfillfull: add a disk, or delete what can still be deleted",
-            pool.name,
-            ByteSize(fits)
-        )));
-    }
-
-    if let Some(pool) = view.pools().get(&image.pool)
-        && let Some(SpaceQuota { owner, bytes_left }) = tightest_quota(cluster, pool, &image.name)?
-        && bytes_left < needed_bytes
-    {
-        let left = ByteSize(bytes_left);
-        return Ok(Some(format!(
-            "{need}, and the quota of {owner} leaves {left}: raise it until the repair is accepted"
-        )));
-    }
-    Ok(None)
+    let written_pool = names_pool.as_ref().unwrap_or(&pool);
+    JobTarget { image: &image.name, pool: &pool, written_pool }.require(cluster, what, needed_bytes)
 }
 
 /// Notices when a pool becomes full, as by other writers, while the repair keeps its own thread busy.

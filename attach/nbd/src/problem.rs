@@ -40,8 +40,8 @@ pub enum Problem {
     /// The snapshot that is served is no more.
     #[error("the snapshot was removed")]
     SnapshotRemoved,
-    /// The pool is full.
-    #[error("no space left in the pool")]
+    /// The pool is full, or a quota is reached.
+    #[error("{}", IoError::NoSpace)]
     NoSpace,
     /// A command that this server does not know, or did not offer.
     #[error("unknown command")]

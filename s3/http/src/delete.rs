@@ -125,7 +125,7 @@ pub(crate) async fn many(ctx: &mut RequestContext) -> Result<Response> {
         match result {
             // Every further batch would run into the same timeout.
             Err(error) if error == S3Error::from(Error::Unavailable) => return Err(error),
-            Err(error) => write_error(&mut xml, object, &error),
+            Err(error) => write_error(&mut xml, object, &ctx.endpoint.config.condition.name_limit(error)),
             Ok(_) if request.is_quiet => {}
             Ok(deleted) => write_deleted(&mut xml, object, &deleted),
         }

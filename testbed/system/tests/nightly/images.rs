@@ -162,7 +162,7 @@ fn a_full_pool_ends_an_import_and_leaves_nothing() {
     let file = dir.path().join("large");
     std::fs::write(&file, pattern(5, 900 * MIB)).unwrap();
     let refused = cluster.fails(&["image", "import", file.to_str().unwrap(), "large", "--pool", "p"]);
-    assert!(refused.contains("no space left in the pool"), "{refused}");
+    assert!(refused.contains("it needs 900MiB, and pool p takes"), "{refused}");
     assert_eq!(state(&cluster, "large"), None);
 }
 

@@ -239,7 +239,7 @@ fn a_platform_clones_many_at_once_and_tells_a_full_cluster_from_a_dead_one() {
         cluster.run(&format!("set {threshold} 1%"));
     }
     wait_until("the pool to be full", || cluster.admin().is_full(wire::PoolId(1)).unwrap());
-    cluster.refuses("image flatten c0 --wait", "full", "pool is full");
+    cluster.refuses("image flatten c0 --wait", "full", "pool p is full");
     cluster.refuses(&format!("image import {} more --pool p", binary().display()), "full", "no space");
     cluster.run("unset full");
     cluster.run("unset backfillfull");

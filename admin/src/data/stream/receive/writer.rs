@@ -52,8 +52,7 @@ pub(super) fn write_records(
         stale_from,
     };
     let moved = writer.write_all(reader);
-    writer.pipeline.settle()?;
-    moved
+    writer.pipeline.finish(moved)
 }
 
 struct RecordWriter<'a> {

@@ -100,18 +100,18 @@ fn refuse_without_room(cluster: &TestCluster, repair: &str) {
     cluster.run("pool set p --quota none");
 }
 
-/// A repair that meets a full pool leaves the store as it was before the first attempt.
-fn undo_in_a_full_pool(cluster: &TestCluster) {
+/// A repair that meets a full pool leaves the volume as it was before the first attempt.
+fn undo_in_a_full_pool(cluster: &TestCluster, kind: &str, volume: &str) {
     let mut admin = cluster.admin();
-    let image = admin.image("s3/main").unwrap();
-    kill_a_rebuild(cluster, "s3", "main");
+    let image = admin.image(&format!("{kind}/{volume}")).unwrap();
+    kill_a_rebuild(cluster, kind, volume);
 
     for threshold in ["nearfull", "backfillfull", "full"] {
         cluster.run(&format!("set {threshold} 1%"));
     }
     wait_until("the pool to be full", || admin.is_full(image.pool).unwrap());
     wait_until("the killed repair's lock to end", || RepairLock::acquire(&admin, &image).is_ok());
-    cluster.refuses("s3 repair main --yes", "full", "the repair is undone");
+    cluster.refuses(&format!("{kind} repair {volume} --yes"), "full", "the repair is undone");
     assert!(!admin.options(image.id).unwrap().fs.stopped);
     assert!(!admin.snapshots(image.id).unwrap().iter().any(admin::files::repairs::is_repair_snapshot));
 
@@ -195,7 +195,8 @@ fn a_file_system_goes_from_the_warning_to_the_restored_files() {
     cluster.run("fs create home --pool p");
     let mut rig = Rig::on(cluster, None, 1);
     let mount = Mounted::new(&rig.cluster, "home", "mount", &[]);
-    let path = |index: usize| mount.at("letters").join(name(index));
+    let letters = mount.at("letters");
+    let path = |index: usize| letters.join(name(index));
 
     fs::write(mount.at("film"), film()).unwrap();
     fs::create_dir(mount.at("letters")).unwrap();
@@ -216,6 +217,13 @@ fn a_file_system_goes_from_the_warning_to_the_restored_files() {
 
     rig.start_service(0);
     wait_until("the mount's cached name to expire", || fs::read(path(VICTIM)).is_err());
+    assert_eq!(fs::read(path(VICTIM)).unwrap_err().raw_os_error(), Some(libc::EIO));
+    assert_eq!(fs::read(path(0)).unwrap(), b"0");
+
+    // The rollback ends mounts.
+    drop(mount);
+    undo_in_a_full_pool(&rig.cluster, "fs", "home");
+    let mount = Mounted::new(&rig.cluster, "home", "mount", &[]);
     assert_eq!(fs::read(path(VICTIM)).unwrap_err().raw_os_error(), Some(libc::EIO));
     assert_eq!(fs::read(path(0)).unwrap(), b"0");
 
@@ -311,7 +319,7 @@ fn a_store_goes_from_the_warning_to_the_restored_objects() {
     assert_eq!(s3.get(&path(VICTIM)).send().status, 500);
     assert_eq!(s3.get(&path(0)).ok().body, b"0");
 
-    undo_in_a_full_pool(&rig.cluster);
+    undo_in_a_full_pool(&rig.cluster, "s3", "main");
     assert_eq!(s3.get(&path(VICTIM)).send().status, 500);
     assert_eq!(s3.get(&path(0)).ok().body, b"0");
 

@@ -3,6 +3,7 @@
 mod audit;
 mod closed;
 mod crowd;
+mod headroom;
 mod key_changes;
 mod keys;
 mod metrics_token;

@@ -93,7 +93,7 @@ fn a_pools_quota_holds_for_everybody_and_outlives_a_restart() {
     assert_says(&tenants.ok("root", "pool set p --quota 3.5M"), "with 4MiB in use: nothing is deleted");
     vm.wait_for(false);
     assert!(Prober::new(&tenants, "root", "other").has_room());
-    assert_says(&tenants.ok("root", "image move other --pool p --dry-run"), "a quota leaves only 0B");
+    assert_says(&tenants.ok("root", "image move other --pool p --dry-run"), "the quota of pool p leaves 0B");
 
     tenants.cluster.fleet.kill(0).unwrap();
     tenants.cluster.start_node(0);
