@@ -61,7 +61,7 @@ pub use presign::{PresignedGet, attachment};
 pub use proxy::{SourceIpBuckets, TrustedProxies};
 pub use signature::PRESIGNED_S_MAX;
 
-/// The decoders of untrusted input, for the fuzzer (`sim/decoders`).
+/// The decoders of untrusted input, for the fuzzer (`sim/decoders`), and the list of operations.
 pub mod internals {
     pub use crate::bounds::MemoCache;
     pub use crate::checksum::Digests;
@@ -77,7 +77,7 @@ pub mod internals {
     pub use crate::policy::{AccessRequest, NamedVersion, Policy};
     pub use crate::read::resolve_range;
     pub use crate::request::{Request, decode, encode_path, header};
-    pub use crate::route::{check_headers, route};
+    pub use crate::route::{check_headers, operation_names, route};
     pub use crate::signature::{Authorization, SignatureChain, signing_key};
     pub use crate::tags::{OBJECT_TAGS_MAX, from_header as tags_from_header, from_xml as tags_from_xml};
     pub use crate::time::{http as http_time, parse_http, parse_iso};

@@ -128,6 +128,11 @@ operations! {
     }
 }
 
+/// The names of all operations.
+pub fn operation_names() -> impl Iterator<Item = &'static str> {
+    ROUTES.iter().map(|route| route.operation.name())
+}
+
 /// The parameters that are not subresources, besides those that begin with `x-` or `response-`.
 #[rustfmt::skip]
 const PARAMETERS: &[&str] = &[
@@ -313,8 +318,7 @@ mod tests {
     fn the_manual_names_every_operation() {
         let manual = include_str!("../../../docs/reference/s3-operations.md");
         let words: Vec<&str> = manual.split(|c: char| !c.is_ascii_alphanumeric()).collect();
-        let missing: Vec<_> =
-            ROUTES.iter().map(|route| route.operation.name()).filter(|name| !words.contains(name)).collect();
+        let missing: Vec<_> = operation_names().filter(|name| !words.contains(name)).collect();
         assert!(missing.is_empty(), "{missing:?}");
     }
 }

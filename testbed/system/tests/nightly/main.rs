@@ -13,6 +13,7 @@ mod fio_versions;
 mod foreign_disks;
 mod founding;
 mod images;
+mod limits;
 mod lost_data;
 mod moves;
 mod old_copies;

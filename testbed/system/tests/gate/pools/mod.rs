@@ -5,5 +5,6 @@ mod coded;
 mod full;
 mod growing;
 mod layout;
+mod limits;
 mod rails;
 mod reserve;
