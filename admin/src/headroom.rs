@@ -1,4 +1,4 @@
-//! The space that a job may take: what fits below `backfillfull`, because the rest is for clients, and within every quota.
+//! The space that a job may take: what fits within every quota, and below `backfillfull` unless it is an import, because the rest is for clients.
 //!
 //! Each job that knows its size asks here before it writes. A user's key sees no disks, so only its quotas are checked.
 
@@ -16,6 +16,14 @@ use support_os::deadline::Deadline;
 const FIGURES_AGE_MAX: Duration = Duration::from_secs(2);
 const RECHECK_PAUSE: Duration = Duration::from_millis(500);
 
+/// How far a job may fill a pool.
+#[derive(Clone, Copy)]
+pub enum Threshold {
+    Backfillfull,
+    /// For an import, which brings a client's own data.
+    Full,
+}
+
 /// Where a job writes.
 #[derive(Clone, Copy)]
 pub struct JobTarget<'a> {
@@ -25,11 +33,16 @@ pub struct JobTarget<'a> {
     pub pool: &'a Pool,
     /// The pool that takes the bytes. It differs from `pool` for the names of a volume.
     pub written_pool: &'a Pool,
+    pub threshold: Threshold,
 }
 
 impl<'a> JobTarget<'a> {
     pub fn data_of(image: &'a str, pool: &'a Pool) -> Self {
-        Self { image, pool, written_pool: pool }
+        Self { image, pool, written_pool: pool, threshold: Threshold::Backfillfull }
+    }
+
+    pub fn import_of(image: &'a str, pool: &'a Pool) -> Self {
+        Self { threshold: Threshold::Full, ..Self::data_of(image, pool) }
     }
 
     /// Refuses a job that needs more than there is. It first gives the figures time to show what has just been removed.
@@ -51,19 +64,24 @@ impl<'a> JobTarget<'a> {
 /// What a target takes now, in bytes of images.
 pub struct Headroom {
     pool_name: String,
-    /// What the pool takes below `backfillfull`, if the caller sees a slice of it that is up.
+    threshold_name: &'static str,
+    /// What the pool takes below the threshold, if the caller sees a slice of it that is up.
     pub pool_bytes: Option<u64>,
     quota: Option<SpaceQuota>,
 }
 
 impl Headroom {
     pub fn at(cluster: &mut Cluster, target: JobTarget<'_>) -> Result<Self, Error> {
-        let JobTarget { image, pool, written_pool } = target;
+        let JobTarget { image, pool, written_pool, threshold } = target;
         let ClusterState { view, reports, .. } = ClusterState::of_visible_hardware(cluster)?;
-        let percent = view.settings().backfillfull_percent;
+        let (threshold_name, percent) = match threshold {
+            Threshold::Backfillfull => ("backfillfull", view.settings().backfillfull_percent),
+            Threshold::Full => ("full", view.settings().full_percent),
+        };
 
         Ok(Self {
             pool_name: written_pool.name.clone(),
+            threshold_name,
             pool_bytes: available_below(percent, &view, written_pool, reports.slices()),
             quota: tightest_quota(cluster, pool, image)?,
         })
@@ -75,9 +93,10 @@ impl Headroom {
 
         if let Some(fits) = self.pool_bytes.filter(|fits| *fits < needed_bytes) {
             return Some(format!(
-                "{need}, and pool {} takes {} below backfillfull",
+                "{need}, and pool {} takes {} below {}",
                 self.pool_name,
-                ByteSize(fits)
+                ByteSize(fits),
+                self.threshold_name
             ));
         }
 

@@ -308,7 +308,7 @@ fn require_room_for_stream(cluster: &mut Cluster, request: &Import, data_bytes: 
         (None, Some(pool)) => cluster.pool(pool)?,
         (None, None) => return Ok(()),
     };
-    JobTarget::data_of(&request.name, &pool).require(cluster, &format!("import {}", request.name), data_bytes)
+    JobTarget::import_of(&request.name, &pool).require(cluster, &format!("import {}", request.name), data_bytes)
 }
 
 /// Blocks of zeroes are not written, so a file whose allocated size does not fit is read once to count the others.
@@ -322,7 +322,7 @@ fn require_room_for_file(
     const SECTOR_BYTES: u64 = 512;
 
     let pool = cluster.pool_of(image)?;
-    let target = JobTarget::data_of(&image.name, &pool);
+    let target = JobTarget::import_of(&image.name, &pool);
     let sectors = file.metadata().map_err(|source| Error::io("read the source", source))?.blocks();
     if Headroom::at(cluster, target)?.shortfall(sectors * SECTOR_BYTES).is_none() {
         return Ok(());

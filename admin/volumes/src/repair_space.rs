@@ -23,7 +23,7 @@ pub(crate) fn require_room(
     let names_pool = cluster.value::<Pool>(&key::pool(image.pools().at(0)))?;
 
     let written_pool = names_pool.as_ref().unwrap_or(&pool);
-    JobTarget { image: &image.name, pool: &pool, written_pool }.require(cluster, what, needed_bytes)
+    JobTarget { written_pool, ..JobTarget::data_of(&image.name, &pool) }.require(cluster, what, needed_bytes)
 }
 
 /// Notices when a pool becomes full, as by other writers, while the repair keeps its own thread busy.
