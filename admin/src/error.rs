@@ -115,6 +115,10 @@ pub enum Error {
         name: String,
     },
 
+    /// No image has that name, but a file system or a store has, which commands on images know by its prefix.
+    #[error("no image named '{name}'")]
+    LacksPrefix { name: String, kind: placement::files::Kind },
+
     /// No image has that name, and one in the trash had it.
     #[error("image {name} is in the trash, as {entry}")]
     InTrash {
@@ -234,7 +238,7 @@ impl Error {
             Self::NotFound { kind, .. } | Self::Plan(NotFound { kind, .. } | Exists { kind, .. }) => {
                 Some(kind)
             }
-            Self::InTrash { .. } => Some("image"),
+            Self::InTrash { .. } | Self::LacksPrefix { .. } => Some("image"),
             Self::NoRing(_) => Some("io_uring"),
             _ => None,
         }

@@ -45,7 +45,7 @@ impl Cluster {
     /// Looks up the image of a volume. The name may have the prefix of its kind or not.
     pub fn volume(&mut self, kind: Kind, name: &str) -> Result<Image, Error> {
         if name.contains('@') {
-            let reason = format!("it names a snapshot: see `drystone {} snap --help`", kind.command());
+            let reason = "it names a snapshot: see `drystone snap --help`";
             return Err(Error::refused(format!("use '{name}' as a {}", kind.noun()), reason));
         }
 

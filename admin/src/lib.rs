@@ -37,6 +37,7 @@ pub mod repair_lock;
 pub mod retirement;
 pub mod salvage;
 pub mod scrape;
+pub mod secret_files;
 pub mod standalone;
 pub mod state;
 pub mod tasks;

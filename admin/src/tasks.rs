@@ -209,9 +209,9 @@ impl TaskCollector<'_> {
 
         let options = cluster.options(image.id)?;
         if options.staging.is_some() {
-            self.add("move", subject, format!("{condition} repeat the move, or undo it with --abort"));
+            self.add("move", subject, format!("{condition} repeat the move, or undo it with --cancel"));
         } else if options.receiving.is_some() {
-            self.add("import", subject, format!("{condition} repeat it, or undo it with --abort"));
+            self.add("import", subject, format!("{condition} repeat it, or undo it with --cancel"));
         } else {
             self.add("import", subject, format!("{condition} repeat it with --again"));
         }

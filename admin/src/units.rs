@@ -6,7 +6,9 @@ mod time;
 pub mod typed;
 
 pub use meta::txn::format_millis;
-pub use time::{Expiry, Lifetime, Seconds, TimeOfDay, format_elapsed};
+pub use time::{
+    Burst, Expiry, Lifetime, ScrubInterval, Seconds, TimeOfDay, Wait, format_elapsed, whole_days,
+};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -121,6 +123,18 @@ impl FromStr for ByteRate {
         let text = text.trim();
         let ByteSize(bytes) = text.strip_suffix("/s").unwrap_or(text).parse()?;
         Ok(Self(bytes))
+    }
+}
+
+/// A number of things, or of operations per second.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Count(pub u64);
+
+impl FromStr for Count {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        text.trim().parse().map(Self).map_err(|_| format!("'{text}' is not a whole number"))
     }
 }
 

@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(line_of("image/resize", fields), "drystone image resize --shrink --size=-1G -- --force");
 
         let fields = json!({"level": "rack", "label": "r1", "downtime": "4h"});
-        assert_eq!(line_of("node/drain-domain", fields), "drystone node drain --rack r1 --for 4h");
+        assert_eq!(line_of("node/drain-domain", fields), "drystone node drain --rack r1 --downtime 4h");
     }
 
     /// The fields of all routes for whose argument something holds, sorted.

@@ -59,7 +59,7 @@ impl Settings {
     pub fn check(&self) -> Result<(), Error> {
         let is_loopback = self.address().ip().to_canonical().is_loopback();
         if self.certificate.is_none() && !self.without_tls && !is_loopback {
-            let why = "keys would cross the network in the clear: give --api-cert and --api-key, or --api-without-tls \
+            let why = "keys would cross the network in the clear: give --api-cert and --api-cert-key, or --api-without-tls \
                        (in serve.env: DRYSTONE_SERVE_API_CERT, DRYSTONE_SERVE_API_KEY, DRYSTONE_SERVE_API_WITHOUT_TLS)";
             return Err(self.refusal(why.into()));
         }

@@ -17,7 +17,7 @@ const EX_FAIL: u8 = 32;
 
 /// This ends before the 90 s that systemd gives a mount.
 const DEFAULT_WAIT_S: u32 = 60;
-const OPTIONS: &str = "writeback, nocache, ro, rw, noexec, exec, allow_other, deny_write, restart, remount, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=SECONDS";
+const OPTIONS: &str = "writeback, nocache, ro, rw, noexec, exec, allow_other, deny_write, restart, remount, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=TIME";
 /// Options for mount(8) and systemd, beside those that begin with `x-`.
 const USERSPACE: &[&str] = &[
     "defaults", "_netdev", "auto", "noauto", "nofail", "user", "nouser", "users", "owner", "group", "comment",
@@ -193,7 +193,10 @@ impl HelperArgs {
                     values.insert("--transport", check(is_valid, "auto, rdma or tcp")?);
                 }
                 ("wait", _) => {
-                    values.insert("--wait", check(value.parse::<u32>().is_ok(), "a number of seconds")?);
+                    values.insert(
+                        "--wait",
+                        check(value.parse::<admin::units::Wait>().is_ok(), "a time like 90s or 5m")?,
+                    );
                 }
 
                 ("remount", "") => {}

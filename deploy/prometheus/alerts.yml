@@ -232,7 +232,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No host has Drystone's service address"
-          description: "NFS clients wait. `drystone fs address` says what each service has met."
+          description: "NFS clients wait. `drystone cluster service-address` says what each service has met."
       - alert: DrystoneFileSystemNearQuota
         expr: max by (image) (drystone_image_problem{kind="fs_near_quota"})
         for: 15m

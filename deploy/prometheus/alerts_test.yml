@@ -352,7 +352,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "No host has Drystone's service address"
-              description: "NFS clients wait. `drystone fs address` says what each service has met."
+              description: "NFS clients wait. `drystone cluster service-address` says what each service has met."
       - {alertname: DrystoneServiceAddressUnheld, eval_time: 22m, exp_alerts: []}
       - {alertname: DrystoneFileSystemNearQuota, eval_time: 14m, exp_alerts: []}
       - alertname: DrystoneFileSystemNearQuota

@@ -310,7 +310,9 @@ pub(crate) fn growth_advice(path: &str, node: Option<NodeId>) -> String {
              it again, to be filled from the other copies"
         ),
         None => {
-            format!("no node has used it yet, and `drystone disk prepare {path} --force` prepares it again")
+            format!(
+                "no node has used it yet, and `drystone disk prepare {path} --overwrite` prepares it again"
+            )
         }
     }
 }

@@ -529,7 +529,7 @@ mod tests {
         ] {
             let hint = error.hint().unwrap();
             assert!(error.to_string().contains("ext4 at byte 1080"), "{error}");
-            assert!(hint.contains("disk check --repair") && hint.contains("--force"), "{hint}");
+            assert!(hint.contains("disk check --repair") && hint.contains("--overwrite"), "{hint}");
         }
     }
 }

@@ -364,23 +364,23 @@ impl DiskProblem {
                  on it: wipefs --all {path}"
                 )
             }
-            Self::Prepared { .. } => "--force prepares it again and destroys what is on it".into(),
+            Self::Prepared { .. } => "--overwrite prepares it again and destroys what is on it".into(),
             Self::Foreign { asked, .. } => {
                 let flags = asked.map_or(String::new(), |Preparation { cluster, slices }| {
                     format!(" --slices {slices} --cluster-id {cluster}")
                 });
                 format!(
                     "`wipefs {path}` and `lsblk -f` say more. If it is the right disk, this destroys what is on it: \
-                     drystone disk prepare --force{flags} {path}"
+                     drystone disk prepare --overwrite{flags} {path}"
                 )
             }
             Self::Overwritten { .. } => format!(
                 "if that came by mistake and the disk is still Drystone's: drystone disk check --repair {path}; if nobody \
-                 needs what is on it: drystone disk prepare --force {path}"
+                 needs what is on it: drystone disk prepare --overwrite {path}"
             ),
             Self::OtherCluster { .. } | Self::OtherGroup { .. } => format!(
                 "move the disk back, or check cluster.id in the configuration. If nobody needs what is on it: drystone \
-                 disk prepare --force {path}"
+                 disk prepare --overwrite {path}"
             ),
             Self::OtherNode { .. } => {
                 "move the disk back, or check node.id and node.disks in the configuration".into()
@@ -400,12 +400,12 @@ impl DiskProblem {
             }
             Self::Pair { .. } => format!(
                 "`drystone disk info {path}` names its SSD. If nobody needs what is on the disk, prepare it again: drystone \
-                 disk prepare --force {path}"
+                 disk prepare --overwrite {path}"
             ),
             Self::OwnSsd => "name another device with --fast, or leave that out".into(),
             Self::IsSsd(_) => format!("name it with --fast; `drystone disk info {path}` lists its disks"),
             Self::SsdOccupied(_) => {
-                "`lsblk -f` says more. If it is the right device, --force destroys what is on both".into()
+                "`lsblk -f` says more. If it is the right device, --overwrite destroys what is on both".into()
             }
             Self::SsdFull(_) => {
                 format!(

@@ -70,7 +70,7 @@ pub fn plan(config: &NodeConfig) -> Result<String, Error> {
     for path in &config.disks {
         if let Some(why) = disks::in_use(path)? {
             return Err(refused(format!(
-                "{} {why}. To give its data up, prepare it again (`drystone disk prepare --force`); to get its metadata back, \
+                "{} {why}. To give its data up, prepare it again (`drystone disk prepare --overwrite`); to get its metadata back, \
                  see `drystone meta restore` and `drystone meta rebuild`",
                 path.display()
             )));

@@ -22,7 +22,8 @@ pub fn new_image<'a>(name: &'a str, flag: Option<&'a str>) -> Result<(Option<&'a
     }
 }
 
-/// Turns `NotFound` into `InTrash` if the missing image is in the trash. Any other error is returned as it is.
+/// Turns `NotFound` into `InTrash` if the missing image is in the trash, or into `LacksPrefix` if a volume has its name. Any other
+/// error is returned as it is.
 pub fn look_in_trash(contact: &Contact, error: Error) -> Error {
     let Error::NotFound { kind: noun, name } = &error else { return error };
     let kind = Kind::ALL.iter().find(|kind| kind.noun() == *noun);
@@ -37,16 +38,23 @@ pub fn look_in_trash(contact: &Contact, error: Error) -> Error {
         None => bare_name.to_owned(),
     };
 
-    match find_in_trash(contact, &name) {
+    // The search only improves a message, so its own failure must not replace the original error.
+    let Ok(mut cluster) = contact.connect() else { return error };
+    match find_in_trash(&mut cluster, &name) {
         Ok(Some(image)) => Error::InTrash { name, entry: format!("{TRASH}{image}") },
-        // The search only improves a message, so its own failure must not replace the original error.
+        Ok(None) if kind.is_none() && bare_name == without_snapshot => {
+            match Kind::ALL.iter().find(|kind| cluster.volume(**kind, &name).is_ok()) {
+                Some(kind) => Error::LacksPrefix { name, kind: *kind },
+                None => error,
+            }
+        }
         Ok(None) | Err(_) => error,
     }
 }
 
-fn find_in_trash(contact: &Contact, former_name: &str) -> Result<Option<ImageId>, Error> {
+fn find_in_trash(cluster: &mut Cluster, former_name: &str) -> Result<Option<ImageId>, Error> {
     let all_options: Vec<ImageOptions> =
-        contact.connect()?.list(&meta::selection::ImageSet::Trash.in_table(layers::OPTIONS))?;
+        cluster.list(&meta::selection::ImageSet::Trash.in_table(layers::OPTIONS))?;
     for options in all_options.iter().rev() {
         if options.trashed.as_ref().is_some_and(|trashed| trashed.name == former_name) {
             return Ok(Some(options.image));

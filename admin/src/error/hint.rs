@@ -21,6 +21,11 @@ pub(super) fn of(error: &Error) -> Option<String> {
         Error::Stream(problem) => problem.hint(),
         Error::NotFound { kind, .. } => not_found_hint(kind),
         Error::NotRaw { convert, .. } => Some(format!("{convert}   # or --raw: byte by byte all the same")),
+        Error::LacksPrefix { name, kind } => Some(format!(
+            "there is a {} of that name: write {}",
+            kind.noun(),
+            meta::txn::quoted(&kind.image_name(name))
+        )),
         Error::InTrash { entry, .. } => Some(format!(
             "`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned"
         )),

@@ -45,6 +45,7 @@ pub(super) fn of(error: &Error) -> Kind {
     match error {
         Error::NotFound { .. }
         | Error::InTrash { .. }
+        | Error::LacksPrefix { .. }
         | Error::Scan(IoError::ImageRemoved | IoError::NotFound) => Kind::NotFound,
         Error::InUse { .. } => Kind::InUse,
         Error::TimedOut { .. } | Error::NoLeader { .. } | Error::Scan(IoError::TimedOut) => Kind::Unreachable,

@@ -135,7 +135,7 @@ impl StreamError {
                 "see `drystone status` on the target. Sending a new snapshot makes a whole backup".into()
             }
             Self::StagingDamaged(name) => format!(
-                "see `drystone status`. If the image is whole, run `drystone image move --abort {}`, and move it again",
+                "see `drystone status`. If the image is whole, run `drystone image move --cancel {}`, and move it again",
                 meta::txn::last_word(name)
             ),
             Self::Running(_) => "wait for that run to end".into(),

@@ -59,7 +59,7 @@ impl ListedImage {
             ImageState::Damaged => Some(format!("{name} is damaged: see `drystone status`")),
             ImageState::Importing if self.details.receiving => Some(format!(
                 "the import of {name} was cut off: repeat the import, send or move, or undo it with \
-                 `drystone image import --abort {argument}`"
+                 `drystone image import --cancel {argument}`"
             )),
             ImageState::Importing => Some(format!(
                 "the import of {name} was cut off: {remove} removes what it left, \

@@ -42,13 +42,13 @@ pub struct Export {
     #[serde(default)]
     pub stream: bool,
     /// Write a stream of what differs from this snapshot of the same image.
-    #[arg(long, value_name = "SNAPSHOT", group = "streamed", visible_alias = "from-snap")]
+    #[arg(long, value_name = "SNAPSHOT", group = "streamed", alias = "from-snap")]
     pub since: Option<String>,
     /// Go on with a stream that was cut off, where `drystone image import --resume-point` says.
     #[arg(long, value_name = "BYTE", requires = "streamed")]
     pub resume: Option<u64>,
     /// Overwrite a file that exists, or a block device.
-    #[arg(long)]
+    #[arg(long = "overwrite", alias = "force")]
     #[serde(skip)]
     pub force: bool,
     /// Write zeroes for blocks of which no copy is good, and list them.

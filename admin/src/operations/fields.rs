@@ -4,8 +4,8 @@
 //! callers of the API could reach the files of the service's host. A field with `#[arg(skip)]` exists only in JSON.
 
 use crate::data::transfer::DEFAULT_DEPTH;
-use crate::units::ByteSize;
 use crate::units::typed::TextOrNumber;
+use crate::units::{ByteSize, Count};
 use crate::{Error, listings};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, de};
@@ -15,7 +15,7 @@ use std::str::FromStr;
 use wire::PgId;
 
 /// How long a drain's `--wait` waits without a value: a week, more than any disk takes.
-pub const DRAIN_WAIT_SECS: &str = "604800";
+pub const DRAIN_WAIT: &str = "1w";
 /// The most requests in flight of a transfer. More would only fill the client's own bounds.
 pub(super) const DEPTH_MAX: i64 = 256;
 
@@ -23,11 +23,18 @@ pub(super) const DEPTH_MAX: i64 = 256;
 #[derive(Clone, Copy, Debug)]
 pub struct OrNone<T>(pub Option<T>);
 
+impl<T> OrNone<T> {
+    /// The value as a number, for a setting that stores `none` as 0.
+    pub fn or_zero(self, number: fn(T) -> u64) -> u64 {
+        self.0.map_or(0, number)
+    }
+}
+
 impl<T: FromStr> FromStr for OrNone<T> {
     type Err = T::Err;
 
     fn from_str(text: &str) -> Result<Self, T::Err> {
-        if text.eq_ignore_ascii_case("none") {
+        if text.trim().eq_ignore_ascii_case("none") {
             return Ok(Self(None));
         }
         Ok(Self(Some(text.parse()?)))
@@ -63,7 +70,8 @@ pub struct QuotaChange {
 }
 
 impl QuotaChange {
-    pub fn new(size: Option<OrNone<ByteSize>>, count: Option<OrNone<u64>>) -> Result<Self, Error> {
+    pub fn new(size: Option<OrNone<ByteSize>>, count: Option<OrNone<Count>>) -> Result<Self, Error> {
+        let count = count.map(|OrNone(count)| OrNone(count.map(|count| count.0)));
         let bytes = size.map(|OrNone(size)| OrNone(size.map(|size| size.0)));
         Ok(Self { bytes: encode_limit(bytes)?, count: encode_limit(count)? })
     }

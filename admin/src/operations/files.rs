@@ -15,7 +15,7 @@ use crate::files::{
 };
 use crate::plan::Plan;
 use crate::standalone::loopback_warning;
-use crate::units::{ByteSize, typed};
+use crate::units::{ByteSize, Count, typed};
 use crate::words::START_SERVE;
 use clap::Args;
 use meta::txn::edit::Edit;
@@ -36,7 +36,7 @@ pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Start>("fs/start"),
     Definition::of::<AddExports>("fs/export"),
     Definition::of::<RemoveExports>("fs/unexport"),
-    Definition::of::<SetAddress>("fs/address"),
+    Definition::of::<SetAddress>("fs/address").command("cluster service-address"),
 ];
 
 /// Replies with the file system's current state, and notes why it cannot be mounted, if so.
@@ -95,7 +95,7 @@ pub struct FsLimits {
     pub quota: Option<OrNone<ByteSize>>,
     /// The most files and directories, or `none`.
     #[arg(long, value_name = "N|none")]
-    pub max_files: Option<OrNone<u64>>,
+    pub max_files: Option<OrNone<Count>>,
 }
 
 /// Makes an empty file system.
@@ -446,7 +446,7 @@ impl Operation for AddExports {
                 "`drystone serve` must run with NFS (`{START_SERVE}`); then `drystone fs exports {word}` shows the command that mounts it"
             )),
             Some(commands) if !commands.moves => {
-                let note = "these clients wait while that host is down: `drystone fs address` sets an address that moves";
+                let note = "these clients wait while that host is down: `drystone cluster service-address` sets an address that moves";
                 outcome.notes.push(note.to_owned());
             }
             Some(_) => {}

@@ -1,6 +1,6 @@
 //! Images are made, named, labelled, limited and removed.
 
-use super::quota_settings::BURST_MAX_S;
+use super::fields::OrNone;
 use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, Removal, RequiredRole, done,
     fields, image_outcome, removed, require, validate_in_dry_run,
@@ -11,7 +11,7 @@ use crate::data::transfer::{self, TransferOptions};
 use crate::family::{CloneGraph, ImageDetails, SnapshotDetails};
 use crate::files::{self, display_name};
 use crate::plan::Plan;
-use crate::units::{ByteRate, ByteSize, typed};
+use crate::units::{Burst, ByteRate, ByteSize, Count, Seconds, typed};
 use crate::{Error, users};
 use clap::Args;
 use client::OpenMode;
@@ -43,6 +43,7 @@ const ERASE_STEP_BYTES: u64 = 1 << 30;
 /// How long a migration may take to begin.
 const ADMIT_MINUTES_DEFAULT: u64 = 60;
 const ADMIT_MINUTES_MAX: u64 = 7 * 24 * 60;
+const ADMIT_MAX_S: u64 = ADMIT_MINUTES_MAX * 60;
 
 fn default_minutes() -> u64 {
     ADMIT_MINUTES_DEFAULT
@@ -194,21 +195,21 @@ fn labels_outcome(options: ImageOptions) -> Outcome<BTreeMap<String, String>> {
     Outcome::new(options.labels, text)
 }
 
-/// Limits what each client may do with an image. 0 removes a limit.
+/// Limits what each client may do with an image. `none` or 0 removes a limit.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Limit {
     /// Its name.
     pub name: String,
-    /// Operations per second; 0 removes the limit.
-    #[arg(long, value_name = "N", required_unless_present_any = ["bandwidth", "burst"])]
-    pub iops: Option<u64>,
-    /// Bytes per second, like 200MiB; 0 removes the limit.
-    #[arg(long, value_name = "SIZE")]
-    pub bandwidth: Option<ByteRate>,
-    /// Seconds' worth of both limits that may be used at once after a pause.
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=i64::from(BURST_MAX_S)))]
-    pub burst: Option<u32>,
+    /// Operations per second, or `none`.
+    #[arg(long, value_name = "N|none", required_unless_present_any = ["bandwidth", "burst"])]
+    pub iops: Option<OrNone<Count>>,
+    /// Bytes per second, like 200MiB, or `none`.
+    #[arg(long, value_name = "RATE|none")]
+    pub bandwidth: Option<OrNone<ByteRate>>,
+    /// After a pause, both limits' allowance for this long may be used at once, like 10s.
+    #[arg(long, value_name = "TIME")]
+    pub burst: Option<Burst>,
 }
 
 impl Operation for Limit {
@@ -219,16 +220,14 @@ impl Operation for Limit {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let has_limit = self.iops.is_some() || self.bandwidth.is_some() || self.burst.is_some();
         require(has_limit, "limit an image", "give iops, bandwidth or burst")?;
-        let is_burst_valid = self.burst.is_none_or(|burst| (1..=BURST_MAX_S).contains(&burst));
-        require(is_burst_valid, "limit an image", "a burst lasts from a second to an hour")?;
 
         let image = cluster.image(&self.name)?;
         let edit = Edit::Limit {
             image: image.id,
             name: image.name,
-            iops: self.iops,
-            bytes_per_second: self.bandwidth.map(|bandwidth| bandwidth.0),
-            burst_s: self.burst,
+            iops: self.iops.map(|iops| iops.or_zero(|count| count.0)),
+            bytes_per_second: self.bandwidth.map(|bandwidth| bandwidth.or_zero(|rate| rate.0)),
+            burst_s: self.burst.map(|burst| burst.0),
         };
         let after: Image = cluster.dry_run(edit.clone())?;
 
@@ -274,10 +273,20 @@ pub struct Admit {
     #[serde(deserialize_with = "fields::required")]
     #[schemars(with = "String")]
     pub host: Option<String>,
+    /// How long the migration may take to begin writing there [default: 1h].
+    #[arg(long, value_name = "TIME", conflicts_with = "minutes", value_parser = Seconds::at_most::<ADMIT_MAX_S>)]
+    #[serde(skip)]
+    pub expires: Option<Seconds>,
     /// How long the migration may take to begin writing there.
-    #[arg(long, value_name = "MINUTES", default_value_t = ADMIT_MINUTES_DEFAULT, value_parser = clap::value_parser!(u64).range(1..=ADMIT_MINUTES_MAX))]
+    #[arg(long, hide = true, value_name = "MINUTES", default_value_t = ADMIT_MINUTES_DEFAULT, value_parser = clap::value_parser!(u64).range(1..=ADMIT_MINUTES_MAX))]
     #[serde(default = "default_minutes")]
     pub minutes: u64,
+}
+
+impl Admit {
+    fn lifetime(&self) -> Seconds {
+        self.expires.unwrap_or(Seconds(self.minutes.saturating_mul(60)))
+    }
 }
 
 impl Operation for Admit {
@@ -297,7 +306,7 @@ impl Operation for Admit {
         let what = format!("admit host {} to image {}", fields::given(&self.host, "host")?, self.name);
         let effect = format!(
             "it has the image with its first write within {}, and the present holder is fenced then",
-            counted(self.minutes, "minute", "minutes")
+            self.lifetime()
         );
         Ok(Planned::Proceed(image, Plan::new(what, effect)))
     }
@@ -308,7 +317,7 @@ impl Operation for Admit {
 
         // The host is admitted even without a holder: a source that has not written since its own migration holds nothing yet.
         let now = cluster.clock()?;
-        let lasts_ms = self.minutes.saturating_mul(60_000);
+        let lasts_ms = self.lifetime().0.saturating_mul(1000);
         let successor = Successor {
             host: host.clone(),
             until_ms: now.date_ms.saturating_add(lasts_ms),

@@ -35,9 +35,9 @@ use wire::control::MetaRequest;
 
 pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Create>("key/create"),
-    Definition::of::<Change>("key/change"),
-    Definition::of::<Finish>("key/finish").command("key change --finish"),
-    Definition::of::<Set>("key/set"),
+    Definition::of::<Change>("key/change").command("key rotate"),
+    Definition::of::<Finish>("key/finish").command("key rotate --finish"),
+    Definition::of::<Set>("key/set").command("key replace-rights"),
     Definition::of::<Edit>("key/edit"),
 ];
 
@@ -383,7 +383,7 @@ impl Operation for Change {
 
         outcome
             .notes
-            .push(format!("when all its clients have the new secret: drystone key change {name} --finish"));
+            .push(format!("when all its clients have the new secret: drystone key rotate {name} --finish"));
         Ok(outcome)
     }
 }

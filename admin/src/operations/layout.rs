@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::plan::Plan;
 use crate::retirement::resolve_disk;
 use crate::state::ClusterState;
-use crate::units::{Seconds, typed};
+use crate::units::{Seconds, Wait, typed};
 use clap::Args;
 use meta::txn::disks::slices_of;
 use meta::txn::layout::{self, DiskChange, factor, nodes_in, parse_weight};
@@ -329,9 +329,9 @@ pub struct DrainDisks {
     #[command(flatten)]
     #[serde(flatten)]
     pub selection: DiskSelection,
-    /// Return when it holds nothing, or fail after this many seconds.
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = fields::DRAIN_WAIT_SECS)]
-    pub wait: Option<u64>,
+    /// Return when it holds nothing, or fail after this time, like 10m.
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = fields::DRAIN_WAIT)]
+    pub wait: Option<Wait>,
 }
 
 impl Operation for DrainDisks {
@@ -347,7 +347,7 @@ impl Operation for DrainDisks {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, disks: PlannedDisks) -> ApplyResult<Self> {
         let outcome = disks.commit(cluster)?;
-        if let Some(seconds) = self.wait {
+        if let Some(Wait(seconds)) = self.wait {
             disks.wait_until_empty(cluster, seconds)?;
         }
         Ok(outcome)
@@ -392,11 +392,11 @@ pub struct DrainDomain {
     /// Its name.
     #[arg(skip)]
     pub label: String,
-    /// Reply when it is primary of nothing, or fail after this many seconds.
+    /// Reply when it is primary of nothing, or fail after this time, like 10m.
     #[arg(long)]
-    pub wait: Option<u64>,
+    pub wait: Option<Wait>,
     /// How long its nodes may be down before others take their copies and votes.
-    #[arg(long = "for")]
+    #[arg(long, alias = "for")]
     pub downtime: Option<Seconds>,
 }
 
@@ -430,7 +430,7 @@ impl Operation for DrainDomain {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, nodes: Self::Subject) -> ApplyResult<Self> {
         let changed = commit(cluster, |keys| self.request(keys))?;
         let name = format!("{} {}", self.level, self.label);
-        if let Some(seconds) = self.wait {
+        if let Some(Wait(seconds)) = self.wait {
             wait_for_domain(cluster, &nodes, &name, seconds)?;
         }
         Ok(outcome(format!("{name} is in maintenance"), changed))

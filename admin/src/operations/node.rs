@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::plan::{Effect, Plan};
 use crate::retirement::{planned_loss, wait_for_salvage};
 use crate::state::{ClusterState, PgCounts};
-use crate::units::Seconds;
+use crate::units::{Seconds, Wait};
 use clap::Args;
 use meta::txn::{AdminError, Keys, counted, nodes, reads_map};
 use placement::{DrainScope, Retired};
@@ -37,11 +37,11 @@ pub struct Drain {
     #[arg(long)]
     #[serde(default)]
     pub primaries_only: bool,
-    /// Return when the node has given everything away, or fail after this many seconds.
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = fields::DRAIN_WAIT_SECS)]
-    pub wait: Option<u64>,
+    /// Return when the node has given everything away, or fail after this time, like 10m.
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = fields::DRAIN_WAIT)]
+    pub wait: Option<Wait>,
     /// How long the node may be down before others take its copies and its vote, like 4h.
-    #[arg(long = "for", value_name = "TIME")]
+    #[arg(long, alias = "for", value_name = "TIME")]
     pub downtime: Option<Seconds>,
 }
 
@@ -123,7 +123,7 @@ impl Operation for Drain {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
         let PlannedDrain { node, drain, transaction, was_voter } = subject;
         cluster.apply("the node", &reads_map(), |keys| transaction(keys, node, &drain))?;
-        if let Some(seconds) = self.wait {
+        if let Some(Wait(seconds)) = self.wait {
             wait_until_drained(cluster, node, drain.scope, seconds)?;
         }
 

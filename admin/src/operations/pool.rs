@@ -1,5 +1,6 @@
 //! Pools are made, changed and removed.
 
+use super::fields::OrNone;
 use super::late::check_copies_can_go;
 use super::quota_settings::{QuotaSettings, note_warnings};
 use super::{
@@ -11,6 +12,7 @@ use crate::context::Context;
 use crate::layout::describe_spread;
 use crate::plan::Plan;
 use crate::state::ClusterState;
+use crate::units::ScrubInterval;
 use clap::{Args, ValueEnum};
 use meta::space::PoolSpace;
 use meta::txn::change::{PoolChange, change_pool, reads_change_pool};
@@ -32,8 +34,6 @@ pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Remove>("pool/rm"),
 ];
 
-/// Longest time between two scrubs, in hours: ten years.
-pub const SCRUB_HOURS_MAX: u64 = 10 * 365 * 24;
 /// Copies of a new pool, unless the request says it.
 const DEFAULT_COPIES: u8 = 3;
 /// Highest minimum: all shards of the widest code.
@@ -162,16 +162,17 @@ pub struct PoolSettings {
     /// not [a new pool: 8].
     #[arg(long, value_name = "N")]
     pub rails: Option<u8>,
-    /// Hours between two light scrubs of a placement group (versions and presence of all copies); 0: none [a new pool: 24].
-    #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=SCRUB_HOURS_MAX))]
-    pub light_scrub: Option<u64>,
-    /// Hours between two deep scrubs (every block of every copy is read and compared); 0: none [a new pool: 168].
-    #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=SCRUB_HOURS_MAX))]
-    pub deep_scrub: Option<u64>,
+    /// The time between two light scrubs of a placement group (versions and presence of all copies), or `none`. A number
+    /// without a unit is hours [a new pool: 1d].
+    #[arg(long, value_name = "TIME|none")]
+    pub light_scrub: Option<OrNone<ScrubInterval>>,
+    /// The same for deep scrubs (every block of every copy is read and compared) [a new pool: 7d].
+    #[arg(long, value_name = "TIME|none")]
+    pub deep_scrub: Option<OrNone<ScrubInterval>>,
 }
 
 impl PoolSettings {
-    fn to_change(&self) -> Result<PoolChange, Error> {
+    fn to_change(&self) -> PoolChange {
         let spread = SpreadChange {
             classes: self.class.clone(),
             primary_class: self.primary_class.clone(),
@@ -180,14 +181,14 @@ impl PoolSettings {
             rails: self.rails,
         };
 
-        Ok(PoolChange {
+        PoolChange {
             name: None,
             copies: self.copies,
             min_copies: self.min_copies,
             spread,
-            light_scrub_secs: scrub_secs(self.light_scrub)?,
-            deep_scrub_secs: scrub_secs(self.deep_scrub)?,
-        })
+            light_scrub_secs: scrub_secs(self.light_scrub),
+            deep_scrub_secs: scrub_secs(self.deep_scrub),
+        }
     }
 }
 
@@ -208,10 +209,8 @@ fn with_quotas(
     Ok((pool, quotas::join(request, limiting)))
 }
 
-fn scrub_secs(hours: Option<u64>) -> Result<Option<u64>, Error> {
-    let Some(hours) = hours else { return Ok(None) };
-    require(hours <= SCRUB_HOURS_MAX, "scrub so seldom", "give ten years at most, or 0 for never")?;
-    Ok(Some(hours * SECS_PER_HOUR))
+fn scrub_secs(interval: Option<OrNone<ScrubInterval>>) -> Option<u64> {
+    interval.map(|interval| interval.or_zero(|interval| interval.0))
 }
 
 /// Makes a pool.
@@ -264,7 +263,7 @@ impl Create {
     /// The default pool, with what the request says in its place.
     fn new_pool(&self) -> Result<NewPool, Error> {
         let code = self.code()?;
-        let requested = self.settings.to_change()?;
+        let requested = self.settings.to_change();
         let defaults = PoolSpec::new(&self.name, requested.copies.unwrap_or(DEFAULT_COPIES));
 
         let scrub = ScrubPlan {
@@ -480,13 +479,13 @@ fn tolerance_of_copies(pool: &Pool, kind: &str) -> String {
 }
 
 /// Changes a pool that is in use. What is not given stays as it is.
-#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[derive(Debug, Default, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Change {
     /// The pool.
     pub pool: String,
     /// Another name.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", hide = true)]
     pub name: Option<String>,
     /// Only to say why it cannot be changed.
     #[arg(long, aliases = ["erasure", "erasure-code"], value_name = "N+K", hide = true)]
@@ -501,13 +500,13 @@ pub struct Change {
 }
 
 impl Change {
-    fn to_change(&self) -> Result<PoolChange, Error> {
-        Ok(PoolChange { name: self.name.clone(), ..self.settings.to_change()? })
+    fn to_change(&self) -> PoolChange {
+        PoolChange { name: self.name.clone(), ..self.settings.to_change() }
     }
 
     /// Whether the request names nothing but the pool.
-    pub fn is_empty(&self) -> Result<bool, Error> {
-        Ok(self.ec.is_none() && self.quotas.is_empty() && self.to_change()? == PoolChange::default())
+    pub fn is_empty(&self) -> bool {
+        self.ec.is_none() && self.quotas.is_empty() && self.to_change() == PoolChange::default()
     }
 }
 
@@ -517,8 +516,8 @@ impl Operation for Change {
     type Reply = ListedPool;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
-        require(!self.is_empty()?, "change the pool", "say what is to be different")?;
-        let change = self.to_change()?;
+        require(!self.is_empty(), "change the pool", "say what is to be different")?;
+        let change = self.to_change();
         let code = self.ec.as_deref().map(parse_code).transpose()?;
 
         let current = ClusterState::read(cluster)?;

@@ -1,13 +1,13 @@
 //! The flags for quotas and for the I/O limits of new images, which the operations on keys and on pools share.
 
+use super::fields::OrNone;
 use super::require;
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
 use crate::quotas::{amount, usage_in};
-use crate::units::typed::from_text;
-use crate::units::{ByteRate, ByteSize, SizeError};
+use crate::units::{Burst, ByteRate, ByteSize, Count};
 use clap::Args;
 use meta::txn::{AdminError, Keys, quotas, some_of};
 use meta::usage::{KeyScope, Resource, Usage};
@@ -16,86 +16,56 @@ use placement::quotas::{Account, Quota, QuotaRecord, owns};
 use placement::{Limits, Pool, key};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use std::str::FromStr;
 use wire::access::Rights;
 use wire::control::MetaRequest;
-
-/// The longest burst, in seconds.
-pub(super) const BURST_MAX_S: u32 = 3600;
-
-/// A size, or `none`.
-#[derive(Clone, Copy, Debug)]
-pub struct SizeLimit(pub Option<u64>);
-
-/// A whole number, or `none`.
-#[derive(Clone, Copy, Debug)]
-pub struct CountLimit(pub Option<u64>);
-
-fn is_none(text: &str) -> bool {
-    text.trim().eq_ignore_ascii_case("none")
-}
-
-impl FromStr for SizeLimit {
-    type Err = SizeError;
-
-    fn from_str(text: &str) -> Result<Self, SizeError> {
-        if is_none(text) { Ok(Self(None)) } else { Ok(Self(Some(text.parse::<ByteSize>()?.0))) }
-    }
-}
-
-impl FromStr for CountLimit {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if is_none(text) {
-            return Ok(Self(None));
-        }
-        text.trim().parse().map(|count| Self(Some(count))).or(Err("write a whole number, or `none`"))
-    }
-}
-
-from_text!(SizeLimit);
-from_text!(CountLimit);
 
 // It flattens nothing, and only requests flatten it: `deny_unknown_fields` refuses the fields of a second level.
 /// The quotas and limits of a key or a pool. One that is not given stays as it is.
 #[derive(Clone, Copy, Debug, Default, Args, Deserialize, JsonSchema)]
 pub struct QuotaSettings {
-    /// The most that its images and their snapshots may store, like 500GiB; `none` removes the quota.
-    #[arg(long, value_name = "SIZE")]
-    pub quota: Option<SizeLimit>,
+    /// The most that its images and their snapshots may store, like 500GiB, or `none`.
+    #[arg(long, value_name = "SIZE|none")]
+    pub quota: Option<OrNone<ByteSize>>,
     /// The most disks, file systems and stores, or `none`.
-    #[arg(long, value_name = "N")]
-    pub max_images: Option<CountLimit>,
+    #[arg(long, value_name = "N|none")]
+    pub max_images: Option<OrNone<Count>>,
     /// The most snapshots, or `none`.
-    #[arg(long, value_name = "N")]
-    pub max_snapshots: Option<CountLimit>,
+    #[arg(long, value_name = "N|none")]
+    pub max_snapshots: Option<OrNone<Count>>,
     /// The most file systems and stores, or `none`. For a key it replaces the default share.
-    #[arg(long, value_name = "N")]
-    pub max_volumes: Option<CountLimit>,
+    #[arg(long, value_name = "N|none")]
+    pub max_volumes: Option<OrNone<Count>>,
     /// The most of the cluster's metadata, like 1MiB, or `none`. For a key it replaces the default share.
-    #[arg(long, value_name = "SIZE")]
-    pub max_metadata: Option<SizeLimit>,
-    /// Operations per second of each new image and clone; 0 removes the limit.
-    #[arg(long, value_name = "N")]
-    pub iops: Option<u64>,
-    /// Bytes per second of each new image and clone, like 200MiB; 0 removes the limit.
-    #[arg(long, value_name = "SIZE")]
-    pub bandwidth: Option<ByteRate>,
-    /// Seconds' worth of both limits that may be used at once after a pause.
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=i64::from(BURST_MAX_S)))]
-    pub burst: Option<u32>,
+    #[arg(long, value_name = "SIZE|none")]
+    pub max_metadata: Option<OrNone<ByteSize>>,
+    /// Operations per second of each new image and clone, or `none`.
+    #[arg(long, value_name = "N|none")]
+    pub iops: Option<OrNone<Count>>,
+    /// Bytes per second of each new image and clone, like 200MiB, or `none`.
+    #[arg(long, value_name = "RATE|none")]
+    pub bandwidth: Option<OrNone<ByteRate>>,
+    /// After a pause, both limits' allowance for this long may be used at once, like 10s.
+    #[arg(long, value_name = "TIME")]
+    pub burst: Option<Burst>,
+}
+
+fn byte_limit(OrNone(size): OrNone<ByteSize>) -> Option<u64> {
+    size.map(|size| size.0)
+}
+
+fn count_limit(OrNone(count): OrNone<Count>) -> Option<u64> {
+    count.map(|count| count.0)
 }
 
 impl QuotaSettings {
     /// The quotas that are named, each with its new limit.
     fn given(&self) -> impl Iterator<Item = (Resource, Option<u64>)> {
         let all = [
-            (Resource::Bytes, self.quota.map(|limit| limit.0)),
-            (Resource::Images, self.max_images.map(|limit| limit.0)),
-            (Resource::Snapshots, self.max_snapshots.map(|limit| limit.0)),
-            (Resource::Volumes, self.max_volumes.map(|limit| limit.0)),
-            (Resource::MetadataBytes, self.max_metadata.map(|limit| limit.0)),
+            (Resource::Bytes, self.quota.map(byte_limit)),
+            (Resource::Images, self.max_images.map(count_limit)),
+            (Resource::Snapshots, self.max_snapshots.map(count_limit)),
+            (Resource::Volumes, self.max_volumes.map(count_limit)),
+            (Resource::MetadataBytes, self.max_metadata.map(byte_limit)),
         ];
         all.into_iter().filter_map(|(resource, limit)| Some((resource, limit?)))
     }
@@ -108,28 +78,24 @@ impl QuotaSettings {
         self.iops.is_none() && self.bandwidth.is_none() && self.burst.is_none()
     }
 
-    /// Refuses in a request to the API what the flags' parser refuses.
-    fn check_limits(&self) -> Result<(), Error> {
-        let is_burst_valid = self.burst.is_none_or(|burst| (1..=BURST_MAX_S).contains(&burst));
-        require(is_burst_valid, "limit new images", "a burst lasts from a second to an hour")
-    }
-
     fn apply_limits(&self, old: Limits) -> Limits {
         let new = Limits {
-            iops: self.iops.unwrap_or(old.iops),
-            bytes_per_second: self.bandwidth.map_or(old.bytes_per_second, |bandwidth| bandwidth.0),
-            burst_s: self.burst.unwrap_or(old.burst_s),
+            iops: self.iops.map_or(old.iops, |iops| iops.or_zero(|count| count.0)),
+            bytes_per_second: self
+                .bandwidth
+                .map_or(old.bytes_per_second, |bandwidth| bandwidth.or_zero(|rate| rate.0)),
+            burst_s: self.burst.map_or(old.burst_s, |burst| burst.0),
         };
         if new.is_none() { Limits::default() } else { new }
     }
 
     fn apply(&self, QuotaRecord { quota: old, limits }: QuotaRecord) -> QuotaRecord {
         let quota = Quota {
-            bytes: self.quota.map_or(old.bytes, |limit| limit.0),
-            images: self.max_images.map_or(old.images, |limit| limit.0),
-            snapshots: self.max_snapshots.map_or(old.snapshots, |limit| limit.0),
-            volumes: self.max_volumes.map_or(old.volumes, |limit| limit.0),
-            metadata_bytes: self.max_metadata.map_or(old.metadata_bytes, |limit| limit.0),
+            bytes: self.quota.map_or(old.bytes, byte_limit),
+            images: self.max_images.map_or(old.images, count_limit),
+            snapshots: self.max_snapshots.map_or(old.snapshots, count_limit),
+            volumes: self.max_volumes.map_or(old.volumes, count_limit),
+            metadata_bytes: self.max_metadata.map_or(old.metadata_bytes, byte_limit),
         };
         QuotaRecord { quota, limits: self.apply_limits(limits) }
     }
@@ -156,7 +122,6 @@ impl QuotaSettings {
             return Ok(());
         }
 
-        self.check_limits()?;
         if let Some((resource, _)) = self.given().find(|(_, limit)| *limit == Some(0)) {
             let why =
                 format!("0 could mean nothing or no limit: `{} none` removes the limit", resource.flag());

@@ -24,7 +24,7 @@ use serde::Deserialize;
 
 pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<MoveImage>("image/move"),
-    Definition::of::<AbortMove>("image/abort-move").command("image move --abort"),
+    Definition::of::<AbortMove>("image/abort-move").command("image move --cancel"),
 ];
 
 /// Moves an image that nobody has open to another pool, with its snapshots, schedule, limits and labels.
@@ -216,7 +216,7 @@ impl Operation for MoveImage {
 }
 
 fn abort_command(image: &Image) -> String {
-    format!("`drystone image move --abort {}`", last_word(&image.name))
+    format!("`drystone image move --cancel {}`", last_word(&image.name))
 }
 
 /// Gives up a move that was interrupted: the image stays in its pool, and what was copied is removed.

@@ -10,6 +10,7 @@ use crate::access::{
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::{Effect, Plan, warning};
+use crate::units::Wait;
 use clap::{Args, ValueEnum};
 use meta::txn::access::{self, AccessRefusal, reads_access, reads_policy, unfinished_change};
 use meta::txn::{Keys, listed, plural, some_of};
@@ -47,9 +48,9 @@ pub struct Secured {
 }
 
 /// How long the nodes may take for a secret.
-fn wait_limit(seconds: Option<u32>) -> Duration {
-    const DEFAULT_SECS: u32 = 60;
-    Duration::from_secs(seconds.unwrap_or(DEFAULT_SECS).into())
+fn wait_limit(wait: Option<Wait>) -> Duration {
+    const DEFAULT: Wait = Wait(60);
+    Duration::from_secs(wait.unwrap_or(DEFAULT).seconds_u32().into())
 }
 
 fn read_access(cluster: &mut Cluster) -> Result<(Keys, AccessStatus), Error> {
@@ -166,9 +167,9 @@ fn no_leader_warning(cluster: &mut Cluster) -> Result<Option<Effect>, Error> {
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Secure {
-    /// Fail if the nodes need more seconds for a secret. The cluster continues all the same [default: 60].
-    #[arg(long, value_name = "SECONDS")]
-    pub wait: Option<u32>,
+    /// Fail if the nodes need longer for a secret. The cluster continues all the same [default: 1m].
+    #[arg(long, value_name = "TIME")]
+    pub wait: Option<Wait>,
 }
 
 impl Operation for Secure {
@@ -398,9 +399,9 @@ pub struct ChangeSecret {
     #[arg(long, requires = "new_secret", conflicts_with_all = ["finish", "allow_keyless", "encrypt"])]
     #[serde(default)]
     pub without_missing: bool,
-    /// Fail if the nodes need more seconds for a secret. The cluster continues all the same [default: 60].
-    #[arg(long, value_name = "SECONDS")]
-    pub wait: Option<u32>,
+    /// Fail if the nodes need longer for a secret. The cluster continues all the same [default: 1m].
+    #[arg(long, value_name = "TIME")]
+    pub wait: Option<Wait>,
 }
 
 impl Operation for ChangeSecret {

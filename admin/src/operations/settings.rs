@@ -1,5 +1,6 @@
 //! Flags and thresholds of the whole cluster.
 
+use super::fields::OrNone;
 use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, fields,
 };
@@ -7,7 +8,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
-use crate::units::{ByteSize, Seconds, typed};
+use crate::units::{ByteRate, ByteSize, Seconds, typed};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::change::{change_settings, reads_settings};
@@ -101,12 +102,8 @@ fn parse_preference(text: &str) -> Result<Preference, String> {
 }
 
 fn parse_rate(text: &str) -> Result<ByteSize, String> {
-    if text == "none" {
-        return Ok(ByteSize(0));
-    }
-
-    let bytes: ByteSize =
-        text.strip_suffix("/s").unwrap_or(text).parse().map_err(|error| format!("{error}"))?;
+    let rate: OrNone<ByteRate> = text.parse().map_err(|error| format!("{error}"))?;
+    let bytes = ByteSize(rate.or_zero(|rate| rate.0));
     if (1..RECOVERY_RATE_MIN.0).contains(&bytes.0) {
         return Err(format!(
             "{bytes}/s is too slow: write at least {RECOVERY_RATE_MIN}, or pause with norecover"

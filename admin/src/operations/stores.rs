@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::files::{StoreDetails, check_store_port, display_name, volume_image_name};
 use crate::plan::Plan;
-use crate::units::{ByteSize, Seconds, typed};
+use crate::units::{ByteSize, Count, Seconds, typed};
 use clap::Args;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, Port};
@@ -114,7 +114,7 @@ pub struct StoreSettings {
     pub quota: Option<OrNone<ByteSize>>,
     /// The most objects, with their old versions, or `none`.
     #[arg(long, value_name = "N|none")]
-    pub max_objects: Option<OrNone<u64>>,
+    pub max_objects: Option<OrNone<Count>>,
     /// How long the data of a deleted object stays for downloads in flight, up to a day [a new store: 15m].
     #[arg(long, value_name = "TIME")]
     pub keep_deleted: Option<Seconds>,

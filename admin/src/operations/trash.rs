@@ -35,7 +35,7 @@ pub(super) const OPERATIONS: &[Definition] = &[
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Move {
-    /// The image.
+    /// The image, or fs/NAME for a file system, or s3/NAME for a store.
     pub name: String,
     /// Have the cluster remove it after a time, like 12h, 7d, 4w, 3mo or 1y, or after a day, like 2031-04-05.
     #[arg(long, value_name = "TIME", default_value = "never", value_parser = Expiry::of_data)]

@@ -9,6 +9,7 @@ use crate::context::Context;
 use crate::error::VotersProblem;
 use crate::plan::Plan;
 use crate::state::ClusterState;
+use crate::units::Wait;
 use clap::Args;
 use meta::txn::votes::{self, Roster};
 use placement::key;
@@ -115,14 +116,14 @@ impl Operation for Replace {
 
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 pub struct Timeout {
-    /// Fail when it takes more seconds than this; the change itself continues [default: 120].
-    #[arg(long, value_name = "SECONDS")]
-    pub wait: Option<u64>,
+    /// Fail when it takes longer than this; the change itself continues [default: 2m].
+    #[arg(long, value_name = "TIME")]
+    pub wait: Option<Wait>,
 }
 
 impl Timeout {
     fn duration(&self) -> Duration {
-        Duration::from_secs(self.wait.unwrap_or(WAIT_SECS))
+        Duration::from_secs(self.wait.map_or(WAIT_SECS, |wait| wait.0))
     }
 }
 

@@ -1,7 +1,8 @@
 //! Parses and formats durations, expiry times and times of day.
 //!
 //! [`Seconds`] is for waits, where a wrong reading does no harm. [`Lifetime`] is for times after which data is destroyed: it refuses
-//! what could mean something longer.
+//! what could mean something longer. The other durations differ from `Seconds` only in their range, and in what they have always
+//! taken without a unit.
 
 use jiff::civil::Time;
 use meta::date::{self, DAY_S, HOUR_S, MONTH_S, WEEK_S, YEAR_S};
@@ -13,8 +14,9 @@ const MINUTE_S: u64 = 60;
 const LENGTH_MAX_S: u64 = 100 * YEAR_S;
 /// The largest number without a unit. A larger one is probably a point in time.
 const BARE_MAX_S: u64 = 366 * DAY_S;
+const SCRUB_INTERVAL_MAX_S: u64 = 10 * YEAR_S;
 
-/// A length of time, in seconds.
+/// A length of time, in seconds. It is never zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Seconds(pub u64);
 
@@ -74,10 +76,97 @@ impl FromStr for Seconds {
     }
 }
 
+impl Seconds {
+    /// Parses a duration of at most `MAX_S` seconds.
+    pub fn at_most<const MAX_S: u64>(text: &str) -> Result<Self, String> {
+        let seconds: Self = text.parse()?;
+        if seconds.0 > MAX_S {
+            return Err(format!("'{text}' is longer than {}", Self(MAX_S)));
+        }
+        Ok(seconds)
+    }
+}
+
 impl fmt::Display for Seconds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&meta::txn::format_seconds(self.0))
     }
+}
+
+/// A length of time that may be zero, in seconds. Any whole number without a unit is seconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Wait(pub u64);
+
+impl Wait {
+    /// The seconds, saturated to 136 years.
+    pub fn seconds_u32(self) -> u32 {
+        u32::try_from(self.0).unwrap_or(u32::MAX)
+    }
+}
+
+impl FromStr for Wait {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Ok(seconds) = text.trim().parse() {
+            return Ok(Self(seconds));
+        }
+
+        // Zero with a unit is well formed if one with that unit is.
+        let is_zero = |unit: &str| unit.starts_with(char::is_alphabetic) && terms(text).len() == 1;
+        if let Some(unit) = text.trim().strip_prefix('0').map(str::trim).filter(|unit| is_zero(unit))
+            && format!("1{unit}").parse::<Seconds>().is_ok()
+        {
+            return Ok(Self(0));
+        }
+        text.parse().map(|Seconds(seconds)| Self(seconds))
+    }
+}
+
+/// How many seconds' worth of an I/O limit may be used at once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Burst(pub u32);
+
+impl FromStr for Burst {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let length: Wait = text.parse()?;
+        if !(1..=HOUR_S).contains(&length.0) {
+            return Err("a burst lasts from a second to an hour".to_owned());
+        }
+        Ok(Self(length.seconds_u32()))
+    }
+}
+
+/// The seconds between two scrubs; 0 means that there are none. A whole number without a unit is hours.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ScrubInterval(pub u64);
+
+impl FromStr for ScrubInterval {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let seconds = match text.trim().parse::<u64>() {
+            Ok(hours) => hours.saturating_mul(HOUR_S),
+            Err(_) => text.parse::<Wait>()?.0,
+        };
+
+        if seconds != 0 && !(HOUR_S..=SCRUB_INTERVAL_MAX_S).contains(&seconds) {
+            return Err("scrubs are from an hour to ten years apart: write 12h, 7d or none".to_owned());
+        }
+        Ok(Self(seconds))
+    }
+}
+
+/// Parses zero or a [`Lifetime`], and rounds it up to days.
+pub fn whole_days(text: &str) -> Result<u32, String> {
+    if text.parse() == Ok(Wait(0)) {
+        return Ok(0);
+    }
+
+    let Lifetime(seconds) = text.parse()?;
+    Ok(u32::try_from(seconds.div_ceil(DAY_S)).unwrap_or(u32::MAX))
 }
 
 /// A length of time after which data is destroyed, in seconds.
@@ -149,10 +238,10 @@ impl Expiry {
         Ok(Self::After(seconds))
     }
 
-    /// Parses `never` or a date. Returns `None` for text that may be a duration.
+    /// Parses `never`, `none` or a date. Returns `None` for text that may be a duration.
     fn parse_absolute(text: &str) -> Result<Option<Self>, String> {
         let text = text.trim();
-        if text.eq_ignore_ascii_case("never") {
+        if text.eq_ignore_ascii_case("never") || text.eq_ignore_ascii_case("none") {
             return Ok(Some(Self::Never));
         }
         if !looks_like_date(text) {
@@ -291,6 +380,25 @@ mod tests {
             assert!(bad.parse::<Seconds>().is_err(), "{bad:?} is accepted");
         }
         assert!("1,5h".parse::<Seconds>().unwrap_err().contains("comma"));
+    }
+
+    #[test]
+    fn a_bare_number_keeps_its_unit_and_each_kind_its_range() {
+        for (text, seconds) in
+            [("0", 0), ("0s", 0), ("0 min", 0), ("0.5m", 30), ("0h30m", 1_800), ("99999999", 99_999_999)]
+        {
+            assert_eq!(text.parse(), Ok(Wait(seconds)), "{text}");
+        }
+        assert!("0x".parse::<Wait>().is_err());
+
+        assert_eq!("24".parse(), Ok(ScrubInterval(DAY_S)));
+        assert!(
+            ["30m", "11y", "18446744073709551615"].iter().all(|text| text.parse::<ScrubInterval>().is_err())
+        );
+        assert!(["0", "61m"].iter().all(|text| text.parse::<Burst>().is_err()));
+
+        assert_eq!(["0", "25h", "365d"].map(whole_days), [Ok(0), Ok(2), Ok(365)]);
+        assert!(whole_days("365").unwrap_err().contains("365d for days"));
     }
 
     #[test]

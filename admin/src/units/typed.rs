@@ -1,6 +1,6 @@
 //! Sizes and times in JSON: a number, or text as people type it. Both go through the parser of the command line.
 
-use super::{ByteRate, ByteSize, Expiry, Lifetime, Seconds, TimeOfDay};
+use super::{Burst, ByteSize, Expiry, Lifetime, Seconds, TimeOfDay, Wait};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -96,7 +96,8 @@ macro_rules! from_text {
 }
 pub(crate) use from_text;
 
-from_text!(ByteRate);
+from_text!(Burst);
+from_text!(Wait);
 from_text!(Seconds);
 from_text!(Lifetime);
 from_text!(TimeOfDay);

@@ -13,7 +13,7 @@ use admin::operations::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
 };
 use admin::plan::Plan;
-use admin::units::ByteSize;
+use admin::units::{ByteSize, Count};
 use clap::{ArgGroup, Args, ValueEnum};
 use meta::note::{Note, NoteAction};
 use meta::txn::{AdminError, counted};
@@ -277,7 +277,7 @@ pub struct Change {
     pub quota: Option<OrNone<ByteSize>>,
     /// The most objects, with their old versions, or `none`.
     #[arg(long, value_name = "N|none")]
-    pub max_objects: Option<OrNone<u64>>,
+    pub max_objects: Option<OrNone<Count>>,
     /// Its new owner.
     #[arg(long, value_name = "USER")]
     pub owner: Option<String>,

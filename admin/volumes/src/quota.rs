@@ -10,7 +10,7 @@ use admin::operations::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require,
 };
 use admin::plan::{Plan, warning};
-use admin::units::ByteSize;
+use admin::units::{ByteSize, Count};
 use clap::{ArgGroup, Args};
 use files_protocol::{Account, Body, FileKind, Handle, Op, Quota, Reply};
 use meta::note::{Note, NoteAction};
@@ -140,14 +140,14 @@ pub struct Set {
     #[schemars(with = "Option<u32>")]
     pub group: Option<String>,
     /// A directory, from the root of the file system.
-    #[arg(long, value_name = "PATH", group = "whose")]
+    #[arg(long = "directory", alias = "tree", value_name = "PATH", group = "whose")]
     pub tree: Option<PathBuf>,
     /// The most that its files may take, or `none`.
-    #[arg(long, value_name = "SIZE|none", group = "limit")]
+    #[arg(long = "quota", alias = "bytes", value_name = "SIZE|none", group = "limit")]
     pub bytes: Option<OrNone<ByteSize>>,
     /// The most files and directories, or `none`.
-    #[arg(long, value_name = "N|none", group = "limit")]
-    pub files: Option<OrNone<u64>>,
+    #[arg(long = "max-files", alias = "files", value_name = "N|none", group = "limit")]
+    pub files: Option<OrNone<Count>>,
 }
 
 /// The account that a request names.

@@ -82,8 +82,13 @@ pub struct RepairStore {
     #[serde(default)]
     pub finish: bool,
     /// Let the retentions that this or an earlier repair has found lost end in this many days. No known retention is shortened.
-    #[arg(long, value_name = "DAYS", conflicts_with = "finish")]
+    #[arg(long, hide = true, value_name = "DAYS", conflicts_with = "finish")]
     pub retain_days: Option<u32>,
+    /// Let the retentions that this or an earlier repair has found lost end after this time, like 365d, rounded up to days. No
+    /// known retention is shortened.
+    #[arg(long, value_name = "TIME", conflicts_with_all = ["finish", "retain_days"], value_parser = admin::units::whole_days)]
+    #[serde(skip)]
+    pub retain: Option<u32>,
 }
 
 impl Operation for RepairStore {
@@ -93,7 +98,14 @@ impl Operation for RepairStore {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let name = cluster.store_name(self.name.as_deref())?;
-        VolumeRepair::plan(cluster, context, Kind::Store, &name, self.finish, self.retain_days)
+        VolumeRepair::plan(
+            cluster,
+            context,
+            Kind::Store,
+            &name,
+            self.finish,
+            self.retain.or(self.retain_days),
+        )
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, repair: VolumeRepair) -> ApplyResult<Self> {

@@ -115,9 +115,9 @@ def test_a_key_from_its_creation_to_its_removal(page, cluster, tmp_path):
     act(page, "Suspend", "key edit")
     assert not works()
     act(page, "Resume", "key edit")
-    act(page, "Rotate secret", "key change")
+    act(page, "Rotate secret", "key rotate")
     save_key()
-    act(page, "Revoke old secrets", "key change", destroys=name)
+    act(page, "Revoke old secrets", "key rotate", destroys=name)
     assert len(listed()["secrets"]) == 1
     assert works()
 

@@ -3,15 +3,16 @@
 use super::{Global, Table};
 use admin::Error;
 use admin::bench::{Bench, BenchReport, Breakdown};
-use admin::units::ByteSize;
+use admin::units::{ByteSize, Seconds};
 use clap::Args;
+use meta::date::DAY_S;
 use std::time::Duration;
 
 /// Which pool, and for how long.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   drystone bench --pool ssd
-  drystone --json bench --pool ssd --seconds 10
+  drystone --json bench --pool ssd --duration 10s
 
 It loads the pool as one busy client does. Its scratch image takes at most a tenth of the available space, and is removed at the end,
 also after Ctrl-C.")]
@@ -20,8 +21,8 @@ pub struct BenchArgs {
     #[arg(short, long)]
     pub pool: Option<String>,
     /// How long the six workloads run together
-    #[arg(long, default_value_t = 48, value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    pub seconds: u64,
+    #[arg(long, alias = "seconds", value_name = "TIME", default_value = "48s", value_parser = Seconds::at_most::<DAY_S>)]
+    pub duration: Seconds,
     /// The size of the scratch image
     #[arg(long, default_value = "4GiB")]
     pub size: ByteSize,
@@ -30,7 +31,7 @@ pub struct BenchArgs {
 /// Runs the command.
 pub fn run(global: &Global, args: &BenchArgs) -> Result<(), Error> {
     let bench =
-        Bench { pool: args.pool.clone(), duration: Duration::from_secs(args.seconds), size: args.size };
+        Bench { pool: args.pool.clone(), duration: Duration::from_secs(args.duration.0), size: args.size };
     let report = bench.run(&mut global.connect()?, global)?;
     global.either(&report, &text(&report))
 }

@@ -3,7 +3,9 @@
 use super::disk::FastArgs;
 use super::{Consent, Global, output};
 use crate::consent::{WithConsent, is_person, offer};
+use admin::cluster::Cluster;
 use admin::operations::cluster_name::Rename;
+use admin::operations::files::SetAddress;
 use admin::operations::join::IssueToken;
 use admin::operations::layout::LocationArgs;
 use admin::operations::secure::{AllowKeyless, ChangeSecret, Close, Encrypt, Secure};
@@ -36,15 +38,39 @@ A host that was reinstalled and brings its old disks becomes the node that it wa
 A node that has lost the cluster's secret, or was left out when that was changed, gets it again.")]
     Join(JoinArgs),
     /// Print the command with which a host joins, with a new token
+    #[command(after_help = "Examples:
+  drystone cluster token
+  drystone cluster token --expires 2h --uses 1")]
     Token(WithConsent<IssueToken>),
     /// Give the cluster a name, which `status` and the console show
+    #[command(after_help = "Example:
+  drystone cluster rename production")]
     Rename(WithConsent<Rename>),
+    /// Show the services and the address that moves between them, or set that
+    #[command(after_help = "Examples:
+  drystone cluster service-address
+  drystone cluster service-address 10.0.0.100/24
+  drystone cluster service-address none
+
+NFS and S3 clients that use this address continue when a service's host fails.")]
+    ServiceAddress(WithConsent<SetAddress>),
     /// Close an open cluster while it serves; change its secret; have data encrypted
     #[command(after_help = "Examples:
   drystone cluster secure                  an open cluster gets a secret; lists the clients without a key
   drystone cluster secure --finish         only clients with a key are let in
   drystone cluster secure --new-secret     after a host has left for good")]
     Secure(SecureArgs),
+}
+
+pub(super) fn service_address(
+    global: &Global,
+    cluster: &mut Cluster,
+    change: WithConsent<SetAddress>,
+) -> Result<(), admin::Error> {
+    if change.request.address.is_none() {
+        return super::fs::show::address(global, cluster);
+    }
+    global.change(cluster, change)
 }
 
 /// One step of `cluster secure`.
@@ -162,7 +188,7 @@ pub struct HostArgs {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Destroy what is on the disks, unless they are this node's own
-    #[arg(long)]
+    #[arg(long = "overwrite", alias = "force")]
     force: bool,
     /// Also enable and start drystone-serve and drystone-attach [default: ask at a terminal, and otherwise not]
     #[arg(long, conflicts_with = "no_start")]
@@ -319,6 +345,7 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
             });
             dialogue.finish(&done, &(done.text() + &voters.unwrap_or_default()))?;
         }
+        ClusterCommand::ServiceAddress(change) => service_address(global, &mut global.connect()?, change)?,
         ClusterCommand::Secure(args) => secure(global, args)?,
         ClusterCommand::Rename(change) => global.change(&mut global.connect()?, change)?,
         ClusterCommand::Token(change) => global.change(&mut global.connect()?, change)?,

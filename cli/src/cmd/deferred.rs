@@ -24,12 +24,13 @@ pub fn parse() -> Cli {
 
 fn parse_with_all_commands() -> ArgMatches {
     let mut root = help::grouped(Cli::command());
-    let error = match root.try_get_matches_from_mut(std::env::args_os()) {
+    let mut error = match root.try_get_matches_from_mut(std::env::args_os()) {
         Ok(matches) => return matches,
         Err(error) => error,
     };
 
     if error.use_stderr() {
+        help::suggest_nested(&root, &mut error);
         for note in values::variable_notes(&root, &error).into_iter().chain(values::unit_note(&error)) {
             output::aside(&note);
         }

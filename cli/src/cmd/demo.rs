@@ -3,7 +3,7 @@
 use super::{Global, Table, output};
 use admin::Error;
 use admin::context::Context;
-use admin::units::ByteSize;
+use admin::units::{ByteSize, Wait};
 use clap::Args;
 use demo::story::{self, Audience, Report, Run, Settings};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -25,11 +25,11 @@ pub struct DemoArgs {
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// Size of the image
-    #[arg(long, default_value = "2GiB")]
+    #[arg(long, value_name = "SIZE", default_value = "2GiB")]
     pub image_size: ByteSize,
-    /// Seconds of each fio run; 0 measures nothing
-    #[arg(long, default_value_t = 4)]
-    pub seconds: u32,
+    /// How long each fio run takes; 0 measures nothing
+    #[arg(long, alias = "seconds", value_name = "TIME", default_value = "4s")]
+    pub duration: Wait,
     /// The fio engine [default: libdrystone_fio.so as built or installed with this program; without one fio uses NBD]
     #[arg(long, value_name = "FILE")]
     pub engine: Option<PathBuf>,
@@ -86,12 +86,12 @@ impl Audience for Screen {
 /// Runs the command. Its last line says how it ended, after everything that is said of an error.
 pub fn run(
     global: &Global,
-    DemoArgs { keep, dir, image_size, seconds, engine }: DemoArgs,
+    DemoArgs { keep, dir, image_size, duration, engine }: DemoArgs,
 ) -> Result<(), Error> {
     let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}")
         .unwrap_or_else(|_| ProgressStyle::default_spinner());
     let screen = Screen { json: global.json, bar: ProgressBar::no_length().with_style(style) };
-    let settings = Settings { keep, dir, image_size, seconds, engine };
+    let settings = Settings { keep, dir, image_size, seconds: duration.seconds_u32(), engine };
     let mut report = Report::default();
     let outcome = global.stop().and_then(|stop| story::run(&settings, &screen, stop, &mut report));
     if let Err(error) = &outcome {

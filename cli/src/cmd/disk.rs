@@ -26,19 +26,21 @@ use wire::ClusterId;
 pub enum DiskCommand {
     /// Prepare a disk or file for a cluster: divide it into slices
     ///
-    /// Preparing a disk again changes nothing. A disk that holds anything else is refused without --force: one with a known
+    /// Preparing a disk again changes nothing. A disk that holds anything else is refused without --overwrite: one with a known
     /// signature (file system, volume, RAID member, partition table), or any byte that is not zero in its first or last
-    /// MiB. --force erases those before it begins.
+    /// MiB. --overwrite erases those before it begins.
     #[command(after_help = "Examples:
   drystone disk prepare /dev/disk/by-id/nvme-SERIAL --slices 8
   drystone disk prepare /srv/disk1 --create 100G --cluster-id 9f1c0a3e5b7d42689f1c0a3e5b7d4268
   drystone disk prepare /srv/disk1 --create 100G --allocate
   drystone disk prepare /dev/sdb /dev/sdc --fast /dev/nvme0n1
-  drystone disk prepare /dev/sdb --force              destroys what is on it
+  drystone disk prepare /dev/sdb --overwrite          destroys what is on it
 
 The cluster's identity comes from --cluster-id, else from --config, else from /etc/drystone/node.toml.")]
     Prepare(PrepareArgs),
     /// Show what is on a disk
+    #[command(after_help = "Example:
+  drystone disk info /dev/nvme0n1")]
     Info {
         /// Block devices or files
         #[arg(required = true)]
@@ -61,7 +63,9 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
   drystone disk rescue /dev/sdb /dev/sdc /dev/sdd --image fs/home --to /mnt/empty")]
     Rescue(RescueArgs),
     /// List the disks of the cluster: where they are, what state they are in
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Example:
+  drystone disk ls")]
     Ls,
     /// Have a running node take a further disk; to be run on the node's host
     ///
@@ -125,7 +129,7 @@ pub struct PrepareArgs {
     #[command(flatten)]
     pub fast: FastArgs,
     /// Destroy whatever is on the disk, and on an SSD that is new to the cluster
-    #[arg(long)]
+    #[arg(long = "overwrite", alias = "force")]
     pub force: bool,
     /// Say what would happen, and change nothing
     #[arg(long)]

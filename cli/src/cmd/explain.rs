@@ -8,29 +8,43 @@ use clap::Subcommand;
 #[derive(Subcommand, Debug)]
 pub enum Subject {
     /// Why placement groups are not clean; or where one of them has its copies
+    #[command(after_help = "Examples:
+  drystone explain pg
+  drystone explain pg 1.7")]
     Pg {
         /// As POOL.INDEX, like 1.7
         #[arg(value_parser = admin::listings::parse_pg)]
         pg: Option<wire::PgId>,
     },
     /// Where an image lives, whether all of it serves, and what is wrong with it
+    #[command(after_help = "Examples:
+  drystone explain image vm1
+  drystone explain image fs/home")]
     Image {
         /// Its name, or fs/NAME for a file system
         name: String,
     },
     /// What a node holds, whether it can be stopped, or what happens while it is down
+    #[command(after_help = "Example:
+  drystone explain node 3")]
     Node {
         /// Its number, or its host's name
         node: String,
     },
     /// How many disks, hosts and racks each pool survives
+    #[command(after_help = "Example:
+  drystone explain pool ssd")]
     Pool {
         /// Only this one
         name: Option<String>,
     },
     /// What may keep clients waiting: disks, connections, recovery, limits
+    #[command(after_help = "Example:
+  drystone explain slow")]
     Slow,
     /// Which slices are fullest, and what takes the space
+    #[command(after_help = "Example:
+  drystone explain full")]
     Full,
 }
 

@@ -6,7 +6,7 @@ pub(super) mod show;
 
 use super::snap::SnapCommand;
 use super::volume::{CloneArgs, RenameArgs, Volumes};
-use super::{Consent, Global, help};
+use super::{Consent, Global};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::operations::files;
@@ -28,23 +28,33 @@ pub enum FsCommand {
 `drystone serve` has to run on some host. Everybody may make files in the root directory, as in /tmp.")]
     Create(WithConsent<files::Create>),
     /// List file systems, what they take, and who leads them
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Example:
+  drystone fs ls")]
     Ls,
     /// Show a file system, and who has it open
+    #[command(after_help = "Example:
+  drystone fs info home")]
     Info {
         /// Its name
         name: String,
     },
     /// Change the quota of a file system, also while it is in use
+    #[command(after_help = "Examples:
+  drystone fs set home --quota 2TiB
+  drystone fs set home --quota none --max-files 1000000")]
     Set(WithConsent<files::Limit>),
     /// Give a file system another name; mounts continue, and new ones need that name
-    #[command(visible_alias = "mv")]
+    #[command(alias = "mv")]
+    #[command(after_help = "Example:
+  drystone fs rename home users")]
     Rename(WithConsent<RenameArgs>),
     /// Remove a file system with its snapshots
-    #[command(visible_aliases = ["remove", "destroy"])]
-    #[command(
-        after_help = "Refused while it is mounted or exported. `drystone trash move fs/home` can be taken back."
-    )]
+    #[command(aliases = ["remove", "destroy"])]
+    #[command(after_help = "Example:
+  drystone fs rm scratch
+
+Refused while it is mounted or exported. `drystone trash move fs/home` can be taken back.")]
     Rm {
         /// Its name
         name: String,
@@ -55,8 +65,12 @@ pub enum FsCommand {
         consent: Consent,
     },
     /// Have all services close a file system, as for a rollback; its clients wait
+    #[command(after_help = "Example:
+  drystone fs stop home")]
     Stop(WithConsent<files::Stop>),
     /// Serve a file system that was stopped, or that has come as a copy
+    #[command(after_help = "Example:
+  drystone fs start home")]
     Start(WithConsent<files::Start>),
     /// Let hosts mount a file system by NFS, and print the command that does it
     #[command(after_help = "Examples:
@@ -67,16 +81,24 @@ pub enum FsCommand {
 NFS trusts these hosts to say who their users are. Of several exports that have a host, the narrowest counts.")]
     Export(WithConsent<files::AddExports>),
     /// List who may mount file systems by NFS
+    #[command(after_help = "Examples:
+  drystone fs exports
+  drystone fs exports home")]
     Exports {
         /// Only of this one, with the commands that mount it
         name: Option<String>,
     },
     /// End exports of a file system
+    #[command(after_help = "Examples:
+  drystone fs unexport home --to 10.0.0.0/24
+  drystone fs unexport home --all")]
     Unexport(WithConsent<files::RemoveExports>),
     /// Mount a file system on this host, by FUSE
     Mount(mount::MountArgs),
     /// End such a mount
-    #[command(visible_alias = "umount")]
+    #[command(alias = "umount")]
+    #[command(after_help = "Example:
+  drystone fs unmount /mnt")]
     Unmount {
         #[command(flatten)]
         args: mount::UnmountArgs,
@@ -84,24 +106,25 @@ NFS trusts these hosts to say who their users are. Of several exports that have 
         #[arg(long)]
         dry_run: bool,
     },
-    /// Take, list and remove snapshots of file systems; roll back to one
-    #[command(subcommand, visible_alias = "snapshot")]
-    #[command(
-        after_help = "The snapshots of a file system are in the hidden directory .snapshots of its root."
-    )]
-    #[command(mut_subcommands = |command| help::command_for(Kind::FileSystem, command))]
+    /// An earlier spelling of `drystone snap` with fs/NAME
+    #[command(subcommand, hide = true, alias = "snapshot")]
     Snap(SnapCommand),
-    /// Have the cluster take and remove snapshots of a file system regularly
-    #[command(after_help = "Example:\n  drystone fs schedule home --hourly 24 --daily 7 --at 02:30")]
-    #[command(mut_args = |arg| help::argument_for(Kind::FileSystem, arg))]
+    /// An earlier spelling of `drystone snap schedule fs/NAME`
+    #[command(hide = true)]
     Schedule(WithConsent<Schedule>),
     /// Make a new file system from a snapshot, at once; it has no exports and no quota of its own
+    #[command(after_help = "Example:
+  drystone fs clone home@monday home-test")]
     Clone(WithConsent<CloneArgs>),
     /// Limit users, groups and directories within a file system; list what they have
     #[command(subcommand)]
     Quota(inside::QuotaCommand),
     /// List who holds locks in a file system, or break those of a client
-    #[command(after_help = "The locks of a client that has died end by themselves after 90 s.")]
+    #[command(after_help = "Examples:
+  drystone fs locks home
+  drystone fs locks home --evictions
+
+The locks of a client that has died end by themselves after 90 s.")]
     Locks {
         #[command(flatten)]
         change: WithConsent<locks::Break>,
@@ -110,9 +133,11 @@ NFS trusts these hosts to say who their users are. Of several exports that have 
         evictions: bool,
     },
     /// Check a file system's names, sizes and space, also while it is in use
-    #[command(
-        after_help = "It reads a snapshot, so the file system may be in use. The exit code is 1 if something is wrong."
-    )]
+    #[command(after_help = "Examples:
+  drystone fs check home
+  drystone fs check home@monday
+
+It reads a snapshot, so the file system may be in use. The exit code is 1 if something is wrong.")]
     Check(WithConsent<CheckFileSystem>),
     /// Rebuild a damaged file system's names from every page that can be read
     #[command(after_help = "Examples:
@@ -122,12 +147,8 @@ NFS trusts these hosts to say who their users are. Of several exports that have 
 
 The file system is stopped meanwhile, and a snapshot keeps it as it was. If the repair is cut off, run it again.")]
     Repair(WithConsent<RepairFileSystem>),
-    /// Show the services and the address that moves between them, or set that
-    #[command(after_help = "Examples:
-  drystone fs address 10.0.0.100/24
-  drystone fs address none
-
-NFS and S3 clients that use this address continue when a service's host fails.")]
+    /// An earlier spelling of `drystone cluster service-address`
+    #[command(hide = true)]
     Address(WithConsent<files::SetAddress>),
 }
 
@@ -151,7 +172,6 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         FsCommand::Ls => show::list(global, cluster),
         FsCommand::Info { name } => show::info(global, cluster, &name),
         FsCommand::Exports { name } => show::exports(global, cluster, name.as_deref()),
-        FsCommand::Address(change) if change.request.address.is_none() => show::address(global, cluster),
         FsCommand::Locks { change, evictions: true } => {
             inside::list_evictions(global, cluster, &change.request.name)
         }
@@ -164,7 +184,7 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         FsCommand::Start(change) => global.change(cluster, change),
         FsCommand::Export(change) => global.change(cluster, change),
         FsCommand::Unexport(change) => global.change(cluster, change),
-        FsCommand::Address(change) => global.change(cluster, change),
+        FsCommand::Address(change) => super::cluster::service_address(global, cluster, change),
         FsCommand::Locks { change, .. } => global.change(cluster, change),
         FsCommand::Rename(change) => volumes.rename(change),
         FsCommand::Rm { name, force, consent } => volumes.remove(&name, force, consent),

@@ -1,15 +1,17 @@
-//! The help that clap cannot derive: commands grouped by task, and the words for file systems and stores.
+//! The help that clap cannot derive: commands grouped by task, and suggestions from other groups.
 
-use clap::builder::StyledStr;
-use clap::{Arg, Command};
-use placement::files::Kind;
+use clap::Command;
+use clap::error::{ContextKind, ContextValue};
 
 /// The headings of `drystone --help` with their commands. Whatever is not named here is listed last.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Get started", &["start", "demo", "cluster", "console"]),
     ("Store data", &["pool", "image", "fs", "s3", "snap", "trash"]),
     ("Serve it to clients", &["serve", "attach", "map", "unmap", "key"]),
-    ("Monitor and diagnose", &["status", "explain", "top", "usage", "tasks", "log", "doctor", "bench"]),
+    (
+        "Monitor and diagnose",
+        &["status", "explain", "top", "usage", "tasks", "log", "doctor", "bench"],
+    ),
     ("Maintain the cluster", &["node", "disk", "pg", "set", "unset", "meta"]),
     ("Other commands", &[]),
 ];
@@ -47,38 +49,27 @@ pub(super) fn grouped(root: Command) -> Command {
     root.help_template(template)
 }
 
-fn reword(text: &StyledStr, kind: Kind) -> String {
-    let example = if kind == Kind::Store { "main" } else { "home" };
-    text.to_string()
-        .replace("drystone snap ", &format!("drystone {} snap ", kind.command()))
-        .replace("vm1", example)
-        .replace("contents and size", "contents")
-        .replace("an image", &format!("a {}", kind.noun()))
-        .replace("image", kind.noun())
-}
-
-/// Rewords an argument that volumes share with images.
-pub(super) fn argument_for(kind: Kind, mut arg: Arg) -> Arg {
-    if let Some(help) = arg.get_help().map(|help| reword(help, kind)) {
-        arg = arg.help(help);
+/// Suggests the commands of other groups that have the name which was not found, like `s3 bucket` for `bucket`. Clap looks only
+/// for similar names in the same group.
+pub(super) fn suggest_nested(root: &Command, error: &mut clap::Error) {
+    let typed = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
+    let mut before = std::env::args_os().skip(1).take_while(|word| *word != *typed);
+    let is_first_word = before.all(|word| root.find_subcommand(word).is_none());
+    if typed.is_empty() || !is_first_word {
+        return;
     }
 
-    match arg.get_value_names().and_then(<[_]>::first).map(|name| name.as_str()) {
-        Some("IMAGE") => arg.value_name("NAME"),
-        Some("IMAGE@SNAPSHOT") => arg.value_name("NAME@SNAPSHOT"),
-        Some("[IMAGE@]SNAPSHOT") => arg.value_name("[NAME@]SNAPSHOT"),
-        Some("[IMAGE@]NAME") => arg.value_name("[NAME@]NEW_NAME"),
-        _ => arg,
+    let mut found = Vec::new();
+    for group in root.get_subcommands() {
+        for command in group.get_subcommands().filter(|command| !command.is_hide_set()) {
+            let name = command.get_name();
+            if typed == name || typed.strip_suffix('s') == Some(name) {
+                found.push(format!("{} {name}", group.get_name()));
+            }
+        }
     }
-}
 
-/// Rewords a command that volumes share with images.
-pub(super) fn command_for(kind: Kind, mut command: Command) -> Command {
-    if let Some(about) = command.get_about().map(|about| reword(about, kind)) {
-        command = command.about(about);
+    if !found.is_empty() {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(found));
     }
-    if let Some(examples) = command.get_after_help().map(|examples| reword(examples, kind)) {
-        command = command.after_help(examples);
-    }
-    command.mut_args(|arg| argument_for(kind, arg))
 }

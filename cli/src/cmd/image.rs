@@ -22,9 +22,15 @@ pub enum ImageCommand {
   drystone image create db --pool ssd --size 1.5T")]
     Create(WithConsent<image::Create>),
     /// List images, and who has them open
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Examples:
+  drystone image ls
+  drystone image ls --pool ssd --label owner=anna")]
     Ls(show::ListArgs),
     /// Show an image or snapshot, the space that it takes, and who has it open
+    #[command(after_help = "Examples:
+  drystone image info vm1
+  drystone image info vm1@monday")]
     Info {
         /// The image or snapshot
         #[arg(value_name = "IMAGE[@SNAPSHOT]")]
@@ -34,8 +40,13 @@ pub enum ImageCommand {
         ask: show::AskArgs,
     },
     /// List the space that all images take, with snapshots, the trash and removed parents; or show one image
+    #[command(after_help = "Examples:
+  drystone image du
+  drystone image du --pool ssd")]
     Du(show::DuArgs),
     /// List the clones of an image or snapshot
+    #[command(after_help = "Example:
+  drystone image children debian@v1 --descendants")]
     Children(show::ChildrenArgs),
     /// Make a new image from a snapshot, at once; it takes space only for what is written to it
     #[command(after_help = "Examples:
@@ -43,6 +54,8 @@ pub enum ImageCommand {
   drystone image clone debian@v1 vm3 --pool nvme --size 100G")]
     Clone(WithConsent<clone::Create>),
     /// Make a clone independent of its parent, in the background; it may be in use
+    #[command(after_help = "Example:
+  drystone image flatten vm2 --wait")]
     Flatten {
         #[command(flatten)]
         change: WithConsent<clone::Flatten>,
@@ -51,13 +64,16 @@ pub enum ImageCommand {
         cancel: bool,
     },
     /// Copy a snapshot, or an image as it is at this instant, to an independent image
-    #[command(visible_alias = "cp")]
+    #[command(alias = "cp")]
+    #[command(after_help = "Examples:
+  drystone image copy vm1 vm1-test
+  drystone image copy vm1@monday vm4 --pool cold")]
     Copy(WithConsent<clone::Duplicate>),
     /// Move an image to another pool, with its snapshots, schedule, limits and labels
     #[command(after_help = "Examples:
   drystone image move vm1 --pool cold
   drystone image move fs/home --names-pool ssd
-  drystone image move vm1 --abort
+  drystone image move vm1 --cancel
 
 Refused while somebody has the image open. After an interruption the same command resumes.
 To give an image another name, use `drystone image rename`.")]
@@ -65,11 +81,13 @@ To give an image another name, use `drystone image rename`.")]
         #[command(flatten)]
         change: WithConsent<relocate::MoveImage>,
         /// Give up a move that was interrupted: the image stays in its pool
-        #[arg(long, conflicts_with_all = ["pool", "names_pool"])]
+        #[arg(long = "cancel", alias = "abort", conflicts_with_all = ["pool", "names_pool"])]
         abort: bool,
     },
     /// Give an image another name; `move` takes it to another pool
-    #[command(visible_alias = "mv")]
+    #[command(alias = "mv")]
+    #[command(after_help = "Example:
+  drystone image rename vm1 web1")]
     Rename(WithConsent<image::Rename>),
     /// Set, remove or show an image's labels
     #[command(after_help = "Examples:
@@ -86,13 +104,13 @@ To give an image another name, use `drystone image rename`.")]
     /// Limit how much each client may do with an image, also while it is in use
     #[command(after_help = "Examples:
   drystone image set vm1 --iops 2000 --bandwidth 200MiB
-  drystone image set vm1 --iops 2000 --burst 10
-  drystone image set vm1 --iops 0 --bandwidth 0         no limits any more
+  drystone image set vm1 --iops 2000 --burst 10s
+  drystone image set vm1 --iops none --bandwidth none   no limits any more
 
 A read or write counts as one operation, however long it is.")]
     Set(WithConsent<image::Limit>),
     /// Remove an image with its snapshots; those that clones need stay hidden
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     #[command(after_help = "Example:
   drystone image rm vm1
 
@@ -120,6 +138,8 @@ The image may be in use: it is read as it was at one instant. Zeroes become hole
 only when all of it is there.")]
     Export(WithConsent<Export>),
     /// Check a stream and say what it holds, without importing it
+    #[command(after_help = "Example:
+  drystone image verify monday.stream")]
     Verify {
         /// The file, or - for standard input
         source: std::path::PathBuf,

@@ -8,7 +8,9 @@ use admin::operations::key::{self, Change, Create, Edit, Finish, ListedKey, Set}
 use admin_volumes::key_removal::Remove;
 use clap::Subcommand;
 use meta::date::date;
+use meta::txn::access::CLIENT_KEY;
 use meta::txn::first_of;
+use meta::usage::{Resource, amount};
 use placement::access::Connected;
 
 /// Clients that a line of the table names.
@@ -27,16 +29,25 @@ pub enum KeyCommand {
 Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE_KEY_FILE names.")]
     Create(WithConsent<Create>),
     /// List keys, with their last use and who is connected
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Example:
+  drystone key ls")]
     Ls,
+    /// Show a key's rights, quotas, limits and secrets' dates, and who is connected with it
+    #[command(after_help = "Example:
+  drystone key info acme")]
+    Info {
+        /// Its name
+        name: String,
+    },
     /// Give a key a new secret beside the old ones; with --finish, drop the old ones
     #[command(
-        visible_alias = "rotate",
+        alias = "change",
         after_help = "Examples:
-  drystone key change host7 --output /etc/drystone/client.key     running clients take it by themselves
-  drystone key change host7 --finish"
+  drystone key rotate host7 --output /etc/drystone/client.key     running clients take it by themselves
+  drystone key rotate host7 --finish"
     )]
-    Change {
+    Rotate {
         #[command(flatten)]
         change: WithConsent<Change>,
         /// Drop all secrets but the newest
@@ -54,11 +65,17 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
   drystone key edit anna --suspend")]
     Edit(WithConsent<Edit>),
     /// Replace all rights of a key: without --pool and --image it gets all images, unless it is a tenant's. Its secrets stay, and its role unless --role is given
-    #[command(after_help = "Example:
-  drystone key set backup --pool ssd --pool hdd --read-only")]
-    Set(WithConsent<Set>),
+    #[command(
+        alias = "set",
+        after_help = "Example:
+  drystone key replace-rights backup --pool ssd --pool hdd --read-only"
+    )]
+    ReplaceRights(WithConsent<Set>),
     /// Remove a key. Whoever is connected with it is cut off within a second
-    #[command(visible_alias = "remove", alias = "del")]
+    #[command(alias = "remove", alias = "del")]
+    #[command(after_help = "Examples:
+  drystone key rm host7
+  drystone key rm acme --revoke-access --dry-run")]
     Rm(WithConsent<Remove>),
 }
 
@@ -70,38 +87,70 @@ pub fn run(global: &Global, command: KeyCommand) -> Result<(), Error> {
             let keys = key::list(cluster, global)?;
             global.either(&keys, &table(&keys))
         }
-        KeyCommand::Change { change, finish: true, force } => {
+        KeyCommand::Info { name } => {
+            let found = key::list(cluster, global)?.into_iter().find(|key| key.name == name);
+            let key = found.ok_or_else(|| Error::not_found(CLIENT_KEY, name))?;
+            global.either(&key, &info(&key))
+        }
+        KeyCommand::Rotate { change, finish: true, force } => {
             global.asking(change.consent).perform(cluster, Finish { name: change.request.name, force })
         }
-        KeyCommand::Change { change, .. } => global.change(cluster, change),
+        KeyCommand::Rotate { change, .. } => global.change(cluster, change),
         KeyCommand::Create(change) => global.change(cluster, change),
         KeyCommand::Edit(change) => global.change(cluster, change),
-        KeyCommand::Set(change) => global.change(cluster, change),
+        KeyCommand::ReplaceRights(change) => global.change(cluster, change),
         KeyCommand::Rm(change) => global.change(cluster, change),
     }
 }
 
+fn role(key: &ListedKey) -> String {
+    let role = format!("{:?}", key.rights.role).to_lowercase();
+    if key.tenant { role + " (tenant)" } else { role }
+}
+
+fn last_use(key: &ListedKey) -> String {
+    or_dash(key.last_use.as_ref().map(|used| format!("{} from {}", date(used.at_ms), used.from.ip())))
+}
+
+fn clients(key: &ListedKey) -> Vec<String> {
+    let in_short = |one: &Connected| {
+        let who =
+            one.program.as_ref().map_or(one.address.to_string(), |own| format!("{}:{}", own.host, own.pid));
+        let is_newest = one.secret == key.secrets.last().map(|secret| secret.id);
+        if is_newest { who } else { who + " (older secret)" }
+    };
+    key.connected.iter().map(in_short).collect()
+}
+
+fn info(key: &ListedKey) -> String {
+    let mut lines = vec![
+        format!("name       {}", key.name),
+        format!("role       {}", role(key)),
+        format!("rights     {}", key.rights),
+    ];
+
+    for resource in Resource::ALL {
+        if let Some(limit) = resource.limit(&key.quota) {
+            lines.push(format!("quota      {}: {}", resource.noun(), amount(resource, limit)));
+        }
+    }
+
+    lines.push(format!("new images {}", describe_limits(&key.limits)));
+    lines.extend(key.secrets.iter().map(|secret| format!("secret     made {}", date(secret.created_ms))));
+    lines.push(format!("last use   {}", last_use(key)));
+    lines.extend(clients(key).iter().map(|client| format!("connected  {client}")));
+    lines.join("\n")
+}
+
 fn table(keys: &[ListedKey]) -> String {
     let connected = |key: &ListedKey| {
-        let in_short = |one: &Connected| {
-            let who = one
-                .program
-                .as_ref()
-                .map_or(one.address.to_string(), |own| format!("{}:{}", own.host, own.pid));
-            let is_newest = one.secret == key.secrets.last().map(|secret| secret.id);
-            if is_newest { who } else { who + " (older secret)" }
-        };
-
-        let all = Vec::from_iter(key.connected.iter().map(in_short));
+        let all = clients(key);
         or_dash((!all.is_empty()).then(|| first_of(&all, CONNECTED_MAX)))
     };
 
     Table::of(keys)
         .with("KEY", |key| &key.name)
-        .with("ROLE", |key| {
-            let role = format!("{:?}", key.rights.role).to_lowercase();
-            if key.tenant { role + " (tenant)" } else { role }
-        })
+        .with("ROLE", role)
         .with("RIGHTS", |key| {
             if key.secrets.is_empty() {
                 "none: its record cannot be read".to_owned()
@@ -112,9 +161,7 @@ fn table(keys: &[ListedKey]) -> String {
             }
         })
         .with(">SECRETS", |key| key.secrets.len())
-        .with("LAST USE", |key| {
-            or_dash(key.last_use.as_ref().map(|used| format!("{} from {}", date(used.at_ms), used.from.ip())))
-        })
+        .with("LAST USE", last_use)
         .with("CONNECTED", connected)
         .text()
 }

@@ -24,6 +24,8 @@ pub enum DiskLayout {
 It is refused where the other disks lack the space or the failure domains. A drain continues without this command.")]
     Drain(WithConsent<DrainDisks>),
     /// End a disk's drain: it gets the weight 1
+    #[command(after_help = "Example:
+  drystone disk undrain host3:/dev/sdb")]
     Undrain(WithConsent<UndrainDisks>),
 }
 

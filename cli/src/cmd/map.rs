@@ -53,6 +53,8 @@ pub enum DriverName {
 #[derive(Subcommand, Debug)]
 pub enum MapCommand {
     /// List images that are mapped on this host, or will be after a restart
+    #[command(after_help = "Example:
+  drystone map ls")]
     Ls {
         /// Only this image, or IMAGE@SNAPSHOT. The list is empty if it is not mapped
         image: Option<String>,

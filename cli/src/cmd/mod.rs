@@ -78,10 +78,10 @@ pub struct Cli {
 pub enum Command {
     /// Run a cluster of one host in a directory, without root; its data stays
     Start(start::StartArgs),
-    /// Make this host the first of a new cluster, or have it join one; close a cluster
+    /// Make this host the first of a new cluster, or have it join one; its secret and service address
     #[command(subcommand)]
     Cluster(Deferred<cluster::ClusterCommand>),
-    /// Create, list, change and remove the keys of clients
+    /// Create, list, edit, rotate and remove the keys of clients
     #[command(subcommand, alias = "auth")]
     Key(Deferred<key::KeyCommand>),
     /// Run a node of the cluster; list nodes, label them, drain them, forget them
@@ -103,6 +103,8 @@ pub enum Command {
     #[command(subcommand)]
     Explain(Deferred<explain::Subject>),
     /// List what runs in the background, and what was cut off
+    #[command(after_help = "Example:
+  drystone tasks")]
     Tasks,
     /// Show who created, removed, rolled back or changed what, and when
     #[command(alias = "audit")]
@@ -126,22 +128,30 @@ pub enum Command {
     /// List placement groups, scrub them
     #[command(subcommand)]
     Pg(Deferred<pg::PgCommand>),
-    /// Create, list, clone, resize, remove, import and export images
+    /// Create, list, clone, resize, remove, import and export images, which are virtual disks
     #[command(subcommand)]
     Image(Deferred<image::ImageCommand>),
     /// Take, list, compare and remove snapshots; roll back to one
-    #[command(subcommand, visible_alias = "snapshot")]
+    #[command(subcommand, alias = "snapshot")]
+    #[command(
+        after_help = "A file system is named fs/NAME here, and a store s3/NAME. The snapshots of a file system are in the
+hidden directory .snapshots of its root. That of a store has all its buckets, keys and policies."
+    )]
     Snap(Deferred<snap::SnapCommand>),
-    /// Move images to the trash, restore them, remove them for good
+    /// Move images, file systems and stores to the trash, restore them, remove them for good
     #[command(subcommand)]
     Trash(Deferred<trash::TrashCommand>),
-    /// Create, export, mount and check file systems; their snapshots, quotas and locks
-    #[command(subcommand)]
-    Fs(Deferred<fs::FsCommand>),
-    /// Create stores for S3's clients; their keys, buckets, rights and snapshots
+    /// Create, export, mount and check file systems; their quotas and locks
     #[command(subcommand)]
     #[command(
-        after_help = "Objects are put, listed and removed with `drystone s3 object` or any S3 client. `drystone s3 bucket` is for buckets."
+        after_help = "`drystone snap`, `drystone trash` and `drystone image send` take a file system as fs/NAME."
+    )]
+    Fs(Deferred<fs::FsCommand>),
+    /// Create stores for S3's clients; their keys, buckets and rights
+    #[command(subcommand)]
+    #[command(
+        after_help = "Objects are put, listed and removed with `drystone s3 object` or any S3 client. `drystone s3 bucket` is for buckets.\n\
+        `drystone snap`, `drystone trash` and `drystone image send` take a store as s3/NAME."
     )]
     S3(Deferred<s3::S3Command>),
     /// Lead file systems and stores, and serve them by NFS and S3; answer the HTTP API
@@ -155,8 +165,8 @@ pub enum Command {
     Map(map::MapArgs),
     /// Give the block device of an image back
     Unmap(map::UnmapArgs),
-    /// Prepare disks for a cluster, look at them, check them, replace them
-    #[command(subcommand)]
+    /// Prepare the hosts' drives for a cluster, look at them, check them, replace them
+    #[command(subcommand, after_help = "Virtual disks are images: `drystone image ls` lists them.")]
     Disk(Deferred<disk::DiskCommand>),
     /// Look at the cluster's metadata, or change it by hand
     #[command(subcommand)]
@@ -168,6 +178,8 @@ pub enum Command {
         shell: clap_complete::Shell,
     },
     /// Write a man page for every command
+    #[command(after_help = "Example:
+  drystone man /usr/local/share/man/man1")]
     Man {
         /// Where to, like /usr/local/share/man/man1
         dir: std::path::PathBuf,

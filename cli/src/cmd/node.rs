@@ -3,7 +3,8 @@
 use super::meta::stopped::LocalNode;
 use super::nodes::{self, NodeCommand};
 use super::{Global, output};
-use admin::units::ByteSize;
+use admin::operations::fields::OrNone;
+use admin::units::{ByteRate, ByteSize, Wait};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::counted;
@@ -59,7 +60,7 @@ pub struct NodeArgs {
     #[arg(long, value_name = "LIST", value_parser = cpu_list)]
     pub cpus: Option<Cpus>,
     /// Microseconds a core polls before it sleeps [node.spin_us]
-    #[arg(long)]
+    #[arg(long, value_name = "US")]
     pub spin_us: Option<u32>,
     /// Buffers of each data core [node.buffer_bytes]
     #[arg(long, value_name = "SIZE")]
@@ -68,8 +69,8 @@ pub struct NodeArgs {
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<ByteSize>,
     /// Bytes per second that scrubs may read [node.scrub_rate]
-    #[arg(long, value_name = "SIZE")]
-    pub scrub_rate: Option<ByteSize>,
+    #[arg(long, value_name = "RATE")]
+    pub scrub_rate: Option<ByteRate>,
     /// The RDMA devices to choose from [node.rdma_device]
     #[arg(long, value_name = "NAME")]
     pub rdma_device: Option<String>,
@@ -79,12 +80,12 @@ pub struct NodeArgs {
     /// Features of RDMA devices to do without [node.rdma_disable]
     #[arg(long, value_name = "FEATURES")]
     pub rdma_disable: Option<String>,
-    /// Seconds after which a disk that hangs is given up [node.disk_timeout]
-    #[arg(long, value_name = "SECONDS")]
-    pub disk_timeout: Option<u32>,
-    /// Seconds without anything to do after which a disk is asked whether it is there; 0: never [node.disk_probe]
-    #[arg(long, value_name = "SECONDS")]
-    pub disk_probe: Option<u32>,
+    /// The time after which a disk that hangs is given up [node.disk_timeout]
+    #[arg(long, value_name = "TIME")]
+    pub disk_timeout: Option<Wait>,
+    /// The idle time after which a disk is asked whether it is there, or `none` [node.disk_probe]
+    #[arg(long, value_name = "TIME|none")]
+    pub disk_probe: Option<OrNone<Wait>>,
     /// Whether drives are polled [node.poll]
     #[arg(long, value_name = "WHEN", value_parser = one_of::<Poll>([("auto", "Those that have queues for it"), ("never", "None")]))]
     pub poll: Option<Poll>,
@@ -95,9 +96,9 @@ pub struct NodeArgs {
     /// Whether disks are told what is free [node.discard]
     #[arg(long, value_name = "BOOL")]
     pub discard: Option<bool>,
-    /// Seconds without a write after which a scattered object is put in order [node.defrag_after]
-    #[arg(long, value_name = "SECONDS")]
-    pub defrag_after: Option<u32>,
+    /// The time without a write after which a scattered object is put in order [node.defrag_after]
+    #[arg(long, value_name = "TIME")]
+    pub defrag_after: Option<Wait>,
     /// Percent of each disk that this may write in a day [node.defrag_percent]
     #[arg(long, value_name = "PERCENT")]
     pub defrag_percent: Option<u32>,
@@ -158,17 +159,17 @@ impl NodeArgs {
                 spin_us: self.spin_us,
                 buffer_bytes: self.buffer_bytes,
                 memory: self.memory,
-                scrub_rate: self.scrub_rate,
+                scrub_rate: self.scrub_rate.map(|ByteRate(bytes)| ByteSize(bytes)),
                 transport: transport.map(|choice| choice.to_string()),
                 rdma_device: self.rdma_device.clone(),
                 rdma_traffic_class: self.rdma_traffic_class,
                 rdma_disable: self.rdma_disable.clone(),
-                disk_timeout: self.disk_timeout,
-                disk_probe: self.disk_probe,
+                disk_timeout: self.disk_timeout.map(Wait::seconds_u32),
+                disk_probe: self.disk_probe.map(|OrNone(idle)| idle.map_or(0, Wait::seconds_u32)),
                 poll: self.poll,
                 nvme: self.nvme,
                 discard: self.discard,
-                defrag_after: self.defrag_after,
+                defrag_after: self.defrag_after.map(Wait::seconds_u32),
                 defrag_percent: self.defrag_percent,
                 ..node
             },

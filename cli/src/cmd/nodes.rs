@@ -15,8 +15,12 @@ use placement::layout::Level;
 #[derive(Subcommand, Debug)]
 pub enum NodeCommand {
     /// List nodes: what they have, and whether they are drained
+    #[command(after_help = "Example:
+  drystone node ls")]
     Ls,
     /// Show sites, rooms, racks, hosts and disks as one tree
+    #[command(after_help = "Example:
+  drystone node tree")]
     Tree,
     /// Say in which rack, room and site hosts stand
     #[command(after_help = "Examples:
@@ -25,18 +29,23 @@ pub enum NodeCommand {
     Set(WithConsent<SetNodes>),
     /// Have a node give away its primaries and copies, while it keeps working
     #[command(after_help = "Examples:
-  drystone node drain 3 --primaries-only --wait      before a restart or an upgrade
-  drystone node drain 3 --primaries-only --for 4h    before a repair that takes longer than out_after
-  drystone node drain 3 --wait                       before it is taken away for good
-  drystone node drain --rack r1 --for 4h --wait      before a whole rack is switched off
+  drystone node drain 3 --primaries-only --wait         before a restart or an upgrade
+  drystone node drain 3 --primaries-only --downtime 4h  before a repair that takes longer than out_after
+  drystone node drain 3 --wait                          before it is taken away for good
+  drystone node drain --rack r1 --downtime 4h --wait    before a whole rack is switched off
 
 Clients notice nothing. A drain of everything also moves the node's vote. Where the other nodes have no room
 it is refused with --wait, and moves what fits without. A drain continues without this command: `drystone tasks`
 shows it, `drystone node undrain` ends it.")]
     Drain(WithConsent<NodeOrDomain<node::Drain>>),
     /// End a drain: the node gets its share of primaries and copies again
+    #[command(after_help = "Examples:
+  drystone node undrain 3
+  drystone node undrain --rack r1")]
     Undrain(WithConsent<NodeOrDomain<node::Undrain>>),
     /// Forget a node that is down and will not come back; others take its copies and its vote
+    #[command(after_help = "Example:
+  drystone node rm 3 --dry-run")]
     Rm(WithConsent<node::Remove>),
 }
 

@@ -16,6 +16,8 @@ use placement::PgRecord;
 #[derive(Subcommand, Debug)]
 pub enum PgCommand {
     /// List placement groups: where their copies or shards (as POSITION=SLICE) are, and when these were compared last
+    #[command(after_help = "Example:
+  drystone pg ls --pool ssd")]
     Ls {
         /// Only those of this pool
         #[arg(long)]

@@ -5,7 +5,7 @@ mod object;
 
 use super::snap::SnapCommand;
 use super::volume::{self, CloneArgs, RenameArgs, Volumes};
-use super::{Consent, Global, help, or_dash, or_unknown};
+use super::{Consent, Global, or_dash, or_unknown};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
@@ -44,14 +44,21 @@ pub enum S3Command {
         buckets: Vec<String>,
     },
     /// List stores, what they take, and their endpoints
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Example:
+  drystone s3 ls")]
     Ls,
     /// Show a store and all its endpoints
+    #[command(after_help = "Example:
+  drystone s3 info main")]
     Info {
         /// Its name [default: the only one]
         name: Option<String>,
     },
     /// Change the port, domains or quota of a store, also while it is in use
+    #[command(after_help = "Examples:
+  drystone s3 set main --quota 50TiB
+  drystone s3 set main --domain s3.example.com")]
     Set(WithConsent<stores::Change>),
     /// Create, list and remove the keys with which S3's clients sign
     #[command(subcommand)]
@@ -74,15 +81,21 @@ pub enum S3Command {
 It writes statements into the bucket's policy, and leaves the others there alone. `drystone s3 bucket info` shows them.")]
     Allow(WithConsent<grants::Allow>),
     /// End what `allow` has given
+    #[command(after_help = "Examples:
+  drystone s3 disallow photos --to anna
+  drystone s3 disallow site --public")]
     Disallow(WithConsent<grants::Disallow>),
     /// Give a store another name. Its endpoint stays; a gateway whose key names the old one stops answering for it
-    #[command(visible_alias = "mv")]
+    #[command(alias = "mv")]
+    #[command(after_help = "Example:
+  drystone s3 rename main archive")]
     Rename(WithConsent<RenameArgs>),
     /// Remove a store with all its buckets, keys and snapshots; object lock does not hold against this
-    #[command(visible_aliases = ["remove", "destroy"])]
-    #[command(
-        after_help = "`drystone trash move s3/main` can be taken back. `drystone s3 bucket rm` removes one bucket."
-    )]
+    #[command(aliases = ["remove", "destroy"])]
+    #[command(after_help = "Example:
+  drystone s3 rm archive
+
+`drystone trash move s3/main` can be taken back. `drystone s3 bucket rm` removes one bucket.")]
     Rm {
         /// Its name
         name: String,
@@ -93,24 +106,28 @@ It writes statements into the bucket's policy, and leaves the others there alone
         consent: Consent,
     },
     /// Have all services close a store, as for a rollback; requests wait for up to 30 s, and then get 503
+    #[command(after_help = "Example:
+  drystone s3 stop main")]
     Stop(WithConsent<stores::Stop>),
     /// Serve a store that was stopped, or that has come as a copy
+    #[command(after_help = "Example:
+  drystone s3 start main")]
     Start(WithConsent<stores::Start>),
-    /// Take, list and remove snapshots of stores; roll back to one
-    #[command(subcommand, visible_alias = "snapshot")]
-    #[command(after_help = "The snapshot of a store has all its buckets, keys and policies.")]
-    #[command(mut_subcommands = |command| help::command_for(Kind::Store, command))]
+    /// An earlier spelling of `drystone snap` with s3/NAME
+    #[command(subcommand, hide = true, alias = "snapshot")]
     Snap(SnapCommand),
-    /// Have the cluster take and remove snapshots of a store regularly
-    #[command(after_help = "Example:\n  drystone s3 schedule main --daily 7 --at 02:30")]
-    #[command(mut_args = |arg| help::argument_for(Kind::Store, arg))]
+    /// An earlier spelling of `drystone snap schedule s3/NAME`
+    #[command(hide = true)]
     Schedule(WithConsent<Schedule>),
     /// Make a new store from a snapshot, at once; it has the same keys, and no port yet
+    #[command(after_help = "Example:
+  drystone s3 clone main@monday main-test")]
     Clone(WithConsent<CloneArgs>),
     /// Check a store's names, sizes and space, also while it is in use
-    #[command(
-        after_help = "It reads a snapshot, so the store may be in use. The exit code is 1 if something is wrong."
-    )]
+    #[command(after_help = "Example:
+  drystone s3 check main
+
+It reads a snapshot, so the store may be in use. The exit code is 1 if something is wrong.")]
     Check(WithConsent<CheckStore>),
     /// Rebuild a damaged store's names from every page that can be read
     #[command(after_help = "Examples:
@@ -120,11 +137,8 @@ It writes statements into the bucket's policy, and leaves the others there alone
 
 The store is stopped meanwhile, and a snapshot keeps it as it was. If the repair is cut off, run it again.")]
     Repair(WithConsent<RepairStore>),
-    /// Show the services and the address that moves between them, or set that
-    #[command(after_help = "Example:
-  drystone s3 address 10.0.0.100/24
-
-S3 and NFS share this address. Clients that use it continue when a service's host fails.")]
+    /// An earlier spelling of `drystone cluster service-address`
+    #[command(hide = true)]
     Address(WithConsent<SetAddress>),
 }
 
@@ -175,10 +189,7 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
                 CreateWithUser { store: change.request, user, buckets: buckets.into_iter().collect() };
             global.asking(change.consent).perform(cluster, request)
         }
-        S3Command::Address(change) if change.request.address.is_none() => {
-            super::fs::show::address(global, cluster)
-        }
-        S3Command::Address(change) => global.change(cluster, change),
+        S3Command::Address(change) => super::cluster::service_address(global, cluster, change),
         S3Command::Set(change) => global.change(cluster, change),
         S3Command::Allow(change) => global.change(cluster, change),
         S3Command::Disallow(change) => global.change(cluster, change),

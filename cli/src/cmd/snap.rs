@@ -16,9 +16,10 @@ use clap::{Args, Subcommand};
 pub enum SnapCommand {
     /// Take a snapshot of an image, or of several at one instant
     #[command(
-        visible_alias = "add",
+        alias = "add",
         after_help = "Examples:
   drystone snap create vm1@monday
+  drystone snap create fs/home@monday
   drystone snap create db-data@nightly db-log@nightly
 
 The images may be in use. A snapshot is what a power cut would have left at that instant."
@@ -27,33 +28,44 @@ The images may be in use. A snapshot is what a power cut would have left at that
     /// List the ranges that have changed since a snapshot
     Diff(DiffArgs),
     /// Show snapshots and their clones as a tree, hidden ones too
-    #[command(visible_aliases = ["list", "tree"])]
+    #[command(aliases = ["list", "tree"])]
+    #[command(after_help = "Examples:
+  drystone snap ls
+  drystone snap ls fs/home")]
     Ls {
         /// The image [default: all, with removed ones that clones still need]
         image: Option<String>,
     },
     /// Remove snapshots; one that has clones stays hidden until they are flattened or removed
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
+    #[command(after_help = "Example:
+  drystone snap rm vm1@monday")]
     Rm(WithConsent<Remove>),
     /// Remove all snapshots of an image
+    #[command(after_help = "Example:
+  drystone snap purge vm1 --dry-run")]
     Purge(WithConsent<Purge>),
     /// Give a snapshot another name; a schedule that took it leaves it alone from then on
-    #[command(
-        visible_alias = "mv",
-        after_help = "Example:\n  drystone snap rename vm1@monday before-upgrade"
-    )]
+    #[command(alias = "mv", after_help = "Example:\n  drystone snap rename vm1@monday before-upgrade")]
     Rename(WithConsent<Rename>),
     /// Keep a snapshot, and its image, from being removed
+    #[command(after_help = "Example:
+  drystone snap protect debian@v1")]
     Protect(WithConsent<Protect>),
     /// Allow a snapshot to be removed again
+    #[command(after_help = "Example:
+  drystone snap unprotect debian@v1")]
     Unprotect(WithConsent<Unprotect>),
     /// Give an image the contents and size of its snapshot; all snapshots stay. Refused while it is open
-    #[command(visible_alias = "revert")]
+    #[command(alias = "revert")]
+    #[command(after_help = "Examples:
+  drystone snap rollback vm1@monday
+  drystone snap rollback fs/home@monday     after `drystone fs stop home`")]
     Rollback(WithConsent<RollBack>),
     /// Have the cluster take and remove snapshots regularly
     #[command(after_help = "Examples:
   drystone snap schedule vm1 --hourly 24 --daily 7 --monthly 12 --at 02:30
-  drystone snap schedule vm1 --every 15m --keep 8
+  drystone snap schedule fs/home --every 15m --keep 8
   drystone snap schedule vm1                            show it
 
 Periods that are not named stay as they are. 0 ends a period; its snapshots stay.")]

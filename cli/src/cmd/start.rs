@@ -27,13 +27,13 @@ pub struct StartArgs {
     /// The cluster's directory: a new or empty one, or that of an earlier start
     dir: PathBuf,
     /// Size of a new cluster's sparse disk file [default: half of the free space, at most 100GiB]
-    #[arg(long, conflicts_with = "disks")]
+    #[arg(long, value_name = "SIZE", conflicts_with = "disks")]
     size: Option<ByteSize>,
     /// A blank disk for a new cluster, in place of that file; may be repeated
     #[arg(long = "disk", value_name = "PATH")]
     disks: Vec<PathBuf>,
     /// Destroy what is on those disks, if the cluster is new
-    #[arg(long, requires = "disks")]
+    #[arg(long = "overwrite", alias = "force", requires = "disks")]
     force: bool,
     /// Where the node, NFS and S3 listen; the console stays on loopback [at first: 127.0.0.1]
     #[arg(long, value_name = "IP", value_parser = node::config::ip_address)]

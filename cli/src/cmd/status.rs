@@ -6,7 +6,7 @@ use admin::Error;
 use admin::cluster::addresses;
 use admin::health::{ClusterStatus, Health, INACTIVE_GRACE, probes};
 use admin::links::{self, NodeLinks};
-use admin::units::ByteSize;
+use admin::units::{ByteSize, Wait};
 use clap::Args;
 use meta::problems::{Abridged, abridge};
 use std::time::Duration;
@@ -17,13 +17,13 @@ use wire::NodeId;
 #[command(after_help = "Examples:
   drystone status
   drystone status --json | jq .pgs
-  drystone status --wait-clean 60      for scripts: returns once every PG is clean
+  drystone status --wait-clean 1m      for scripts: returns once every PG is clean
   drystone status --links              every connection of every node: over what, how far, how often lost
   drystone status --links --node 3     those of one node")]
 pub struct StatusArgs {
-    /// Wait until every placement group is active and clean; fail after this many seconds
-    #[arg(long, value_name = "SECONDS")]
-    pub wait_clean: Option<u64>,
+    /// Wait until every placement group is active and clean; fail after this time
+    #[arg(long, value_name = "TIME")]
+    pub wait_clean: Option<Wait>,
     /// Show the connections of the nodes instead, and over what each goes
     #[arg(long, conflicts_with = "wait_clean")]
     pub links: bool,
@@ -49,7 +49,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
     }
 
     let status = match args.wait_clean {
-        Some(seconds) => ClusterStatus::wait_for(
+        Some(Wait(seconds)) => ClusterStatus::wait_for(
             &mut cluster,
             "every placement group to be clean",
             Duration::from_secs(seconds),

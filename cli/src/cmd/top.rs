@@ -3,8 +3,9 @@
 use super::{Columns, Global, Table, or_dash, output};
 use admin::Error;
 use admin::rates::{RateMeter, RateMetric, RateSample, Rates};
-use admin::units::ByteSize;
+use admin::units::{ByteSize, Seconds};
 use clap::Args;
+use meta::date::HOUR_S;
 use serde::Serialize;
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -15,9 +16,9 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 /// How often.
 #[derive(Args, Debug)]
 pub struct Rounds {
-    /// Seconds between two polls
-    #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    pub interval: u64,
+    /// The time between two polls
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = Seconds::at_most::<HOUR_S>)]
+    pub interval: Seconds,
     /// Stop after this many polls
     #[arg(short = 'n', long, value_name = "N")]
     pub rounds: Option<u64>,
@@ -33,7 +34,7 @@ impl Rounds {
     ) -> Result<(), Error> {
         let is_terminal = std::io::stdout().is_terminal();
         for round in 0..self.rounds.unwrap_or(u64::MAX) {
-            std::thread::park_timeout(Duration::from_secs(self.interval));
+            std::thread::park_timeout(Duration::from_secs(self.interval.0));
             let found = poll()?;
             match (global.json, is_terminal, round) {
                 (true, ..) => output::json_line(&found)?,

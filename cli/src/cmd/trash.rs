@@ -12,18 +12,33 @@ use meta::date::date;
 #[derive(clap::Subcommand, Debug)]
 pub enum TrashCommand {
     /// Move an image to the trash, with its snapshots: its name is free, its data stays
-    #[command(visible_alias = "mv", after_help = "Example:\n  drystone trash move vm1 --expires 7d")]
+    #[command(
+        alias = "mv",
+        after_help = "Examples:
+  drystone trash move vm1 --expires 7d
+  drystone trash move fs/home
+  drystone trash move s3/main"
+    )]
     Move(WithConsent<Move>),
     /// List the images in the trash
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Example:
+  drystone trash ls")]
     Ls,
     /// Take an image out of the trash
-    #[command(visible_alias = "undelete")]
+    #[command(alias = "undelete")]
+    #[command(after_help = "Examples:
+  drystone trash restore vm1
+  drystone trash restore trash/12 vm1-old")]
     Restore(WithConsent<Restore>),
     /// Remove an image from the trash for good
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
+    #[command(after_help = "Example:
+  drystone trash rm vm1")]
     Rm(WithConsent<Remove>),
     /// Remove the images in the trash for good, except those whose expiry is still to come
+    #[command(after_help = "Example:
+  drystone trash purge --dry-run")]
     Purge(WithConsent<Purge>),
 }
 

@@ -20,11 +20,12 @@ struct SizeArgument {
 const GIBIBYTES: (&str, char) = ("gibibytes", 'G');
 const MEBIBYTES: (&str, char) = ("mebibytes", 'M');
 
-const SIZE_ARGUMENTS: [SizeArgument; 6] = [
+const SIZE_ARGUMENTS: [SizeArgument; 7] = [
     SizeArgument { id: "size", likely_unit: GIBIBYTES, is_limit: false },
     SizeArgument { id: "create", likely_unit: GIBIBYTES, is_limit: false },
     SizeArgument { id: "fast_size", likely_unit: GIBIBYTES, is_limit: false },
     SizeArgument { id: "quota", likely_unit: GIBIBYTES, is_limit: true },
+    SizeArgument { id: "bytes", likely_unit: GIBIBYTES, is_limit: true },
     SizeArgument { id: "max_metadata", likely_unit: MEBIBYTES, is_limit: true },
     SizeArgument { id: "bandwidth", likely_unit: MEBIBYTES, is_limit: true },
 ];

@@ -126,9 +126,9 @@ impl Volumes<'_> {
 #[derive(clap::Args, Debug)]
 pub struct RenameArgs {
     /// Its name
-    name: String,
+    pub(super) name: String,
     /// Its new name
-    new_name: String,
+    pub(super) new_name: String,
 }
 
 /// The clone of a volume, which has no size.

@@ -11,6 +11,8 @@ use clap::Subcommand;
 #[derive(Subcommand, Debug)]
 pub enum VotersCommand {
     /// List the voters: who leads, where they are, and how far they are behind the leader
+    #[command(after_help = "Example:
+  drystone meta voters ls")]
     Ls,
     /// Have another node vote in place of a voter, dead or alive
     #[command(after_help = "Example:
@@ -24,8 +26,12 @@ calls it off. Clients notice nothing. A removed voter that comes back is an ordi
   drystone meta voters add 2 3         a cluster that began with one voter")]
     Add(WithConsent<Add>),
     /// Have fewer nodes vote: two at a time, so that 5 voters become 3, or 3 become 1
+    #[command(after_help = "Example:
+  drystone meta voters rm 4 5")]
     Rm(WithConsent<Remove>),
     /// Give up a change whose new voters do not vote yet
+    #[command(after_help = "Example:
+  drystone meta voters cancel")]
     Cancel(WithConsent<Cancel>),
 }
 

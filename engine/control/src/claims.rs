@@ -78,7 +78,7 @@ impl SliceProgress {
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum DiskRefusal {
     /// An administrator has taken it out for good.
-    #[error("disk {disk} {}: prepare it again to reuse it (`disk prepare --force`)", legacy::RETIRED)]
+    #[error("disk {disk} {}: prepare it again to reuse it (`disk prepare --overwrite`)", legacy::RETIRED)]
     Retired {
         /// The disk.
         disk: DiskUuid,

@@ -205,7 +205,7 @@ impl VolumeCheck<'_> {
         };
 
         let what = format!("{offer} at {address}, which no service holds ({why})");
-        let advice = "the address has to be free, and a service has to run as root in its network; `drystone fs address` changes it";
+        let advice = "the address has to be free, and a service has to run as root in its network; `drystone cluster service-address` changes it";
         Some(self.problem(ProblemKind::FsAddressUnheld, &what, advice.to_owned()))
     }
 

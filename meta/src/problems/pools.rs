@@ -110,18 +110,26 @@ fn pg_shortage_advice(pool: &Pool, shortage: &PgShortage) -> String {
     let name = quoted(&pool.name);
     let wanted = shortage.wanted;
 
-    if pool.name.starts_with('-') {
-        format!("`drystone pool set --pgs {wanted} -- {name}` splits them")
+    let split = if pool.name.starts_with('-') {
+        format!("`drystone pool set --pgs {wanted} -- {name}` splits them, which cannot be undone")
     } else {
-        format!("`drystone pool set {name} --pgs {wanted}` splits them")
+        format!("`drystone pool set {name} --pgs {wanted}` splits them, which cannot be undone")
+    };
+
+    // Each further copy spreads the same PGs over more slices.
+    if pool.copies == 1 {
+        return format!(
+            "if the pool is to have more than one copy, set that first, which may be enough; otherwise {split}"
+        );
     }
+    split
 }
 
 fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<Problem> {
     if pool.scrub.deep_secs == 0 {
         let what = "has no deep scrubs, so a decayed block is found only when it is needed";
         let advice =
-            format!("`drystone pool set --deep-scrub 168 {}` has it read every week", last_word(&pool.name));
+            format!("`drystone pool set --deep-scrub 7d {}` has it read every week", last_word(&pool.name));
         return Some(Problem::of_pool(ProblemKind::ScrubDisabled, pool, what, advice));
     }
 

@@ -200,7 +200,7 @@ fn stalled_job(view: &View, image: &Image, job: Job, wait: &JobBlocker) -> Probl
         Job::Flatten => format!("; `drystone image flatten --cancel {}` stops it", last_word(&image.name)),
         Job::Shrink => String::new(),
         Job::Import if is_receiving(view, image.id) => {
-            format!(", or cancel it: `drystone image import --abort {}`", quoted(&image.name))
+            format!(", or cancel it: `drystone image import --cancel {}`", quoted(&image.name))
         }
         Job::Import => " with --again".to_owned(),
     };
@@ -223,10 +223,10 @@ fn unfinished_move(view: &View, staging: &Image, wait: &JobBlocker) -> Option<Pr
     let pool = quoted(&view.pools().get(&staging.pool)?.name);
     let advice = match view.image_records().get(&source).map(|source| last_word(&source.name)) {
         Some(name) => format!(
-            "`drystone image move --pool={pool} {name}` resumes it, and `drystone image move --abort {name}` gives it up"
+            "`drystone image move --pool={pool} {name}` resumes it, and `drystone image move --cancel {name}` gives it up"
         ),
         None => format!(
-            "its source was removed: `drystone image import --abort={}` frees the copy",
+            "its source was removed: `drystone image import --cancel={}` frees the copy",
             quoted(&staging.name)
         ),
     };

@@ -60,7 +60,7 @@ pub enum AccessRefusal {
     TooManyKeys,
     #[error(
         "key {0} has {KEY_SECRETS_MAX} secrets, and all may be in use: give its clients the newest, and run \
-         `drystone key change {0} --finish`"
+         `drystone key rotate {0} --finish`"
     )]
     TooManySecrets(String),
     /// The key was created again, or has got a further secret, since it was read.

@@ -290,6 +290,6 @@ pub fn dead_host_advice(owner: wire::NodeId) -> String {
     format!(
         "If it was moved by mistake, put it back. If the host of node {owner} is dead, join a host of the same name and address \
          with its disks to keep their data. To give up its data and reuse the disk here, run `drystone node rm {owner}`, and \
-         erase it with `drystone disk prepare --force`"
+         erase it with `drystone disk prepare --overwrite`"
     )
 }

@@ -34,7 +34,7 @@ pub enum LayerError {
     #[error("image {0:?} has {SNAPSHOTS_MAX} snapshots, and that is the most: remove some")]
     TooManySnapshots(String),
     /// This image has no layer numbers or gaps left.
-    #[error("image {0:?} has had {max} snapshots or {GAPS_MAX} nested rollbacks: remove the snapshots that those skipped and wait for `drystone status --wait-clean 600`, or continue with a clone or a copy", max = Layer::MAX)]
+    #[error("image {0:?} has had {max} snapshots or {GAPS_MAX} nested rollbacks: remove the snapshots that those skipped and wait for `drystone status --wait-clean 10m`, or continue with a clone or a copy", max = Layer::MAX)]
     Exhausted(String),
     /// This image has too many ancestors for a clone.
     #[error("image {0:?} has {ANCESTORS_MAX} ancestors, and that is the most: flatten it first")]

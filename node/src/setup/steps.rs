@@ -144,7 +144,7 @@ impl Disk {
                     false => "",
                 };
                 Err(refused(format!(
-                    "{}: {contents}.{rescue} Nothing was changed; --force destroys what is on it",
+                    "{}: {contents}.{rescue} Nothing was changed; --overwrite destroys what is on it",
                     path.display()
                 )))
             }
@@ -242,7 +242,7 @@ impl<'a> Setup<'a> {
         if !is_meant(old.cluster) {
             return Err(refused(format!(
                 "it is node {} of another cluster, {}. To give that up: `systemctl stop drystone`, remove {} and {}, and repeat \
-                 this with --force",
+                 this with --overwrite",
                 old.id,
                 old.cluster,
                 shell_word(&args.file()),

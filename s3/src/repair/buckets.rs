@@ -72,8 +72,8 @@ impl Notice {
             Self::Held => "In these buckets all versions have a legal hold, because locks may be lost",
             Self::Retained => {
                 "In these buckets versions are retained for compliance without an end, because their retention may be lost. If \
-                 none can last more than another N days, `drystone s3 repair STORE --retain-days N` sets that end. Longer retentions in \
-                 governance mode come back with `--retain-days 0`, once those days have passed"
+                 none can last more than another N days, `drystone s3 repair STORE --retain Nd` sets that end. Longer retentions in \
+                 governance mode come back with `--retain 0`, once those days have passed"
             }
         }
     }

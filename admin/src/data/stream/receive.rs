@@ -182,7 +182,7 @@ pub fn receive(
 }
 
 fn note_how_to_continue(context: &dyn Context, name: &str, cleanup: Result<(), Error>, reached: u64) {
-    let abort = format!("`drystone image import --abort={}`", quoted(name));
+    let abort = format!("`drystone image import --cancel={}`", quoted(name));
     if let Err(why) = cleanup {
         context
             .note(&format!("image {name} may stay closed ({why}): import the stream again, or use {abort}"));

@@ -58,7 +58,7 @@ impl Target {
         let file = match std::fs::metadata(path) {
             _ if path.as_os_str() == "-" => context.output().map_err(failed)?,
             Ok(meta) if meta.file_type().is_block_device() => {
-                // Without --force it is only looked at: closing a device that was open for writing makes udev probe it.
+                // Without --overwrite it is only looked at: closing a device that was open for writing makes udev probe it.
                 open_device(path, force, OpenOptions::new().read(!force).write(force))?
             }
             Ok(meta) if !meta.is_file() => OpenOptions::new().write(true).open(path).map_err(failed)?,
@@ -135,7 +135,7 @@ fn open_device(path: &Path, force: bool, options: &mut OpenOptions) -> Result<Fi
     } else {
         format!(" that holds {}", signatures::describe_signatures(&found))
     };
-    Err(refused(path, &format!("it is a block device{holds}: --force overwrites it")))
+    Err(refused(path, &format!("it is a block device{holds}: --overwrite replaces its contents")))
 }
 
 fn refused(target: &Path, why: &str) -> Error {
@@ -179,7 +179,7 @@ impl PartialFile {
 
 fn write_error(target: &Path, source: std::io::Error) -> Error {
     if source.kind() == ErrorKind::AlreadyExists {
-        return refused(target, "the file exists: --force overwrites it");
+        return refused(target, "the file exists: --overwrite replaces it");
     }
     Error::io(format!("write {}", target.display()), source)
 }

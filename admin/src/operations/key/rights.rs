@@ -1,4 +1,4 @@
-//! The flags for a key's rights, what a plan says about a change of them, and `key set`, which replaces them all.
+//! The flags for a key's rights, what a plan says about a change of them, and `key replace-rights`.
 
 use crate::Error;
 use crate::access::growth::gains;

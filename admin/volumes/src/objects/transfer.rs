@@ -91,7 +91,7 @@ pub struct Put {
     #[serde(flatten)]
     pub path: ObjectPath,
     /// The data's exact length. Nothing is stored if another amount arrives.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| text.parse().map(|ByteSize(bytes)| bytes))]
     pub size: Option<u64>,
     /// The media type that S3's clients get with the object.
     #[arg(long, value_name = "TYPE")]

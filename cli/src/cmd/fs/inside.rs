@@ -14,13 +14,15 @@ use meta::date::date;
 pub enum QuotaCommand {
     /// Limit a user, a group, or what lies below a directory
     #[command(after_help = "Examples:
-  drystone fs quota set home --user anna --bytes 50G
-  drystone fs quota set home --tree /projects/a --bytes 1T --files 1000000
+  drystone fs quota set home --user anna --quota 50G
+  drystone fs quota set home --directory /projects/a --quota 1T --max-files 1000000
 
 A limit that is not named stays as it is. Names of users and groups are looked up on this host.")]
     Set(WithConsent<quota::Set>),
     /// List what users, groups and trees have, and may have
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Example:
+  drystone fs quota ls home")]
     Ls {
         /// The file system
         name: String,

@@ -9,6 +9,7 @@ use admin::files::{
     MOUNT_PROGRAM, advice_without_leader, fs_image_name, strip_volume_prefix, wait_until_served,
 };
 use admin::plan::Plan;
+use admin::units::Wait;
 use files_fuse::{
     Caching, ClientConfig, LEADER_TIMEOUT, Mount, MountOptions, MountPoint, UnmountMode, split_source,
 };
@@ -60,8 +61,8 @@ pub struct MountArgs {
     #[arg(long)]
     journal: bool,
     /// Keep trying for this long while the cluster or the file system's leader is away
-    #[arg(long, value_name = "SECONDS")]
-    wait: Option<u32>,
+    #[arg(long, value_name = "TIME")]
+    wait: Option<Wait>,
     /// Do not go to the background
     #[arg(short, long)]
     foreground: bool,
@@ -88,7 +89,7 @@ pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
     }
 
     let (volume, _) = split_source(&args.name);
-    if let Some(seconds) = args.wait {
+    if let Some(seconds) = args.wait.map(Wait::seconds_u32) {
         wait_until_served(&global.contact(), volume, Duration::from_secs(seconds.into()))?;
     }
 

@@ -7,6 +7,7 @@ use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::error::at;
 use admin::operations::fields::SecretText;
+use admin::secret_files::exposure_warning;
 use admin::units::ByteSize;
 use admin_volumes::access_keys;
 use admin_volumes::buckets::{self, BucketInfo, bucket_name};
@@ -46,10 +47,14 @@ A user owns the buckets that it creates, and reaches others only by `drystone s3
         secret_file: Option<PathBuf>,
     },
     /// List access keys, without their secrets
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Example:
+  drystone s3 key ls")]
     Ls(StoreArg),
     /// End an access key, at once
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
+    #[command(after_help = "Example:
+  drystone s3 key rm guest")]
     Rm(WithConsent<access_keys::Remove>),
 }
 
@@ -65,6 +70,10 @@ pub(in crate::cmd) fn read_secret(global: &Global, file: Option<&Path>) -> Resul
             "read a secret from a terminal, which shows it",
             "give --secret-file, or pipe it in",
         ));
+    }
+
+    if let Some(warning) = file.and_then(exposure_warning) {
+        global.note(&format!("warning: {warning}"));
     }
 
     let text = std::io::read_to_string(source.take(SECRET_FILE_BYTES_MAX)).map_err(failed)?;
@@ -97,11 +106,18 @@ pub(super) fn key(global: &Global, cluster: &mut Cluster, command: KeyCommand) -
 #[derive(Subcommand, Debug)]
 pub enum BucketCommand {
     /// Create a bucket for a user; S3's clients can do that, too
+    #[command(after_help = "Examples:
+  drystone s3 bucket create photos --owner anna
+  drystone s3 bucket create records --owner backup --lock")]
     Create(WithConsent<buckets::Create>),
     /// List the buckets of all users, and what they take
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Example:
+  drystone s3 bucket ls")]
     Ls(StoreArg),
     /// Show a bucket, who may use it, and its uploads that are not complete
+    #[command(after_help = "Example:
+  drystone s3 bucket info photos")]
     Info {
         /// Its name
         #[arg(value_parser = bucket_name)]
@@ -110,9 +126,14 @@ pub enum BucketCommand {
         at: StoreArg,
     },
     /// Limit a bucket, set its versioning, or give it to another user
+    #[command(after_help = "Examples:
+  drystone s3 bucket set photos --quota 500GiB
+  drystone s3 bucket set photos --versioning enabled")]
     Set(WithConsent<buckets::Change>),
     /// Remove a bucket
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
+    #[command(after_help = "Example:
+  drystone s3 bucket rm photos")]
     Rm(WithConsent<buckets::Remove>),
 }
 

@@ -15,16 +15,26 @@ use meta::date::date;
 #[derive(Subcommand, Debug)]
 pub enum ObjectCommand {
     /// List the folders and objects of a bucket, a page at a time
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
+    #[command(after_help = "Example:
+  drystone s3 object ls photos 2031/")]
     Ls(ObjectQuery),
     /// Upload a file of at most 5 GiB
+    #[command(after_help = "Example:
+  drystone s3 object put cat.jpg photos 2031/cat.jpg")]
     Put(WithConsent<objects::Put>),
     /// Download an object
+    #[command(after_help = "Example:
+  drystone s3 object get photos 2031/cat.jpg cat.jpg")]
     Get(WithConsent<objects::Get>),
     /// Print a link with which anybody can download an object for a while
+    #[command(after_help = "Example:
+  drystone s3 object share photos 2031/cat.jpg --expires 2h")]
     Share(WithConsent<objects::Share>),
     /// Delete an object, or one of its versions
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
+    #[command(after_help = "Example:
+  drystone s3 object rm photos 2031/cat.jpg")]
     Rm(WithConsent<objects::Remove>),
 }
 

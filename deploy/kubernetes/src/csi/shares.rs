@@ -81,13 +81,13 @@ fn is_network(text: &str) -> bool {
 
 fn no_address() -> Status {
     Status::failed_precondition(
-        "workers mount file systems at the service address, and the cluster has none: set one with `drystone fs address`",
+        "workers mount file systems at the service address, and the cluster has none: set one with `drystone cluster service-address`",
     )
 }
 
 pub fn no_snapshots() -> Status {
     Status::invalid_argument(
-        "file systems have no snapshots or clones in Kubernetes: use `drystone fs snap` and `drystone fs clone`",
+        "file systems have no snapshots or clones in Kubernetes: use `drystone snap` and `drystone fs clone`",
     )
 }
 

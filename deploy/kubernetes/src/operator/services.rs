@@ -144,7 +144,7 @@ impl Round<'_> {
             Some(address) if files.file_systems > 0 => {
                 return waiting(format!(
                     "the service address stays {address}, because mounts of file systems would hang: \
-                     stop the pods that use them, and run `drystone fs address {wanted}` in a node's pod"
+                     stop the pods that use them, and run `drystone cluster service-address {wanted}` in a node's pod"
                 ));
             }
             _ => {

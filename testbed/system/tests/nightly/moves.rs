@@ -53,7 +53,7 @@ fn a_move_stops_at_a_lost_block_and_at_backfillfull_and_says_so() {
     let before = Belongings::of(&cluster);
     let last_block = &pattern(1, 3 * MIB)[3 * MIB - BLOCK..];
     spoil(&cluster, last_block);
-    cluster.refuses(MOVE, "failed", "--abort i");
+    cluster.refuses(MOVE, "failed", "--cancel i");
     cluster.refuses("image move i --pool p", "invalid", "unfinished");
     cluster.refuses("image move i-moving-1 --pool p", "busy", "i-moving-1");
 

@@ -119,7 +119,7 @@ fn a_sparse_file_goes_through_an_image_and_comes_back(cluster: &TestCluster) {
     let blocks = std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(&after).unwrap());
     assert!(blocks * 512 < 2_000_000, "the export is not sparse: {blocks} blocks");
     let refused = cluster.fails(&["image", "export", "sparse", after.to_str().unwrap()]);
-    assert!(refused.contains("--force"), "{refused}");
+    assert!(refused.contains("--overwrite"), "{refused}");
 }
 
 fn pipes_that_stutter_go_through_an_image_and_come_back(cluster: &TestCluster) {

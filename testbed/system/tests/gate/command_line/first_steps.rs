@@ -28,21 +28,13 @@ fn help(line: &str) -> String {
 }
 
 #[test]
-fn the_help_groups_the_commands_and_speaks_of_what_was_asked_for() {
+fn the_help_groups_the_commands() {
     let text = help("");
     let ungrouped = text.split_once("Other commands:\n").unwrap().1.lines();
     assert_eq!(
         Vec::from_iter(ungrouped.map_while(|line| line.split_whitespace().next())),
         ["completion", "man"]
     );
-
-    for group in ["fs", "s3"] {
-        assert_says(&help(&format!("{group} snap create")), &format!("\n  drystone {group} snap create "));
-        for command in ["snap", "snap create", "snap diff", "snap rollback", "snap rename", "schedule"] {
-            let text = help(&format!("{group} {command}")).to_lowercase();
-            assert!(!text.contains("image") && !text.contains("vm1"), "{text}");
-        }
-    }
 }
 
 #[test]

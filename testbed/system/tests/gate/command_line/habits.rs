@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use testbed_system::hints::{commands_in, mistake_in};
+use testbed_system::hints::{commands_in, mistake_in, unlisted_in};
 use testbed_system::{TestCluster, binary, failure, pattern, temp_dir, wait_until};
 
 const MIB: usize = 1 << 20;
@@ -38,6 +38,10 @@ fn every_command_that_a_message_or_the_manual_names_is_taken_by_the_parser() {
         for words in commands_in(&joined).iter().filter(|words| !NO_COMMANDS.contains(&words[0].as_str())) {
             count += 1;
             wrong.extend(mistake_in(words).map(|mistake| format!("{}: {mistake}", file.display())));
+            // `disk note` is hidden because only the program itself runs it.
+            if file.extension().is_some_and(|extension| extension != "md") && words[..] != ["disk", "note"] {
+                wrong.extend(unlisted_in(words).map(|word| format!("{}: {word}", file.display())));
+            }
         }
     }
     assert!(count > 400 && wrong.is_empty(), "{count} commands: {wrong:#?}");

@@ -49,7 +49,7 @@ fn a_disk_that_holds_something_is_refused_by_name_and_taken_by_the_command_in_th
         file.read_exact_at(&mut kept, at).unwrap();
         assert_eq!(kept, bytes, "{name} was written over");
 
-        let next = refusal.find("drystone disk prepare --force").map(|at| &refusal[at..]);
+        let next = refusal.find("drystone disk prepare --overwrite").map(|at| &refusal[at..]);
         let next = next.and_then(|text| text.lines().next()).unwrap_or_else(|| panic!("{refusal}"));
         good(Command::new("sh").args(["-c", next]).env("PATH", &path).output().unwrap());
         let info = good(Command::new(binary()).args(["disk", "info"]).arg(&disk).output().unwrap());

@@ -205,8 +205,8 @@ fn a_block_device_is_written_only_if_it_is_free_large_enough_and_given_up() {
     };
     let path = large.device.to_str().unwrap();
     run("mkfs.ext4", &["-q", path]);
-    refused(&large, "", "--force overwrites it");
-    refused(&large, " --dry-run", "--force overwrites it");
+    refused(&large, "", "--overwrite replaces");
+    refused(&large, " --dry-run", "--overwrite replaces");
     refused(&small, " --force --dry-run", "nothing was written");
     refused(&small, " --force", "nothing was written");
     refused(&small, " --force --stream", "nothing was written");

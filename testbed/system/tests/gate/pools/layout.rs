@@ -198,7 +198,8 @@ fn too_few_pgs_are_a_warning_that_changes_nothing_and_older_nodes_are_named() {
     settle(&cluster);
     wait_until("good health", || cluster.ok(&["status"]).contains("health ok"));
     run(&cluster, "pool create few --copies 1 --pgs 1");
-    let warning = "costs 50% of its capacity; `drystone pool set few --pgs 64`";
+    let warning = "costs 50% of its capacity; if the pool is to have more than one copy, set that first, which may be \
+        enough; otherwise `drystone pool set few --pgs 64` splits them, which cannot be undone";
     wait_until("the warning", || run(&cluster, "status")["problems"].to_string().contains(warning));
     wait_until("its metric", || cluster.metrics(0).contains("drystone_pool_lacking_pgs{pool=\"few\"} 63"));
     cluster.fleet.stop(0).unwrap();

@@ -35,8 +35,16 @@ fn assert_kept<'a>(gone: impl Iterator<Item = &'a String>) {
     assert!(gone.is_empty(), "programs may rely on these, and they are gone: {gone:#?}");
 }
 
-/// Commands with their aliases, flags, values and variables. Each line names a command by its main name.
-fn of_command(command: &clap::Command, name: &str, lines: &mut Lines) {
+/// Under which of its names the flags and subcommands of a command are listed.
+#[derive(Clone, Copy, PartialEq)]
+enum Names {
+    Main,
+    /// A main name may have become an alias.
+    All,
+}
+
+/// Commands with their aliases, flags, values and variables.
+fn of_command(command: &clap::Command, name: &str, under: Names, lines: &mut Lines) {
     for arg in command.get_arguments() {
         let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
         let mut words: Vec<String> = longs.map(|long| format!("--{long}")).collect();
@@ -53,15 +61,19 @@ fn of_command(command: &clap::Command, name: &str, lines: &mut Lines) {
     }
     for sub in command.get_subcommands() {
         let names = std::iter::once(sub.get_name()).chain(sub.get_all_aliases());
-        lines.extend(names.map(|word| format!("command {name} {word}")));
-        of_command(sub, &format!("{name} {}", sub.get_name()), lines);
+        for word in names {
+            lines.insert(format!("command {name} {word}"));
+            if under == Names::All || word == sub.get_name() {
+                of_command(sub, &format!("{name} {word}"), under, lines);
+            }
+        }
     }
 }
 
 #[test]
 fn commands_flags_configuration_and_c_functions_stay() {
     let mut found = Lines::new();
-    of_command(&cli::cmd::Cli::command(), "drystone", &mut found);
+    of_command(&cli::cmd::Cli::command(), "drystone", Names::Main, &mut found);
     for (table, keys) in [("cluster", ClusterSection::KEYS), ("node", NodeSection::KEYS)] {
         found.extend(keys.iter().map(|key| format!("config {table}.{}", key.key)));
     }
@@ -77,7 +89,9 @@ fn commands_flags_configuration_and_c_functions_stay() {
     found.extend(declarations.filter(|text| text.contains('(')).map(|text| format!("c {text}")));
 
     let listed = listed(&["command", "flag", "required", "config", "c"], &found);
-    assert_kept(listed.difference(&found).filter(|line| !line.starts_with("required ")));
+    let mut working = found.clone();
+    of_command(&cli::cmd::Cli::command(), "drystone", Names::All, &mut working);
+    assert_kept(listed.difference(&working).filter(|line| !line.starts_with("required ")));
     let new: Vec<&String> = found.difference(&listed).collect();
     let is_needed_by_a_listed_command = |line: &&&String| {
         let command = line.strip_prefix("required ").and_then(|rest| rest.split_once(':'));
@@ -127,6 +141,7 @@ const SCENE: &str = "
     pool create: coded --ec 2+1 --pgs 1
     pool set: coded --deep-scrub 24
     pool ls:
+    pool info: q
     image create: m --pool q --size 1M
     image move: m --pool p
     image move --abort: m

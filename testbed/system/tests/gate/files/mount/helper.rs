@@ -46,7 +46,7 @@ fn mount_takes_options_and_directories_and_explains_what_it_refuses() {
     let script = r#"
         fails 1 "unknown option 'colour'" mount -t drystone -o colour home:/ a
         fails 1 "contradicts" mount -t drystone -o writeback,sync home:/ a
-        fails 1 "number of seconds" mount -t drystone -o wait=long home:/ a
+        fails 1 "a time like" mount -t drystone -o wait=long home:/ a
         fails 32 "no file system named" mount -t drystone other a
         fails 32 "no such file" mount -t drystone home:/missing a
         mount -f -t drystone home a
