@@ -24,6 +24,16 @@ pub enum Since {
     At(u64),
 }
 
+impl Since {
+    /// Milliseconds since 1970.
+    pub fn at_ms(self, now_ms: u64) -> u64 {
+        match self {
+            Self::Ago(seconds) => now_ms.saturating_sub(seconds.saturating_mul(1000)),
+            Self::At(ms) => ms,
+        }
+    }
+}
+
 impl FromStr for Since {
     type Err = String;
 
@@ -54,11 +64,7 @@ pub struct LogFilter {
 
 impl LogFilter {
     fn matches(&self, entry: &Entry, now_ms: u64) -> bool {
-        let since_ms = match self.since {
-            Some(Since::Ago(seconds)) => now_ms.saturating_sub(seconds.saturating_mul(1000)),
-            Some(Since::At(ms)) => ms,
-            None => 0,
-        };
+        let since_ms = self.since.map_or(0, |since| since.at_ms(now_ms));
 
         entry.at_ms >= since_ms
             && self.key.as_ref().is_none_or(|key| matches_recorded(&entry.key, key))

@@ -2,8 +2,8 @@
 //!
 //! `run` puts a node together from reactor, transports, engine and control core. `config` is its configuration, `disks` and
 //! `backup` are its disks and its copies of the metadata, and `secrets` is its file of those. `setup` makes a host a node, `doctor` and `check` examine one, and
-//! `found` and `restore` give a stopped node its first metadata. `rescue` reads images from disks alone. Nothing here prints, asks or
-//! catches signals.
+//! `found` and `restore` give a stopped node its first metadata. `rescue` reads images from disks alone, and `report` collects a
+//! bug report. Nothing here prints, asks or catches signals.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -21,6 +21,7 @@ pub mod layout;
 mod mapper;
 pub mod note;
 pub mod parent;
+pub mod report;
 pub mod rescue;
 pub mod restore;
 pub mod run;

@@ -155,7 +155,7 @@ fn read_state(path: &Path) -> Result<State, Error> {
     }
 }
 
-fn create_private_directory(path: &Path) -> io::Result<()> {
+pub fn create_private_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(path)
 }
 
@@ -205,6 +205,14 @@ impl Directory {
 
     pub fn env_file(&self) -> PathBuf {
         self.path.join("env")
+    }
+
+    /// The files with secrets. They are created private, but a copy or an archive may have lost that.
+    pub fn secret_files(&self, config: &NodeConfig) -> Vec<PathBuf> {
+        let mut files =
+            vec![node::secrets::path(&config.data_dir), self.path.join(STATE_FILE), self.env_file()];
+        files.extend(config.metrics_token_file.clone());
+        files
     }
 
     /// Makes a private directory for the attach service's socket, and returns the socket's path. It is the same at each start.

@@ -12,6 +12,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::files::{MountCommands, StoreDetails, VolumeState};
 use admin::health::ClusterStatus;
+use admin::secret_files::exposure_warning;
 use admin::words::shell_word;
 use admin_volumes::{access_keys, buckets};
 use attach_service::snippets::{self, Server};
@@ -98,6 +99,8 @@ impl Endpoints {
         require_space(&directory.disk_file())?;
 
         warnings.extend(find_store(cluster)?.as_ref().and_then(StoreDetails::obstacle));
+        warnings
+            .extend(directory.secret_files(&host.config).iter().filter_map(|file| exposure_warning(file)));
         let single_copy_pools = cluster.pools()?.into_iter().filter(|pool| pool.copies == 1);
         Ok(Self {
             dir: directory.path.clone(),

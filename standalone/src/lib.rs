@@ -10,6 +10,7 @@
 mod directory;
 pub mod endpoints;
 mod host;
+mod logs;
 mod missing;
 pub mod options;
 mod ports;

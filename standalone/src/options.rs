@@ -20,6 +20,8 @@ pub struct Options {
     pub program: PathBuf,
     /// Global flags for the services, such as `--verbose`.
     pub service_flags: Vec<String>,
+    /// Is called, on other threads, with each line that a service logs.
+    pub show_log: fn(&[u8]),
     pub dir: PathBuf,
     /// The disks of a new cluster, in place of a sparse file.
     pub disks: Vec<PathBuf>,

@@ -76,8 +76,12 @@ pub fn run(
     directory.state.provisioned = true;
 
     let address = client_address(host);
-    if let Some(previous) = directory.state.exported_to.filter(|previous| *previous != address) {
-        move_export(cluster, previous, address)?;
+    if let Some(previous) = directory.state.exported_to.filter(|previous| *previous != address)
+        && let Err(error) = move_exports(cluster, previous, address)
+    {
+        // The cause can be removed only while the cluster runs. The next start tries again.
+        context.note(&format!("warning: exports still name this host as {previous}: {error}"));
+        return directory.save_state();
     }
     directory.state.exported_to = Some(address);
     directory.save_state()
@@ -119,18 +123,30 @@ fn create_store(cluster: &mut Cluster, host: &Host, options: &Options) -> Result
     Ok(())
 }
 
-/// Moves this host's export, with its options, unless the user has removed it. Another machine may get the old address.
-fn move_export(cluster: &mut Cluster, from: IpAddr, to: IpAddr) -> Result<(), Error> {
-    let Some(file_system) = find_file_system(cluster)? else { return Ok(()) };
+/// Moves the exports that name only this host, with their options. Another machine may get the old address.
+fn move_exports(cluster: &mut Cluster, from: IpAddr, to: IpAddr) -> Result<(), Error> {
     let old_network = from.to_string().parse().ok();
-    let Some(export) = file_system.exports.iter().find(|export| Some(&export.to) == old_network.as_ref())
-    else {
-        return Ok(());
-    };
+    let new_network = to.to_string().parse().ok();
 
-    let mut fields = serde_json::to_value(export)?;
-    fields["name"] = json!(FILE_SYSTEM);
-    fields["to"] = json!([to]);
-    perform::<files::AddExports>(cluster, fields)?;
-    perform::<files::RemoveExports>(cluster, json!({ "name": FILE_SYSTEM, "to": [from] }))
+    for file_system in FsDetails::read_all(cluster)? {
+        let name = &file_system.name;
+        let exports_to =
+            |network| file_system.all_exports().filter(move |(_, export)| Some(export.to) == network);
+
+        for (directory, export) in exports_to(old_network) {
+            // An export that names the new address already keeps its own options.
+            if exports_to(new_network).all(|(other, _)| other != directory) {
+                let mut fields = serde_json::to_value(export)?;
+                fields["name"] = json!(name);
+                fields["directory"] = json!(directory);
+                fields["to"] = json!([to]);
+                perform::<files::AddExports>(cluster, fields)?;
+            }
+            perform::<files::RemoveExports>(
+                cluster,
+                json!({ "name": name, "directory": directory, "to": [from] }),
+            )?;
+        }
+    }
+    Ok(())
 }

@@ -1,18 +1,21 @@
-//! Runs `node`, `serve` and `attach` as child processes. They log to this process's standard error.
+//! Runs `node`, `serve` and `attach` as child processes. `logs` passes their messages on.
 
 use crate::directory::Directory;
 use crate::host::Host;
+use crate::logs::{Follower, ServiceLog};
 use crate::options::{Options, SECRET_VARIABLE};
 use admin::Error;
 use admin::context::Context;
 use admin::error::doing;
+use meta::date::date;
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use support_os::Stop;
 use support_os::child::{self, Child};
-use support_os::deadline::{Deadline, Stopwatch};
+use support_os::deadline::{Deadline, Stopwatch, wall_ms};
+use support_os::paths::directory_of;
 use support_os::process::wait_for_exit;
 
 /// These would direct a command to another cluster than that of `DRYSTONE_CONFIG`.
@@ -29,14 +32,24 @@ struct Service {
     name: &'static str,
     command: Command,
     child: Child,
+    log: ServiceLog,
+    follower: Follower,
     uptime: Stopwatch,
     restarts: u32,
 }
 
+fn launch(name: &str, command: &mut Command, log: &ServiceLog) -> Result<(Child, Follower), Error> {
+    let what = || doing(format!("start the {name} service"));
+
+    let mut child = Child(command.stderr(Stdio::piped()).spawn().map_err(what())?);
+    let pipe = child.0.stderr.take().ok_or(std::io::ErrorKind::BrokenPipe.into()).map_err(what())?;
+    Ok((child, log.follow(pipe)?))
+}
+
 impl Service {
-    fn spawn(name: &'static str, mut command: Command) -> Result<Self, Error> {
-        let child = command.spawn().map_err(doing(format!("start the {name} service")))?;
-        Ok(Self { name, command, child: Child(child), uptime: Stopwatch::start(), restarts: 0 })
+    fn spawn(name: &'static str, mut command: Command, log: ServiceLog) -> Result<Self, Error> {
+        let (child, follower) = launch(name, &mut command, &log)?;
+        Ok(Self { name, command, child, log, follower, uptime: Stopwatch::start(), restarts: 0 })
     }
 
     fn failure(&self, why: String) -> Error {
@@ -44,7 +57,12 @@ impl Service {
     }
 
     fn wait_for_exit(&mut self, timeout: Duration) -> Result<Option<ExitStatus>, Error> {
-        wait_for_exit(&mut self.child.0, Deadline::after(timeout)).map_err(doing("wait for a service"))
+        let status = wait_for_exit(&mut self.child.0, Deadline::after(timeout))
+            .map_err(doing("wait for a service"))?;
+        if status.is_some() {
+            self.follower.drain();
+        }
+        Ok(status)
     }
 
     /// Each service prints once, when it is ready. There is no timeout: a node may wait for other hosts, and logs that.
@@ -65,6 +83,8 @@ impl Service {
 
     fn restart_if_exited(&mut self, context: &dyn Context) -> Result<(), Error> {
         let Some(status) = self.wait_for_exit(Duration::ZERO)? else { return Ok(()) };
+        self.log.append(format!("{}: the service has ended ({status})\n", date(wall_ms())).as_bytes());
+
         if self.uptime.elapsed() > STABLE_AFTER {
             self.restarts = 0;
         }
@@ -76,8 +96,7 @@ impl Service {
 
         context.note(&format!("warning: the {} service has ended ({status}), and is restarted", self.name));
         std::thread::park_timeout(RESTART_DELAY);
-        self.child =
-            Child(self.command.spawn().map_err(doing(format!("restart the {} service", self.name)))?);
+        (self.child, self.follower) = launch(self.name, &mut self.command, &self.log)?;
         self.uptime = Stopwatch::start();
         self.restarts += 1;
         Ok(())
@@ -138,7 +157,11 @@ impl<'a> Supervisor<'a> {
             command.env_remove(variable);
         }
 
-        let mut service = Service::spawn(name, command)?;
+        let mut service = Service::spawn(
+            name,
+            command,
+            ServiceLog::new(directory_of(&self.config_file), name, self.options.show_log),
+        )?;
         service.wait_until_ready(stop)?;
         self.services.push(service);
         Ok(())

@@ -149,7 +149,7 @@ pub(super) fn diagnose(reader: &PageClient, targets: &[ProbeTarget]) -> Vec<Stri
 /// What probes add to a status.
 #[derive(Clone, Default)]
 pub struct ProbeFindings {
-    problems: Vec<String>,
+    pub problems: Vec<String>,
     token_note: Option<String>,
 }
 

@@ -10,7 +10,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Serve it to clients", &["serve", "attach", "map", "unmap", "key"]),
     (
         "Monitor and diagnose",
-        &["status", "explain", "top", "usage", "tasks", "log", "doctor", "bench"],
+        &["status", "explain", "top", "usage", "tasks", "log", "doctor", "bench", "report"],
     ),
     ("Maintain the cluster", &["node", "disk", "pg", "set", "unset", "meta"]),
     ("Other commands", &[]),

@@ -21,6 +21,7 @@ pub mod node;
 pub mod nodes;
 pub mod pg;
 pub mod pool;
+mod report;
 mod s3;
 mod serve;
 pub mod settings;
@@ -90,6 +91,8 @@ pub enum Command {
     Demo(demo::DemoArgs),
     /// Check this host's settings for Drystone and RDMA; changes nothing
     Doctor(doctor::DoctorArgs),
+    /// Write versions, layout, problems, links and this host's logs into one file for a bug report
+    Report(report::ReportArgs),
     /// Show the cluster's health, or its connections
     Status(status::StatusArgs),
     /// Show operations, bandwidth and latency of the cluster, and its busiest images, again and again
@@ -256,6 +259,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Start(args) => start::run(&global, args)?,
         Command::Demo(args) => demo::run(&global, args)?,
         Command::Doctor(args) => doctor::run(&global, &args)?,
+        Command::Report(args) => report::run(&global, args)?,
         Command::Status(args) => status::run(&global, &args)?,
         Command::Bench(args) => bench::run(&global, &args)?,
         Command::Top(args) => top::run(&global, &args)?,

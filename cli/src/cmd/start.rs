@@ -10,6 +10,7 @@ use clap::{Args, value_parser};
 use meta::txn::quoted;
 use standalone::endpoints::{Endpoints, NbdEndpoint, NfsEndpoint, S3Endpoint};
 use standalone::options::{Credentials, Options, SECRET_VARIABLE};
+use std::io::Write;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -95,6 +96,8 @@ pub fn run(global: &Global, args: StartArgs) -> Result<(), node::Error> {
     let options = Options {
         program: std::env::current_exe().map_err(doing("find this program"))?,
         service_flags,
+        // The services go on if nobody reads this any more.
+        show_log: |line| drop(std::io::stderr().write_all(line)),
         credentials: given_credentials(global, &args)?,
         dir: args.dir,
         disks: args.disks,

@@ -10,7 +10,7 @@ use testbed_system::api::ApiRig;
 const READS: &str = "attach show, attach top, completion, disk info, disk ls, disk rescue, doctor, explain full, \
     explain image, explain node, explain pg, explain pool, explain slow, fs exports, fs info, fs ls, fs quota ls, \
     fs snap diff, fs snap ls, image children, image du, image info, image ls, image verify, key info, key ls, log, man, map ls, \
-    meta backup, meta get, meta voters ls, meta watch, node ls, node tree, pg ls, pool info, pool ls, s3 bucket info, \
+    meta backup, meta get, meta voters ls, meta watch, node ls, node tree, pg ls, pool info, pool ls, report, s3 bucket info, \
     s3 bucket ls, s3 info, s3 key ls, s3 ls, s3 object ls, s3 snap diff, s3 snap ls, snap diff, snap ls, status, tasks, top, trash ls, usage";
 
 /// Services and their login, helpers that the program starts itself, and measurements on scratch data.

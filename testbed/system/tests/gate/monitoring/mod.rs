@@ -6,6 +6,7 @@ mod dangers;
 mod links;
 mod outages;
 mod recount;
+mod report;
 mod slow_peers;
 mod stalled_requests;
 mod sums;

@@ -74,3 +74,40 @@ fn a_missing_file_is_named_with_a_remedy_that_works() {
     user.ok("rm -r data/node; . data/env; drystone meta rebuild --new-secret --yes");
     user.compare(&user.start("data"));
 }
+
+#[test]
+fn a_start_moves_this_hosts_exports_names_exposed_secrets_and_keeps_logs_for_a_report() {
+    let user = User::new();
+    let running = user.start("data $FLAGS");
+    assert!(!running.stderr().contains("can read the secret"));
+    user.ok(". data/env; drystone fs create home --export 192.0.2.7,192.0.2.0/24 --any-port; drystone fs export files --to 192.0.2.7");
+    rustix::process::kill_process(running.service("attach").unwrap(), rustix::process::Signal::KILL).unwrap();
+    running.until("the attach service has ended").interrupt();
+
+    // As if the last start had had that address.
+    user.ok(r#"sed -i '/exported_to/s/127.0.0.1/192.0.2.7/' data/start.json"#);
+    user.ok("echo long-enough > given; chmod o+x . data data/node; chmod o+r given data/node/secret");
+    let running = user.start("data --access-key app --secret-file given --verbose");
+    for file in ["o-r given`", "data/node/secret`"] {
+        assert!(running.stderr().contains(file), "{file}");
+    }
+    assert!(!running.stderr().contains("data/env`"));
+
+    let exports = |name: &str| {
+        let info: serde_json::Value =
+            user.ok(&format!(". data/env; drystone --json fs info {name}")).parse().unwrap();
+        let short =
+            |export: &serde_json::Value| format!("{} {}", export["to"].as_str().unwrap(), export["any_port"]);
+        let mut all = Vec::from_iter(info["exports"].as_array().unwrap().iter().map(short));
+        all.sort();
+        all
+    };
+    assert_eq!(exports("home"), ["127.0.0.1/32 true", "192.0.2.0/24 true"]);
+    assert_eq!(exports("files"), ["127.0.0.1/32 true"]);
+
+    let _running = running.until("leading s3/objects");
+    let report = user.ok(". data/env; drystone report - --timeout 2m");
+    for words in ["the service has ended (signal: 9", "leading s3/objects"] {
+        assert!(report.contains(words), "{words}: {report}");
+    }
+}
