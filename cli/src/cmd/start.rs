@@ -10,6 +10,7 @@ use clap::{Args, value_parser};
 use meta::txn::quoted;
 use standalone::endpoints::{Endpoints, NbdEndpoint, NfsEndpoint, S3Endpoint};
 use standalone::options::{Credentials, Options, SECRET_VARIABLE};
+use std::io::Write;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -27,13 +28,13 @@ pub struct StartArgs {
     /// The cluster's directory: a new or empty one, or that of an earlier start
     dir: PathBuf,
     /// Size of a new cluster's sparse disk file [default: half of the free space, at most 100GiB]
-    #[arg(long, conflicts_with = "disks")]
+    #[arg(long, value_name = "SIZE", conflicts_with = "disks")]
     size: Option<ByteSize>,
     /// A blank disk for a new cluster, in place of that file; may be repeated
     #[arg(long = "disk", value_name = "PATH")]
     disks: Vec<PathBuf>,
     /// Destroy what is on those disks, if the cluster is new
-    #[arg(long, requires = "disks")]
+    #[arg(long = "overwrite", alias = "force", requires = "disks")]
     force: bool,
     /// Where the node, NFS and S3 listen; the console stays on loopback [at first: 127.0.0.1]
     #[arg(long, value_name = "IP", value_parser = node::config::ip_address)]
@@ -95,6 +96,8 @@ pub fn run(global: &Global, args: StartArgs) -> Result<(), node::Error> {
     let options = Options {
         program: std::env::current_exe().map_err(doing("find this program"))?,
         service_flags,
+        // The services go on if nobody reads this any more.
+        show_log: |line| drop(std::io::stderr().write_all(line)),
         credentials: given_credentials(global, &args)?,
         dir: args.dir,
         disks: args.disks,
