@@ -5,6 +5,9 @@ use bytes::Bytes;
 
 const FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/page.rs"));
 
+/// The page shows its entry for a kind of problem.
+const TROUBLESHOOTING: &[u8] = include_bytes!("../../docs/operate/troubleshooting.md");
+
 /// The page uses nothing inline and nothing from other origins, and no other page may frame it.
 pub(crate) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -23,6 +26,7 @@ pub(crate) fn file(path: &str) -> Option<Response> {
         "css" => "text/css; charset=utf-8",
         "svg" => "image/svg+xml",
         "png" => "image/png",
+        "md" => "text/markdown; charset=utf-8",
         _ => return None,
     };
 
@@ -31,6 +35,10 @@ pub(crate) fn file(path: &str) -> Option<Response> {
 }
 
 fn contents(name: &str) -> Option<Bytes> {
+    if name == "troubleshooting.md" {
+        return Some(Bytes::from_static(TROUBLESHOOTING));
+    }
+
     // A debug build can read the files from a folder, so that a change to the page needs no rebuild.
     if cfg!(debug_assertions)
         && let Some(folder) = std::env::var_os("DRYSTONE_PAGE_DIR")

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 const CONTENTS: &str = "docs/README.md";
+const TROUBLESHOOTING: &str = "docs/operate/troubleshooting.md";
 const FOLDERS: [&str; 5] = ["docs/start", "docs/use", "docs/operate", "docs/reference", "docs/internals"];
 
 fn root() -> PathBuf {
@@ -46,7 +47,9 @@ fn anchors(text: &str) -> Vec<String> {
         let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         words.replace(|c: char| !c.is_alphanumeric() && c != '-' && c != '_', "")
     };
-    prose(text).lines().filter(|line| line.starts_with('#')).map(anchor).collect()
+    let headings = Vec::from_iter(prose(text).lines().filter(|line| line.starts_with('#')).map(anchor));
+    let explicit = text.split("<a id=\"").skip(1).map(|rest| rest.split('"').next().unwrap().to_owned());
+    headings.into_iter().chain(explicit).collect()
 }
 
 fn words<'a>(text: &'a str, prefix: &str) -> BTreeSet<&'a str> {
@@ -99,9 +102,60 @@ fn every_metric_and_alert_is_listed() {
 
     let alerts: BTreeSet<_> =
         rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
-    assert_eq!(alerts, words(&page, "Drystone"));
+    let troubleshooting = read(TROUBLESHOOTING);
+    assert_eq!(alerts, words(&troubleshooting, "Drystone"));
     for route in surface.lines().filter(|line| line.starts_with("route ")) {
         assert!(page.contains(&format!("| `{}` |", route.rsplit(' ').next().unwrap())), "{route}");
+    }
+}
+
+/// The tests of `engine-control` check that every kind has a row, and fires the alert in it.
+#[test]
+fn alerts_lead_to_entries_of_the_troubleshooting_page() {
+    let page = read(TROUBLESHOOTING);
+    let entries = table_rows(&page, "| kind |");
+    assert!(entries.len() > 100);
+    for entry in &entries {
+        let anchor = format!("<a id=\"{}\"></a>", entry[0].trim_matches('`'));
+        assert!(entry[3].starts_with(&anchor), "{entry:?}");
+    }
+
+    let anchors = anchors(&page);
+    let runbook = format!("runbook: \"{TROUBLESHOOTING}#");
+    for rule in read("deploy/prometheus/alerts.yml").split("- alert: ").skip(1) {
+        let (_, rest) = rule.split_once(&runbook).unwrap_or_else(|| panic!("no runbook in {rule}"));
+        let anchor = rest.split('"').next().unwrap();
+        assert!(anchor == "{{ $labels.kind }}" || anchors.iter().any(|known| known == anchor), "{rule}");
+    }
+}
+
+/// The names of the functions in the Rust files of a folder. The tests that run in a virtual machine have no attribute.
+fn functions_in(folder: &Path, found: &mut BTreeSet<String>) {
+    for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            functions_in(&path, found);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = read(&path);
+            found.extend(text.split("fn ").skip(1).map(|rest| rest.split('(').next().unwrap().to_owned()));
+        }
+    }
+}
+
+#[test]
+fn every_guarantee_names_tests_that_exist() {
+    let mut tests = BTreeSet::new();
+    for folder in ["engine", "testbed"] {
+        functions_in(&root().join(folder), &mut tests);
+    }
+
+    let page = read("docs/start/guarantees.md");
+    let rows =
+        [table_rows(&page, "| fault | result | test |"), table_rows(&page, "| guarantee | test |")].concat();
+    assert!(rows.len() > 25);
+    for row in rows {
+        for name in row.last().unwrap().split(", ") {
+            assert!(tests.contains(name.trim_matches('`')), "there is no test {name}");
+        }
     }
 }
 
@@ -118,14 +172,14 @@ fn the_examples_in_the_manual_are_those_that_are_compiled() {
 #[test]
 fn the_figures_in_the_readme_are_those_of_the_performance_page() {
     let readme = read("README.md").replace("**", "");
-    let page = read("docs/reference/performance.md");
+    let page = read("docs/reference/performance.md").replace("**", "");
     let headlines = table_rows(&readme, "| against Ceph");
     let ceph = table_rows(&page, "| work | CPU time | p99 |");
     let s3 = table_rows(&page, "| work | Drystone | MinIO |");
     assert_eq!(headlines.len(), 4);
 
     for (headline, measured) in headlines.iter().zip(s3) {
-        assert!(ceph.iter().any(|row| *row == headline[..3]), "{headline:?}");
+        assert!(ceph.iter().any(|row| row[..3] == headline[..3]), "{headline:?}");
 
         let (our_rate, our_cpu) = rate_and_cpu_time(measured[1]);
         let (their_rate, their_cpu) = rate_and_cpu_time(measured[2]);
@@ -134,10 +188,10 @@ fn the_figures_in_the_readme_are_those_of_the_performance_page() {
     }
 }
 
-/// The cells of the first table whose heading begins so.
+/// The cells of the tables whose heading begins so.
 fn table_rows<'a>(text: &'a str, heading: &str) -> Vec<Vec<&'a str>> {
-    let body = text.lines().skip_while(|line| !line.starts_with(heading)).skip(2);
-    let rows = body.take_while(|line| line.starts_with('|'));
+    let tables = text.split("\n\n").filter(|table| table.starts_with(heading));
+    let rows = tables.flat_map(|table| table.lines().skip(2));
     rows.map(|row| row.trim_matches('|').split('|').map(str::trim).collect()).collect()
 }
 

@@ -1,4 +1,4 @@
-//! What a large cluster takes of each bound, by the constants of the code. `docs/operate/sizing.md` has the result.
+//! What a large cluster takes of each bound, by the constants of the code. `docs/internals/scale.md` has the result.
 
 use attach_service::threading::{DEFAULT_THREADS_MAX, UBLK_ARENA_BYTES};
 use net_rdma::sizing as rdma;
@@ -148,5 +148,5 @@ fn the_reference_cluster_fits_every_bound_as_the_manual_says() {
         assert!(percent <= USE_MAX_PERCENT, "{what}: {needed} of {bound}");
         table += &format!("| {what} | {} | {} | {percent} % |\n", with_commas(needed), with_commas(bound));
     }
-    assert!(read("docs/operate/sizing.md").contains(&table), "docs/operate/sizing.md must have:\n{table}");
+    assert!(read("docs/internals/scale.md").contains(&table), "docs/internals/scale.md must have:\n{table}");
 }

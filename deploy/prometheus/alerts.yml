@@ -1,4 +1,4 @@
-# For prometheus.yml, under `rule_files`.
+# For prometheus.yml, under `rule_files`. Each `runbook` is an entry of the manual, which the package has in /usr/share/doc/drystone.
 groups:
   - name: drystone
     rules:
@@ -16,6 +16,7 @@ groups:
         annotations:
           summary: "Some Drystone data cannot be read or written: {{ $labels.kind }} ({{ $labels.subject }})"
           description: "`drystone status` has the cause and the remedy."
+          runbook: "docs/operate/troubleshooting.md#{{ $labels.kind }}"
       - alert: DrystoneHealthWarning
         expr: |
           max by (kind, subject) (drystone_problem{
@@ -40,6 +41,7 @@ groups:
         annotations:
           summary: "Drystone needs attention: {{ $labels.kind }} ({{ $labels.subject }})"
           description: "`drystone status` has the cause and the remedy."
+          runbook: "docs/operate/troubleshooting.md#{{ $labels.kind }}"
       # Many sound clusters are open or overcommitted for good, so these two notes raise no alert.
       - alert: DrystoneHealthNote
         expr: |
@@ -53,6 +55,7 @@ groups:
         annotations:
           summary: "Drystone has a note: {{ $labels.kind }} ({{ $labels.subject }})"
           description: "`drystone status` has the cause and the remedy."
+          runbook: "docs/operate/troubleshooting.md#{{ $labels.kind }}"
       - alert: DrystoneMaintenanceUnfinished
         expr: max by (kind, subject) (drystone_problem{kind=~"node_drained|disk_drained|pgs_moving|pool_splitting|voter_leaving"})
         for: 24h
@@ -60,6 +63,7 @@ groups:
         annotations:
           summary: "Drystone maintenance has lasted for a day: {{ $labels.kind }} ({{ $labels.subject }})"
           description: "`drystone tasks` shows how far it is."
+          runbook: "docs/operate/troubleshooting.md#{{ $labels.kind }}"
       - alert: DrystoneNotScraped
         expr: absent(drystone_registered)
         for: 1m
@@ -67,6 +71,7 @@ groups:
         annotations:
           summary: "Prometheus reaches no Drystone node"
           description: "All nodes are down, or the scrape targets are wrong. Most other Drystone alerts cannot fire."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       # A target is a node if it has answered as one, whatever its job is called; the alert then keeps itself alive. A node that
       # has never answered is known by the label that the Ansible role gives it, or by the job of scrape.yml.
       - alert: DrystoneNodeDown
@@ -81,6 +86,7 @@ groups:
         annotations:
           summary: "Drystone node {{ $labels.instance }} is down"
           description: "Its copies are missing until it returns or is marked out. `drystone status` shows what is affected."
+          runbook: "docs/operate/troubleshooting.md#node_down"
       # Scrapes come at different times: what each clock differs by from Prometheus' own is compared with the nodes' median.
       - alert: DrystoneClockWrong
         expr: |
@@ -93,6 +99,7 @@ groups:
         annotations:
           summary: "The wall clock of {{ $labels.instance }} differs from the other Drystone nodes' by {{ $value | humanizeDuration }}"
           description: "Data is safe: nothing depends on it. Logs and the dates of scrubs are misleading. Does the host reach its time servers?"
+          runbook: "docs/operate/troubleshooting.md#clock_wrong"
       - alert: DrystoneNoLeader
         expr: sum(drystone_raft_leader) == 0 or sum(drystone_problems{kind="no_quorum"}) == count(drystone_registered)
         for: 15s
@@ -100,6 +107,7 @@ groups:
         annotations:
           summary: "The Drystone metadata group has no leader"
           description: "No failover can happen and I/O stops when the leases end. More than half of the voters must run."
+          runbook: "docs/operate/troubleshooting.md#no_quorum"
       - alert: DrystoneVoterDown
         expr: max by (voter) (drystone_voter_up) == 0
         for: 2m
@@ -107,6 +115,7 @@ groups:
         annotations:
           summary: "Drystone metadata voter {{ $labels.voter }} is down"
           description: "Without a majority of the voters nothing serves. `drystone status` says whether another node can take its vote."
+          runbook: "docs/operate/troubleshooting.md#voter_down"
       - alert: DrystoneCannotVote
         expr: drystone_cannot_vote == 1
         for: 1m
@@ -114,6 +123,7 @@ groups:
         annotations:
           summary: "Drystone node {{ $labels.instance }} cannot write its metadata region"
           description: "Its vote is missing, and without a majority of the voters nothing serves. Free space in the file system of its data_dir."
+          runbook: "docs/operate/troubleshooting.md#cannot_vote"
       - alert: DrystoneMetadataNearlyFull
         expr: max(drystone_meta_used_ratio) > 0.75
         for: 5m
@@ -121,6 +131,7 @@ groups:
         annotations:
           summary: "The Drystone metadata store is {{ $value | humanizePercentage }} full"
           description: "From 87.5% on no image, pool or disk can be added. Remove images or pools that nobody needs."
+          runbook: "docs/operate/troubleshooting.md#metadata_full"
       - alert: DrystonePgsNotServing
         expr: sum(drystone_pgs{state=~"incomplete|down|peering"}) > 0 or max(drystone_problems{kind="pgs_not_serving"}) > 0
         for: 15s
@@ -128,6 +139,7 @@ groups:
         annotations:
           summary: "{{ $value }} Drystone placement groups do not serve"
           description: "I/O to a part of the images hangs. `drystone status` names the pools."
+          runbook: "docs/operate/troubleshooting.md#pgs_not_serving"
       - alert: DrystoneUnfound
         expr: sum(drystone_pgs_flagged{flag="unfound"}) > 0 or max(drystone_problems{kind="pgs_unfound"}) > 0
         for: 15s
@@ -135,6 +147,7 @@ groups:
         annotations:
           summary: "{{ $value }} Drystone placement groups have blocks of which no copy is good"
           description: "Reading them fails. `drystone status` names the images and snapshots, and says what to do."
+          runbook: "docs/operate/troubleshooting.md#pgs_unfound"
       # Every node shows the same problems of images, so the alerts about them go on through the restart of any of them.
       - alert: DrystoneImageDamaged
         expr: max by (image, kind) (drystone_image_problem{health="error"})
@@ -142,6 +155,7 @@ groups:
         annotations:
           summary: "Drystone image {{ $labels.image }} is damaged: {{ $labels.kind }}"
           description: "A part of it, or of its snapshots or clones, cannot be read or lacks writes. `drystone status` says where, and what to do."
+          runbook: "docs/operate/troubleshooting.md#{{ $labels.kind }}"
       - alert: DrystoneScheduleOverdue
         expr: max by (image) (drystone_image_problem{kind="schedule_overdue"})
         for: 5m
@@ -149,6 +163,7 @@ groups:
         annotations:
           summary: "The snapshot schedule of Drystone image {{ $labels.image }} is overdue"
           description: "It has missed two snapshots. `drystone status` says what is in the way."
+          runbook: "docs/operate/troubleshooting.md#schedule_overdue"
       - alert: DrystoneBackupFailing
         expr: max by (image) (drystone_image_problem{kind="backup_failing"})
         for: 5m
@@ -156,6 +171,7 @@ groups:
         annotations:
           summary: "The backups of Drystone image {{ $labels.image }} keep failing"
           description: "Two or more runs in a row have failed. `drystone status` names the target and the last error."
+          runbook: "docs/operate/troubleshooting.md#backup_failing"
       - alert: DrystoneWorkStalled
         expr: max by (image, kind) (drystone_image_problem{kind=~".*_stalled"})
         for: 15m
@@ -163,6 +179,7 @@ groups:
         annotations:
           summary: "Work on Drystone image {{ $labels.image }} stands still: {{ $labels.kind }}"
           description: "`drystone status` says what it waits for."
+          runbook: "docs/operate/troubleshooting.md#{{ $labels.kind }}"
       - alert: DrystoneParentUnavailable
         expr: max by (image) (drystone_image_problem{kind="parent_unavailable"})
         for: 1m
@@ -170,6 +187,7 @@ groups:
         annotations:
           summary: "Drystone clone {{ $labels.image }} cannot read what it inherits"
           description: "A part of an ancestor in another pool does not serve. `drystone explain image` says what it waits for."
+          runbook: "docs/operate/troubleshooting.md#parent_unavailable"
       - alert: DrystoneVotersMissing
         expr: max by (subject) (drystone_cluster_problem{kind="voters_missing"})
         for: 15m
@@ -177,6 +195,7 @@ groups:
         annotations:
           summary: "The Drystone metadata has fewer voters than it is meant to have"
           description: "`drystone status` names the nodes that could vote."
+          runbook: "docs/operate/troubleshooting.md#voters_missing"
       - alert: DrystoneScrubOverdue
         expr: max by (subject) (drystone_cluster_problem{kind="scrub_overdue"})
         for: 1h
@@ -184,6 +203,7 @@ groups:
         annotations:
           summary: "Deep scrubs of Drystone pool {{ $labels.subject }} are overdue"
           description: "Decayed blocks stay unnoticed. `drystone status` says what to do."
+          runbook: "docs/operate/troubleshooting.md#scrub_overdue"
       - alert: DrystoneSsdShareFull
         expr: max by (subject) (drystone_cluster_problem{kind="ssd_share_full"})
         for: 15m
@@ -191,6 +211,7 @@ groups:
         annotations:
           summary: "The index of Drystone disk {{ $labels.subject }} has outgrown its share of the SSD"
           description: "Its writes run at the hard disk's speed. `drystone status` says what to do."
+          runbook: "docs/operate/troubleshooting.md#ssd_share_full"
       - alert: DrystoneSingleVoter
         expr: max by (subject) (drystone_cluster_problem{kind="single_voter"})
         for: 1h
@@ -198,6 +219,7 @@ groups:
         annotations:
           summary: "One of several Drystone nodes keeps the metadata"
           description: "Nothing serves without it. Add voters, or silence this if it is intended."
+          runbook: "docs/operate/troubleshooting.md#single_voter"
       - alert: DrystoneNoRedundancy
         expr: max by (subject) (drystone_cluster_problem{kind="no_redundancy"})
         for: 1h
@@ -205,6 +227,7 @@ groups:
         annotations:
           summary: "Drystone pool {{ $labels.subject }} loses data with one disk or host"
           description: "`drystone explain pool` says what to do. Silence this if it is intended."
+          runbook: "docs/operate/troubleshooting.md#no_redundancy"
       - alert: DrystoneScrubDisabled
         expr: max by (subject) (drystone_cluster_problem{kind="scrub_disabled"})
         for: 1h
@@ -212,6 +235,7 @@ groups:
         annotations:
           summary: "Drystone pool {{ $labels.subject }} has no deep scrubs"
           description: "Decayed blocks stay unnoticed. Silence this if it is intended."
+          runbook: "docs/operate/troubleshooting.md#scrub_disabled"
       - alert: DrystoneFileSystemUnserved
         expr: max by (image) (drystone_image_problem{kind="fs_unserved"})
         for: 1m
@@ -219,6 +243,7 @@ groups:
         annotations:
           summary: "Drystone file system {{ $labels.image }} has no leader"
           description: "Its clients wait. `drystone status` says why no service leads it."
+          runbook: "docs/operate/troubleshooting.md#fs_unserved"
       - alert: DrystoneFileSystemStopped
         expr: max by (image) (drystone_image_problem{kind="fs_stopped"})
         for: 15m
@@ -226,6 +251,7 @@ groups:
         annotations:
           summary: "Drystone file system {{ $labels.image }} is exported and stopped"
           description: "Its clients wait until it is started. `drystone status` has the command."
+          runbook: "docs/operate/troubleshooting.md#fs_stopped"
       - alert: DrystoneServiceAddressUnheld
         expr: max(drystone_image_problem{kind="fs_address_unheld"})
         for: 1m
@@ -233,6 +259,7 @@ groups:
         annotations:
           summary: "No host has Drystone's service address"
           description: "NFS clients wait. `drystone fs address` says what each service has met."
+          runbook: "docs/operate/troubleshooting.md#fs_address_unheld"
       - alert: DrystoneFileSystemNearQuota
         expr: max by (image) (drystone_image_problem{kind="fs_near_quota"})
         for: 15m
@@ -240,6 +267,7 @@ groups:
         annotations:
           summary: "Drystone file system {{ $labels.image }} is near its quota"
           description: "It has 90 % of the bytes or files that it may have. Remove files, or raise the quota."
+          runbook: "docs/operate/troubleshooting.md#fs_near_quota"
       - alert: DrystoneStoreUnserved
         expr: max by (image) (drystone_image_problem{kind="s3_unserved"})
         for: 1m
@@ -247,6 +275,7 @@ groups:
         annotations:
           summary: "Drystone store {{ $labels.image }} has no leader"
           description: "Its clients get errors. `drystone status` says why no service leads it."
+          runbook: "docs/operate/troubleshooting.md#s3_unserved"
       - alert: DrystoneStoreUnanswered
         expr: max by (image) (drystone_image_problem{kind="s3_unanswered"})
         for: 1m
@@ -254,6 +283,7 @@ groups:
         annotations:
           summary: "Drystone store {{ $labels.image }} is not answered by all services"
           description: "`drystone status` says which do not listen at its port, and why."
+          runbook: "docs/operate/troubleshooting.md#s3_unanswered"
       - alert: DrystoneStoreStopped
         expr: max by (image) (drystone_image_problem{kind="s3_stopped"})
         for: 15m
@@ -261,6 +291,7 @@ groups:
         annotations:
           summary: "Drystone store {{ $labels.image }} is stopped"
           description: "Its clients get errors until it is started. `drystone status` has the command."
+          runbook: "docs/operate/troubleshooting.md#s3_stopped"
       - alert: DrystoneStoreNearQuota
         expr: max by (image) (drystone_image_problem{kind="s3_near_quota"})
         for: 15m
@@ -268,6 +299,7 @@ groups:
         annotations:
           summary: "Drystone store {{ $labels.image }} is near its quota"
           description: "It has 90 % of the bytes or objects that it may have. Remove objects, or raise the quota."
+          runbook: "docs/operate/troubleshooting.md#s3_near_quota"
       - alert: DrystoneS3Errors
         expr: |
           sum by (store) (rate(drystone_s3_requests_total{status=~"5..", status!="501"}[5m]))
@@ -277,6 +309,7 @@ groups:
         annotations:
           summary: "Requests to Drystone store {{ $labels.store }} fail"
           description: "See `drystone status`, and the services' logs."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneS3CertificateExpires
         expr: drystone_s3_certificate_expiry_seconds - time() < 14 * 86400
         for: 1h
@@ -284,6 +317,7 @@ groups:
         annotations:
           summary: "The certificate for S3 on {{ $labels.instance }} ends within 14 days"
           description: "Renew it. If you have, the service's log says why it cannot use the files."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneInconsistent
         expr: sum(drystone_pgs_flagged{flag="inconsistent"}) > 0 or max(drystone_problems{kind="pgs_inconsistent"}) > 0
         for: 1h
@@ -291,6 +325,7 @@ groups:
         annotations:
           summary: "{{ $value }} Drystone placement groups have had bad copies or shards for an hour"
           description: "Recovery repairs them by itself: is it paused, or a slice full?"
+          runbook: "docs/operate/troubleshooting.md#pgs_inconsistent"
       - alert: DrystoneDegraded
         expr: sum(drystone_missing_objects) > 0 or 0 * (max(drystone_problems{kind="pgs_degraded"}) > 0)
         for: 30m
@@ -298,6 +333,7 @@ groups:
         annotations:
           summary: "{{ $value }} Drystone object copies or shards have been missing for half an hour"
           description: "Recovery does not finish: is a node down, or a slice full?"
+          runbook: "docs/operate/troubleshooting.md#pgs_degraded"
       - alert: DrystoneSliceNearlyFull
         expr: drystone_slice_used_bytes / drystone_slice_size_bytes >= on(instance) group_left() drystone_threshold_ratio{threshold="nearfull"}
         for: 5m
@@ -305,6 +341,7 @@ groups:
         annotations:
           summary: "Drystone slice {{ $labels.slice }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
           description: "Add disks or remove images before writes to new places fail."
+          runbook: "docs/operate/troubleshooting.md#slices_nearly_full"
       - alert: DrystoneSliceFull
         expr: max(drystone_full_slices) > 0 or max(drystone_problems{kind="slices_full"}) > 0
         for: 30s
@@ -312,6 +349,7 @@ groups:
         annotations:
           summary: "{{ $value }} Drystone slices are full"
           description: "Writes to new places fail. `drystone status` names the slices; remove images or add disks."
+          runbook: "docs/operate/troubleshooting.md#slices_full"
       - alert: DrystoneRecoveryTooFull
         expr: sum(drystone_pgs{state=~".*toofull"}) > 0 or max(drystone_problems{kind="recovery_too_full"}) > 0
         for: 5m
@@ -319,6 +357,7 @@ groups:
         annotations:
           summary: "Recovery of {{ $value }} Drystone placement groups waits for space"
           description: "A slice has reached the threshold backfillfull. It goes on by itself when there is space."
+          runbook: "docs/operate/troubleshooting.md#recovery_too_full"
       - alert: DrystoneFlagSet
         expr: max by (flag) (drystone_flag) > 0
         for: 24h
@@ -326,6 +365,7 @@ groups:
         annotations:
           summary: "The Drystone flag {{ $labels.flag }} has been set for a day"
           description: "Forgotten after maintenance? `drystone unset {{ $labels.flag }}` clears it."
+          runbook: "docs/operate/troubleshooting.md#flag_set"
       - alert: DrystoneSliceClosed
         expr: drystone_slice_open == 0
         for: 1m
@@ -333,12 +373,14 @@ groups:
         annotations:
           summary: "Drystone slice {{ $labels.slice }} on {{ $labels.instance }} does not serve"
           description: "`drystone status` says why. With the node stopped, `drystone disk check` examines the disk."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneDiskFailed
         expr: drystone_slice_failed == 1
         labels: {severity: critical}
         annotations:
           summary: "Disk {{ $labels.path }} on {{ $labels.instance }} has failed: {{ $labels.reason }}"
           description: "Its data is being re-replicated on other disks. `drystone disk replace` on that host puts another disk in its place."
+          runbook: "docs/operate/troubleshooting.md#disk_failed"
       # Nodes before 0.6.0 name no classes.
       - record: slice:drystone:operation_seconds
         expr: |
@@ -355,12 +397,14 @@ groups:
         annotations:
           summary: "The disk of slice {{ $labels.slice }} on {{ $labels.instance }} needs {{ $value | humanizeDuration }} per operation"
           description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. If it keeps stalling, it is emptied automatically."
+          runbook: "docs/operate/troubleshooting.md#disk_slow"
       - alert: DrystoneDiskErrors
         expr: increase(drystone_slice_failures_total[10m]) > 0 or increase(drystone_slice_corrupt_reads_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Drystone slice {{ $labels.slice }} on {{ $labels.instance }} met device errors or bad checksums"
           description: "Answers came from other copies or shards. Consider replacing the disk."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneDriveWearingOut
         # A drive without a threshold does not count its spare capacity. A critical warning is a problem, and has that alert.
         expr: |
@@ -372,18 +416,21 @@ groups:
         annotations:
           summary: "{{ $labels.device }} on {{ $labels.instance }} is wearing out"
           description: "`drystone disk ls` shows its wear and spare capacity. Plan its replacement."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneScrubErrors
         expr: increase(drystone_scrub_errors_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Scrubs led by {{ $labels.instance }} found {{ $value | humanize }} bad or different copies or shards"
           description: "They are repaired from good ones; the log names objects and members. `drystone pg ls` shows the placement groups."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneUnknownEpochs
         expr: increase(drystone_unknown_epochs_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} was sent frames with an epoch that no record knows"
           description: "They were refused. The log names who claimed to be primary: a process with a state that the cluster does not have, or somebody who forges frames."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneCallersRefused
         expr: sum by (why) (increase(drystone_denied_total[5m])) > 0
         for: 10m
@@ -391,12 +438,14 @@ groups:
         annotations:
           summary: "Drystone keeps refusing callers: {{ $labels.why }}"
           description: "A client lacks its key or a right, or somebody is trying to get in. The nodes' logs name the addresses."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneBug
         expr: increase(drystone_broken_invariants_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has met a state that cannot be"
           description: "It has left one step out and goes on. Please report the log's line. Restart the node if operations hang."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneUnplacedPool
         expr: max(drystone_director_unplaced_pools) > 0 or max(drystone_problems{kind="pool_unplaceable"}) > 0
         for: 5m
@@ -404,6 +453,7 @@ groups:
         annotations:
           summary: "A Drystone pool cannot be placed on the present nodes"
           description: "Too few hosts (or disks) with free space for its number of copies or shards."
+          runbook: "docs/operate/troubleshooting.md#pool_unplaceable"
       - alert: DrystoneDomainDown
         expr: min by (level) (drystone_domains_down) > 0
         for: 1m
@@ -411,6 +461,7 @@ groups:
         annotations:
           summary: "A whole {{ $labels.level }} of Drystone nodes is down"
           description: "Its data is not re-replicated meanwhile. `drystone status` names it."
+          runbook: "docs/operate/troubleshooting.md#domain_down"
       - alert: DrystoneTooFewPgs
         expr: max by (pool) (drystone_pool_lacking_pgs) > 0
         for: 1h
@@ -418,6 +469,7 @@ groups:
         annotations:
           summary: "Drystone pool {{ $labels.pool }} has too few placement groups for its disks"
           description: "That limits its capacity or balance. `drystone status` has the command that splits them."
+          runbook: "docs/operate/troubleshooting.md#too_few_pgs"
       - alert: DrystoneLoopStalls
         expr: rate(drystone_loop_stalls_total[5m]) > 1
         for: 5m
@@ -425,3 +477,4 @@ groups:
         annotations:
           summary: "A Drystone loop on {{ $labels.instance }} (core {{ $labels.core }}) often takes longer than 5 ms"
           description: "The host is short of CPU, or something else runs on the node's cores."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"

@@ -22,10 +22,12 @@ tests:
             exp_annotations:
               summary: "Drystone node a is down"
               description: "Its copies are missing until it returns or is marked out. `drystone status` shows what is affected."
+              runbook: "docs/operate/troubleshooting.md#node_down"
           - exp_labels: {severity: warning, job: storage, instance: b, service: drystone}
             exp_annotations:
               summary: "Drystone node b is down"
               description: "Its copies are missing until it returns or is marked out. `drystone status` shows what is affected."
+              runbook: "docs/operate/troubleshooting.md#node_down"
       - alertname: DrystoneNotScraped
         eval_time: 10m
         exp_alerts:
@@ -33,6 +35,7 @@ tests:
             exp_annotations:
               summary: "Prometheus reaches no Drystone node"
               description: "All nodes are down, or the scrape targets are wrong. Most other Drystone alerts cannot fire."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alertname: DrystoneNodeDown
         eval_time: 2h10m
         exp_alerts: []
@@ -54,6 +57,7 @@ tests:
             exp_annotations:
               summary: "Drystone metadata voter 3 is down"
               description: "Without a majority of the voters nothing serves. `drystone status` says whether another node can take its vote."
+              runbook: "docs/operate/troubleshooting.md#voter_down"
       - alertname: DrystoneVoterDown
         eval_time: 13m
         exp_alerts: []
@@ -70,6 +74,7 @@ tests:
             exp_annotations:
               summary: "Drystone node a cannot write its metadata region"
               description: "Its vote is missing, and without a majority of the voters nothing serves. Free space in the file system of its data_dir."
+              runbook: "docs/operate/troubleshooting.md#cannot_vote"
       - alertname: DrystoneCannotVote
         eval_time: 8m
         exp_alerts: []
@@ -91,6 +96,7 @@ tests:
             exp_annotations:
               summary: "A Drystone loop on a (core 0) often takes longer than 5 ms"
               description: "The host is short of CPU, or something else runs on the node's cores."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
   # A failed disk is told until it has been replaced: then its node says nothing of it any more.
   - interval: 15s
     input_series:
@@ -108,6 +114,7 @@ tests:
             exp_annotations:
               summary: "Disk /dev/x on a has failed: gone"
               description: "Its data is being re-replicated on other disks. `drystone disk replace` on that host puts another disk in its place."
+              runbook: "docs/operate/troubleshooting.md#disk_failed"
       - alertname: DrystoneSliceClosed
         eval_time: 2m
         exp_alerts:
@@ -115,6 +122,7 @@ tests:
             exp_annotations:
               summary: "Drystone slice 7 on a does not serve"
               description: "`drystone status` says why. With the node stopped, `drystone disk check` examines the disk."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alertname: DrystoneDiskFailed
         eval_time: 5m
         exp_alerts: []
@@ -141,6 +149,7 @@ tests:
             exp_annotations:
               summary: "The wall clock of c differs from the other Drystone nodes' by 2h 59m 51s"
               description: "Data is safe: nothing depends on it. Logs and the dates of scrubs are misleading. Does the host reach its time servers?"
+              runbook: "docs/operate/troubleshooting.md#clock_wrong"
       - alertname: DrystoneClockWrong
         eval_time: 15m
         exp_alerts: []
@@ -162,6 +171,7 @@ tests:
             exp_annotations:
               summary: "The Drystone metadata store is 80% full"
               description: "From 87.5% on no image, pool or disk can be added. Remove images or pools that nobody needs."
+              runbook: "docs/operate/troubleshooting.md#metadata_full"
       - alertname: DrystoneMetadataNearlyFull
         eval_time: 17m
         exp_alerts: []
@@ -188,6 +198,7 @@ tests:
             exp_annotations:
               summary: "Drystone image vm1 is damaged: lost_blocks"
               description: "A part of it, or of its snapshots or clones, cannot be read or lacks writes. `drystone status` says where, and what to do."
+              runbook: "docs/operate/troubleshooting.md#lost_blocks"
       - alertname: DrystoneScheduleOverdue
         eval_time: 6m
         exp_alerts:
@@ -195,6 +206,7 @@ tests:
             exp_annotations:
               summary: "The snapshot schedule of Drystone image vm2 is overdue"
               description: "It has missed two snapshots. `drystone status` says what is in the way."
+              runbook: "docs/operate/troubleshooting.md#schedule_overdue"
       - alertname: DrystoneBackupFailing
         eval_time: 6m
         exp_alerts:
@@ -202,6 +214,7 @@ tests:
             exp_annotations:
               summary: "The backups of Drystone image vm2 keep failing"
               description: "Two or more runs in a row have failed. `drystone status` names the target and the last error."
+              runbook: "docs/operate/troubleshooting.md#backup_failing"
       - {alertname: DrystoneBackupFailing, eval_time: 32m, exp_alerts: []}
       - {alertname: DrystoneWorkStalled, eval_time: 9m, exp_alerts: []}
       - alertname: DrystoneWorkStalled
@@ -211,6 +224,7 @@ tests:
             exp_annotations:
               summary: "Work on Drystone image vm3 stands still: flatten_stalled"
               description: "`drystone status` says what it waits for."
+              runbook: "docs/operate/troubleshooting.md#flatten_stalled"
       - {alertname: DrystoneImageDamaged, eval_time: 32m, exp_alerts: []}
       - {alertname: DrystoneScheduleOverdue, eval_time: 32m, exp_alerts: []}
       - {alertname: DrystoneWorkStalled, eval_time: 32m, exp_alerts: []}
@@ -232,6 +246,7 @@ tests:
             exp_annotations:
               summary: "Drystone keeps refusing callers: unknown_key"
               description: "A client lacks its key or a right, or somebody is trying to get in. The nodes' logs name the addresses."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
       - {alertname: DrystoneCallersRefused, eval_time: 27m, exp_alerts: []}
   # Problems of pools, disks and the metadata, and a clone that waits for its parent.
   - interval: 1m
@@ -258,6 +273,7 @@ tests:
             exp_annotations:
               summary: "Drystone clone vm1 cannot read what it inherits"
               description: "A part of an ancestor in another pool does not serve. `drystone explain image` says what it waits for."
+              runbook: "docs/operate/troubleshooting.md#parent_unavailable"
       - {alertname: DrystoneParentUnavailable, eval_time: 72m, exp_alerts: []}
       - alertname: DrystoneVotersMissing
         eval_time: 65m
@@ -266,6 +282,7 @@ tests:
             exp_annotations:
               summary: "The Drystone metadata has fewer voters than it is meant to have"
               description: "`drystone status` names the nodes that could vote."
+              runbook: "docs/operate/troubleshooting.md#voters_missing"
       - {alertname: DrystoneVotersMissing, eval_time: 72m, exp_alerts: []}
       - alertname: DrystoneScrubOverdue
         eval_time: 65m
@@ -274,6 +291,7 @@ tests:
             exp_annotations:
               summary: "Deep scrubs of Drystone pool p are overdue"
               description: "Decayed blocks stay unnoticed. `drystone status` says what to do."
+              runbook: "docs/operate/troubleshooting.md#scrub_overdue"
       - {alertname: DrystoneScrubOverdue, eval_time: 72m, exp_alerts: []}
       - alertname: DrystoneSsdShareFull
         eval_time: 65m
@@ -282,6 +300,7 @@ tests:
             exp_annotations:
               summary: "The index of Drystone disk h1:/dev/sdb has outgrown its share of the SSD"
               description: "Its writes run at the hard disk's speed. `drystone status` says what to do."
+              runbook: "docs/operate/troubleshooting.md#ssd_share_full"
       - {alertname: DrystoneSsdShareFull, eval_time: 72m, exp_alerts: []}
       - alertname: DrystoneSingleVoter
         eval_time: 65m
@@ -290,6 +309,7 @@ tests:
             exp_annotations:
               summary: "One of several Drystone nodes keeps the metadata"
               description: "Nothing serves without it. Add voters, or silence this if it is intended."
+              runbook: "docs/operate/troubleshooting.md#single_voter"
       - {alertname: DrystoneSingleVoter, eval_time: 72m, exp_alerts: []}
       - alertname: DrystoneNoRedundancy
         eval_time: 65m
@@ -298,6 +318,7 @@ tests:
             exp_annotations:
               summary: "Drystone pool p loses data with one disk or host"
               description: "`drystone explain pool` says what to do. Silence this if it is intended."
+              runbook: "docs/operate/troubleshooting.md#no_redundancy"
       - {alertname: DrystoneNoRedundancy, eval_time: 72m, exp_alerts: []}
       - alertname: DrystoneScrubDisabled
         eval_time: 65m
@@ -306,6 +327,7 @@ tests:
             exp_annotations:
               summary: "Drystone pool p has no deep scrubs"
               description: "Decayed blocks stay unnoticed. Silence this if it is intended."
+              runbook: "docs/operate/troubleshooting.md#scrub_disabled"
       - {alertname: DrystoneScrubDisabled, eval_time: 72m, exp_alerts: []}
   # Problems of file systems, which two nodes show; one of those goes away. The service address is one alert for all.
   - interval: 1m
@@ -335,6 +357,7 @@ tests:
             exp_annotations:
               summary: "Drystone file system fs/f0 has no leader"
               description: "Its clients wait. `drystone status` says why no service leads it."
+              runbook: "docs/operate/troubleshooting.md#fs_unserved"
       - {alertname: DrystoneFileSystemUnserved, eval_time: 22m, exp_alerts: []}
       - {alertname: DrystoneFileSystemStopped, eval_time: 14m, exp_alerts: []}
       - alertname: DrystoneFileSystemStopped
@@ -344,6 +367,7 @@ tests:
             exp_annotations:
               summary: "Drystone file system fs/f1 is exported and stopped"
               description: "Its clients wait until it is started. `drystone status` has the command."
+              runbook: "docs/operate/troubleshooting.md#fs_stopped"
       - {alertname: DrystoneFileSystemStopped, eval_time: 22m, exp_alerts: []}
       - {alertname: DrystoneServiceAddressUnheld, eval_time: 30s, exp_alerts: []}
       - alertname: DrystoneServiceAddressUnheld
@@ -353,6 +377,7 @@ tests:
             exp_annotations:
               summary: "No host has Drystone's service address"
               description: "NFS clients wait. `drystone fs address` says what each service has met."
+              runbook: "docs/operate/troubleshooting.md#fs_address_unheld"
       - {alertname: DrystoneServiceAddressUnheld, eval_time: 22m, exp_alerts: []}
       - {alertname: DrystoneFileSystemNearQuota, eval_time: 14m, exp_alerts: []}
       - alertname: DrystoneFileSystemNearQuota
@@ -362,6 +387,7 @@ tests:
             exp_annotations:
               summary: "Drystone file system fs/f3 is near its quota"
               description: "It has 90 % of the bytes or files that it may have. Remove files, or raise the quota."
+              runbook: "docs/operate/troubleshooting.md#fs_near_quota"
       - {alertname: DrystoneFileSystemNearQuota, eval_time: 22m, exp_alerts: []}
   # Stores. What is not implemented is no failure.
   - interval: 1m
@@ -391,6 +417,7 @@ tests:
             exp_annotations:
               summary: "Drystone store s3/main has no leader"
               description: "Its clients get errors. `drystone status` says why no service leads it."
+              runbook: "docs/operate/troubleshooting.md#s3_unserved"
       - {alertname: DrystoneStoreUnserved, eval_time: 22m, exp_alerts: []}
       - {alertname: DrystoneStoreUnanswered, eval_time: 30s, exp_alerts: []}
       - alertname: DrystoneStoreUnanswered
@@ -400,6 +427,7 @@ tests:
             exp_annotations:
               summary: "Drystone store s3/main is not answered by all services"
               description: "`drystone status` says which do not listen at its port, and why."
+              runbook: "docs/operate/troubleshooting.md#s3_unanswered"
       - {alertname: DrystoneStoreUnanswered, eval_time: 22m, exp_alerts: []}
       - {alertname: DrystoneStoreStopped, eval_time: 14m, exp_alerts: []}
       - alertname: DrystoneStoreStopped
@@ -409,6 +437,7 @@ tests:
             exp_annotations:
               summary: "Drystone store s3/main is stopped"
               description: "Its clients get errors until it is started. `drystone status` has the command."
+              runbook: "docs/operate/troubleshooting.md#s3_stopped"
       - {alertname: DrystoneStoreStopped, eval_time: 22m, exp_alerts: []}
       - {alertname: DrystoneStoreNearQuota, eval_time: 14m, exp_alerts: []}
       - alertname: DrystoneStoreNearQuota
@@ -418,6 +447,7 @@ tests:
             exp_annotations:
               summary: "Drystone store s3/main is near its quota"
               description: "It has 90 % of the bytes or objects that it may have. Remove objects, or raise the quota."
+              runbook: "docs/operate/troubleshooting.md#s3_near_quota"
       - {alertname: DrystoneStoreNearQuota, eval_time: 22m, exp_alerts: []}
       - {alertname: DrystoneS3Errors, eval_time: 9m, exp_alerts: []}
       - alertname: DrystoneS3Errors
@@ -427,6 +457,7 @@ tests:
             exp_annotations:
               summary: "Requests to Drystone store main fail"
               description: "See `drystone status`, and the services' logs."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
       - {alertname: DrystoneS3Errors, eval_time: 30m, exp_alerts: []}
       - {alertname: DrystoneS3CertificateExpires, eval_time: 50m, exp_alerts: []}
       - alertname: DrystoneS3CertificateExpires
@@ -436,6 +467,7 @@ tests:
             exp_annotations:
               summary: "The certificate for S3 on a ends within 14 days"
               description: "Renew it. If you have, the service's log says why it cannot use the files."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
       - {alertname: DrystoneS3CertificateExpires, eval_time: 75m, exp_alerts: []}
   # Hard disks among more fast ones are not slow. A fast one that is as slow as they are is.
   - interval: 1m
@@ -463,6 +495,7 @@ tests:
             exp_annotations:
               summary: "The disk of slice 4 on a needs 50ms per operation"
               description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. If it keeps stalling, it is emptied automatically."
+              runbook: "docs/operate/troubleshooting.md#disk_slow"
   # A rack is down only when all nodes that answer say so: one that is cut off sees the others as down.
   - interval: 1m
     input_series:
@@ -479,6 +512,7 @@ tests:
             exp_annotations:
               summary: "A whole rack of Drystone nodes is down"
               description: "Its data is not re-replicated meanwhile. `drystone status` names it."
+              runbook: "docs/operate/troubleshooting.md#domain_down"
       - {alertname: DrystoneDomainDown, eval_time: 16m, exp_alerts: []}
   # One node that has judged the pool is enough. A split ends it.
   - interval: 5m
@@ -495,6 +529,7 @@ tests:
             exp_annotations:
               summary: "Drystone pool few has too few placement groups for its disks"
               description: "That limits its capacity or balance. `drystone status` has the command that splits them."
+              runbook: "docs/operate/troubleshooting.md#too_few_pgs"
       - {alertname: DrystoneTooFewPgs, eval_time: 90m, exp_alerts: []}
 
   - name: a problem that a node's own alert covers is not repeated
@@ -514,6 +549,7 @@ tests:
             exp_annotations:
               summary: "Drystone needs attention: node_fault (b)"
               description: "`drystone status` has the cause and the remedy."
+              runbook: "docs/operate/troubleshooting.md#node_fault"
 
   - name: a drive is named before it warns by itself
     interval: 1m
@@ -533,7 +569,9 @@ tests:
             exp_annotations:
               summary: "worn on a is wearing out"
               description: "`drystone disk ls` shows its wear and spare capacity. Plan its replacement."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
           - exp_labels: {severity: info, instance: a, device: depleted}
             exp_annotations:
               summary: "depleted on a is wearing out"
               description: "`drystone disk ls` shows its wear and spare capacity. Plan its replacement."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"

@@ -19,6 +19,7 @@ import { forget, live, redraw, start, status, watch } from "./live.js";
 import { overview } from "./overview.js";
 import { badge, card, command, empty, heading, IMAGE_VIEWS, icon, loaded, notice, prose, sentences } from "./parts.js";
 import { poolList } from "./pools.js";
+import { problemView } from "./problems.js";
 import { isTenant, kindOf, shortName } from "./rights.js";
 import { href, param, route } from "./route.js";
 import { storeList, storeView } from "./stores.js";
@@ -34,6 +35,7 @@ const READERS = ["admin", "user", "client"];
 /** @type {Map<string, View>} */
 const VIEWS = new Map([
   ["overview", { title: "Overview", show: () => (isTenant() ? tenantOverview() : overview()), group: "Cluster" }],
+  ["problem", { title: "Troubleshooting", show: problemView, below: "overview", roles: WATCHERS }],
   ["hardware", { title: "Hardware", show: hardware, group: "Cluster", roles: WATCHERS }],
   ["host", { title: "Host", show: host, below: "hardware", roles: WATCHERS }],
   ["tasks", { title: "Tasks", show: tasks, group: "Cluster", roles: WATCHERS }],

@@ -23,6 +23,9 @@ def seconds_until_a_kill_is_seen(page, cluster):
         expect(health).to_contain_text("2 of 3 hosts up")
         expect(health).to_contain_text("start node 3")
         expect(health.locator("li.detail", has_text="a metadata voter is missing")).to_be_visible()
+        health.locator("li", has_text="start node 3").get_by_role("link", name="Troubleshooting").click()
+        expect(region(page, "What to do")).to_contain_text("Start the node, or replace its host.")
+        expect(region(page, "What to do")).to_contain_text("/usr/share/doc/drystone/docs/operate/replace-host.md")
         visit(page, "hardware")
         expect(page.get_by_role("link", name="host3: down for")).to_be_visible()
     finally:

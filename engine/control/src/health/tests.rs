@@ -25,10 +25,10 @@ fn listed(world: &mut World) -> Vec<(ProblemKind, Option<usize>)> {
 
 /// The alert that the manual promises for a kind.
 fn documented_alert(kind: ProblemKind) -> String {
-    let page = std::fs::read_to_string(format!("{REPOSITORY}/docs/reference/problems.md")).unwrap();
+    let page = std::fs::read_to_string(format!("{REPOSITORY}/docs/operate/troubleshooting.md")).unwrap();
     let start = format!("| `{}` | {} | ", kind.name(), kind.severity().name());
     let row = page.lines().find_map(|line| line.strip_prefix(&start));
-    let row = row.unwrap_or_else(|| panic!("docs/reference/problems.md lacks the row {start}"));
+    let row = row.unwrap_or_else(|| panic!("docs/operate/troubleshooting.md lacks the row {start}"));
     row.split(' ').next().unwrap().replace('`', "")
 }
 
