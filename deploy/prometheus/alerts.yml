@@ -258,7 +258,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No host has Drystone's service address"
-          description: "NFS clients wait. `drystone fs address` says what each service has met."
+          description: "NFS clients wait. `drystone cluster service-address` says what each service has met."
           runbook: "docs/operate/troubleshooting.md#fs_address_unheld"
       - alert: DrystoneFileSystemNearQuota
         expr: max by (image) (drystone_image_problem{kind="fs_near_quota"})
