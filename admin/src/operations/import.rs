@@ -308,7 +308,11 @@ fn require_room_for_stream(cluster: &mut Cluster, request: &Import, data_bytes: 
         (None, Some(pool)) => cluster.pool(pool)?,
         (None, None) => return Ok(()),
     };
-    JobTarget::import_of(&request.name, &pool).require(cluster, &format!("import {}", request.name), data_bytes)
+    JobTarget::import_of(&request.name, &pool).require(
+        cluster,
+        &format!("import {}", request.name),
+        data_bytes,
+    )
 }
 
 /// Blocks of zeroes are not written, so a file whose allocated size does not fit is read once to count the others.
