@@ -285,13 +285,6 @@ impl Statement {
             && self.actions.matches(|pattern| names.iter().any(|name| wildcard_match(pattern, name)))
     }
 
-    /// Whether it is a `Deny` that spells out this action. Of an action on a bucket, its `BUCKET/*` can only mean the bucket.
-    fn denies_by_name(&self, action: &str) -> bool {
-        self.effect == Effect::Deny
-            && !self.actions.is_negated
-            && self.actions.patterns.iter().any(|pattern| pattern.eq_ignore_ascii_case(action))
-    }
-
     /// Whether its resources and conditions match. With `includes_contents`, a bucket is also known as `BUCKET/`.
     fn covers_target(&self, request: &AccessRequest<'_>, includes_contents: bool) -> bool {
         let is_on_bucket = !request.resource.contains('/');
@@ -350,9 +343,7 @@ impl Policy {
     fn evaluate_as_aws(&self, request: &AccessRequest<'_>) -> Option<Effect> {
         let action = ActionNames::of(request.action, request.version);
         self.decide(|statement| {
-            let includes_contents =
-                statement.denies_by_name(request.action) && !statement.resources.is_negated;
-            statement.covers(request.user, &action) && statement.covers_target(request, includes_contents)
+            statement.covers(request.user, &action) && statement.covers_target(request, false)
         })
     }
 
