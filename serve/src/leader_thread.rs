@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::Stop;
-use volume::{Now, ReplyTo, VolumeIdentity, WallTime};
+use volume::{Now, ReplyTo, VolumeIdentity, VolumeKind, WallTime};
 use volume_client::{AnswerOf, ClientConfig, Error, EventLoop, LedgerFile, Mailbox, Protocol};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, SessionId};
@@ -476,7 +476,17 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
         let mut shared = locked(&self.task.shared);
         if let Some(leader) = &mut self.leader {
-            let config = StoreConfig { limits: leader.tighten(shared.config.limits), ..shared.config };
+            let limits = leader.tighten(shared.config.limits);
+            if limits.is_pool_full
+                && !shared.config.limits.is_pool_full
+                && !leader.kind().limits().is_pool_full
+            {
+                tracing::warn!(
+                    "names grow so fast that they would fill their pool, so new ones are refused for a few seconds"
+                );
+            }
+
+            let config = StoreConfig { limits, ..shared.config };
             leader.set_config(L::config(config, shared.flush_request));
         }
 

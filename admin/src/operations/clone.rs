@@ -5,17 +5,17 @@ use super::{
     ApplyResult, Definition, Operation, PlanResult, Planned, RequiredRole, cost, fields, image_outcome,
     validate_in_dry_run,
 };
+use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Context, ProgressEvent};
 use crate::data::footprint::sum_bytes;
 use crate::data::stream::source::{has_writer, take_temporary};
 use crate::family::{ImageDetails, Progress};
-use crate::files::display_name;
+use crate::files::{self, display_name};
 use crate::headroom::JobTarget;
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
-use crate::{Error, users};
 use clap::Args;
 use meta::problems::{JobBlocker, wait_of};
 use meta::txn::clones::{self, NewClone};
@@ -283,6 +283,12 @@ impl Operation for Duplicate {
         // Whoever waits for all data is spared a copy that cannot finish.
         if !self.no_wait && !context.is_dry_run() {
             cost::require_room(cluster, &plan, destination)?;
+
+            let names_pool = match &self.to.names_pool {
+                Some(name) => Some(cluster.pool(name)?.id),
+                None => source.names_pool,
+            };
+            cost::require_room_for_names(cluster, &plan.what, (&source, layer), destination, names_pool)?;
         }
         Ok(Planned::Confirm(PlannedCopy { source, named, pool }, plan))
     }
@@ -450,10 +456,16 @@ fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Im
 
 /// Ends a copy that does not fit, and says what is left of it. One that somebody has begun to use stays, as a clone.
 fn abort_copy(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
+    const ACTION: &str = "remove the copy";
+
     stop_flattening(cluster, image.id)?;
-    let is_untouched = cluster.image_by_id(image.id)? == *image && cluster.snapshots(image.id)?.is_empty();
-    if is_untouched && users::check_unused(cluster, image, "remove the copy").is_ok() {
-        cluster.remove_image(image)?;
+    let is_untouched = cluster.image_by_id(image.id)? == *image
+        && cluster.snapshots(image.id)?.is_empty()
+        && cluster.options(image.id)?.fs.port.is_none();
+
+    // The services lead a new volume whether or not anybody uses it.
+    if is_untouched && files::check_removable(cluster, image, ACTION).is_ok() {
+        files::with_volume_stopped(cluster, image, ACTION, |cluster| cluster.remove_image(image))?;
         return Ok("the copy was removed again".to_owned());
     }
     Ok(format!("copying has stopped, and image {} stays as a clone because it is in use", image.name))

@@ -2,16 +2,17 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::data::footprint::FootprintScan;
+use crate::data::footprint::{FootprintScan, bytes_of};
 use crate::headroom::{Headroom, JobTarget};
 use crate::plan::{Cost, Plan};
 use crate::state::ClusterState;
 use crate::units::{ByteSize, disk_size};
 use client::{IoError, OpenMode};
 use meta::txn::counted;
-use placement::Image;
+use placement::{FIRST_DATA_OBJECT, Image, Pool, key};
 use std::time::Duration;
 use support_os::Stop;
+use wire::{Layer, PoolId};
 
 /// How long the nodes may take over one question. A plan does without the number rather than wait for a PG that is down.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -83,4 +84,25 @@ pub(super) fn require_room(cluster: &mut Cluster, plan: &Plan, target: JobTarget
         Some(bytes) => target.require(cluster, &plan.what, bytes),
         None => Ok(()),
     }
+}
+
+/// Refuses to copy a volume, or one of its snapshots, whose names do not fit into the names pool that it is to have.
+pub(super) fn require_room_for_names(
+    cluster: &mut Cluster,
+    what: &str,
+    (source, snapshot): (&Image, Option<Layer>),
+    target: JobTarget<'_>,
+    names_pool: Option<PoolId>,
+) -> Result<(), Error> {
+    let Some(names_pool) = names_pool.filter(|pool| *pool != target.pool.id) else { return Ok(()) };
+    let Some(written_pool) = cluster.value::<Pool>(&key::pool(names_pool))? else { return Ok(()) };
+
+    // A count that is given up stays in flight, so it gets a client of its own.
+    let names_bytes = count_bytes(&mut cluster.contact.connect()?, source, |scan| {
+        let masks = scan.readable(source, snapshot)?;
+        Ok(masks.map(|masks| masks.range(..FIRST_DATA_OBJECT).map(|(_, mask)| bytes_of(*mask)).sum()))
+    })?;
+
+    let Some(bytes) = names_bytes else { return Ok(()) };
+    JobTarget { written_pool: &written_pool, ..target }.require(cluster, what, bytes)
 }

@@ -177,7 +177,12 @@ impl Operation for MoveImage {
         let images = MoveImages { source, staging, pool };
         let plan = self.describe(cluster, &images)?;
         if !context.is_dry_run() {
-            cost::require_room(cluster, &plan, JobTarget::data_of(&images.source.name, &images.pool))?;
+            let target = JobTarget::data_of(&images.source.name, &images.pool);
+            cost::require_room(cluster, &plan, target)?;
+
+            // A move that is resumed may have copied the names already.
+            let names = names.filter(|_| images.staging.is_none());
+            cost::require_room_for_names(cluster, &plan.what, (&images.source, None), target, names)?;
         }
         Ok(Planned::Confirm(images, plan))
     }

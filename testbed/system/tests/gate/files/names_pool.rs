@@ -123,6 +123,35 @@ fn snapshots_clones_and_the_trash_cover_both_pools_and_leave_nothing() {
 }
 
 #[test]
+fn a_copy_or_move_whose_names_do_not_fit_is_refused_before_it_writes() {
+    let cluster = TestCluster::start(3);
+    let disks = || json(&cluster, "disk ls").as_array().unwrap().clone();
+    wait_until("the disks' classes", || disks().iter().filter(|disk| disk["class"].is_string()).count() == 3);
+    for (disk, class) in disks().iter().zip(["p", "ssd"]) {
+        run(&cluster, &format!("disk set {} --class {class}", disk["disk"].as_str().unwrap()));
+        run(&cluster, &format!("pool create {class} --copies 1 --pgs 2 --class {class}"));
+    }
+    cluster.wait_clean();
+
+    run(&cluster, &format!("{CREATE}; fs create plain --pool p; image create ssd/ballast --size 1G"));
+    write(&cluster, "fs/home", 1);
+    write(&cluster, "fs/plain", 1);
+    run(&cluster, "set nearfull 1%; set backfillfull 1%");
+    for stripe in 0..16 {
+        testbed_system::restoring::write(&cluster, "ballast", stripe << 22, &pattern(1, 2 << 20));
+    }
+    wait_until("the names pool to take no more", || {
+        json(&cluster, "image copy fs/plain fs/copy --pool ssd --dry-run")
+            .to_string()
+            .contains("pool ssd takes 0")
+    });
+
+    refused(&cluster, "image copy fs/home fs/copy", "full", "it needs 8KiB, and pool ssd takes 0");
+    refused(&cluster, "image move fs/plain --names-pool ssd", "full", "it needs 8KiB, and pool ssd takes 0");
+    run(&cluster, "image copy fs/home fs/copy --names-pool p");
+}
+
+#[test]
 fn a_new_holder_fences_the_former_in_both_pools() {
     let cluster = with_home();
     let clients = [cluster.client(), cluster.client()];

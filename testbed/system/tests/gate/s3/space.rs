@@ -2,9 +2,10 @@
 
 use demo::fleet::{Fleet, FleetPlan};
 use std::net::{SocketAddr, TcpStream};
+use std::process::Stdio;
 use testbed_system::s3::http_client::*;
 use testbed_system::s3::rig::S3Rig;
-use testbed_system::{LIMIT, TestCluster, binary, pattern, temp_dir, wait_until};
+use testbed_system::{LIMIT, TestCluster, binary, pattern, said, temp_dir, wait_until};
 
 const NO_SPACE: u16 = 507;
 
@@ -58,6 +59,31 @@ fn names_that_have_filled_a_pool_can_be_deleted_and_give_their_pages_back() {
     wait_until("the pages to come back", || used_bytes() + (4 << 20) < filled_bytes);
     wait_until("the store to take objects", || s3.put("/box/new").body("data").send().status == 200);
     rig.cluster.run("s3 check main");
+}
+
+#[test]
+fn a_copy_that_meets_a_limit_on_its_way_is_removed_although_a_service_leads_it() {
+    let mut rig = S3Rig::start(1);
+    let s3 = S3::new(&rig, 0, Some(&rig.key));
+    s3.put("/box").ok();
+    s3.put("/box/object").body(pattern(1, 32 << 20)).ok();
+
+    // The copy waits for a node while the limit falls.
+    let cluster = &mut rig.cluster;
+    cluster.run("snap create s3/main@a");
+    cluster.run("pool create q --copies 3 --min-copies 3 --pgs 2");
+    cluster.wait_clean();
+    cluster.fleet.stop(2).unwrap();
+    let mut copy = cluster.command(&["image", "copy", "s3/main@a", "s3/copy", "-p", "q"]);
+    let copy = copy.stderr(Stdio::piped()).spawn().unwrap();
+    wait_until("the copy to wait", || cluster.run("tasks").contains("waits"));
+
+    cluster.run("set nearfull 1%");
+    cluster.run("set backfillfull 1%");
+    cluster.start_node(2);
+    let said = said(&copy.wait_with_output().unwrap());
+    assert!(said.contains("the copy was removed again"), "{said}");
+    assert_eq!(cluster.names("s3 ls"), ["main"]);
 }
 
 #[test]
