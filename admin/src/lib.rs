@@ -50,3 +50,6 @@ pub mod words;
 
 pub use error::{Error, Failure, Kind};
 pub use meta::disk_status;
+
+/// This program, also when a newer one has taken its place since it was started.
+pub const THIS_PROGRAM: &str = "/proc/self/exe";

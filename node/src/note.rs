@@ -10,9 +10,6 @@ use std::process::Command;
 use support_os::process::run_with_input;
 use wire::{ClusterId, DiskUuid, GroupId, NodeId};
 
-/// This program, also when a newer one has taken its place since it was started.
-const THIS_PROGRAM: &str = "/proc/self/exe";
-
 /// What is to be written.
 #[derive(Clone, Copy)]
 pub enum Note<'a> {
@@ -47,7 +44,7 @@ impl Owner {
 
 /// Has a process write it, and waits for its end.
 pub fn write(disk: &Path, note: Note<'_>) -> Result<(), Error> {
-    let mut command = Command::new(THIS_PROGRAM);
+    let mut command = Command::new(admin::THIS_PROGRAM);
     command.args(["disk", "note"]);
     let input = match note {
         Note::Label(belongs, owner) => {
@@ -80,7 +77,7 @@ pub fn label(disk: &Path, label: &DiskLabel, owner: &Owner) -> Result<(), Error>
 
 /// Has a process `probe` a disk, and waits for its end.
 pub(crate) fn probe_in_child(disk: &Path) -> Result<(), Error> {
-    run_with_input(Command::new(THIS_PROGRAM).args(["disk", "note", "--probe", "--"]).arg(disk), &[])?;
+    run_with_input(Command::new(admin::THIS_PROGRAM).args(["disk", "note", "--probe", "--"]).arg(disk), &[])?;
     Ok(())
 }
 

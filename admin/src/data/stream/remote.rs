@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use support_os::Stop;
@@ -31,11 +32,11 @@ pub enum Route {
 }
 
 impl Route {
-    fn command(&self, contact: &Contact) -> std::io::Result<Command> {
-        Ok(match self {
+    fn command(&self, contact: &Contact) -> Command {
+        match self {
             Self::To(addresses, key_file) => {
-                let mut command = Command::new(std::env::current_exe()?);
-                command.args(["image", "receive"]).env("DRYSTONE_CLUSTER", addresses);
+                let mut command = Command::new(crate::THIS_PROGRAM);
+                command.arg0("drystone").args(["image", "receive"]).env("DRYSTONE_CLUSTER", addresses);
                 command.env("DRYSTONE_KEY_FILE", key_file.as_deref().unwrap_or("none".as_ref()));
                 if let Some(transport) = contact.transport {
                     command.env("DRYSTONE_TRANSPORT", transport.to_string());
@@ -53,7 +54,7 @@ impl Route {
                     .env_remove("DRYSTONE_KEY");
                 command
             }
-        })
+        }
     }
 }
 
@@ -101,7 +102,7 @@ impl RemoteReceiver {
     }
 
     fn spawn(contact: &Contact, route: &Route, stop: &Stop) -> std::io::Result<Self> {
-        let mut child = route.command(contact)?.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut child = route.command(contact).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let stdout = child.stdout.take();
         let stdin = child.stdin.take();
         let process = ChildGuard { child, exit_timeout: EXIT_TIMEOUT };
