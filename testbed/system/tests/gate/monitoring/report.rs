@@ -74,7 +74,8 @@ fn a_report_has_none_of_the_secrets_of_its_cluster_even_if_they_were_logged() {
         host.edit("[node]", "# the password of the BMC is swordfish-1985\n[node]");
         host.start();
 
-        let (cert, key) = (path(&host, "tls.crt"), path(&host, "tls.key"));
+        let cert = path(&host, "tls.crt");
+        let key = path(&host, "tls.key");
         run(&format!(
             "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s -keyout {key} -out {cert}"
         ));
