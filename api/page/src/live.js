@@ -44,16 +44,21 @@ function reset(source) {
   source.due = 0;
 }
 
+/** For input whose handlers the next event must find up to date: on a busy machine, several clicks fall into one frame. */
+export function drawNow() {
+  drawn = Date.now();
+  needed.clear();
+  draw();
+  for (const [id, source] of sources) if (!needed.has(id) && sources.delete(id)) reset(source);
+  poll();
+}
+
 export function redraw() {
   if (isDue) return;
   isDue = true;
   requestAnimationFrame(() => {
     isDue = false;
-    drawn = Date.now();
-    needed.clear();
-    draw();
-    for (const [id, source] of sources) if (!needed.has(id) && sources.delete(id)) reset(source);
-    poll();
+    drawNow();
   });
 }
 

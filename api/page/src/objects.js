@@ -6,7 +6,7 @@ import { account, call, Failure } from "./api.js";
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
 import { bytes, count, moment } from "./format.js";
-import { LEADER_MS, live, redraw } from "./live.js";
+import { drawNow, LEADER_MS, live } from "./live.js";
 import { action, empty, icon, link, loaded, muted, none, notice, prose, rowAction, snippet, tag, toast } from "./parts.js";
 import { isOffered } from "./rights.js";
 import { go, param } from "./route.js";
@@ -93,7 +93,7 @@ function tickBox(label, keys) {
   const isTicked = keys.every((key) => selection.keys.has(key));
   const oninput = () => {
     for (const key of keys) isTicked ? selection.keys.delete(key) : selection.keys.add(key);
-    redraw();
+    drawNow();
   };
   return h("input.tick", { type: "checkbox", "aria-label": label, checked: isTicked, oninput });
 }

@@ -60,9 +60,9 @@ def test_selected_objects_and_a_folder_are_deleted(page, cluster, store):
     upload(page, {"a": b"x", "ab": b"x", "c": b"x"})
     expect(names).to_have_text(["old/", "a", "ab", "c"])
 
-    page.get_by_role("checkbox", name="Select all on this page").check()
-    for key in ("old/", "ab"):
-        page.get_by_role("checkbox", name=f"Select {key}", exact=True).uncheck()
+    # On a busy machine, several clicks fall into one frame.
+    click_all = """(labels) => labels.forEach((label) => document.querySelector(`[aria-label="${label}"]`).click())"""
+    page.evaluate(click_all, ["Select all on this page", "Select old/", "Select ab"])
     act(page, "Delete 2 selected", "s3 object rm", destroys="delete")
     expect(names).to_have_text(["old/", "ab"])
     act(page, "Delete old/", "s3 object rm", destroys="delete")
