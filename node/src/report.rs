@@ -12,7 +12,7 @@ mod logs;
 mod redact;
 
 use admin::audit::Since;
-use admin::cluster::Contact;
+use admin::cluster::{Cluster, Contact};
 use admin::error::at;
 use meta::date::date;
 use redact::Redactor;
@@ -134,6 +134,14 @@ impl Report {
         }
         Self { text: text + &body, missing }
     }
+}
+
+/// Connects so that no request waits for longer than `timeout`.
+fn connect(contact: &Contact, timeout: Duration) -> Result<Cluster, admin::Error> {
+    let mut limits = client::Options::default();
+    limits.admin_timeout_ms = limits.admin_timeout_ms.min(timeout.as_millis() as u64);
+
+    contact.connect_with(&contact.addresses()?, limits)
 }
 
 fn render_section(title: &str, lines: &[String], redactor: &Redactor) -> String {

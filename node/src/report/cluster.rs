@@ -32,11 +32,7 @@ pub(super) fn source(options: &Options) -> Source {
 
     Source::spawn(SECTIONS.map(|(title, _)| title.to_owned()).to_vec(), move |deliver| {
         // A request that gives up before the deadline says why it has failed.
-        let mut limits = client::Options::default();
-        limits.admin_timeout_ms = limits.admin_timeout_ms.min(timeout.as_millis() as u64 / 2);
-
-        let mut connected = contact.addresses().and_then(|addresses| {
-            let mut cluster = contact.connect_with(&addresses, limits)?;
+        let mut connected = super::connect(&contact, timeout / 2).and_then(|mut cluster| {
             let status = ClusterStatus::read_with_grace(&mut cluster, INACTIVE_GRACE.min(timeout / 8))?;
             Ok((cluster, status))
         });

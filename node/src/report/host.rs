@@ -1,27 +1,35 @@
-//! The sections about this host and its node. They need neither a quorum nor a key.
+//! The sections about this host and its node. They need neither a quorum nor a key, unless the kernel has chosen the node's port.
 
 use super::{Content, Options, Source, json_lines};
 use crate::config::{self, ClusterSection, ConfigFile, DEFAULT_BUFFER_BYTES, NodeSection};
 use crate::doctor;
+use admin::cluster::Contact;
 use admin::links::LinkRow;
 use admin::scrape::{PageClient, PageError};
+use placement::{Node, key};
+use std::net::SocketAddr;
 use std::time::Duration;
 use support_os::paths::read_text;
+use wire::NodeId;
 
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_NODE: &str = "this host has no readable and valid node.toml: run the command as root on a node's host, or after `. DIR/env`";
 
 pub(super) fn sources(options: &Options) -> Vec<Source> {
-    let timeout = PAGE_TIMEOUT.min(options.timeout / 2);
+    let pages = OwnPages { contact: options.contact.clone(), timeout: PAGE_TIMEOUT.min(options.timeout / 2) };
+    let from_pages = |title: &str, read: fn(&OwnPages) -> Content| {
+        let pages = pages.clone();
+        Source::single(title, move || read(&pages))
+    };
 
     vec![
         Source::single("system", system),
         Source::single("doctor", findings),
         Source::single("node.toml", configuration),
-        Source::single("this node's health", move || health(timeout)),
-        Source::single("this node's links", move || links(timeout)),
-        Source::single("this node's metrics", move || metrics(timeout)),
+        from_pages("this node's health", health),
+        from_pages("this node's links", links),
+        from_pages("this node's metrics", metrics),
     ]
 }
 
@@ -69,43 +77,57 @@ fn configuration() -> Content {
     Ok(lines)
 }
 
-/// The address of the node's pages, and a client with its token.
-fn own_pages() -> Result<(std::net::SocketAddr, PageClient), String> {
-    let config =
-        ConfigFile::read(&config::default_path()).and_then(ConfigFile::resolve).map_err(|_| NO_NODE)?;
-    let address = match config.http.port() {
-        0 => {
-            return Err(
-                "the kernel has chosen the port of its pages, which only the cluster knows".to_owned()
-            );
-        }
-        _ => config.http,
-    };
-    Ok((address, PageClient::new(config::local_token().as_ref(), Some(config.cluster))))
+/// The HTTP pages of this host's node.
+#[derive(Clone)]
+struct OwnPages {
+    contact: Contact,
+    timeout: Duration,
 }
 
-fn own_page(path: &str, timeout: Duration) -> Result<String, String> {
-    let (address, client) = own_pages()?;
-    client
-        .page(address, path, timeout)
-        .map_err(|error: PageError| format!("cannot read http://{address}{path}: {error}"))
+impl OwnPages {
+    /// Their address, and a client with the node's token.
+    fn find(&self) -> Result<(SocketAddr, PageClient), String> {
+        let config =
+            ConfigFile::read(&config::default_path()).and_then(ConfigFile::resolve).map_err(|_| NO_NODE)?;
+        let address = match config.http.port() {
+            0 => self
+                .registered_address(config.id)
+                .map_err(|error| format!("only the cluster knows the port of its pages: {error}"))?,
+            _ => config.http,
+        };
+
+        Ok((address, PageClient::new(config::local_token().as_ref(), Some(config.cluster))))
+    }
+
+    fn registered_address(&self, id: NodeId) -> Result<SocketAddr, admin::Error> {
+        let mut cluster = super::connect(&self.contact, self.timeout)?;
+        let record = cluster.get::<Node>(&key::node(id))?;
+        record.and_then(|(node, _)| node.http).ok_or_else(|| admin::Error::not_found("node", id))
+    }
+
+    fn read(&self, path: &str) -> Result<String, String> {
+        let (address, client) = self.find()?;
+        client
+            .page(address, path, self.timeout)
+            .map_err(|error: PageError| format!("cannot read http://{address}{path}: {error}"))
+    }
 }
 
 /// A node that does not serve answers with an error code, and says what it waits for.
-fn health(timeout: Duration) -> Content {
-    let (address, client) = own_pages()?;
-    let answer = client.get(address, "/healthz", timeout);
+fn health(pages: &OwnPages) -> Content {
+    let (address, client) = pages.find()?;
+    let answer = client.get(address, "/healthz", pages.timeout);
     let answer = answer.map_err(|error| format!("cannot read http://{address}/healthz: {error}"))?;
     Ok(vec![format!("{} {}", answer.code, answer.body.trim())])
 }
 
-fn links(timeout: Duration) -> Content {
+fn links(pages: &OwnPages) -> Content {
     let rows: Vec<LinkRow> =
-        serde_json::from_str(&own_page("/links", timeout)?).map_err(|error| error.to_string())?;
+        serde_json::from_str(&pages.read("/links")?).map_err(|error| error.to_string())?;
     json_lines(rows.iter().filter(|row| row.outgoing))
 }
 
-fn metrics(timeout: Duration) -> Content {
-    let page = own_page("/metrics", timeout)?;
+fn metrics(pages: &OwnPages) -> Content {
+    let page = pages.read("/metrics")?;
     Ok(page.lines().filter(|line| line.starts_with("drystone_")).map(str::to_owned).collect())
 }

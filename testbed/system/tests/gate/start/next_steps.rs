@@ -107,7 +107,7 @@ fn a_start_moves_this_hosts_exports_names_exposed_secrets_and_keeps_logs_for_a_r
 
     let _running = running.until("leading s3/objects");
     let report = user.ok(". data/env; drystone report - --timeout 2m");
-    for words in ["the service has ended (signal: 9", "leading s3/objects"] {
+    for words in ["the service has ended (signal: 9", "leading s3/objects", "== this node's metrics =="] {
         assert!(report.contains(words), "{words}: {report}");
     }
 }
