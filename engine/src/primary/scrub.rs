@@ -11,7 +11,7 @@
 //! unreported: the control core asks the next primary.
 //!
 //! *Limits:* a deep check of an object holds up its writers for as long as the slowest copy takes to read 32 KiB; a run that
-//! an epoch's end interrupts starts over; checkpoints and logs at rest are read when a slice opens, not by scrub.
+//! an epoch's end interrupts starts over.
 
 use super::fetch::FetchPurpose;
 use super::state::damage::Damage;
