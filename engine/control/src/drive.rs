@@ -672,8 +672,11 @@ impl ControlCore {
             }
             Requester::Access => self.secrets.on_reply(now),
             Requester::Registrar(request) => {
-                if matches!(reply, MetaReply::Range { revision, .. } if revision > self.mirror.revision()) {
-                    self.staleness.on_newer_revision();
+                if let MetaReply::Range { revision, .. } = reply {
+                    self.secrets.on_read(revision);
+                    if revision > self.mirror.revision() {
+                        self.staleness.on_newer_revision();
+                    }
                 }
 
                 let wall = env.wall();

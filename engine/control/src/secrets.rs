@@ -7,6 +7,7 @@
 //!
 //! - The node confirms a step only after its file has been written.
 //! - Metadata that is older than the file does not change it.
+//! - A key is called unknown only once the mirror has caught up after the start. A voter begins with its own copy, which may be older.
 //! - The data cores get the names of images ahead of the keyring whose rights refer to them.
 
 use crate::config::{ControlError, ControlStatus};
@@ -51,6 +52,10 @@ pub(crate) struct Secrets {
     is_kept: bool,
     /// The records of keys have changed since the keyring was made.
     is_stale: bool,
+    /// The store's revision at the last linearizable read.
+    read_at: Option<Revision>,
+    /// The mirror has reached the revision of such a read.
+    has_caught_up: bool,
     /// The images whose names the data cores have yet to get; `None` while no key needs names.
     renamed: Option<BTreeSet<ImageId>>,
     step_start: StepStart,
@@ -188,6 +193,19 @@ impl Secrets {
         self.is_stale = true;
     }
 
+    /// To be called with the revision of a linearizable read.
+    pub(crate) fn on_read(&mut self, revision: Revision) {
+        self.read_at = Some(revision);
+        self.is_stale |= !self.has_caught_up;
+    }
+
+    fn follow_mirror(&mut self, revision: Revision) {
+        if !self.has_caught_up && self.read_at.is_some_and(|read_at| read_at <= revision) {
+            self.has_caught_up = true;
+            self.is_stale = true;
+        }
+    }
+
     pub(crate) fn on_reply(&mut self, now: Mono) {
         self.retry.ended();
         self.retry.schedule(now.plus_ms(PAUSE_MS));
@@ -249,6 +267,7 @@ impl ControlCore {
 
     /// Forwards names and keys to the data cores. The view must have all of a revision.
     pub(crate) fn forward_access(&mut self, env: &mut dyn Env) {
+        self.secrets.follow_mirror(self.mirror.revision());
         self.forward_names();
 
         // A mirror that lags behind the file would take a step back. That of a registered node does not lag, whatever its revision.
@@ -306,7 +325,7 @@ impl ControlCore {
         let mut keyring = Keyring::of(Some(file));
         keyring.accepted = self.view.access.secrets().chain(keyring.accepted).collect();
         let was_complete = !previous.is_open() && previous.is_complete;
-        keyring.is_complete = was_complete || !self.secrets.is_stale;
+        keyring.is_complete = was_complete || (self.secrets.has_caught_up && !self.secrets.is_stale);
         let keyring = Arc::new(keyring);
 
         let has_fewer_keys = keyring.accepted.len() < previous.accepted.len();

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Stdio};
 use testbed_system::hosts::{Host, assert_says, isolated};
-use testbed_system::wait_until;
+use testbed_system::{said, wait_until};
 use wire::access::{Key, NodeSecrets};
 
 const SECRET: &str = "var/secret";
@@ -251,6 +251,39 @@ fn a_token_brings_the_secret_and_a_node_that_was_left_out_gets_it_again() {
         first.wait_for_status("node 2 (h2) is down");
         assert!(!first.ok("status").contains("left out"));
         assert_says(&first.ok("node rm 2"), "`drystone cluster secure --new-secret`");
+    });
+}
+
+#[test]
+fn a_voter_that_boots_first_with_old_metadata_does_not_call_a_newer_key_removed() {
+    isolated(|| {
+        let ((first, invitation), client) = (closed(), Client::new());
+        let mut hosts = [first, Host::new(2), Host::new(3)];
+        for host in &mut hosts[1..] {
+            host.ok(&host.join(&invitation, "--disk a"));
+            host.start();
+        }
+        wait_until("three voters", || hosts.iter().all(|host| host.voters() == [1, 2, 3]));
+
+        hosts[0].kill();
+        let create = format!("key create new --output {}", client.file("new"));
+        wait_until("a new key", || {
+            // An attempt that the election has cut off may have made it.
+            let _ = hosts[1].command("key rm new --yes").output();
+            let _ = std::fs::remove_file(client.file("new"));
+            hosts[1].command(&create).output().unwrap().status.success()
+        });
+        hosts[1..].iter_mut().for_each(Host::kill);
+
+        hosts[0].spawn();
+        let mut command = client.0.command(&Client::line("new", "image ls --json"));
+        let listing = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        hosts[0].wait_for_log("waiting for voters");
+        hosts[1].spawn();
+
+        let printed = said(&listing.wait_with_output().unwrap());
+        assert!(!printed.contains("denied"), "{printed}");
+        client.comes_in("new");
     });
 }
 
