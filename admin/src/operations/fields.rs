@@ -30,14 +30,17 @@ impl<T> OrNone<T> {
     }
 }
 
-impl<T: FromStr> FromStr for OrNone<T> {
-    type Err = T::Err;
+impl<T: FromStr<Err: fmt::Display>> FromStr for OrNone<T> {
+    type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, T::Err> {
+    fn from_str(text: &str) -> Result<Self, String> {
         if text.trim().eq_ignore_ascii_case("none") {
             return Ok(Self(None));
         }
-        Ok(Self(Some(text.parse()?)))
+
+        // A word like "unlimited" was meant for `none`.
+        let hint = if text.contains(|c: char| c.is_ascii_digit()) { "" } else { "; or write none" };
+        text.parse().map(|value| Self(Some(value))).map_err(|error| format!("{error}{hint}"))
     }
 }
 

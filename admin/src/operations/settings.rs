@@ -102,7 +102,7 @@ fn parse_preference(text: &str) -> Result<Preference, String> {
 }
 
 fn parse_rate(text: &str) -> Result<ByteSize, String> {
-    let rate: OrNone<ByteRate> = text.parse().map_err(|error| format!("{error}"))?;
+    let rate: OrNone<ByteRate> = text.parse()?;
     let bytes = ByteSize(rate.or_zero(|rate| rate.0));
     if (1..RECOVERY_RATE_MIN.0).contains(&bytes.0) {
         return Err(format!(

@@ -4,7 +4,7 @@ use admin::operations::fields::OrNone;
 use clap::builder::{BoolishValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use placement::files::{Network, NotANetwork};
+use placement::files::Network;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
@@ -70,7 +70,7 @@ pub(super) fn address_or_none(text: &str) -> Result<OrNone<SocketAddr>, &'static
     if is_none(text) { Ok(OrNone(None)) } else { Ok(OrNone(Some(address(text)?))) }
 }
 
-pub(super) fn network_or_none(text: &str) -> Result<OrNone<Network>, NotANetwork> {
+pub(super) fn network_or_none(text: &str) -> Result<OrNone<Network>, String> {
     text.trim().parse()
 }
 
