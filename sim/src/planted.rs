@@ -44,7 +44,7 @@ const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 33] = [
+const RARE: [&str; 32] = [
     "coded-free-when-stable-in-memory",
     "coded-payload-unchecked",
     "coded-rows-of-another-version",
@@ -62,7 +62,6 @@ const RARE: [&str; 33] = [
     "engine-forget-resend",
     "engine-leave-origins-behind",
     "engine-old-incarnation-accepted",
-    "engine-out-of-sync-competes",
     "engine-purge-at-once",
     "engine-read-from-stale-primary",
     "engine-read-overlapping-inflight",
@@ -213,6 +212,9 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         ),
         Planted::Store(engine_store::Bug::MoveTrustsBytes) => Some(
             "it takes some 400 seeds: a block has to be reused while a move reads it; the store's directed test sees it",
+        ),
+        Planted::Engine(engine::planted::Bug::OutOfSyncCompetes) => Some(
+            "the write that wins was never answered, so the history is linearizable however late it lands; engine's directed test sees it",
         ),
         Planted::Engine(engine::planted::Bug::ReuseEpochs) => {
             Some("the metadata never goes back here; engine's directed test sees it")
