@@ -44,7 +44,7 @@ const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 32] = [
+const RARE: [&str; 31] = [
     "coded-free-when-stable-in-memory",
     "coded-payload-unchecked",
     "coded-rows-of-another-version",
@@ -56,7 +56,6 @@ const RARE: [&str; 32] = [
     "store-checkpoint-too-early",
     "store-leak-superseded",
     "store-reuse-when-durable",
-    "store-skip-read-checksum",
     "engine-ack-before-all-members",
     "engine-believe-restarted",
     "engine-forget-resend",
@@ -209,6 +208,9 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         Planted::Engine(engine::planted::Bug::StableBehindParked)
         | Planted::Store(engine_store::Bug::TentativeIsSoonFree) => Some(
             "two stores would have to be full to the last block, and the thresholds keep them from that; only the store's half has a directed test",
+        ),
+        Planted::Store(engine_store::Bug::SkipReadChecksum) => Some(
+            "the disk of a store that is alone never decays, and in a cluster the client checks the same sums; the store's directed test sees it",
         ),
         Planted::Store(engine_store::Bug::MoveTrustsBytes) => Some(
             "it takes some 400 seeds: a block has to be reused while a move reads it; the store's directed test sees it",
