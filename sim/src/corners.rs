@@ -34,6 +34,8 @@ pub enum Focus {
     Lying,
     /// Disks that go back in time, alone and during a power cut of everything.
     Past,
+    /// The same, while clients discard whole objects.
+    Tombstones,
     /// Copies that are moved away and soon back.
     Moves,
     /// Frames that are held up until their sender has been replaced.
@@ -125,10 +127,15 @@ impl Options {
                 (options.fault_every_ns, options.fault_for_ns) = (SEC, 50 * MS);
                 FaultWeights { kill: 20, write_fault: 20, ..FaultWeights::default() }
             }
-            Focus::Past => {
+            Focus::Past | Focus::Tombstones => {
                 (options.copies, options.gentle, options.move_every_ns) = (3, true, 0);
                 (options.zero_ppm, options.safety_ns) = (100_000, 20 * SEC);
                 (options.fault_every_ns, options.fault_for_ns) = (300 * MS, 500 * MS);
+                if focus == Focus::Tombstones {
+                    // Few operations, so that an object stays deleted until a disk goes back.
+                    (options.image_bytes, options.op_blocks_max, options.hot_ppm) = (4096 * 512, 96, 0);
+                    (options.zero_ppm, options.depth, options.think_ns) = (500_000, 1, 100 * MS);
+                }
                 FaultWeights { kill: 4, power: 2, client_kill: 2, old_disk: 20, ..FaultWeights::default() }
             }
             Focus::Moves => {

@@ -108,7 +108,7 @@ struct Args {
     /// Clients offload to worker threads, as those of `drystone attach` do.
     #[arg(long, conflicts_with_all = ["replay_file", "planted"])]
     threads: bool,
-    /// Draw some options so that the seeds lead to this corner more often, as `--planted` does.
+    /// Draw some options so that the seeds lead to this corner more often, as `--planted` does. With that, it replaces each bug's own.
     #[arg(long, default_value = "none")]
     focus: Focus,
     /// Whether connections go over to RDMA; otherwise each seed draws how many do.
@@ -396,6 +396,10 @@ fn run_planted(args: &Args) -> ExitCode {
     let cases: Vec<Case> = cases.filter(|case| !(args.quick && case.is_nightly)).collect();
     let (mut cases, left_out): (Vec<Case>, Vec<Case>) =
         cases.into_iter().partition(|case| args.bug.is_some() || case.left_out.is_none());
+    if args.focus != Focus::None {
+        cases.iter_mut().for_each(|case| case.focus = args.focus);
+    }
+
     // The long hunts first, so that no core is left with one at the end.
     cases.sort_by_key(|case| !case.is_nightly);
     let places: Vec<_> =

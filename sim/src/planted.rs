@@ -44,7 +44,7 @@ const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 31] = [
+const RARE: [&str; 29] = [
     "coded-free-when-stable-in-memory",
     "coded-payload-unchecked",
     "coded-rows-of-another-version",
@@ -61,13 +61,11 @@ const RARE: [&str; 31] = [
     "engine-forget-resend",
     "engine-leave-origins-behind",
     "engine-old-incarnation-accepted",
-    "engine-purge-at-once",
     "engine-read-from-stale-primary",
     "engine-read-overlapping-inflight",
     "engine-scrub-repairs-nothing",
     "engine-scrub-without-hold",
     "engine-skip-epoch-check",
-    "engine-undone-without-stamp",
     "control-keep-session-after-lost-lease",
     "consensus-ack-before-log-durable",
     "consensus-lease-expires-early",
@@ -143,7 +141,8 @@ fn focus_of(bug: Planted) -> Focus {
             Engine::WhiteoutsIgnoreFull | Engine::EmptyObjectsStay => Focus::None,
             Engine::MergeWithoutHold => Focus::Sectors,
             Engine::BelieveRestarted => Focus::Lying,
-            Engine::UndoneWithoutStamp | Engine::PurgeAtOnce | Engine::LeaveOriginsBehind => Focus::Past,
+            Engine::UndoneWithoutStamp | Engine::LeaveOriginsBehind => Focus::Past,
+            Engine::PurgeAtOnce => Focus::Tombstones,
             // It takes more objects than a short history holds.
             Engine::TrustHistory | Engine::StoppedStoreUnnoticed => Focus::None,
             _ => Focus::Churn,
@@ -215,7 +214,9 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         Planted::Store(engine_store::Bug::MoveTrustsBytes) => Some(
             "it takes some 400 seeds: a block has to be reused while a move reads it; the store's directed test sees it",
         ),
-        Planted::Engine(engine::planted::Bug::OutOfSyncCompetes) => Some(
+        Planted::Engine(
+            engine::planted::Bug::OutOfSyncCompetes | engine::planted::Bug::UndoneWithoutStamp,
+        ) => Some(
             "the write that wins was never answered, so the history is linearizable however late it lands; engine's directed test sees it",
         ),
         Planted::Engine(engine::planted::Bug::ReuseEpochs) => {
@@ -406,6 +407,7 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
         Focus::Decay,
         Focus::Lying,
         Focus::Past,
+        Focus::Tombstones,
         Focus::Moves,
         Focus::Late,
         Focus::Dropped,
