@@ -162,23 +162,39 @@ fn the_time_that_parsing_takes_does_not_cut_a_batch_short() {
     assert!(whole, "a batch of {EVENTS} events is never handled whole");
 }
 
+/// For each of many turns of a core that always has another completion ready: how many it gathered, and in how many nanoseconds.
+fn endless_turns(completion_ns: u64) -> Vec<(usize, u64)> {
+    let script = Script {
+        submissions: 1,
+        endless: true,
+        events_of_a_completion: 1,
+        completion_ns,
+        ..Script::default()
+    };
+    let (mut core, script) = core(script);
+
+    // Not the events that it handles: a turn that loses the processor leaves some to the next.
+    let turn = |_| {
+        let begun = clock::mono();
+        core.turn(Duration::ZERO).unwrap();
+        let gathered = std::mem::take(&mut script.borrow_mut().seen).len();
+        (gathered, clock::mono().since(begun))
+    };
+    (0..200).map(turn).collect()
+}
+
 #[test]
-fn a_turn_gathers_what_is_ready_within_its_bounds() {
-    for (completion_ns, events) in [(0, 1 + GATHER_CALLS), (GATHER_NS, 2)] {
-        let (mut core, script) = core(Script {
-            submissions: 1,
-            endless: true,
-            events_of_a_completion: 1,
-            completion_ns,
-            ..Script::default()
-        });
-        // Not the events that it handles: a turn that loses the processor leaves some to the next.
-        let gathered = |_| {
-            core.turn(Duration::ZERO).unwrap();
-            std::mem::take(&mut script.borrow_mut().seen).len()
-        };
-        assert_eq!((0..200).map(gathered).max(), Some(events));
+fn a_turn_gathers_what_is_ready_until_its_calls_or_its_time_are_used() {
+    const GATHERED_MAX: usize = 1 + GATHER_CALLS;
+
+    // An emulated machine may never make all calls in time.
+    for (gathered, took_ns) in endless_turns(0) {
+        let is_out_of_time = gathered < GATHERED_MAX && took_ns >= GATHER_NS;
+        assert!(gathered == GATHERED_MAX || is_out_of_time, "{gathered} completions in {took_ns} ns");
     }
+
+    let most = endless_turns(GATHER_NS).into_iter().map(|(gathered, _)| gathered).max();
+    assert_eq!(most, Some(2));
 }
 
 #[test]
