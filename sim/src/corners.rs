@@ -48,6 +48,8 @@ pub enum Focus {
     Dropped,
     /// Changes that some members get late, while clients on their hosts read from them.
     Uneven,
+    /// Changes that a new primary takes over from a member, and that their client sends again late.
+    Takeovers,
     /// Primaries of a coded pool that die in the middle of a change, and their successors too.
     Divergences,
     /// Nodes that die while positions of a coded pool have two holders.
@@ -172,6 +174,12 @@ impl Options {
                 (options.fault_every_ns, options.fault_for_ns, options.safety_ns) =
                     (50 * MS, 50 * MS, 6 * SEC);
                 FaultWeights { clog: 20, ..FaultWeights::default() }
+            }
+            Focus::Takeovers => {
+                (options.nodes, options.voters, options.copies, options.gentle) = (3, 3, 3, true);
+                (options.io_timeout_ms, options.move_every_ns, options.think_ns) = (0, 0, 20 * MS);
+                options.safety_ns = 20 * SEC;
+                FaultWeights { takeover: 20, ..FaultWeights::default() }
             }
             Focus::Divergences => {
                 // Some objects are left alone for a while after a divergence.

@@ -54,6 +54,8 @@ pub struct FaultWeights {
     pub dropped: u32,
     /// A coded pool's primary dies when only some members have a change, and perhaps its successor while it resolves the divergence.
     pub ambush: u32,
+    /// A node dies when only some members have its last changes, and a client sends them again after others have written.
+    pub takeover: u32,
 }
 
 impl FaultWeights {

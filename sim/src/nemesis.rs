@@ -26,6 +26,8 @@ enum Wound {
     Past(Past),
     /// No wound yet: an ambush waits for its moment.
     Ambush,
+    /// No wound yet: this node is about to be killed, and stays away until then.
+    Dying(usize, u64),
 }
 
 /// The source of faults.
@@ -71,7 +73,14 @@ pub(crate) enum Fault {
     Late,
     Dropped,
     Ambush,
+    Takeover,
 }
+
+/// For how long a member hears nothing from its primary before that dies: every client has sent a change by then.
+const UNEVEN_NS: u64 = 50 * MS;
+
+/// For how long a client cannot reach the successors: longer than they take to serve the other clients.
+const RESEND_DELAY_NS: u64 = 2 * SEC;
 
 /// Writes of blocks that data must have outlived before it rots: a log's tail that rots looks like a log
 /// that ended earlier, and no store can tell.
@@ -137,6 +146,10 @@ impl Nemesis {
             Wound::Disks(index) => self.repair_disks(cluster, index),
             Wound::Past(past) => self.go_back(cluster, past),
             Wound::Ambush => cluster.lookout.borrow_mut().give_up(),
+            Wound::Dying(index, until) => {
+                cluster.kill_node(index);
+                self.will_bring_back(until, index);
+            }
         }
     }
 
@@ -237,6 +250,7 @@ impl Nemesis {
             (weights.late, Fault::Late),
             (weights.dropped, Fault::Dropped),
             (weights.ambush, Fault::Ambush),
+            (weights.takeover, Fault::Takeover),
         ];
         if first.0 + rest.iter().map(|(weight, _)| weight).sum::<u32>() == 0 {
             return;
@@ -270,6 +284,7 @@ impl Nemesis {
             Fault::OldDisk => self.plan_past(cluster),
             Fault::Late => self.hold_up(cluster, until),
             Fault::Dropped => self.drop_member(cluster, until),
+            Fault::Takeover => self.force_takeover(cluster, until),
             Fault::Ambush => {
                 self.lay_ambush(cluster, false);
                 None
@@ -381,6 +396,27 @@ impl Nemesis {
         let rest = others.iter().flat_map(|other| [(*member, *other), (*other, *member)]);
         self.wounds.push((alone_at, Wound::Fraying(rest.collect(), until)));
         Some("dropped member")
+    }
+
+    /// A node dies before one of its members has its last changes, and one client is late in sending its own to the successors.
+    fn force_takeover(&mut self, cluster: &mut Cluster, until: u64) -> Option<&'static str> {
+        let index = self.pick_node(cluster)?;
+        let primary = cluster.nodes[index].host;
+        let others: Vec<HostId> =
+            cluster.nodes.iter().map(|node| node.host).filter(|host| *host != primary).collect();
+        let member = *self.rng.pick(&others)?;
+        let client = *self.rng.pick(&cluster.clients)?;
+        self.say(cluster, &format!("host {primary} is to die, unheard by {member}; client {client} is late"));
+
+        let dies_at = cluster.universe.now + UNEVEN_NS;
+        let resends_at = dies_at + RESEND_DELAY_NS;
+        cluster.universe.clog(primary, member, resends_at);
+        for other in others {
+            cluster.universe.clog(client, other, resends_at);
+        }
+
+        self.wounds.push((dies_at, Wound::Dying(index, until.max(resends_at))));
+        Some("takeover")
     }
 
     fn cut(&mut self, cluster: &mut Cluster, links: Vec<(HostId, HostId)>, until: u64) {

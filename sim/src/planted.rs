@@ -141,7 +141,8 @@ fn focus_of(bug: Planted) -> Focus {
             Engine::WhiteoutsIgnoreFull | Engine::EmptyObjectsStay => Focus::None,
             Engine::MergeWithoutHold => Focus::Sectors,
             Engine::BelieveRestarted => Focus::Lying,
-            Engine::UndoneWithoutStamp | Engine::LeaveOriginsBehind => Focus::Past,
+            Engine::UndoneWithoutStamp => Focus::Past,
+            Engine::LeaveOriginsBehind => Focus::Takeovers,
             Engine::PurgeAtOnce => Focus::Tombstones,
             // It takes more objects than a short history holds.
             Engine::TrustHistory | Engine::StoppedStoreUnnoticed => Focus::None,
@@ -412,6 +413,7 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
         Focus::Late,
         Focus::Dropped,
         Focus::Uneven,
+        Focus::Takeovers,
     ];
     let corners = cluster.map(|focus| (Scenario::Cluster, focus));
     let others =
