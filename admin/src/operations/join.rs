@@ -1,6 +1,6 @@
 //! Hosts are invited to join the cluster, get its secret, and are admitted.
 
-use super::fields::SecretText;
+use super::fields::{OrNone, SecretText};
 use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
 use crate::Error;
 use crate::access::{denial_of, new_secret};
@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::plan::Plan;
 use crate::standalone::loopback_warning;
 use crate::state::ClusterState;
-use crate::units::{Expiry, Seconds, typed};
+use crate::units::{Count, Expiry, Seconds, typed};
 use clap::Args;
 use meta::date::date;
 use meta::txn::AdminError;
@@ -68,9 +68,23 @@ pub struct IssueToken {
     #[serde(default, deserialize_with = "typed::end_of_permission")]
     #[schemars(with = "Option<typed::TextOrNumber>")]
     pub ttl: Option<Expiry>,
-    /// How many hosts it admits [default: any number].
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub uses: Option<u32>,
+    /// How many hosts it admits; `none` is no limit [default: none].
+    #[arg(long, value_name = "N|none", value_parser = parse_uses)]
+    pub uses: Option<OrNone<Count>>,
+}
+
+fn parse_uses(text: &str) -> Result<OrNone<Count>, String> {
+    match text.parse()? {
+        OrNone(Some(Count(0))) => Err("give at least one use, or none for no limit".to_owned()),
+        uses => Ok(uses),
+    }
+}
+
+impl IssueToken {
+    fn uses_max(&self) -> Option<u32> {
+        let Count(uses) = self.uses?.0?;
+        Some(u32::try_from(uses).unwrap_or(u32::MAX))
+    }
 }
 
 /// A new token.
@@ -97,7 +111,7 @@ impl Operation for IssueToken {
     type Reply = Invitation;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        require(self.uses != Some(0), "make a token for no host", "give at least one use")?;
+        require(self.uses_max() != Some(0), "make a token for no host", "give at least one use")?;
         let current = ClusterState::read(cluster)?;
         let live = current.view.nodes().values().find(|node| current.is_up(node.id));
         let contact = live.ok_or_else(|| Error::refused("set this host up", "no node is up"))?.control;
@@ -118,7 +132,7 @@ impl Operation for IssueToken {
         let grant = Grant {
             expires_ms: expires_ms.unwrap_or(u64::MAX),
             lasts_ms,
-            uses_left: self.uses,
+            uses_left: self.uses_max(),
             verifier: token.verifier(),
         };
 

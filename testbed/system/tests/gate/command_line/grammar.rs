@@ -115,7 +115,7 @@ fn no_flag_has_a_unit_or_a_limit_of_its_own_kind() {
         let words = Vec::from_iter(flag.rsplit_once("--").unwrap().1.split('-'));
         let has = |any: &str| any.split(' ').any(|word| words.contains(&word));
 
-        let expected: &[&str] = if has("quota max iops bandwidth") {
+        let expected: &[&str] = if has("quota max iops bandwidth uses") {
             &["SIZE|none", "N|none", "RATE|none"]
         } else if has("rate") {
             &["RATE"]
