@@ -1,6 +1,7 @@
 //! The harness's own client: sets the cluster up, follows every key of the metadata store, and checks that
 //! the watch tells the truth.
 
+use crate::check::registrations::Registrations;
 use crate::keys::Files;
 use client::{AdminDone, AdminTicket, ClientCore};
 use engine_control::txn::Keys;
@@ -31,6 +32,7 @@ pub struct AdminState {
     pub violations: Vec<String>,
     /// How often the client looks for requests, if not every `LOOK_MS`.
     pub(crate) poll_ms: Option<u64>,
+    registrations: Registrations,
 }
 
 /// The token of the timer that looks for requests.
@@ -97,13 +99,13 @@ impl AdminState {
                     }
                     self.violations.extend(self.serves_with_too_few(&item));
                     self.violations.extend(self.is_unlike_its_parent(&item));
+                    self.violations.extend(self.registrations.on_put(&item));
                     self.keys.insert(item.key.clone(), item);
                 }
-                Change::Delete { key } => {
-                    if self.keys.remove(&key).is_none() {
-                        self.violations.push(format!("watch: {key} was deleted twice"));
-                    }
-                }
+                Change::Delete { key } => match self.keys.remove(&key) {
+                    Some(item) => self.registrations.on_delete(&item),
+                    None => self.violations.push(format!("watch: {key} was deleted twice")),
+                },
             }
         }
     }

@@ -44,7 +44,7 @@ const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 29] = [
+const RARE: [&str; 28] = [
     "coded-free-when-stable-in-memory",
     "coded-payload-unchecked",
     "coded-rows-of-another-version",
@@ -66,7 +66,6 @@ const RARE: [&str; 29] = [
     "engine-scrub-repairs-nothing",
     "engine-scrub-without-hold",
     "engine-skip-epoch-check",
-    "control-keep-session-after-lost-lease",
     "consensus-ack-before-log-durable",
     "consensus-lease-expires-early",
     "consensus-members-not-in-snapshot",

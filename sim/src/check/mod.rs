@@ -3,6 +3,7 @@
 pub mod history;
 pub mod linear;
 pub mod primaries;
+pub mod registrations;
 pub mod replicas;
 pub mod sessions;
 pub mod shards;
