@@ -141,7 +141,7 @@ const SCENE: &str = "
     pool create: coded --ec 2+1 --pgs 1
     pool set: coded --deep-scrub 24
     pool ls:
-    pool info: q
+    pool info: p
     image create: m --pool q --size 1M
     image move: m --pool p
     image move --abort: m
