@@ -11,7 +11,7 @@ use std::time::Duration;
 const BYTES: usize = 1 << 20;
 const PARTS: u64 = 8;
 /// Connections begin on TCP and take a moment to get to RDMA; each try is some round trips.
-const TRIES_MAX: u32 = 2_000;
+const TRIES_MAX: u8 = 100;
 
 struct Images {
     client: Client,
@@ -81,8 +81,13 @@ impl Images {
 #[ignore = "needs a cluster and an RDMA device: `make guest-test FILTER=registered` has both"]
 fn large_payloads_are_copied_once_and_not_at_all_from_and_to_registered_memory() {
     let mut images = Images::open();
-    let all = (0..TRIES_MAX).any(|seed| images.copies(seed as u8) == (PARTS, PARTS));
-    assert!(all, "not all connections come to use RDMA");
+    let mut counts = Vec::new();
+    let all = (0..TRIES_MAX).any(|seed| {
+        counts.push(images.copies(seed));
+        counts.last() == Some(&(PARTS, PARTS))
+    });
+    assert!(all, "not all connections come to use RDMA: {counts:?}");
+
     // SAFETY: the memory lives as long as the process.
     unsafe { images.client.register(images.memory, BYTES) }.expect("registered");
     for seed in 0..20 {

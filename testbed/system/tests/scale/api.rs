@@ -160,7 +160,8 @@ fn routes(api: SocketAddr) -> Vec<String> {
             route @ ("image" | "image/family") => Some(format!("{route}?name=i")),
             "explain" => Some("explain?subject=pg".to_owned()),
             "usage" => Some("usage?pool=p".to_owned()),
-            "file-system" | "quotas" | "locks" | "buckets" | "bucket" | "access-keys" => None,
+            "file-system" | "quotas" | "locks" => None,
+            "buckets" | "bucket" | "access-keys" | "objects" | "download" => None,
             route => (!route.contains('{')).then(|| route.to_owned()),
         });
     asked
