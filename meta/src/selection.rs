@@ -13,6 +13,7 @@ use placement::key::{HOLDS, IMAGE_NAMES, IMAGES, STATS};
 use placement::layers::{FLATTENING, LAYERS, OPTIONS, SNAPSHOTS, key_of};
 use placement::quotas::{Account, QUOTAS};
 use std::collections::BTreeSet;
+use wire::access::Rights;
 use wire::{ImageId, PoolId};
 
 /// Prefix of selections. The answer begins with an item that has the key of the query.
@@ -35,6 +36,7 @@ pub const IMAGE_TABLES: [&str; 7] = [FLATTENING, HOLDS, OPTIONS, IMAGES, LAYERS,
 /// In a query for a further page, this stands before the last key of the page before. No name has it.
 const AFTER: char = '@';
 const OWNERS: &str = "owners/";
+const STEM: &str = "stem/";
 const NUMBERS: &str = "numbers:";
 /// See [`ImageSet::Limited`].
 pub const LIMITED_MAX: usize = 100;
@@ -157,6 +159,27 @@ pub fn owners_of(name: &str) -> String {
     format!("{ASK_SELECT}{OWNERS}{name}")
 }
 
+/// The selections of the keys that may own an image together with a key of these rights.
+pub fn keys_overlapping(rights: &Rights) -> Vec<String> {
+    let stems = stems_of(rights);
+    if stems.clone().any(str::is_empty) {
+        return vec![KEYS.to_owned()];
+    }
+    stems.map(|stem| format!("{ASK_SELECT}{STEM}{stem}")).collect()
+}
+
+/// For each of a key's patterns, what all names that match it begin with.
+fn stems_of(rights: &Rights) -> impl Iterator<Item = &str> + Clone {
+    let of_all_names = rights.images.is_empty().then_some("");
+    let of_patterns = rights.images.iter().filter_map(|pattern| pattern.split(['*', '?', AFTER]).next());
+    of_patterns.chain(of_all_names)
+}
+
+/// Whether a key may own a name that begins like this.
+fn may_own_stem(rights: &Rights, stem: &str) -> bool {
+    stems_of(rights).any(|own| own.starts_with(stem) || stem.starts_with(own))
+}
+
 /// The query for the keys of a selection that follow this one.
 pub fn continued(selection: &str, last_key: &str) -> String {
     format!("{selection}{AFTER}{last_key}")
@@ -172,6 +195,7 @@ enum Selection<'a> {
     Images(ImageSet, Vec<&'static str>),
     Numbers(BTreeSet<ImageId>, Vec<&'static str>),
     Owners(&'a str),
+    Stem(&'a str),
     VolumesWithLosses,
     NodeReports,
 }
@@ -189,6 +213,9 @@ impl<'a> Selection<'a> {
         if let Some(name) = text.strip_prefix(OWNERS) {
             return Some(Self::Owners(name));
         }
+        if let Some(stem) = text.strip_prefix(STEM) {
+            return Some(Self::Stem(stem));
+        }
 
         let (set, wanted) = text.split_at(text.find('/')?);
         let tables = IMAGE_TABLES.into_iter().filter(|table| wanted == ALL_TABLES || *table == wanted);
@@ -205,6 +232,7 @@ pub fn tables_of(prefix: &str) -> Vec<&str> {
     match Selection::parse(prefix) {
         Some(Selection::Images(_, tables) | Selection::Numbers(_, tables)) => tables,
         Some(Selection::Owners(_)) => vec![KEYS, QUOTAS],
+        Some(Selection::Stem(_)) => vec![KEYS],
         Some(Selection::VolumesWithLosses) => vec![IMAGES, IMAGE_NAMES],
         Some(Selection::NodeReports) => vec![STATS],
         None => vec![prefix],
@@ -217,6 +245,10 @@ pub fn resolve(prefix: &str, view: &View, sight: &Sight<'_>) -> Option<Vec<Strin
         Selection::Images(set, tables) => Some(prefixes_of(view, &set.images(view, sight)?, &tables)),
         Selection::Numbers(images, tables) => Some(prefixes_of(view, &images, &tables)),
         Selection::Owners(name) => Some(owner_prefixes(view, name)),
+        Selection::Stem(stem) => {
+            let keys = view.access.keys().filter(|key| may_own_stem(&key.rights, stem));
+            Some(wire::subscription::minimal_cover(keys.map(|key| access::key_of(&key.name)).collect()))
+        }
         Selection::NodeReports => Some(vec![STATS.to_owned()]),
         Selection::VolumesWithLosses => {
             let losses = &view.files.losses;
@@ -283,5 +315,28 @@ mod tests {
         assert_eq!(tables_of(&owners_of("fs/a")), [KEYS, QUOTAS]);
         assert_eq!(tables_of("/pools/"), ["/pools/"]);
         assert!(IMAGE_TABLES.is_sorted());
+    }
+
+    #[test]
+    fn a_key_is_selected_by_the_stems_of_all_keys_that_own_one_of_its_names() {
+        const NAMES: [&str; 6] = ["a", "ab", "abc", "b", "bb", "fs/ab"];
+        let patterns = ["a", "a*", "ab", "ab*", "a?c", "?b", "b*", "*", "fs/a*", "fs/*"];
+        let with_patterns = patterns.map(|it| Rights { images: vec![it.to_owned()], ..Rights::default() });
+        let keys = Vec::from_iter(with_patterns.into_iter().chain([Rights::default()]));
+
+        let is_selected = |by: &Rights, key: &Rights| {
+            keys_overlapping(by).iter().any(|prefix| {
+                assert_eq!(tables_of(prefix), [KEYS]);
+                !matches!(Selection::parse(prefix), Some(Selection::Stem(stem)) if !may_own_stem(key, stem))
+            })
+        };
+        for one in &keys {
+            for other in &keys {
+                let both_own = |name| [one, other].iter().all(|key| placement::quotas::owns(key, "p", name));
+                assert!(is_selected(one, other) || !NAMES.into_iter().any(both_own), "{one}; {other}");
+            }
+        }
+
+        assert!(!is_selected(&keys[1], &keys[6]), "a* and b*");
     }
 }

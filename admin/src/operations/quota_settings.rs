@@ -9,9 +9,9 @@ use crate::plan::Plan;
 use crate::quotas::{amount, usage_in};
 use crate::units::{Burst, ByteRate, ByteSize, Count};
 use clap::Args;
+use meta::selection::keys_overlapping;
 use meta::txn::{AdminError, Keys, quotas, some_of};
 use meta::usage::{KeyScope, Resource, Usage};
-use placement::access::{KEYS, KeyRecord};
 use placement::quotas::{Account, Quota, QuotaRecord, owns};
 use placement::{Limits, Pool, key};
 use schemars::JsonSchema;
@@ -213,7 +213,8 @@ fn warn_of_overlap(cluster: &mut Cluster, name: &str, rights: &Rights, plan: &mu
         pools.iter().any(|pool| patterns.iter().any(|pattern| both_own(pool, pattern)))
     };
 
-    let mut others: Vec<KeyRecord> = cluster.list(KEYS)?;
+    let keys = cluster.keys(&keys_overlapping(rights))?;
+    let mut others = Vec::from_iter(meta::txn::access::records(&keys));
     others.retain(|other| other.name != name && !other.rights.read_only && is_within(&other.rights));
     if !others.is_empty() {
         let names = Vec::from_iter(others.into_iter().map(|other| other.name));

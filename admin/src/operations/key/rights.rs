@@ -10,9 +10,9 @@ use crate::operations::{ApplyResult, Done, Operation, PlanResult, Planned, Requi
 use crate::plan::{Effect, Plan, warning};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use meta::selection::keys_overlapping;
 use meta::txn::access::{self, find_key, reads_key};
 use meta::txn::{Keys, listed, some_of, tenants};
-use placement::access::KEYS;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use wire::access::{KeyRole, Rights};
@@ -88,7 +88,7 @@ pub(super) fn overlap_effects(
         return Ok(Vec::new());
     }
 
-    let keys = cluster.keys(&[KEYS.to_owned()])?;
+    let keys = cluster.keys(&keys_overlapping(after))?;
     let Overlaps { with_patterns, with_all_names } =
         Overlaps::new(access::records(&keys), name, before, after);
 
