@@ -29,6 +29,15 @@ struct RankKey {
     tie_break: u32,
 }
 
+/// A service's place in that order, for one volume.
+#[derive(Default)]
+struct Rank {
+    /// The services that try before it.
+    ahead: u64,
+    /// One of them has a better standing.
+    is_behind_by_standing: bool,
+}
+
 #[derive(Default)]
 pub(crate) struct LeaderElection {
     /// The leaders that were started and have not ended.
@@ -158,10 +167,15 @@ impl LeaderElection {
         let now = context.now;
         let due = match self.due.get(&image) {
             Some(due) => *due,
-            None => now.plus_ms(self.delay_ms(image, kind, context)),
+            None => now.plus_ms(self.rank(image, kind, context).ahead * RANK_MS),
         };
         self.due.insert(image, due);
         if now < due {
+            return;
+        }
+
+        // The standings are compared anew, since a rival's record may have been older than the fault that they share.
+        if now < due.plus_ms(STANDING_MS) && self.rank(image, kind, context).is_behind_by_standing {
             return;
         }
 
@@ -177,8 +191,8 @@ impl LeaderElection {
         }
     }
 
-    /// How long the services that rank before this one get to take a volume. On a sound network all releases compute the same order.
-    fn delay_ms(&self, image: ImageId, kind: Kind, context: &StepContext<'_>) -> u64 {
+    /// On a sound network all releases compute the same order.
+    fn rank(&self, image: ImageId, kind: Kind, context: &StepContext<'_>) -> Rank {
         let peers = context.peers;
         let rank_key = |key: &str, record: &Record, failures: &BTreeMap<ImageId, String>| RankKey {
             has_failed: failures.contains_key(&image),
@@ -188,15 +202,12 @@ impl LeaderElection {
         };
         let own = rank_key(&service_key(peers.session), context.own, &self.failures);
 
-        let mut rank = 0;
-        let mut standing_ms = 0;
+        let mut rank = Rank::default();
         for (key, other) in peers.others.iter().filter(|(_, other)| other.may_lead(kind)) {
             let theirs = rank_key(key, other, &other.service.failures);
-            rank += u64::from(theirs < own);
-            if theirs < own && theirs.cost < own.cost {
-                standing_ms = STANDING_MS;
-            }
+            rank.ahead += u64::from(theirs < own);
+            rank.is_behind_by_standing |= theirs < own && theirs.cost < own.cost;
         }
-        rank * RANK_MS + standing_ms
+        rank
     }
 }

@@ -431,4 +431,14 @@ mod tests {
         });
         assert!(first.0.len() > 10 && first == second);
     }
+
+    #[test]
+    fn leaders_that_gave_way_come_back_soon_if_all_hosts_are_excluded() {
+        const ALL_EXCLUDED_SEED: u64 = 436;
+
+        let mut world = World::new(ALL_EXCLUDED_SEED, None);
+        world.run().unwrap();
+        assert!(world.machines.iter().all(|machine| machine.is_excluded));
+        assert!(world.shared.counts.contains_key("gives way"));
+    }
 }
