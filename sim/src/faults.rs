@@ -61,7 +61,7 @@ pub struct FaultWeights {
 impl FaultWeights {
     /// No node's process ever ends.
     pub fn nobody_dies(&self) -> bool {
-        self.kill + self.power + self.blackout + self.stop == 0
+        self.kill + self.power + self.blackout + self.stop + self.takeover == 0
     }
 }
 

@@ -44,7 +44,7 @@ const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 28] = [
+const RARE: [&str; 27] = [
     "coded-free-when-stable-in-memory",
     "coded-payload-unchecked",
     "coded-rows-of-another-version",
@@ -71,7 +71,6 @@ const RARE: [&str; 28] = [
     "consensus-members-not-in-snapshot",
     "consensus-members-not-joint",
     "consensus-unfilled-votes",
-    "consensus-vote-not-persisted",
     "consensus-watch-skips-on-snapshot",
 ];
 
@@ -240,6 +239,9 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         Planted::Consensus(Meta::LearnerTakenForCaughtUp) => {
             Some("no answer is wrong because of it, it only costs availability; the group's own test sees it")
         }
+        Planted::Consensus(Meta::VoteNotPersisted) => Some(
+            "terms seldom have two candidates, and both would have to append entries that differ; the group's own test sees it",
+        ),
         Planted::Consensus(Meta::FilledVoteForgotten) => Some(
             "a vote would have to be asked for in the term in which the voter was filled; the group's own test does that",
         ),
