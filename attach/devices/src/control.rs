@@ -245,7 +245,7 @@ impl OpenImage {
             table.insert(seat, Box::new(device));
             Ok::<usize, E>(place)
         })??;
-        Ok(Installed { thread: self.thread.clone(), place, kind: PhantomData })
+        Ok(Installed { thread: self.thread.clone(), place, stays_installed: false, kind: PhantomData })
     }
 }
 
@@ -261,10 +261,16 @@ impl Drop for OpenImage {
 pub(crate) struct Installed<D> {
     thread: IoThread,
     place: usize,
+    stays_installed: bool,
     kind: PhantomData<fn(D)>,
 }
 
 impl<D: Device> Installed<D> {
+    /// Leaves the device on its thread until that ends.
+    pub fn leave_installed(mut self) {
+        self.stays_installed = true;
+    }
+
     /// Calls the device between two of its turns.
     pub fn call<R: Send + 'static>(
         &self,
@@ -287,6 +293,10 @@ impl<D: Device> Installed<D> {
 
 impl<D> Drop for Installed<D> {
     fn drop(&mut self) {
+        if self.stays_installed {
+            return;
+        }
+
         let place = self.place;
         // A thread that has ended has no devices.
         let _ = self.thread.call(move |scope| scope.table.remove(place));

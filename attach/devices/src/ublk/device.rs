@@ -1,7 +1,7 @@
 //! A device on its I/O thread: its requests become operations of the client library.
 
 use super::queue::{Queues, Request, RequestKind};
-use super::{IO_BYTES, UblkError, failed};
+use super::{IO_BYTES, LeftRings, UblkError, failed};
 use crate::device::{Device, Port, Watched};
 use crate::errno_of;
 use attach_nbd::problem::DenialLog;
@@ -104,7 +104,7 @@ impl Device for Disk {
     }
 
     fn into_buffers(mut self: Box<Self>) -> Box<dyn Any> {
-        Box::new(self.queues.source.take_buffers())
+        Box::new(self.queues.source.give_up())
     }
 }
 
@@ -112,12 +112,16 @@ impl Disk {
     pub fn new(
         port: &Port<'_>,
         queues: Queues,
+        left_rings: LeftRings,
         served: Arc<Served>,
         on_end: Sender<Result<(), UblkError>>,
     ) -> Result<Self, UblkError> {
+        let mut queues = port.watch(queues).map_err(failed("be waited for"))?;
+        queues.source.outlive_thread(left_rings);
+
         Ok(Self {
-            begun: vec![None; queues.tags()],
-            queues: port.watch(queues).map_err(failed("be waited for"))?,
+            begun: vec![None; queues.source.tags()],
+            queues,
             served,
             mode: Mode::Serving,
             on_end: Some(on_end),

@@ -8,10 +8,12 @@ mod abi;
 mod control;
 mod device;
 mod queue;
+mod rings;
 mod server;
 
 pub use control::{Control, DeviceStatus, State};
 pub use device::Served;
+pub use rings::LeftRings;
 pub use server::serve;
 
 use std::io;

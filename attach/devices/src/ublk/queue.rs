@@ -2,7 +2,7 @@
 //! queues here, while the driver counts them in each.
 
 use super::abi::{self, Description};
-use super::{Control, DEPTH, IO_BYTES, UblkError, failed};
+use super::{Control, DEPTH, IO_BYTES, LeftRings, UblkError, failed};
 use crate::memory::Mapping;
 use io_uring::types::Fd;
 use io_uring::{opcode, squeue};
@@ -46,6 +46,8 @@ pub struct Queues {
     buffers: Vec<Mapping>,
     /// Tags for which the driver will give no more requests.
     ended: u16,
+    /// Where the ring stays if these are dropped by the end of their thread.
+    left_rings: Option<LeftRings>,
 }
 
 impl Queues {
@@ -67,7 +69,8 @@ impl Queues {
         let no_memory = || failed("share memory");
         let buffers = Mapping::private(usize::from(tags) * IO_BYTES as usize).map_err(no_memory())?;
         let ring = Ring::builder().build(u32::from(tags) + 2).map_err(failed("be reached by io_uring"))?;
-        let mut queues = Self { file, ring, descriptions: Vec::new(), buffers: vec![buffers], ended: 0 };
+        let mut queues =
+            Self { file, ring, descriptions: Vec::new(), buffers: vec![buffers], ended: 0, left_rings: None };
 
         // One system call fetches for all queues, so that a crash cannot leave only some of them with a server.
         for tag in 0..tags {
@@ -102,16 +105,15 @@ impl Queues {
         Ok(())
     }
 
-    /// Takes the buffers from queues that are about to be dropped.
-    pub fn take_buffers(&mut self) -> Vec<Mapping> {
-        let buffers = std::mem::take(&mut self.buffers);
-        if self.has_ended() {
-            return buffers;
-        }
+    /// Has the ring outlive this thread, unless the queues are given up before.
+    pub fn outlive_thread(&mut self, left_rings: LeftRings) {
+        self.left_rings = Some(left_rings);
+    }
 
-        // The driver may copy a request there for as long as this thread lives.
-        std::mem::forget(buffers);
-        Vec::new()
+    /// Gives up queues that are about to be dropped while their thread goes on. Returns the buffers that can be freed.
+    pub fn give_up(&mut self) -> Vec<Mapping> {
+        self.left_rings = None;
+        if self.has_ended() { std::mem::take(&mut self.buffers) } else { Vec::new() }
     }
 
     fn command(&mut self, number: u32, tag: u16, result: i32) -> Result<(), UblkError> {
@@ -190,6 +192,17 @@ impl Queues {
             Err(error) if is_harmless(&error) => Ok(()),
             done => done.map(|_| ()).map_err(failed("take answers")),
         }
+    }
+}
+
+impl Drop for Queues {
+    fn drop(&mut self) {
+        if let Some(left_rings) = &self.left_rings {
+            left_rings.keep_open(self.as_fd());
+        }
+
+        // The driver may copy a request there for as long as this thread lives.
+        std::mem::forget(std::mem::take(&mut self.buffers));
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::device::{Disk, Served};
 use super::queue::Queues;
-use super::{Control, UblkError};
+use super::{Control, LeftRings, UblkError};
 use crate::control::{OpenImage, wait_briefly};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,17 +15,19 @@ const SLEEP_MAX: Duration = Duration::from_millis(250);
 const REMOVAL_LIMIT: Duration = Duration::from_secs(5);
 
 /// Has the image's I/O thread serve a device until it is removed, or `stop` is set. Calls `ready` when the device can be started.
+/// After a plain `stop` the device stays with that thread until it ends, and then its ring is among `left_rings`.
 pub fn serve(
     device: u32,
     image: OpenImage,
     served: &Arc<Served>,
+    left_rings: LeftRings,
     ready: impl FnOnce(),
 ) -> Result<(), UblkError> {
     let (file, count) = Queues::find(&mut Control::open()?, device)?;
     let (on_end, ended) = channel();
     let disk = image.install({
         let served = served.clone();
-        move |port| Disk::new(port, Queues::open(file, count)?, served, on_end)
+        move |port| Disk::new(port, Queues::open(file, count)?, left_rings, served, on_end)
     })?;
     ready();
 
@@ -45,6 +47,7 @@ pub fn serve(
             // The device waits for its next server, and has users still.
             disk.call(|disk, _| disk.pause())?;
             wait_briefly(|| disk.is_idle())?;
+            disk.leave_installed();
             image.leave_held();
             return Ok(());
         }

@@ -232,10 +232,11 @@ impl Order {
             Some(number) => (number, true),
             None => (self.make(&mut driver, size_bytes, image.snapshot.is_some())?, false),
         };
-        let outcome = attach_devices::ublk::serve(number, image, served, || {
-            // Who waits for it has gone only together with this thread.
-            let _ = ready.send(Ready { number, orphaned });
-        });
+        let outcome =
+            attach_devices::ublk::serve(number, image, served, self.pool.left_rings.clone(), || {
+                // Who waits for it has gone only together with this thread.
+                let _ = ready.send(Ready { number, orphaned });
+            });
         if matches!(driver.find(number), Ok(None)) {
             self.store.unname(Device::ublk(number))?;
         }

@@ -4,6 +4,7 @@ use crate::rejections::Rejections;
 use crate::service::{attach_for, core_for, failed};
 use crate::threading::{Threading, UBLK_ARENA_BYTES};
 use crate::{Error, own_image};
+use attach_devices::ublk::LeftRings;
 use attach_devices::{IoLoop, IoThreads, Meter};
 use attach_nbd::Attach;
 use drystone::{KeySource, NodeAddresses, OpenMode};
@@ -13,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support_os::process::spawn_thread;
+use support_os::process::{spawn_or_log, spawn_thread};
 
 /// The longest sleep: how long a thread outlives its pool.
 const TURN: Duration = Duration::from_millis(250);
@@ -21,6 +22,7 @@ const TURN: Duration = Duration::from_millis(250);
 /// The threads for the devices of one cluster.
 pub struct ThreadPool {
     pub io: IoThreads,
+    pub left_rings: LeftRings,
     threads: Vec<JoinHandle<()>>,
     exit: Arc<AtomicBool>,
 }
@@ -60,7 +62,8 @@ impl ThreadPool {
     /// Returns when all of them run.
     pub fn start(addresses: &NodeAddresses, threading: Threading) -> Result<Self, Error> {
         let (io, commands) = IoThreads::new(threading.threads.max(1), false);
-        let mut pool = Self { io, threads: Vec::new(), exit: Arc::default() };
+        let mut pool =
+            Self { io, left_rings: LeftRings::default(), threads: Vec::new(), exit: Arc::default() };
         let rejections = Arc::new(Rejections::new(commands.len()));
 
         for (place, commands) in commands.into_iter().enumerate() {
@@ -100,5 +103,15 @@ impl ThreadPool {
 impl Drop for ThreadPool {
     fn drop(&mut self) {
         self.exit.store(true, Ordering::Relaxed);
+
+        // Not here: a service that makes way for another would keep its devices waiting.
+        let threads = std::mem::take(&mut self.threads);
+        let left_rings = self.left_rings.clone();
+        spawn_or_log("map-join", move || {
+            for thread in threads {
+                let _ = thread.join();
+            }
+            left_rings.close();
+        });
     }
 }

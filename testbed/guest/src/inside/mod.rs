@@ -46,6 +46,7 @@ mod scale;
 mod serving;
 mod snapshot;
 mod system;
+mod ublk_handover;
 mod ublk_sharing;
 mod vhost;
 
@@ -157,6 +158,18 @@ pub const TESTS: &[Test] = &[
         about: "a server dies between the driver's two steps of recovery, and the next one serves the device",
         phases: ORDINARY,
         run: map::a_device_by_ublk_outlives_a_crash_during_recovery,
+    },
+    Test {
+        name: "a_ublk_server_that_stops_keeps_its_devices_until_its_threads_end",
+        about: "the order that keeps the driver from losing requests in an upgrade",
+        phases: ORDINARY,
+        run: ublk_handover::a_ublk_server_that_stops_keeps_its_devices_until_its_threads_end,
+    },
+    Test {
+        name: "a_ublk_server_lets_go_of_the_devices_of_threads_that_have_ended",
+        about: "its clients are rejected by other metadata, and the process goes on",
+        phases: ORDINARY,
+        run: ublk_handover::a_ublk_server_lets_go_of_the_devices_of_threads_that_have_ended,
     },
     Test {
         name: "a_mounted_image_outlives_who_serves_it_by_ublk",
