@@ -228,8 +228,17 @@ impl Year<'_> {
                 entry.record
             ));
         }
-        let (empty, holding): (BTreeSet<NodeId>, _) =
-            view.emptied().into_iter().partition(|node| view.pgs_of_node(*node).is_empty());
+
+        // A node that was down during its drain is compared once when it is back, in PGs that are complete without it.
+        let is_complete_without = |node: NodeId, record: &placement::PgRecord| {
+            let is_elsewhere = |slice: &SliceId| view.home(*slice).is_some_and(|home| home.node != node);
+            record.target.iter().all(|slice| is_elsewhere(slice) && record.in_sync.contains(slice))
+        };
+        let is_empty = |node: &NodeId| {
+            let mut records = view.pgs_of_node(*node).into_iter().map(|pg| &view.pgs()[&pg].record);
+            records.all(|record| self.empty.contains(node) && is_complete_without(*node, record))
+        };
+        let (empty, holding): (BTreeSet<NodeId>, _) = view.emptied().into_iter().partition(is_empty);
         if let Some(node) = holding.intersection(&self.empty).next() {
             return self.fail(format!("drained node {node} held nothing, and has copies again"));
         }
