@@ -42,6 +42,8 @@ const DOORBELLS_MAX: f64 = 0.5;
 const TURNS_MAX: f64 = 1.15;
 /// Allocations for each operation at depth: those of what nodes do every second, and none of an operation's own.
 const ALLOCATIONS_MAX: f64 = 0.3;
+/// Payloads copied for each operation: those of the probes that nodes send every second, and none of an operation's own.
+const COPIES_MAX: f64 = 0.02;
 
 /// CPU time for each operation, in microseconds.
 #[derive(Clone, Copy)]
@@ -194,7 +196,7 @@ impl Row {
             })
         };
         at_most("work requests for each node that it is sent to", counts.work / sent_to, WORK_MAX)?;
-        at_most("payloads copied", counts.copies, 0.0)?;
+        at_most("payloads copied", counts.copies, COPIES_MAX)?;
         at_most("CPU time by that over TCP", self.run.cost.own_us / tcp.run.cost.own_us, CPU_MAX)?;
         if *depth == 1 {
             return at_most("turns by those over TCP", counts.turns / tcp.counts.turns, TURNS_MAX);
