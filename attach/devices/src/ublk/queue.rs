@@ -113,7 +113,15 @@ impl Queues {
     /// Gives up queues that are about to be dropped while their thread goes on. Returns the buffers that can be freed.
     pub fn give_up(&mut self) -> Vec<Mapping> {
         self.left_rings = None;
-        if self.has_ended() { std::mem::take(&mut self.buffers) } else { Vec::new() }
+        if !self.has_ended() {
+            self.leak_buffers();
+        }
+        std::mem::take(&mut self.buffers)
+    }
+
+    /// The driver may copy a request there for as long as this thread lives.
+    fn leak_buffers(&mut self) {
+        std::mem::forget(std::mem::take(&mut self.buffers));
     }
 
     fn command(&mut self, number: u32, tag: u16, result: i32) -> Result<(), UblkError> {
@@ -197,12 +205,10 @@ impl Queues {
 
 impl Drop for Queues {
     fn drop(&mut self) {
-        if let Some(left_rings) = &self.left_rings {
+        if let Some(left_rings) = self.left_rings.take() {
             left_rings.keep_open(self.as_fd());
+            self.leak_buffers();
         }
-
-        // The driver may copy a request there for as long as this thread lives.
-        std::mem::forget(std::mem::take(&mut self.buffers));
     }
 }
 
