@@ -174,7 +174,7 @@ impl LeaderElection {
             return;
         }
 
-        // The standings are compared anew, since a rival's record may have been older than the fault that they share.
+        // The standings are compared again, since a rival's record may have been older than the fault that they share.
         if now < due.plus_ms(STANDING_MS) && self.rank(image, kind, context).is_behind_by_standing {
             return;
         }
