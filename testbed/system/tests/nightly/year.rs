@@ -24,6 +24,8 @@ const IMAGE_BYTES: u64 = 32 << 20;
 const KEPT_BYTES: usize = 9 << 20;
 /// In which a command must end, and the cluster be clean after the last one.
 const LIMIT: Duration = Duration::from_secs(180);
+/// What `status` says some time after an import was killed. Only the administrator can finish it.
+const UNFINISHED_IMPORT: &str = "image scratch has an unfinished import";
 
 struct Year {
     cluster: TestCluster,
@@ -61,6 +63,10 @@ impl Year {
         format!("{}/new{} --create 1G --slices 2", self.cluster.dir.path().display(), self.disks_made)
     }
 
+    fn import_command(&self) -> String {
+        format!("image import {}/import scratch --pool p --again", self.cluster.dir.path().display())
+    }
+
     fn draw(&mut self, kind: usize, state: &ClusterState) -> String {
         let (view, hosts) = (&state.view, self.hosts.clone());
         let (voters, others): (Vec<u64>, Vec<u64>) =
@@ -87,9 +93,7 @@ impl Year {
             12 => {
                 format!("image resize kept --shrink --force --size {}", KEPT_BYTES + 4096 * self.below(256))
             }
-            13 => {
-                format!("image import {}/import scratch --pool p --again", self.cluster.dir.path().display())
-            }
+            13 => self.import_command(),
             _ => "image rm scratch --force".to_owned(),
         }
     }
@@ -193,6 +197,16 @@ impl Year {
         }
     }
 
+    /// Follows the advice of `status`, if it names an import that was killed.
+    fn finish_import(&self) {
+        let is_named = || self.cluster.ok(&["status"]).contains(UNFINISHED_IMPORT);
+        if is_named() {
+            println!("  the import is repeated");
+            self.cluster.run(&self.import_command());
+            wait_until("the import to be off the list of problems", || !is_named());
+        }
+    }
+
     /// Ends all drains, waits until the cluster has done the rest by itself, and compares `status` with the truth.
     fn make_whole(&mut self) -> ClusterState {
         let state = self.state();
@@ -209,7 +223,9 @@ impl Year {
             assert!(is_well || status.health != Health::Ok, "{status:?}");
 
             // Nobody splits the pool here, so a grown cluster rightly advises that.
-            let has_faults = status.problems.iter().any(|line| !line.contains("pool set p --pgs"));
+            let is_advice =
+                |line: &String| line.contains("pool set p --pgs") || line.contains(UNFINISHED_IMPORT);
+            let has_faults = !status.problems.iter().all(is_advice);
             let health = if status.problems.is_empty() { Health::Ok } else { Health::Warning };
             status.is_clean()
                 && status.nodes.iter().all(|node| node.up == exists(&node.id))
@@ -223,6 +239,8 @@ impl Year {
             panic!("{error}\n{}{}", self.cluster.ok(&["status"]), self.cluster.ok(&["explain", "pg"]));
         }
         wait_until("the voters to be settled", || self.cluster.admin().voters().is_ok_and(|now| now.settled));
+        self.finish_import();
+
         let state = self.state();
         for image in state.images.iter().filter(|image| image.name != "i" && !image.removing) {
             let mut wanted = pattern(1, KEPT_BYTES);
