@@ -86,6 +86,11 @@ impl Catalogue {
         backlog: &mut Backlog,
     ) -> Option<MetaRequest> {
         let (restored, revision) = view.holdings().unsettled()?;
+        backlog.planned.take_if(|txn| !txn.can_commit(mirror));
+        if let Some(txn) = &backlog.planned {
+            return Some(txn.request());
+        }
+
         let source = restored.source.as_ref()?;
         let is_outdone = source.taking.as_ref().is_some_and(|(_, taken)| taken.is_newer_than(&self.age));
         let mut txn = Txn {
@@ -97,7 +102,7 @@ impl Catalogue {
             source.taking.as_ref().is_some_and(|(by, taken)| *by == node && *taken == self.age);
         if is_taken_here && backlog.is_current(mirror) {
             backlog.fill(&mut txn);
-            return Some(MetaRequest::Txn { compares: txn.compares, writes: txn.writes });
+            return Some(txn.request());
         }
 
         let restored = if self.age.is_newer_than(&source.age) && !is_outdone {
@@ -111,7 +116,7 @@ impl Catalogue {
             txn.writes.push(Write::DeletePrefix { prefix: HELD.into() });
         }
         txn.writes.push(Write::Put { key: RESTORED.into(), value: record_json(&restored), lease: None });
-        Some(MetaRequest::Txn { compares: txn.compares, writes: txn.writes })
+        Some(backlog.planned.insert(txn).request())
     }
 
     /// Adds as much of the difference as fits, and returns the value of `/restored` that goes with it.
@@ -149,7 +154,7 @@ impl Catalogue {
         let changed = keys.iter().filter(|(key, value)| now.keys.get(*key) != Some(value));
         let changes = gone.map(|key| (key, None)).chain(changed.map(|(key, value)| (key, Some(value))));
 
-        backlog.0 = changes.map(|(key, value)| KeyChange::new(mirror, key, value.cloned())).collect();
+        backlog.changes = changes.map(|(key, value)| KeyChange::new(mirror, key, value.cloned())).collect();
         if !backlog.fill(txn) {
             source.taking = Some((node, self.age.clone()));
             return Some(Restored { source: Some(source), ..restored });
@@ -202,6 +207,17 @@ impl Txn {
         self.compares.push(Compare::ModRevision { key: change.key.clone(), revision: change.read });
         self.writes.push(change.write());
     }
+
+    /// Whether all keys that it compares are as they were read.
+    fn can_commit(&self, mirror: &Mirror) -> bool {
+        self.compares.iter().all(|compare| {
+            matches!(compare, Compare::ModRevision { key, revision } if mirror.revision_of(key) == *revision)
+        })
+    }
+
+    fn request(&self) -> MetaRequest {
+        MetaRequest::Txn { compares: self.compares.clone(), writes: self.writes.clone() }
+    }
 }
 
 /// Writes or deletes a key that must be as it was read.
@@ -225,24 +241,29 @@ impl KeyChange {
     }
 }
 
-/// The changes of the last plan that the metadata does not have yet. With many images, a plan takes seconds.
+/// What the metadata does not have yet of the last plan. With many images, a plan takes seconds.
 #[derive(Default)]
-pub(crate) struct Backlog(VecDeque<KeyChange>);
+pub(crate) struct Backlog {
+    /// The plan's own transaction, which is sent again for as long as it can commit. Voters that plan do not answer their leader,
+    /// so the first try may find none, and to plan again would depose the next one too.
+    planned: Option<Txn>,
+    changes: VecDeque<KeyChange>,
+}
 
 impl Backlog {
     /// Drops what is done. Returns whether something is left, and nobody has changed the keys of the next transaction.
     fn is_current(&mut self, mirror: &Mirror) -> bool {
-        let done = self.0.iter().take_while(|change| mirror.reflects(&change.write())).count();
-        self.0.drain(..done);
+        let done = self.changes.iter().take_while(|change| mirror.reflects(&change.write())).count();
+        self.changes.drain(..done);
 
-        let mut next = self.0.iter().take(TXN_KEYS_MAX);
-        !self.0.is_empty() && next.all(|change| mirror.revision_of(&change.key) == change.read)
+        let mut next = self.changes.iter().take(TXN_KEYS_MAX);
+        !self.changes.is_empty() && next.all(|change| mirror.revision_of(&change.key) == change.read)
     }
 
     /// Adds the first changes, and returns whether all have fitted.
     fn fill(&self, txn: &mut Txn) -> bool {
         let mut bytes = 0;
-        for change in &self.0 {
+        for change in &self.changes {
             // The key stands in the comparison and in the write.
             bytes += 2 * change.key.len() + change.value.as_ref().map_or(0, String::len);
             if txn.writes.len() >= TXN_KEYS_MAX || bytes > TXN_BYTES_MAX && !txn.writes.is_empty() {

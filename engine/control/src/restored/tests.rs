@@ -355,6 +355,28 @@ fn a_large_difference_is_written_in_parts_and_what_was_created_meanwhile_stays()
 }
 
 #[test]
+fn a_transaction_that_found_no_leader_is_not_planned_again_while_it_can_commit() {
+    let catalogue = Catalogue::new(state(20, 9).image(1, "b", 1));
+    let plan = |now: &Backup, backlog: &mut Backlog| {
+        let mut mirror = Mirror::default();
+        mirror.apply(&Vec::from_iter(now.items().into_iter().map(Change::Put)));
+        mirror.finish(now.revision);
+        catalogue.plan(&now.view(), &mirror, NodeId(2), backlog).unwrap()
+    };
+    let mut backlog = Backlog::default();
+    let now = after_restore(5, None, Some(&state(10, 2).image(1, "a", 1)));
+    let first = plan(&now, &mut backlog);
+
+    // A new plan shows, since it removes this image too.
+    let mut now = now.image(3, "c", 1);
+    assert_ne!(plan(&now, &mut Backlog::default()), first);
+    assert_eq!(plan(&now, &mut backlog), first);
+
+    now.revision.0 += 1;
+    assert_eq!(plan(&now, &mut backlog), plan(&now, &mut Backlog::default()));
+}
+
+#[test]
 fn restored_metadata_is_as_old_as_its_source_until_it_is_confirmed() {
     let (stale, newest) = (state(10, 2).image(1, "a", 1), state(5_000_000, 2).image(1, "b", 1));
     let mut first = after_restore(5, None, Some(&stale));
