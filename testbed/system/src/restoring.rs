@@ -1,6 +1,6 @@
 //! Clusters that lose their metadata, and what was on them.
 
-use crate::{TestCluster, failure, pattern, said, wait_until};
+use crate::{LIMIT, TestCluster, failure, pattern, said, wait_until};
 use drystone::OpenMode;
 use engine_store::superblock::FIRST_SLICE_BYTES;
 use engine_store::{CATALOG_OFFSETS, SliceSuper};
@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
+use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::BLOCK_BYTES;
 
 /// Images with the seed of their bytes and their size.
@@ -110,9 +112,23 @@ pub fn wait_for_catalogues_of(cluster: &TestCluster, nodes: Range<usize>) {
 
 /// Confirms restored metadata as soon as that is possible.
 pub fn confirm(cluster: &TestCluster) {
-    wait_until("`meta confirm` to succeed", || {
-        cluster.command(&["meta", "confirm"]).output().unwrap().status.success()
-    });
+    confirm_within(cluster, LIMIT);
+}
+
+/// The same with a limit of its own. A failure shows the last refusal.
+pub fn confirm_within(cluster: &TestCluster, limit: Duration) {
+    const PAUSE: Duration = Duration::from_millis(100);
+
+    let deadline = Deadline::after(limit);
+    loop {
+        let output = cluster.command(&["meta", "confirm"]).output().unwrap();
+        if output.status.success() {
+            return;
+        }
+
+        assert!(!deadline.passed(), "`meta confirm` is still refused: {}", said(&output));
+        std::thread::park_timeout(PAUSE);
+    }
 }
 
 /// Three stopped nodes without metadata, and the bytes of all their images. The first has missed a rollback, a shrink, a clone, a

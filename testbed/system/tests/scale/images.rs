@@ -1,6 +1,6 @@
 //! Three voters with the reference cluster's images, or `DRYSTONE_SCALE_IMAGES` of them.
 
-use crate::{MB, bytes_during, prepare, report, variable};
+use crate::{CONFIRM_LIMIT, MB, bytes_during, prepare, report, variable};
 use admin::health::ClusterStatus;
 use drystone::OpenMode;
 use placement::layers::{ImageOptions, OPTIONS, key_of};
@@ -10,7 +10,7 @@ use support_os::deadline::{Deadline, Stopwatch};
 use support_os::procfs::{cpu_time, resident_bytes};
 use testbed_system::clients::{Clients, verify};
 use testbed_system::many_images::{self, DAY_S, SNAPSHOTS};
-use testbed_system::restoring::{confirm, lose_metadata, offline};
+use testbed_system::restoring::{confirm_within, lose_metadata, offline};
 use testbed_system::{DISK_BYTES, TestCluster, said, wait_until};
 use wire::ImageId;
 
@@ -166,7 +166,7 @@ fn restore(cluster: &mut TestCluster, images: &[ImageId]) {
     let restored = offline(cluster, 0, &["restore", file, "--yes"]).output().unwrap();
     assert!(restored.status.success(), "{}", said(&restored));
     cluster.fleet.start_all().unwrap();
-    confirm(cluster);
+    confirm_within(cluster, CONFIRM_LIMIT);
     assert_eq!(cluster.wait_clean().images, before);
     report("meta restore, until it is confirmed", watch.elapsed().as_secs_f64(), "s");
 

@@ -12,10 +12,13 @@ mod rebuild;
 mod volumes;
 
 use demo::fleet::{Fleet, FleetPlan};
+use std::time::Duration;
 use support_os::procfs::loopback_bytes;
 use testbed_system::{TestCluster, binary, temp_dir};
 
 const MB: f64 = 1e6;
+/// Ends a hang. The time that restored metadata needs depends on the machine, so it is only reported.
+const CONFIRM_LIMIT: Duration = Duration::from_secs(300);
 
 fn variable<T: std::str::FromStr<Err: std::fmt::Debug>>(name: &str) -> Option<T> {
     std::env::var(format!("DRYSTONE_SCALE_{name}")).ok().map(|text| text.parse().unwrap())

@@ -1,13 +1,13 @@
 //! `meta rebuild` in the cluster of `images`: the disks alone bring everything back.
 
-use crate::{MB, report};
+use crate::{CONFIRM_LIMIT, MB, report};
 use admin::health::ClusterStatus;
 use node::backup::FoundJournal;
 use placement::layers::{ImageOptions, OPTIONS, key_of};
 use std::ops::Range;
 use support_os::deadline::Stopwatch;
 use testbed_system::many_images::SNAPSHOTS;
-use testbed_system::restoring::{confirm, lose_metadata, offline};
+use testbed_system::restoring::{confirm_within, lose_metadata, offline};
 use testbed_system::{TestCluster, said, wait_until};
 use wire::ImageId;
 use wire::control::MetaReply;
@@ -60,7 +60,7 @@ pub fn from_disks(cluster: &mut TestCluster, images: &[ImageId]) {
     report("meta rebuild", watch.elapsed().as_secs_f64(), "s");
 
     cluster.fleet.start_all().unwrap();
-    confirm(cluster);
+    confirm_within(cluster, CONFIRM_LIMIT);
     assert_eq!(cluster.wait_clean().images, before);
     report("meta rebuild, until it is confirmed", watch.elapsed().as_secs_f64(), "s");
 
