@@ -85,7 +85,8 @@ impl State {
         let parts = self
             .db
             .query_all(sql, [upload, limit], |row| Ok(DataRef { address: row.get(0)?, size: row.get(1)? }))?;
-        self.release(&parts)?;
+        let garbage = self.remove_owners(&parts)?;
+        self.space.free(&self.db, garbage)?;
 
         let deleted_parts = parts.len() as u64;
         if deleted_parts < limit {

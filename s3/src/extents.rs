@@ -5,8 +5,9 @@
 //! the extents alone: a check compares it with them, and a repair builds it again.
 
 use crate::state::State;
+use crate::uploads::insert_part;
 use crate::{Bug, THIRD_FORMAT};
-use s3_protocol::{NONCE_BYTES, PACKAGE_DATA_BYTES, Placement, TAG_BYTES};
+use s3_protocol::{NONCE_BYTES, PACKAGE_DATA_BYTES, Part, Placement, TAG_BYTES, UploadId};
 use volume::{Database, Range, Result};
 
 const BLOCK: u64 = wire::BLOCK_BYTES as u64;
@@ -193,8 +194,16 @@ impl State {
         Ok(())
     }
 
-    /// Gives up the data of rows that are deleted. Blocks without another owner become garbage.
+    /// Gives up the data of rows that are deleted. If the counts are on a lost page, the deletion still succeeds.
     pub(crate) fn release(&mut self, all: &[DataRef]) -> Result {
+        match self.db.attempt(|| self.remove_owners(all))? {
+            Some(garbage) => self.space.free(&self.db, garbage),
+            None => self.release_later(all),
+        }
+    }
+
+    /// Counts an owner less for each extent, and returns the blocks that have none left.
+    pub(crate) fn remove_owners(&self, all: &[DataRef]) -> Result<Vec<Range>> {
         let mut garbage = Vec::new();
         for data in all {
             let blocks = data.blocks();
@@ -203,11 +212,19 @@ impl State {
             } else if self.db.format() < THIRD_FORMAT {
                 garbage.push(blocks);
             } else if !blocks.is_empty() {
-                // If the counts are on a lost page, the blocks stay until the repair, and the deletion succeeds.
-                let unshared = self.db.attempt(|| change_owners(&self.db, &blocks, OwnerChange::Remove))?;
-                garbage.extend(unshared.into_iter().flatten());
+                garbage.extend(change_owners(&self.db, &blocks, OwnerChange::Remove)?);
             }
         }
-        self.space.free(&self.db, garbage)
+        Ok(garbage)
+    }
+
+    /// Keeps extents as parts that are pending deletion, so that their counts are still right if the page comes back.
+    fn release_later(&mut self, all: &[DataRef]) -> Result {
+        let list = UploadId(self.allocate_number()?);
+        for (number, data) in (1..).zip(all) {
+            let part = Part { number, address: data.address, size: data.size, ..Part::default() };
+            insert_part(&self.db, list, &part, None)?;
+        }
+        self.delete_unread_parts(list)
     }
 }

@@ -1,6 +1,8 @@
 //! The store of the sweep: what its leaders may answer. `history` builds it.
 
 mod client;
+#[cfg(test)]
+mod counts;
 mod history;
 mod retention;
 
