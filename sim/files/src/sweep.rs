@@ -37,6 +37,8 @@ const PLACEMENTS: u64 = 4;
 const REQUESTS_PER_ROW_MAX: u64 = 4;
 /// This is long enough for background work, and for the discard of all garbage.
 const SETTLE_S: u64 = 15;
+/// The interval of the lines that say how far the sweep is.
+const PROGRESS_CASES: usize = 100;
 
 /// A volume after its repair.
 #[derive(Clone, Copy)]
@@ -159,6 +161,10 @@ pub fn run<F: Fixture>(selection: &Selection, seed: u64) -> Checked {
     let cases = sweep.select(selection, seed)?;
     let mut failed = 0;
     for (index, case) in cases.iter().enumerate() {
+        if index % PROGRESS_CASES == 0 {
+            println!("{index} of {} cases, next {}", cases.len(), case.name);
+        }
+
         // The repair after a run takes the same steps as after a single block, so it is not cut off.
         let cuts_off = index % selection.cut_every == 0 && !case.is_run();
         if let Err(wrong) = sweep.run_case(case, cuts_off) {

@@ -3,6 +3,7 @@
 use super::Fixture;
 use super::medium::Medium;
 use crate::Checked;
+use files_protocol::LEASE_TERM_MS;
 use reactor::Mono;
 use s3_protocol::DAY_MS;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,8 @@ pub const START: Now = at(20_000 * DAY_MS);
 pub const LATER: Now = at(20_000 * DAY_MS + DAY_MS / 4);
 /// A leader that takes more turns than this without an answer or a pause is in a loop.
 const TURNS_MAX: usize = 2000;
+/// A new leader that cannot read its table of holders has to wait until every lease has expired.
+const GRACE_MS_MAX: u64 = LEASE_TERM_MS + 1000;
 
 const fn at(date_ms: u64) -> Now {
     Now { mono: Mono(1), wall: WallTime((date_ms * NS_PER_MS) as i64) }
@@ -47,18 +50,25 @@ pub struct Driver<F: Fixture> {
     pub now: Now,
     /// Where a leader that only reads takes over, if this one is ended by damage.
     fallback: Option<Medium>,
+    /// Time passes under a waiting call only until then, so that any other wait counts as a hang.
+    grace_end: Mono,
 }
 
 impl<F: Fixture> Driver<F> {
+    fn new(leader: Leader<F::Volume>, now: Now) -> Self {
+        let grace_ms = if leader.has_met_damage() { GRACE_MS_MAX } else { 0 };
+        Self { leader, now, fallback: None, grace_end: now.mono.plus_ms(grace_ms) }
+    }
+
     pub fn open(device: Box<dyn Device>, now: Now) -> volume::Result<Self> {
         let mut leader = Leader::open_with(device, identity(), F::config(), now)?;
         leader.migrate(F::Volume::CONTENTS.format())?;
-        Ok(Self { leader, now, fallback: None })
+        Ok(Self::new(leader, now))
     }
 
     fn open_read_only(medium: &Medium, now: Now) -> volume::Result<Self> {
         let leader = Leader::open_read_only(medium.device(), identity(), F::config(), now, Fault::Damaged)?;
-        Ok(Self { leader, now, fallback: None })
+        Ok(Self::new(leader, now))
     }
 
     /// Returns `None` if the service would answer every request with an I/O error.
@@ -117,6 +127,11 @@ impl<F: Fixture> Driver<F> {
             }
             if answers.iter().all(Option::is_some) {
                 return Ok(answers.into_iter().flatten().collect());
+            }
+
+            let due = self.leader.due();
+            if self.now.mono < due && due <= self.grace_end {
+                self.advance_ms((due.0 - self.now.mono.0).div_ceil(NS_PER_MS));
             }
         }
         Err("a call is never answered".into())

@@ -39,6 +39,11 @@ fn deletions(version: &Version, extent: Extent, now_ms: u64) -> [Op; 7] {
     ]
 }
 
+/// All null versions have the same id, so only their keys tell them apart.
+fn is_same_version(one: &Entry, other: &Entry) -> bool {
+    (&one.key, one.version, one.etag) == (&other.key, other.version, other.etag)
+}
+
 /// Tries to delete versions at a date, in a copy of the store. Returns how many are left.
 fn survivors(medium: &Medium, versions: &[&Version], date_ms: u64) -> Checked<usize> {
     let mut driver = Driver::<Store>::open(medium.copy().device(), LATER)?;
@@ -65,9 +70,9 @@ fn survivors(medium: &Medium, versions: &[&Version], date_ms: u64) -> Checked<us
         }
 
         let listing = driver.list(bucket, ListScope::Versions(None))?.ok_or(Error::Io)?;
-        let is_listed =
-            |old: &Entry| listing.iter().any(|entry| (entry.version, entry.etag) == (old.version, old.etag));
-        left += versions.iter().filter(|version| is_listed(&version.object.entry)).count();
+        let is_listed = |old: &Entry| listing.iter().any(|entry| is_same_version(entry, old));
+        let in_bucket = versions.iter().filter(|version| version.bucket == bucket);
+        left += in_bucket.filter(|version| is_listed(&version.object.entry)).count();
     }
     Ok(left)
 }
