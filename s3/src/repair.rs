@@ -8,6 +8,7 @@
 //! | lifecycle rules, or their document | The bucket's lifecycle is disabled. |
 //! | the latest version of a key | An unreadable version or a delete marker hides the older ones, and lifecycle is disabled. |
 //! | a version's tags and locks | The version moves to a quarantine bucket, which has no owner, and is locked: see `locks`. |
+//! | the end of a version's commit | If the version can be read, but an older one is still current, it moves to quarantine too. |
 //! | the history of the running time | Retentions and lifecycle count their whole length again. |
 //! | a part | Its bytes are an error. An upload in progress lacks it. |
 //! | counts of shared data | Nothing: every repair counts again. |

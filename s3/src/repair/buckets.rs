@@ -49,8 +49,8 @@ impl Notice {
             }
             Self::Nameless => "These buckets have lost their names",
             Self::Quarantine => {
-                "These new buckets hold versions that have lost their headers, tags and locks, or that may have been deleted. \
-                 Nobody can use them before `drystone s3 bucket set NAME --owner USER`"
+                "These new buckets hold versions that have lost their headers, tags and locks, that may have been deleted, or whose \
+                 commit is lost. Nobody can use them before `drystone s3 bucket set NAME --owner USER`"
             }
             Self::Closed => {
                 "These buckets deny all requests until their owners put a policy without the statement ClosedByRepair, or \

@@ -122,7 +122,7 @@ impl Repair<'_, '_> {
         })
     }
 
-    /// Copies the trusted versions, and returns whether there are others.
+    /// Copies the trusted versions, and returns whether any may need quarantine.
     pub(super) fn copy_versions(&mut self) -> Result<bool> {
         let rebuild = self.rebuild;
         if rebuild.has_lost_commits() {
@@ -135,7 +135,7 @@ impl Repair<'_, '_> {
             })?;
         }
 
-        let mut has_untrusted = false;
+        let mut needs_quarantine = false;
         let now_ms = self.now_ms;
         self.for_each_page(|repair, table, versions| {
             let mut trusted = Vec::with_capacity(versions.len());
@@ -149,7 +149,7 @@ impl Repair<'_, '_> {
                     repaired.bucket.versioning = Versioning::Enabled;
                 }
                 if !version.is_trusted() {
-                    has_untrusted = true;
+                    needs_quarantine = true;
                     continue;
                 }
 
@@ -157,14 +157,17 @@ impl Repair<'_, '_> {
                 trusted.push(version);
             }
 
+            let offered = trusted.len();
             rebuild.insert_all(table, &mut trusted, |version| &version.row.values)?;
+            needs_quarantine |= rebuild.has_lost_commits() && trusted.len() < offered;
+
             for version in trusted {
                 repair.buckets.entry(version.bucket).and_modify(|repaired| repaired.copied += 1);
                 repair.expect_parts(&version);
             }
             Ok(())
         })?;
-        Ok(has_untrusted)
+        Ok(needs_quarantine)
     }
 
     fn expect_parts(&mut self, version: &Version) {
@@ -176,10 +179,11 @@ impl Repair<'_, '_> {
         }
     }
 
-    /// Inserts the untrusted versions into quarantine buckets. They are all noncurrent until `order_versions`.
+    /// Inserts the untrusted and the displaced versions into quarantine buckets. They are all noncurrent until `order_versions`.
     pub(super) fn quarantine_versions(&mut self) -> Result {
         self.for_each_version(|repair, mut version| {
-            if version.is_trusted() || version.etag.is_none() || repair.was_copied(&version)? {
+            let is_left_out = !version.is_trusted() || repair.is_displaced(&version)?;
+            if !is_left_out || version.etag.is_none() || repair.was_copied(&version)? {
                 return Ok(());
             }
             let Some(id) = repair.quarantine_of(version.bucket) else { return Ok(()) };
@@ -202,9 +206,24 @@ impl Repair<'_, '_> {
         })
     }
 
+    /// Whether an older version of the key is the current one, because the end of this one's commit is lost.
+    fn is_displaced(&self, version: &Version) -> Result<bool> {
+        if !self.rebuild.has_lost_commits() {
+            return Ok(false);
+        }
+
+        let sql = "SELECT 1 FROM objects WHERE bucket = ? AND key = ? AND rank > ?";
+        self.finds(sql, version)
+    }
+
     fn was_copied(&self, version: &Version) -> Result<bool> {
         let sql = "SELECT 1 FROM objects WHERE bucket = ?1 AND key = ?2 AND rank = ?3
             UNION ALL SELECT 1 FROM history WHERE bucket = ?1 AND key = ?2 AND rank = ?3";
+        self.finds(sql, version)
+    }
+
+    /// Whether a query by a version's bucket, key and rank has a result.
+    fn finds(&self, sql: &str, version: &Version) -> Result<bool> {
         let values =
             params![version.bucket, version.row.values.get(column::KEY), version_rank(version.number)];
         Ok(self.rebuild.db().query_u64(sql, values)?.is_some())

@@ -265,7 +265,8 @@ impl Layout {
         }
     }
 
-    /// A long row may have come from a page whose earlier state is lost. Nothing then shows that its overflow pages are its own.
+    /// A long row may have come from a page whose earlier state is lost. Nothing then shows that its overflow pages are its own, so it
+    /// fares as if they were lost.
     fn touch_moved_long_rows(&self, lost: &BTreeSet<u64>, impact: &mut Impact) {
         let rewritten = self.frames.keys().filter(|page| lost.contains(&block_of(**page)));
         let trees = BTreeSet::from_iter(rewritten.filter_map(|page| Some(&self.pages.get(page)?.tree)));
@@ -273,6 +274,7 @@ impl Layout {
         for Page { tree, path, .. } in self.pages.values().filter(|page| trees.contains(&page.tree)) {
             for cell in self.cells.get(tree.as_str()).into_iter().flatten() {
                 if path.strip_suffix('+') == Some(&cell.path) && self.frames.contains_key(&cell.page) {
+                    impact.destroyed.insert((tree.clone(), cell.subject.clone()));
                     impact.touched.insert((tree.clone(), cell.subject.clone()));
                 }
             }
