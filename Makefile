@@ -16,7 +16,7 @@ SHIPPED := --release --config .cargo/shipped.toml
 NEED_MOUNTS := disks_on_loop_devices a_disk_that_vanishes_goes_out_and_its_node a_disk_whose_file_system_is_full_goes_out \
 	a_disk_that_hangs_goes_out_and_its_node a_block_device_is_written_only_if a_node_goes_on_when_the_file_system_of \
 	disks_that_are_frozen_one_after all_disks_may_be_frozen_at_once the_only_copy_is_waited_for_and_named files::mount \
-	cluster::opening start::mounts
+	cluster::opening start::mounts a_region_that_root_rebuilds
 SKIP = $(addprefix --skip ,$(shell \
 	[ $$(id -u) = 0 ] && [ -e /dev/loop-control ] || echo $(NEED_MOUNTS); [ -c /dev/fuse ] || echo files::mount; \
 	unshare $$([ $$(id -u) = 0 ] || echo --map-root-user) --time --fork true 2>/dev/null || echo time_passes_while_the_machine_sleeps))

@@ -3,10 +3,12 @@
 use crate::config::{NodeConfig, Voter};
 use crate::run::meta_file;
 use crate::{Error, disks, own_secret};
+use admin::error::at;
 use consensus::region::{Bootstrap, identity_offsets};
 use consensus::{GROUP_KEY, Group};
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt, lchown};
+use std::path::Path;
 use wire::control::VoterAddress;
 use wire::{GroupId, Revision};
 
@@ -40,11 +42,23 @@ pub(crate) fn is_region_blank(region: &File) -> std::io::Result<bool> {
     Ok(true)
 }
 
+/// Gives a file that root has made in the node's directory to the owner of that directory, who runs the node.
+pub(crate) fn inherit_owner(config: &NodeConfig, path: &Path) -> Result<(), Error> {
+    let dir = config.data_dir.metadata().map_err(at("read", &config.data_dir))?;
+    let user = rustix::process::geteuid();
+    if user.is_root() && dir.uid() != user.as_raw() {
+        lchown(path, Some(dir.uid()), Some(dir.gid())).map_err(at("give the node", path))?;
+    }
+    Ok(())
+}
+
 /// Writes a first state into the region of a node that is stopped. A region that holds a state is refused, unless it is to be
 /// `replaced`.
 pub(crate) fn write_region(config: &NodeConfig, beginning: &Bootstrap, replaced: bool) -> Result<(), Error> {
     // Held until the end: a running node holds the same lock.
     let file = meta_file(config)?;
+    inherit_owner(config, file.path())?;
+
     let refused = |why: String| Error::refused(format!("write {}", file.path().display()), why);
     let log_id = support_os::random_u128()? as u64;
     let writes =

@@ -1,9 +1,8 @@
 //! A node's file with the cluster's secret, as the commands that set its host up or bring its metadata back deal with it.
 
 use crate::config::NodeConfig;
-use crate::{Error, secrets};
+use crate::{Error, found, secrets};
 use admin::error::at;
-use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::PathBuf;
 use wire::access::NodeSecrets;
 
@@ -23,13 +22,12 @@ pub fn read(config: &NodeConfig) -> Result<Option<NodeSecrets>, Error> {
     }
 }
 
-/// Writes it. Root gives it to the owner of the directory, who runs the node.
+/// Writes it, for the user who runs the node.
 pub fn write(config: &NodeConfig, secret: &NodeSecrets) -> Result<(), Error> {
-    let (dir, path) = (&config.data_dir, path(config));
-    let owner = std::fs::create_dir_all(dir).and_then(|()| dir.metadata()).map_err(at("make", dir))?;
+    let dir = &config.data_dir;
+    std::fs::create_dir_all(dir).map_err(at("make", dir))?;
+
+    let path = path(config);
     secrets::write(&path, secret)?;
-    if rustix::process::geteuid().is_root() {
-        lchown(&path, Some(owner.uid()), Some(owner.gid())).map_err(at("give the node", &path))?;
-    }
-    Ok(())
+    found::inherit_owner(config, &path)
 }

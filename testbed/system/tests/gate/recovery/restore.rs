@@ -1,5 +1,6 @@
 //! Metadata from a backup, and from the disks.
 
+use std::os::unix::fs::{MetadataExt, chown};
 use testbed_system::TestCluster;
 use testbed_system::restoring::*;
 
@@ -28,4 +29,20 @@ fn when_all_metadata_is_lost_the_disks_bring_it_back() {
     assert!(!cluster.ok(&["status"]).contains(caution));
     make(&cluster, &mut contents, "c", "two", 1 << 20);
     compare(&cluster, &contents);
+}
+
+#[test]
+fn a_region_that_root_rebuilds_belongs_to_the_user_of_the_node() {
+    const USER: u32 = 4711;
+    const GROUP: u32 = 4712;
+
+    let mut cluster = TestCluster::with_image(1, 1 << 20);
+    wait_for_catalogues(&cluster);
+    cluster.fleet.stop_all().unwrap();
+    let dir = &cluster.fleet.nodes[0].dir;
+    chown(dir, Some(USER), Some(GROUP)).expect("this test needs root");
+
+    revive(&cluster, 0, &["rebuild"]);
+    let region = dir.join("meta").metadata().unwrap();
+    assert_eq!((region.uid(), region.gid()), (USER, GROUP));
 }
