@@ -1,14 +1,13 @@
 //! The first state of a stopped node's metadata region.
 
 use crate::config::{NodeConfig, Voter};
+use crate::ownership::inherit_owner;
 use crate::run::meta_file;
 use crate::{Error, disks, own_secret};
-use admin::error::at;
 use consensus::region::{Bootstrap, identity_offsets};
 use consensus::{GROUP_KEY, Group};
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{FileExt, MetadataExt, lchown};
-use std::path::Path;
+use std::os::unix::fs::FileExt;
 use wire::control::VoterAddress;
 use wire::{GroupId, Revision};
 
@@ -40,16 +39,6 @@ pub(crate) fn is_region_blank(region: &File) -> std::io::Result<bool> {
         }
     }
     Ok(true)
-}
-
-/// Gives a file that root has made in the node's directory to the owner of that directory, who runs the node.
-pub(crate) fn inherit_owner(config: &NodeConfig, path: &Path) -> Result<(), Error> {
-    let dir = config.data_dir.metadata().map_err(at("read", &config.data_dir))?;
-    let user = rustix::process::geteuid();
-    if user.is_root() && dir.uid() != user.as_raw() {
-        lchown(path, Some(dir.uid()), Some(dir.gid())).map_err(at("give the node", path))?;
-    }
-    Ok(())
 }
 
 /// Writes a first state into the region of a node that is stopped. A region that holds a state is refused, unless it is to be

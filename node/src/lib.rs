@@ -30,6 +30,7 @@ pub mod services;
 pub mod setup;
 
 mod own_secret;
+mod ownership;
 mod systemd;
 
 pub use error::Error;

@@ -1,7 +1,8 @@
 //! A node's file with the cluster's secret, as the commands that set its host up or bring its metadata back deal with it.
 
 use crate::config::NodeConfig;
-use crate::{Error, found, secrets};
+use crate::ownership::inherit_owner;
+use crate::{Error, secrets};
 use admin::error::at;
 use std::path::PathBuf;
 use wire::access::NodeSecrets;
@@ -29,5 +30,5 @@ pub fn write(config: &NodeConfig, secret: &NodeSecrets) -> Result<(), Error> {
 
     let path = path(config);
     secrets::write(&path, secret)?;
-    found::inherit_owner(config, &path)
+    inherit_owner(config, &path)
 }
