@@ -36,6 +36,8 @@ const FEW_KEYS: u64 = 10_000;
 const SPREAD: u64 = 20;
 const MEMORY: &str = "memory";
 const UPLOADS: usize = 1000;
+/// The send buffer of each. Otherwise they exhaust the host's TCP memory, and the kernel drops segments until uploads time out.
+const UPLOAD_BUFFER_BYTES: usize = 128 << 10;
 /// What Drystone's disk needs for a key, with room to clean up.
 const KEY_BYTES: u64 = 600;
 
@@ -276,13 +278,18 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Its operations are the uploads that were not turned away.
+    /// Its operations are the uploads that were not turned away. Drystone has to do that with status 503, and a peer may fail in any way.
     fn memory(&mut self) -> Result<(), Error> {
         let size = self.args.s3.upload_mib * MIB;
+        let is_own = self.server.own.is_some();
         self.create_bucket(MEMORY)?;
-        let step = async |it: &mut Connection, index| match it.put(MEMORY, index, size).await {
-            Err(error) if error.kind() == ErrorKind::InvalidData => Err(error),
-            outcome => Ok(u64::from(outcome.is_ok())),
+
+        let step = async |it: &mut Connection, index| {
+            it.limit_send_buffer(UPLOAD_BUFFER_BYTES)?;
+            match it.put(MEMORY, index, size).await {
+                Err(error) if is_own && error.kind() == ErrorKind::InvalidData => Err(error),
+                outcome => Ok(u64::from(outcome.is_ok())),
+            }
         };
         self.repeat(MEMORY, 1, |load| load.run(UPLOADS, UPLOADS as u64, LIMIT, step))
     }

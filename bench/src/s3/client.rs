@@ -94,6 +94,11 @@ impl Connection {
         Ok(Self { stream, host: address.to_string(), pattern, signer: None })
     }
 
+    /// Keeps the kernel from growing the send buffer.
+    pub fn limit_send_buffer(&self, bytes: usize) -> Result<()> {
+        Ok(rustix::net::sockopt::set_socket_send_buffer_size(self.stream.get_ref(), bytes)?)
+    }
+
     /// The query has to be sorted and encoded.
     fn head(&mut self, method: &str, path: &str, query: &str, extra: Option<Header>, size: usize) -> Vec<u8> {
         let (host, now) = (&self.host, stamp(support_os::deadline::wall_ms() / 1000));
