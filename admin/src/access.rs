@@ -6,6 +6,7 @@ pub(crate) mod overlap;
 
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
+use collections::SortedSet;
 use meta::problems::{SecretChangeWait, left_out_of_secret};
 use meta::txn::access::unfinished_change;
 use meta::txn::{Keys, listed, plural, some_of};
@@ -15,7 +16,6 @@ use placement::{Feature, Node, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::process::parallel_map;
 use wire::access::{Clients, Denial, SECRET_BYTES, Secret};
@@ -205,7 +205,7 @@ impl ConnectedClients {
         let contact = &cluster.contact;
         let replies = parallel_map(&live, THREADS_MAX, |node| query_node(contact, node));
 
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         for (node, reply) in live.iter().zip(replies) {
             // A failed query counts as an incomplete list, which is reported below.
             let reply = reply.unwrap_or(NodeClients { clients: Vec::new(), is_complete: false });

@@ -11,12 +11,12 @@ use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
 use crate::state::ClusterState;
 use crate::{Error, links, quotas};
+use collections::SortedSet;
 use full::ScanEffort;
 use meta::problems::{self, Problem, ProblemKind, Scope};
 use meta::txn::disks::slices_of;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
 
 /// How many slices, images or connections a list names.
@@ -95,7 +95,7 @@ struct Explainer<'a> {
     state: &'a ClusterState,
     problems: &'a [Problem],
     /// Slices that are down and that a placement group cannot do without. Giving one up loses data.
-    irreplaceable: BTreeSet<SliceId>,
+    irreplaceable: SortedSet<SliceId>,
     findings: Vec<String>,
     advice: Vec<String>,
 }

@@ -13,6 +13,7 @@ use crate::cluster::Cluster;
 use crate::disk_status::{self, DiskStatus};
 use crate::files::FilesStatus;
 use crate::state::ClusterState;
+use collections::{SortedMap, SortedSet};
 use meta::pg_tally::PgTally;
 use meta::problems::{
     Abridged, Assessment, ClusterProblem, Evaluation, ImageProblem, Problem, ProblemKind, Severity, abridge,
@@ -23,7 +24,6 @@ use placement::{DrainScope, Memory, Node, PgWord, Pool, SliceStat};
 use recovery::RecoveryStatus;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -33,7 +33,7 @@ pub use meta::pg_tally::INACTIVE_GRACE;
 
 /// The placement groups that were recently seen to be active, each with the end of its grace period.
 #[derive(Default)]
-pub struct RecentlyActivePgs(BTreeMap<PgId, Deadline>);
+pub struct RecentlyActivePgs(SortedMap<PgId, Deadline>);
 
 /// The overall health of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, JsonSchema)]
@@ -193,7 +193,7 @@ pub struct PgSummary {
     /// The number of object copies that are still to be recovered.
     pub missing: u64,
     /// The number of PGs in each state, such as `active+clean`.
-    pub by_state: BTreeMap<String, u32>,
+    pub by_state: SortedMap<String, u32>,
 }
 
 impl PgSummary {
@@ -267,7 +267,7 @@ impl ClusterStatus {
         }
 
         let id = cluster.id()?;
-        let mut recently_active = BTreeSet::new();
+        let mut recently_active = SortedSet::new();
         let state = cluster.wait_until(grace, |cluster, timed_out| {
             let state = ClusterState::summary(cluster)?;
             recently_active.extend(active_pgs(&state));
@@ -314,7 +314,7 @@ impl ClusterStatus {
         Ok(Self { name: cluster.name()?, ..Self::new(id, &state, &recently_active) })
     }
 
-    fn new(cluster: ClusterId, state: &ClusterState, recently_active: &BTreeSet<PgId>) -> Self {
+    fn new(cluster: ClusterId, state: &ClusterState, recently_active: &SortedSet<PgId>) -> Self {
         Self::assessed(cluster, state, Evaluation::run(&state.facts(), &|pg| recently_active.contains(&pg)))
     }
 

@@ -4,10 +4,10 @@
 use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::units::ByteSize;
+use collections::SortedSet;
 use meta::pg_count::{ASK_ROOM, PGS_PER_CORE_MAX, record_bytes};
 use meta::txn::{Keys, counted};
 use placement::{Feature, Node, Pool, key};
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long a voter may take to answer.
@@ -78,7 +78,7 @@ pub(crate) fn check_metadata(
 pub(crate) fn check_cores(keys: &Keys, pool: &Pool) -> Result<(), Error> {
     let usable = keys.view()?.room();
     let eligible = usable.for_pool(&usable.spread(pool.id));
-    let cores = BTreeSet::from_iter(eligible.spots().iter().map(|spot| (spot.node, spot.core))).len();
+    let cores = SortedSet::from_iter(eligible.spots().iter().map(|spot| (spot.node, spot.core))).len();
 
     let copies = usize::from(pool.copies.max(1));
     let limit = (cores * PGS_PER_CORE_MAX / copies).max(PGS_PER_CORE_MAX);

@@ -5,11 +5,11 @@ use crate::disk_status::DiskStatus;
 use crate::plan::Effect;
 use crate::state::ClusterState;
 use crate::{Error, salvage};
+use collections::SortedSet;
 use meta::txn::disks::is_retired;
 use meta::txn::{listed, plural};
 use placement::layout::Weight;
 use placement::{Disk, DiskFailure, Slice};
-use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
 
@@ -109,7 +109,7 @@ pub fn planned_loss(after: &ClusterState, lost: &[PgId]) -> Result<Vec<Effect>, 
     let mut lines = Vec::new();
     if !lost.is_empty() {
         lines.push(Effect::Plain(describe_loss(after, lost)?));
-        lines.extend(salvage::plan(after, lost, &BTreeSet::new()));
+        lines.extend(salvage::plan(after, lost, &SortedSet::new()));
     }
     Ok(lines)
 }

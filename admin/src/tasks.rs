@@ -5,6 +5,7 @@ use crate::cluster::{Cluster, decode};
 use crate::family::{Progress, name_of};
 use crate::state::{ClusterState, describe_forecast};
 use crate::units::ByteSize;
+use collections::{SortedMap, SortedSet};
 use meta::problems::{JobBlocker, wait_of};
 use meta::txn::disks::is_retired;
 use meta::txn::{counted, last_word, some_of};
@@ -13,7 +14,6 @@ use placement::trouble::Job;
 use placement::{DrainScope, Image, ImageState, NewDisk, PgWord, ScrubRecord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 /// Work that the cluster does in the background.
@@ -262,7 +262,7 @@ impl TaskCollector<'_> {
         let state = self.state;
 
         // The nodes compact in parallel, and the slowest of them gives an image's progress.
-        let mut lowest_offsets = BTreeMap::new();
+        let mut lowest_offsets = SortedMap::new();
         for report in state.keys.all::<Seen>(layers::SEEN)? {
             for (image, offset) in report.compacting {
                 let lowest = lowest_offsets.entry(image).or_insert(offset);
@@ -303,7 +303,7 @@ fn compaction_blocker(state: &ClusterState, image: ImageId) -> Option<String> {
     let scheme = pool.scheme();
     let full = view.full();
 
-    let mut reasons = BTreeSet::new();
+    let mut reasons = SortedSet::new();
     for (pg, record) in state.pg_records().filter(|(pg, _)| pg.pool == pool.id) {
         let complete = record.in_sync.iter().copied().filter(|slice| view.serves(*slice));
         if !state.pg_is(pg, record, PgWord::Active) {

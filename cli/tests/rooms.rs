@@ -141,6 +141,7 @@ fn below_the_command_nothing_prints_prompts_or_catches_signals() {
 
 /// A top folder may import from the groups before its own.
 const LAYERS: &[&[&str]] = &[
+    &["collections"],
     &["wire"],
     &["reactor", "placement"],
     &["support", "net-tcp", "net-rdma", "consensus", "meta"],

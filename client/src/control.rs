@@ -21,6 +21,7 @@ use crate::error::AdminError;
 use crate::identity::{ClientIdentity, Plane};
 use addresses::{AddressRing, AddressSource};
 use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
+use collections::{SortedMap, SortedSet};
 use membership::Membership;
 use placement::{Feature, Handle, Introduction, Program, key};
 use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe, probe_request};
@@ -28,7 +29,6 @@ use reactor::invariant::OrBug;
 use reactor::session::{Keepalive, Link, LinkStage, MetaClient, MetaEvent, Refusal, Wait, usable_ms};
 use reactor::{Backoff, CONNECT_TIMEOUT_MS, CloseReason, ConnId, Env, Event, Frame, Mono, frames};
 use scout::Scout;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
@@ -87,7 +87,7 @@ impl Call {
         (now >= self.started.plus_ms(usable_ms(ttl_ms))).then_some(lease)
     }
 
-    fn renews_any(&self, leases: &BTreeSet<u64>) -> bool {
+    fn renews_any(&self, leases: &SortedSet<u64>) -> bool {
         matches!(&self.request, MetaRequest::LeaseKeep { lease, .. } if leases.contains(lease))
     }
 }
@@ -137,7 +137,7 @@ pub(crate) struct Control {
     introduction: Option<Introduction>,
     /// The node of this connection has the present introduction.
     is_introduced: bool,
-    calls: BTreeMap<CallId, Call>,
+    calls: SortedMap<CallId, Call>,
     next_ticket: CallId,
     quorum_probe: QuorumProbe,
     id_check: ClusterIdCheck,
@@ -167,7 +167,7 @@ impl Control {
             meta: MetaClient::default(),
             introduction: None,
             is_introduced: false,
-            calls: BTreeMap::new(),
+            calls: SortedMap::new(),
             next_ticket: 1,
             quorum_probe: QuorumProbe::default(),
             id_check: ClusterIdCheck::default(),
@@ -563,7 +563,7 @@ impl Control {
     fn send_calls(&mut self, env: &mut dyn Env) {
         let Some(conn) = self.usable() else { return };
         let now = env.now();
-        let withheld = if self.awaits_snapshot() { self.lapsed_leases(now) } else { BTreeSet::new() };
+        let withheld = if self.awaits_snapshot() { self.lapsed_leases(now) } else { SortedSet::new() };
 
         for (ticket, call) in &mut self.calls {
             if self.meta.waits_for(*ticket) || call.retry_at > now {
@@ -581,7 +581,7 @@ impl Control {
         }
     }
 
-    fn lapsed_leases(&self, now: Mono) -> BTreeSet<u64> {
+    fn lapsed_leases(&self, now: Mono) -> SortedSet<u64> {
         self.calls.values().filter_map(|call| call.lapsed_lease(now)).collect()
     }
 

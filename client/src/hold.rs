@@ -39,6 +39,7 @@ use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use crate::planted::Bug;
 use claim::{ClaimRuling, Kinship};
+use collections::SortedMap;
 use grace::GracePeriod;
 use lease::HoldLease;
 use placement::{Hold, key, pg_of};
@@ -47,7 +48,6 @@ use reactor::{Env, Mono};
 use records::HoldChange;
 use release::Releases;
 use reservation::{ReservationWait, Reservations};
-use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 use wire::{HoldNumber, ImageId, ObjectId, SessionId, Status};
 
@@ -115,7 +115,7 @@ fn one_object_per_pg(image: &OpenImage) -> Vec<u64> {
 pub(crate) struct Holds {
     acquisitions: Vec<Acquisition>,
     /// The acquisitions' calls. One may outlive its acquisition, which has a deadline of its own.
-    calls: BTreeMap<CallId, AdminTicket>,
+    calls: SortedMap<CallId, AdminTicket>,
     lease: HoldLease,
     releases: Releases,
     reservations: Reservations,
@@ -127,7 +127,7 @@ impl Holds {
     pub(crate) fn new() -> Self {
         Self {
             acquisitions: Vec::new(),
-            calls: BTreeMap::new(),
+            calls: SortedMap::new(),
             lease: HoldLease::new(SessionId(0)),
             releases: Releases::default(),
             reservations: Reservations::default(),

@@ -49,10 +49,11 @@ use crate::share::{Contention, RESERVES_MAX};
 use crate::slab::Slab;
 use crate::spread::Spread;
 use crate::usage::{ImageUsage, Usage};
+use collections::{SortedMap, SortedSet};
 use reactor::invariant::{OrBug, holds, impossible};
 use reactor::session::LinkStage;
 use reactor::{Backoff, Env, IoBuf, Mono};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, ImageId, PoolId, SessionId};
 
 /// How long an operation takes at most where nothing is wrong, in milliseconds.
@@ -94,7 +95,7 @@ pub(crate) struct Io {
     parts: Slab<Part>,
     spreads: Slab<Spread>,
     /// Scans stay until their results are taken.
-    scans: BTreeMap<Ticket, Scanning>,
+    scans: SortedMap<Ticket, Scanning>,
     order: OrderTable,
     /// Set if each image has a share.
     contention: Option<Contention>,
@@ -121,7 +122,7 @@ pub(crate) struct Io {
     /// Successors whose first change has come.
     successions: VecDeque<ImageHandle>,
     /// Pools in which ancestors of open images were met.
-    ancestor_pools: BTreeSet<PoolId>,
+    ancestor_pools: SortedSet<PoolId>,
     /// An image has gone, or the map has to follow another pool or image.
     needs_other_keys: bool,
     counters: Counters,
@@ -138,7 +139,7 @@ impl Io {
             ops: Slab::new(OPS_MAX),
             parts: Slab::new(PARTS_MAX),
             spreads: Slab::new(IN_FLIGHT_MAX),
-            scans: BTreeMap::new(),
+            scans: SortedMap::new(),
             order: OrderTable::new(),
             contention: None,
             copy_pauses: CopyPauses::new(),
@@ -153,7 +154,7 @@ impl Io {
             done: VecDeque::with_capacity(IN_FLIGHT_MAX),
             announced: VecDeque::new(),
             successions: VecDeque::new(),
-            ancestor_pools: BTreeSet::new(),
+            ancestor_pools: SortedSet::new(),
             needs_other_keys: false,
             counters: Counters::default(),
         }
@@ -262,7 +263,7 @@ impl Io {
 
     /// What is done with the images that are open.
     pub(crate) fn usages(&self, map: &ClusterMap) -> Vec<ImageUsage> {
-        let mut all: BTreeMap<ImageId, ImageUsage> = BTreeMap::new();
+        let mut all: SortedMap<ImageId, ImageUsage> = SortedMap::new();
         for image in self.images.values().filter(|image| image.proxy_for.is_none()) {
             let name = || map.image(image.id).map(|image| image.name.clone()).unwrap_or_default();
             let sum = all.entry(image.id).or_insert_with(|| ImageUsage {

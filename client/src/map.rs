@@ -15,6 +15,7 @@ pub use host::Host;
 use crate::index::{NIL, PeerIndex};
 use crate::stored_hold::StoredHold;
 use classes::DiskClasses;
+use collections::{SortedMap, SortedSet};
 use placement::connectivity::{NETWORK_VERDICT, NetworkVerdict};
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
@@ -23,7 +24,6 @@ use placement::tenants::{SUSPENDED, TenantSet};
 use placement::{Feature, Hold, Image, Live, Node, PgRecord, Pool, Successor, key};
 use reactor::invariant::OrBug;
 use records::update;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, KeyValue};
 use wire::shard::{Code, DATA_SHARDS, Position};
@@ -100,39 +100,39 @@ pub(crate) struct MapChange {
 
 #[derive(Default)]
 pub(crate) struct ClusterMap {
-    nodes: BTreeMap<NodeId, Node>,
-    live: BTreeMap<NodeId, Live>,
-    live_revisions: BTreeMap<NodeId, Revision>,
+    nodes: SortedMap<NodeId, Node>,
+    live: SortedMap<NodeId, Live>,
+    live_revisions: SortedMap<NodeId, Revision>,
     verdict: NetworkVerdict,
     host: Option<Host>,
     /// The nodes on that host.
-    local: BTreeSet<NodeId>,
+    local: SortedSet<NodeId>,
     /// The slices on that host that are in good health.
-    near: BTreeSet<SliceId>,
+    near: SortedSet<SliceId>,
     classes: DiskClasses,
-    pools: BTreeMap<PoolId, Pool>,
-    images: BTreeMap<ImageId, (Image, Revision)>,
+    pools: SortedMap<PoolId, Pool>,
+    images: SortedMap<ImageId, (Image, Revision)>,
     /// Who holds images, as far as they are open, and whether that client lives.
-    holds: BTreeMap<ImageId, (StoredHold, Revision)>,
+    holds: SortedMap<ImageId, (StoredHold, Revision)>,
     /// The session behind each sign of life.
-    alive: BTreeMap<ImageId, String>,
+    alive: SortedMap<ImageId, String>,
     /// The hosts that are admitted for migrations, by their keys.
-    admitted: BTreeMap<String, String>,
-    generations: BTreeMap<ImageId, u64>,
+    admitted: SortedMap<String, String>,
+    generations: SortedMap<ImageId, u64>,
     /// Empty unless somebody subscribes to these records.
     suspended: TenantSet,
-    snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
+    snapshots: SortedMap<(ImageId, Layer), Snapshot>,
     /// Each PG's members that act and are in sync.
-    copies: BTreeMap<PgId, Vec<SliceId>>,
+    copies: SortedMap<PgId, Vec<SliceId>>,
     /// The same for coded pools, each with its position.
-    shards: BTreeMap<PgId, Vec<(SliceId, Position)>>,
+    shards: SortedMap<PgId, Vec<(SliceId, Position)>>,
     /// Which of them is asked for each data position.
-    data_members: BTreeMap<PgId, DataMembers>,
+    data_members: SortedMap<PgId, DataMembers>,
     /// Slices that are failing, or whose nodes are stopping.
-    departing: BTreeSet<SliceId>,
+    departing: SortedSet<SliceId>,
     /// The slices of live nodes.
-    slices: BTreeMap<SliceId, Endpoint>,
-    pgs: BTreeMap<PoolId, Vec<PgEntry>>,
+    slices: SortedMap<SliceId, Endpoint>,
+    pgs: SortedMap<PoolId, Vec<PgEntry>>,
     /// PGs changed since the last `resolve`.
     dirty: Vec<PgId>,
 }

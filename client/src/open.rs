@@ -16,11 +16,11 @@ use crate::options::OpenMode;
 use crate::pin::{Pin, UserHistory};
 use crate::subscriptions::{Subscriber, Subscription};
 use crate::zeroes;
+use collections::SortedMap;
 use placement::access::{ASK_IMAGE, MayOpen};
 use placement::{Image, key, layers, tenants};
 use reactor::invariant::{OrBug, impossible};
 use reactor::{Env, Mono};
-use std::collections::BTreeMap;
 use wire::access::Denial;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 use wire::{ImageId, Layer, Revision};
@@ -203,7 +203,7 @@ enum OpenCall {
 #[derive(Default)]
 pub(crate) struct Openings {
     pending: Vec<Opening>,
-    calls: BTreeMap<CallId, OpenCall>,
+    calls: SortedMap<CallId, OpenCall>,
     reads_labels: bool,
     is_at_most_once: bool,
     obeys_suspensions: bool,

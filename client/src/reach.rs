@@ -21,12 +21,12 @@ use crate::peer::{OVERDUE_MS, PeerWait, SLOW_MS};
 use crate::stall_timer::NS_PER_MS;
 use crate::subscriptions::{Subscriber, Subscription, node_keys};
 use baselines::Baselines;
+use collections::{SortedMap, SortedSet};
 use misses::Misses;
 use path::ProbedPath;
 use placement::connectivity::LinkFault;
 use placement::stalls::{Miss, MissTarget};
 use reactor::{Env, Event, Mono};
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::{FrameKind, ImageId, NodeId};
 
@@ -83,10 +83,10 @@ struct Sightings {
 pub(crate) struct Reach {
     clock_ms: u64,
     ticked_at: Mono,
-    sightings: BTreeMap<MissTarget, Sightings>,
+    sightings: SortedMap<MissTarget, Sightings>,
     /// At most one for each live node and each known leader.
-    paths: BTreeMap<MissTarget, ProbedPath>,
-    leaders: BTreeMap<ImageId, KnownLeader>,
+    paths: SortedMap<MissTarget, ProbedPath>,
+    leaders: SortedMap<ImageId, KnownLeader>,
     pub baselines: Baselines,
     misses: Misses,
     isolated_since_ms: Option<u64>,
@@ -324,7 +324,7 @@ impl Reach {
 
     fn avoid_faulty_nodes(&self, env: &mut dyn Env, cx: &mut ClientContext) {
         let missed = self.misses.active().filter_map(|miss| miss.target.node());
-        let avoided: BTreeSet<NodeId> = missed.chain(cx.map.excluded()).collect();
+        let avoided: SortedSet<NodeId> = missed.chain(cx.map.excluded()).collect();
 
         cx.control.set_avoided(avoided.iter().filter_map(|node| cx.map.control_addr(*node)));
         cx.io.avoid(env, &cx.map, &avoided);

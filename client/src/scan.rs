@@ -2,6 +2,7 @@
 //! its index, so the cost follows what is stored, not the image's size.
 
 use crate::error::IoError;
+use collections::SortedMap;
 use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
 use wire::layers::{Question, SpaceKey};
@@ -26,7 +27,7 @@ pub struct ImageScan {
 /// The answer to an `ImageScan`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScanResult {
-    found: BTreeMap<u64, u64>,
+    found: SortedMap<u64, u64>,
     next_object: Option<u64>,
 }
 
@@ -169,7 +170,7 @@ pub(crate) struct Scanning {
     window: Option<ScanWindow>,
     result: ScanResult,
     /// By the index of the PG.
-    lanes: BTreeMap<u32, ScanLane>,
+    lanes: SortedMap<u32, ScanLane>,
     /// The next one is last.
     pending: Vec<PendingPg>,
     /// The pool's count in the map that the next request goes by.
@@ -184,7 +185,7 @@ impl Scanning {
             question,
             window: window.filter(|_| question != Question::Space),
             result: ScanResult::default(),
-            lanes: BTreeMap::new(),
+            lanes: SortedMap::new(),
             pending: Vec::new(),
             pg_count: 1,
             names_pool: None,

@@ -20,9 +20,10 @@ use crate::codec::{Command, Op, RequestId, TxnDecision};
 use crate::kv::{Kv, item_bytes};
 use crate::machine::{LeaseEvent, StateMachine};
 use crate::planted::{Bug, Planted};
+use collections::{SortedMap, SortedSet};
 use reactor::Mono;
 use reactor::invariant::holds;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use wire::Status;
 use wire::control::{Compare, Write};
 
@@ -124,9 +125,9 @@ pub enum RenewalDecision {
 /// The leader's own knowledge.
 pub struct LeaderState {
     proposals: VecDeque<Proposal>,
-    deadlines: BTreeMap<u64, Mono>,
+    deadlines: SortedMap<u64, Mono>,
     /// The leases that are left to run out.
-    suspended: BTreeSet<u64>,
+    suspended: SortedSet<u64>,
     /// How long all leases outlast their deadlines.
     grace_ms: u64,
     planted: Planted,
@@ -137,8 +138,8 @@ impl LeaderState {
     pub fn new(machine: &StateMachine, now: Mono, planted: Planted) -> Self {
         let mut this = Self {
             proposals: VecDeque::new(),
-            deadlines: BTreeMap::new(),
-            suspended: BTreeSet::new(),
+            deadlines: SortedMap::new(),
+            suspended: SortedSet::new(),
             grace_ms: 0,
             planted,
         };
@@ -166,7 +167,7 @@ impl LeaderState {
         }
     }
 
-    pub fn suspend_renewals(&mut self, leases: BTreeSet<u64>) {
+    pub fn suspend_renewals(&mut self, leases: SortedSet<u64>) {
         self.suspended = leases;
     }
 
@@ -263,7 +264,7 @@ impl LeaderState {
         let mut durable: i64 = 0;
         let mut ephemeral: i64 = 0;
         let mut priority = Priority::Existing;
-        for key in BTreeSet::from_iter(named) {
+        for key in SortedSet::from_iter(named) {
             let before = self.view(machine, key);
             let after = writes.iter().fold(before, |view, write| view.after(key, write, u64::MAX));
 

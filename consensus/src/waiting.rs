@@ -23,9 +23,9 @@ use crate::journal::{FillGrant, InitialState};
 use crate::members::KnownVoters;
 use crate::planted::Bug;
 use crate::region::Bootstrap;
+use collections::{SortedMap, SortedSet};
 use reactor::invariant::holds;
 use reactor::{Env, Token};
-use std::collections::{BTreeMap, BTreeSet};
 use wire::control::VoterAddress;
 use wire::{NodeId, Revision};
 
@@ -57,7 +57,7 @@ pub struct Waiting {
     /// A grant counts only if it repeats this number, so one for an earlier wait does not.
     nonce: u64,
     ticks: u64,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: SortedMap<NodeId, Peer>,
     /// The earlier writes that may still change the region.
     in_flight: Vec<Token>,
     grant: Option<FillGrant>,
@@ -71,7 +71,7 @@ impl Waiting {
             are_disks_free: false,
             nonce: env.random(),
             ticks: 0,
-            peers: BTreeMap::new(),
+            peers: SortedMap::new(),
             in_flight,
             grant: None,
             successors: None,
@@ -131,7 +131,7 @@ impl Waiting {
             return;
         }
 
-        for node in BTreeSet::from_iter(config.voters.iter().chain(&config.remembered)) {
+        for node in SortedSet::from_iter(config.voters.iter().chain(&config.remembered)) {
             if *node != config.node {
                 self.announce(ctx, *node);
             }

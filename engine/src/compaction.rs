@@ -15,9 +15,9 @@ use crate::slab::{Key, Slab};
 use crate::stripe::Decoded;
 use crate::ticket;
 use crate::vote::Confirmation;
+use collections::{SortedMap, SortedSet};
 use engine_store::{ObjectData, StoreError};
 use reactor::{Env, Mono};
-use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, OBJECT_BYTES, ObjectId, PoolId};
 
 /// Stacks that one core compacts at once while no client is waiting.
@@ -71,9 +71,9 @@ pub(crate) struct CompactionPass {
 
 pub(crate) struct Compactor {
     /// When each image's next pass may begin.
-    due: BTreeMap<ImageId, Mono>,
+    due: SortedMap<ImageId, Mono>,
     /// The same in the order of time.
-    queue: BTreeSet<(Mono, ImageId)>,
+    queue: SortedSet<(Mono, ImageId)>,
     /// No pass begins earlier; `None` with nothing to do.
     next: Option<Mono>,
     pub(crate) pass: Option<CompactionPass>,
@@ -83,8 +83,8 @@ pub(crate) struct Compactor {
 impl Compactor {
     pub(crate) fn new() -> Self {
         Self {
-            due: BTreeMap::new(),
-            queue: BTreeSet::new(),
+            due: SortedMap::new(),
+            queue: SortedSet::new(),
             next: None,
             pass: None,
             jobs: Slab::with_capacity(COMPACTION_PARALLEL),
@@ -140,9 +140,9 @@ impl Compactor {
 
 impl Shared {
     /// See `Seen::compacting`.
-    pub(crate) fn compaction_progress(&self) -> BTreeMap<ImageId, u64> {
+    pub(crate) fn compaction_progress(&self) -> SortedMap<ImageId, u64> {
         let waiting = self.compactor.due.keys().take(REPORTED_MAX);
-        let mut progress: BTreeMap<ImageId, u64> = waiting.map(|image| (*image, 0)).collect();
+        let mut progress: SortedMap<ImageId, u64> = waiting.map(|image| (*image, 0)).collect();
 
         if let Some(pass) = &self.compactor.pass {
             // Each slice stands for an equal part of the image.

@@ -5,10 +5,10 @@
 //! looks at its own slices after every batch, and a member's answer to each change says whether its slice is full.
 
 use crate::shared::Shared;
+use collections::SortedMap;
 use placement::Settings;
 use reactor::Mono;
 use reactor::invariant::OrBug;
-use std::collections::BTreeMap;
 use wire::SliceId;
 
 /// How long a slice counts as full after its last report, in milliseconds. By then the metadata lists it.
@@ -16,7 +16,7 @@ const VALID_MS: u64 = 3_000;
 
 /// The slices that were full a moment ago, and until when that counts.
 #[derive(Debug, Default)]
-pub(crate) struct JustFull(BTreeMap<SliceId, Mono>);
+pub(crate) struct JustFull(SortedMap<SliceId, Mono>);
 
 impl JustFull {
     /// Records the latest report of a slice. The clock is read only for a full one.

@@ -7,11 +7,11 @@ use crate::layers::Layered;
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::stripe::ALL_BLOCKS;
+use collections::SortedMap;
 use engine_store::{ListCursor, SliceStore};
 use placement::layers::{ALL_IMAGES, space_key};
 use placement::pg_of;
 use placement::tree::{difference, flattened};
-use std::collections::BTreeMap;
 use wire::layers::{Level, Question, SpaceKey, blocks};
 use wire::{FrameKind, Header, Layer, ObjectId, Status};
 
@@ -23,7 +23,7 @@ const STEP_COST: usize = 4;
 
 /// The pairs of one reply: blocks by `SpaceKey`, or masks by object index.
 struct ScanPage {
-    pairs: BTreeMap<u64, u64>,
+    pairs: SortedMap<u64, u64>,
     /// The scan is of all images, so keys name the image, too.
     is_of_all: bool,
 }
@@ -78,7 +78,7 @@ impl Shared {
             (is_of_all || object.image.base() == image) && pg_of(*object, pg_count) == request.pg
         };
 
-        let mut page = ScanPage { pairs: BTreeMap::new(), is_of_all };
+        let mut page = ScanPage { pairs: SortedMap::new(), is_of_all };
         let mut cursor = Some(ListCursor(request.cursor()));
         let mut found = Vec::new();
         let mut work = 0;

@@ -6,11 +6,11 @@
 use crate::compaction::REPORTED_MAX;
 use crate::hash::Table;
 use crate::msg::{LayerChange, Record};
+use collections::{SortedMap, SortedSet};
 use placement::gaps::GAPS_KEPT;
 use placement::layers::{Layers, Lineage, Parent};
 use placement::tree::Tree;
 use reactor::Mono;
-use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::Referral;
 use wire::{ImageId, Layer, OBJECT_BYTES, ObjectId, Revision, Status};
 
@@ -37,7 +37,7 @@ pub(crate) struct Layered {
     /// The revision of the last change to any of its records.
     pub(crate) changed: Revision,
     /// Records that cannot be read; `None` is its own.
-    damaged: BTreeSet<Option<Layer>>,
+    damaged: SortedSet<Option<Layer>>,
     /// A slice has objects above its head (`core::forgotten`).
     pub(crate) is_head_too_low: bool,
     /// The image under which `LayerTable::clones` lists it.
@@ -115,12 +115,12 @@ impl Layered {
 pub(crate) struct LayerTable {
     pub(crate) images: Table<ImageId, Layered>,
     /// Deleted records, and the revision that has to settle first.
-    removals: BTreeMap<(ImageId, Option<Layer>), Revision>,
+    removals: SortedMap<(ImageId, Option<Layer>), Revision>,
     /// Each parent with each of its clones.
-    clones: BTreeSet<(ImageId, ImageId)>,
-    unusable: BTreeSet<ImageId>,
+    clones: SortedSet<(ImageId, ImageId)>,
+    unusable: SortedSet<ImageId>,
     /// The images whose heads have at least `GAPS_KEPT` gaps.
-    with_many_gaps: BTreeSet<ImageId>,
+    with_many_gaps: SortedSet<ImageId>,
     pub(crate) seen: Revision,
     /// When `seen` arrived.
     pub(crate) seen_at: Mono,
@@ -150,8 +150,8 @@ impl LayerTable {
         revision: Revision,
         changes: &[(ImageId, LayerChange)],
         now: Mono,
-    ) -> BTreeMap<ImageId, Garbage> {
-        let mut touched = BTreeMap::new();
+    ) -> SortedMap<ImageId, Garbage> {
+        let mut touched = SortedMap::new();
         for (image, change) in changes {
             let layered = self.images.entry(*image).or_default();
             layered.changed = revision;
@@ -192,10 +192,10 @@ impl LayerTable {
     }
 
     /// Drops the views whose removal every core has seen. Returns their images.
-    pub(crate) fn settle(&mut self, settled: Revision) -> BTreeSet<ImageId> {
+    pub(crate) fn settle(&mut self, settled: Revision) -> SortedSet<ImageId> {
         self.settled = settled;
 
-        let mut touched = BTreeSet::new();
+        let mut touched = SortedSet::new();
         self.removals.retain(|(image, snapshot), revision| {
             let is_settled = *revision <= settled;
             if is_settled && let Some(layered) = self.images.get_mut(image) {
@@ -249,7 +249,7 @@ impl LayerTable {
     }
 
     /// See `Seen::unusable`.
-    pub(crate) fn unusable(&self) -> BTreeSet<ImageId> {
+    pub(crate) fn unusable(&self) -> SortedSet<ImageId> {
         debug_assert!(
             self.images
                 .iter()

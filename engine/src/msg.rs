@@ -11,6 +11,7 @@ pub use engine_store::{Cuts, DamagedPart, JournalRequest, generation};
 
 use crate::config::SliceConfig;
 use crate::load::CoreLoad;
+use collections::{SortedMap, SortedSet};
 use placement::absentee::AbsenteeUpdate;
 use placement::late::LateCopies;
 use placement::layers::{Layers, Lineage, Seen};
@@ -18,7 +19,6 @@ use placement::trouble::LostBlocks;
 use placement::{Disk, FailureReason, PgRecord, Pool, ScrubDepth, Settings};
 use reactor::session::Denials;
 use reactor::{MeshMsg, Mono};
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use wire::access::Keyring;
@@ -169,14 +169,14 @@ pub enum ToData {
     /// The slices of the cluster that are so full that clients may put nothing more on them.
     Full {
         /// The whole set, which replaces the previous one.
-        slices: BTreeSet<SliceId>,
+        slices: SortedSet<SliceId>,
     },
     /// The images that are at a quota, and get no more space. `None` while the cluster has no quota of bytes.
-    OverQuota(Option<Arc<BTreeSet<ImageId>>>),
+    OverQuota(Option<Arc<SortedSet<ImageId>>>),
     /// The volumes that may have lost data.
     Losses {
         /// The whole set, which replaces the previous one.
-        volumes: BTreeSet<ImageId>,
+        volumes: SortedSet<ImageId>,
     },
     /// Who may change an image.
     Hold {
@@ -282,7 +282,7 @@ pub enum ToData {
         /// The slice.
         slice: SliceId,
         /// The pools whose placement groups wait for that, and how many groups each has.
-        pools: BTreeMap<PoolId, u32>,
+        pools: SortedMap<PoolId, u32>,
     },
     /// Whether this node's traffic may be saturating its link, which explains some loss and delay.
     Loaded(bool),
@@ -310,16 +310,16 @@ pub enum ToData {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ForgottenObjects {
     /// Images whose numbers were skipped.
-    pub images: BTreeSet<ImageId>,
+    pub images: SortedSet<ImageId>,
     /// Images with objects above their heads, and those heads.
-    pub heads: BTreeMap<ImageId, Layer>,
+    pub heads: SortedMap<ImageId, Layer>,
 }
 
 /// What a data core knows of the network.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CoreLinks {
     /// The nodes of which it cannot reach some core, each with the session that it knows.
-    pub silent: BTreeSet<(NodeId, Option<SessionId>)>,
+    pub silent: SortedSet<(NodeId, Option<SessionId>)>,
     /// The payload that it has served and pushed in the last second.
     pub traffic_bytes: u64,
 }
@@ -581,6 +581,6 @@ pub enum OrphanScope {
         /// How many PGs the pool has.
         pg_count: u32,
         /// Those whose copies all lie elsewhere and in sync.
-        settled: BTreeSet<u32>,
+        settled: SortedSet<u32>,
     },
 }

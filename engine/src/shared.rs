@@ -32,11 +32,12 @@ use crate::share::{BackgroundShare, BackgroundTurn};
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
 use crate::stripe::Coders;
+use collections::{SortedMap, SortedSet};
 use placement::{Preference, Settings};
 use reactor::invariant::impossible;
 use reactor::session::Gate;
 use reactor::{ConnId, Env, Mono, Token};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use wire::frame::FLAG_BACKGROUND;
@@ -61,7 +62,7 @@ pub(crate) struct Shared {
     pub(crate) read_quota: ReadQuota,
     pub(crate) fairness: Fairness,
     pub(crate) peers: Vec<Peer>,
-    pub(crate) peer_index: BTreeMap<SocketAddr, usize>,
+    pub(crate) peer_index: SortedMap<SocketAddr, usize>,
     pub(crate) network: NetworkState,
     // Memory for all primaries, bounded per core. Each adds and removes its entries through `slab::Owned`.
     pub(crate) ops: Slab<Op>,
@@ -89,7 +90,7 @@ pub(crate) struct Shared {
 pub(crate) struct ClusterSettings {
     pub(crate) settings: Settings,
     /// Slices of any node that are to get no new data from clients.
-    pub(crate) full: BTreeSet<SliceId>,
+    pub(crate) full: SortedSet<SliceId>,
     pub(crate) holds: Holds,
     pub(crate) images: Images,
     pub(crate) layers: LayerTable,
@@ -149,7 +150,7 @@ impl Shared {
             read_quota: ReadQuota::default(),
             fairness: Fairness::new(CLIENT_OPS_MAX),
             peers: Vec::new(),
-            peer_index: BTreeMap::new(),
+            peer_index: SortedMap::new(),
             network: NetworkState::default(),
             ops: Slab::with_capacity(CLIENT_OPS_MAX + PURGE_PARALLEL),
             entries: Slab::with_capacity(CLIENT_OPS_MAX),

@@ -7,10 +7,10 @@
 
 use crate::inode::InodeRow;
 use crate::state::{Outcome, STEP_ROWS, State};
+use collections::SortedSet;
 use files_protocol::{Body, ClientId, Credentials, Error, EvictionCause, Inode, LEASE_S, OWNER_BYTES_MAX};
 use reactor::Mono;
 use reactor::invariant::OrBug;
-use std::collections::BTreeSet;
 use volume::{Owner, Result, Steps, params, require};
 
 /// The most clients of one file system.
@@ -196,7 +196,7 @@ impl State {
     }
 
     /// A set that has every gateway with a client, fenced or not.
-    pub(crate) fn gateways_with_clients(&self) -> BTreeSet<u64> {
+    pub(crate) fn gateways_with_clients(&self) -> SortedSet<u64> {
         self.leases
             .values()
             .flat_map(|lease| [lease.gateway, !lease.gateway])

@@ -7,9 +7,9 @@
 use crate::inode::InodeRow;
 use crate::leases::{Access, Leases, expiry_of};
 use crate::state::{Outcome, Progress, STEP_ROWS, State};
+use collections::SortedMap;
 use files_protocol::{Body, Call, Credentials, FOURTH_FORMAT, Inode, LeaseMode, LockKind, Op, Share, Time};
 use reactor::Mono;
-use std::collections::BTreeMap;
 use volume::{Result, params};
 
 /// No client's row has this id.
@@ -21,7 +21,7 @@ pub(crate) struct DelegationWaits {
     /// A gateway has subscribed for delegations. Until then changes need not look for marks.
     pub is_in_use: bool,
     /// For each file that a request has lately waited for, when its marks are removed by force.
-    deadlines: BTreeMap<Inode, Mono>,
+    deadlines: SortedMap<Inode, Mono>,
 }
 
 impl DelegationWaits {

@@ -33,13 +33,14 @@ use crate::replay::{self, StoredReply};
 use crate::space_grants::Entitlement;
 use crate::state::{FileSystemConfig, NEXT_INODE, Outcome, Progress, State};
 use crate::{Bug, CONTENTS};
+use collections::SortedSet;
 use files_protocol::{
     Answer, Body, Call, Error, Handle, IdempotencyKey, LockKind, MAP_VALID_MS, Op, Reply, SpaceUsage,
 };
 use placement::losses::Ledger;
 use reactor::Mono;
 use reactor::invariant::OrBug;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use volume::{
     Contents, Database, DriverBug, Fault, Io, Limits, Now, OpError, Outbox, Replies, ReplyTo, Result, Steps,
     VolumeIdentity, VolumeKind, claim_volume, require,
@@ -78,7 +79,7 @@ pub struct FileSystemVolume {
     grace: Option<Grace>,
     buffer_recalls: BufferRecalls,
     /// The connections on which a replay without a client has been refused.
-    ended_replays: BTreeSet<u64>,
+    ended_replays: SortedSet<u64>,
     /// The open transaction has changes that have been answered.
     has_volatile_changes: bool,
     /// The requests that have to be tried again, followed by the new ones.
@@ -119,7 +120,7 @@ impl VolumeKind for FileSystemVolume {
             delegation_waits: DelegationWaits::default(),
             grace: None,
             buffer_recalls,
-            ended_replays: BTreeSet::new(),
+            ended_replays: SortedSet::new(),
             has_volatile_changes: false,
             queue: VecDeque::new(),
             is_runnable: false,
@@ -379,7 +380,7 @@ impl FileSystemVolume {
 
     /// The writes of one file finish in the order of their start, so that it never grows past bytes that are still to come.
     fn finish_writes(&mut self, outbox: &mut Outbox<Answer>) -> Result {
-        let mut busy_files = BTreeSet::new();
+        let mut busy_files = SortedSet::new();
         let mut finished_tags = Vec::new();
         for (tag, write) in &self.state.writes {
             if write.pieces_left > 0 {

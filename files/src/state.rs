@@ -9,11 +9,11 @@ use crate::lock_queue::LockQueue;
 use crate::opens::DeferredOpens;
 use crate::retention::Retention;
 use crate::space_grants::{Entitlement, SpaceGrants};
+use collections::SortedMap;
 use files_protocol::{ClientId, Error, Handle, IdempotencyKey, Inode, Receipt, Reply, Time};
 use placement::losses::Ledger;
 use reactor::{Mono, Planted};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use volume::lost::Losses;
 use volume::{Database, Io, Limits, Now, OpError, Result, Settlement, Space, Steps, UndoMap, VolumeIdentity};
 
@@ -110,7 +110,7 @@ pub(crate) struct State {
     pub deferred_opens: DeferredOpens,
     pub lock_queue: LockQueue,
     /// The writes in flight by their tags, and so in the order of their start.
-    pub writes: BTreeMap<u64, InFlightWrite>,
+    pub writes: SortedMap<u64, InFlightWrite>,
     /// The rows of the table `hot`, each with the time of the file's last write.
     pub hot: UndoMap<Inode, Mono>,
     /// The next leader may take a file for hot that no longer is.
@@ -175,7 +175,7 @@ impl State {
             entitlement: Entitlement::Free,
             deferred_opens: DeferredOpens::default(),
             lock_queue: LockQueue::default(),
-            writes: BTreeMap::new(),
+            writes: SortedMap::new(),
             hot: UndoMap::default(),
             has_uncommitted_unmark: false,
             must_commit: false,

@@ -1,7 +1,7 @@
 //! Finds the keys that own an image, without trying every key.
 
+use collections::{SortedMap, SortedSet};
 use placement::quotas::ownership;
-use std::collections::{BTreeMap, BTreeSet};
 use wire::access::{Right, Rights};
 
 /// Stands for all pools. No pool has this name.
@@ -12,9 +12,9 @@ const ANY_POOL: &str = "";
 #[derive(Debug, Default)]
 pub struct OwnerIndex {
     /// The `ownership` of each key.
-    rights: BTreeMap<String, Rights>,
+    rights: SortedMap<String, Rights>,
     /// By pool and by the text before a pattern's first wildcard. No set is empty.
-    candidates: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
+    candidates: SortedMap<String, SortedMap<String, SortedSet<String>>>,
 }
 
 /// The pools and the beginnings of names under which a key is indexed.
@@ -71,7 +71,7 @@ impl OwnerIndex {
     }
 
     /// The keys that have to be tried for an image.
-    pub(crate) fn candidates(&self, pool: &str, image: &str) -> BTreeSet<&String> {
+    pub(crate) fn candidates(&self, pool: &str, image: &str) -> SortedSet<&String> {
         let beginnings = (0..=image.len()).filter_map(|len| image.get(..len));
         let pools = [ANY_POOL, pool].into_iter().filter_map(|pool| self.candidates.get(pool));
         pools.flat_map(|of_pool| beginnings.clone().filter_map(|it| of_pool.get(it))).flatten().collect()

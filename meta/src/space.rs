@@ -5,10 +5,10 @@
 
 use crate::txn::forecast::NodeReports;
 use crate::view::View;
+use collections::SortedMap;
 use placement::{Pool, SliceStat};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use wire::{OBJECT_BLOCKS, PoolId, SliceId};
 
 /// The space of a pool, in bytes of images: copies and parity are not counted.
@@ -38,11 +38,11 @@ impl PoolSpace {
     }
 
     /// The space of every pool, by the reports of the nodes that are up.
-    pub fn of_all(view: &View, reports: &NodeReports) -> BTreeMap<PoolId, Self> {
+    pub fn of_all(view: &View, reports: &NodeReports) -> SortedMap<PoolId, Self> {
         let provisioned = view.provisioned();
         let object_bytes = reports.object_bytes();
 
-        let mut spaces = BTreeMap::new();
+        let mut spaces = SortedMap::new();
         for pool in view.pools().values() {
             let stats = view.pgs_of_pool(pool.id).filter_map(|(pg, _)| reports.latest(*pg));
             let used_bytes = stats.map(|stat| stat.bytes.unwrap_or(stat.objects * object_bytes)).sum();

@@ -6,9 +6,9 @@ use crate::gid::GidEntry;
 use crate::shared::DeviceQueues;
 use crate::sizing::{ACTIVE_DEVICES_MAX, BUFFER_BYTES_MIN};
 use crate::{Device, RdmaError};
+use collections::SortedMap;
 use reactor::Arena;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -22,7 +22,7 @@ pub(crate) struct Card {
     /// Its queues could not be made, and never will be.
     has_failed: bool,
     /// The slots of connected entries, by the numbers of their queue pairs.
-    pub(crate) slots: BTreeMap<u32, u16>,
+    pub(crate) slots: SortedMap<u32, u16>,
     /// The ring watches its completion channel.
     pub(crate) watches_channel: bool,
     /// The ring watches its asynchronous events.
@@ -69,7 +69,7 @@ impl Cards {
             device: Rc::new(device),
             shared: None,
             has_failed: false,
-            slots: BTreeMap::new(),
+            slots: SortedMap::new(),
             watches_channel: false,
             watches_events: false,
         };

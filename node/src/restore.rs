@@ -7,6 +7,7 @@ use crate::{Error, found, own_secret};
 use admin::access::new_secret;
 use admin::context::Context;
 use admin::error::at;
+use collections::{SortedMap, SortedSet};
 use engine_control::restored::{OmittedRecords, RestoredState, newest_of, restore};
 use engine_store::DiskLabel;
 use meta::date::date;
@@ -14,7 +15,6 @@ use meta::txn::counted;
 use placement::access::KEYS;
 use placement::restored::{RESTORED, Restored};
 use reactor::backend::DiskFile;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use support_os::deadline::wall_ms;
@@ -31,7 +31,7 @@ struct DiskSurvey {
     /// The newest state of the metadata on any of them.
     newest: Option<Backup>,
     /// The metadata groups that they belong to.
-    belongs: BTreeSet<GroupId>,
+    belongs: SortedSet<GroupId>,
     /// Disks that could not be read, and why.
     unread: Vec<String>,
 }
@@ -263,7 +263,7 @@ fn in_words(
     {
         lines.push(format!("  {}", counted(count, "snapshot", "snapshots")));
     }
-    let mut damaged: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut damaged: SortedMap<String, Vec<&str>> = SortedMap::new();
     for (image, why) in images.iter().filter_map(|image| Some((image, image.damaged?))) {
         damaged.entry(why.to_string()).or_default().push(&image.name);
     }

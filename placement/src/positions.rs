@@ -8,12 +8,12 @@ use crate::records::map::PgRecord;
 use crate::records::map::mix;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
-use std::collections::BTreeMap;
+use collections::SortedMap;
 use wire::SliceId;
 use wire::shard::{Code, Position, WIDTH_MAX};
 
 /// The positions of one PG's slices.
-pub type Positions = BTreeMap<SliceId, Position>;
+pub type Positions = SortedMap<SliceId, Position>;
 
 /// A slice that a record names.
 #[derive(Clone, Copy)]
@@ -190,7 +190,7 @@ impl PgTarget {
     pub fn new(code: Option<Code>, record: &PgRecord, wanted: &[SliceId], dealt: &Positions) -> Option<Self> {
         let mut aim = Self { target: wanted.to_vec(), positions: record.positions.clone(), clash: None };
         let Some(code) = code else { return Some(aim) };
-        let mut taken: BTreeMap<Position, SliceId> = BTreeMap::new();
+        let mut taken: SortedMap<Position, SliceId> = SortedMap::new();
         let (staying, coming): (Vec<SliceId>, _) =
             wanted.iter().partition(|slice| record.target.contains(slice));
         for slice in staying.into_iter().chain(coming) {

@@ -6,6 +6,7 @@ mod host;
 mod interfaces;
 mod rpcbind;
 
+use collections::{SortedMap, SortedSet};
 use connection::{Connection, RequestTask, send_reply};
 use files_gateway::{Gateway, TaskId};
 use files_nfs::xdr::Writer;
@@ -13,7 +14,6 @@ use files_nfs::{Callback, Peer, Request, Server};
 use host::NfsHost;
 use reactor::{ConnId, Event, Framing, Mono, NetError, Token};
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
@@ -44,9 +44,9 @@ pub(crate) struct NfsStats {
 
 #[derive(Default)]
 struct ConnectionTable {
-    open: BTreeMap<ConnId, Connection>,
+    open: SortedMap<ConnId, Connection>,
     /// The connections that the next flush looks at, because they have something unread or unsent.
-    active: BTreeSet<ConnId>,
+    active: SortedSet<ConnId>,
     /// Invariant: this is the sum of `Connection::memory_bytes` over all open connections.
     memory_bytes: usize,
     last_request_id: u64,

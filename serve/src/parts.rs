@@ -6,11 +6,11 @@ use crate::{Settings, client_error};
 use admin::Error;
 use admin::cluster::Contact;
 use admin::files::ReservedPorts;
+use collections::SortedMap;
 use meta::view::View;
 use placement::files::FsOptions;
 use reactor::{Backoff, Framing, Mono, Token};
 use serve_election::PartFailure;
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::thread::JoinHandle;
 use support_http::Tls;
@@ -234,7 +234,7 @@ impl Parts {
 
     pub(crate) fn reconcile_stores(
         &mut self,
-        stores: &BTreeMap<ImageId, FsOptions>,
+        stores: &SortedMap<ImageId, FsOptions>,
         reserved: &ReservedPorts,
         setup: &ClientConfig,
     ) {

@@ -1,6 +1,7 @@
 //! What a service polls from the metadata, since no watch reports it: the pools' space, what quotas leave, and the cluster's date.
 
 use client::AdminTicket;
+use collections::{SortedMap, SortedSet};
 use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, ClockReading, ClusterTime};
 use meta::selection::{NODE_REPORTS, tables_of};
 use meta::txn::{Keys, forecast::NodeReports};
@@ -10,7 +11,6 @@ use placement::Feature;
 use placement::quotas::ASK_USAGE;
 use reactor::Mono;
 use s3::RunningTime;
-use std::collections::{BTreeMap, BTreeSet};
 use volume::Now;
 use volume_client::EventLoop;
 use wire::ImageId;
@@ -57,7 +57,7 @@ fn quota_left(report: &UsageReport, view: &View, volume: ImageId) -> Option<u64>
 /// The requests of one poll, and their replies so far.
 struct PollRound {
     started_at: Mono,
-    pending: BTreeSet<AdminTicket>,
+    pending: SortedSet<AdminTicket>,
     /// The request among them that a node may decline.
     selection: Option<AdminTicket>,
     keys: Keys,
@@ -87,7 +87,7 @@ pub(crate) struct ClusterReadings {
     pub reports: NodeReports,
     pub date: Option<ClusterDate>,
     /// The bytes that quotas of keys and pools leave to the volumes that this service leads.
-    pub quota_left: BTreeMap<ImageId, u64>,
+    pub quota_left: SortedMap<ImageId, u64>,
     round: Option<PollRound>,
     /// This request is not part of the round, so that the date never waits for it.
     usage_request: Option<UsageRequest>,
@@ -96,9 +96,9 @@ pub(crate) struct ClusterReadings {
 impl ClusterReadings {
     pub(crate) fn new() -> Self {
         Self {
-            reports: NodeReports(BTreeMap::new()),
+            reports: NodeReports(SortedMap::new()),
             date: None,
-            quota_left: BTreeMap::new(),
+            quota_left: SortedMap::new(),
             round: None,
             usage_request: None,
         }
@@ -110,7 +110,7 @@ impl ClusterReadings {
             return;
         }
 
-        let mut pending = BTreeSet::new();
+        let mut pending = SortedSet::new();
         let mut selection = None;
         for prefix in ClockReading::reads() {
             // Older nodes know no selections.

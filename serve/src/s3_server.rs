@@ -6,6 +6,7 @@ use crate::s3_worker::{PortContext, S3Worker, WorkerCommand, WorkerHandle, total
 use crate::{Settings, access_log, client_error, space};
 use admin::Error;
 use admin::files::ReservedPorts;
+use collections::SortedMap;
 use meta::services::LISTED_MASTER_KEYS_MAX;
 use meta::view::View;
 use placement::files::{FsOptions, ListenFailure, S3Service};
@@ -15,7 +16,6 @@ use s3_crypto::MasterKeyFile;
 use s3_gateway::StoreProtocol;
 use s3_http::{EndpointConfig, StoreCondition, TrustedProxies};
 use s3_protocol::KeyId;
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
@@ -51,9 +51,9 @@ pub(crate) struct S3Server {
     /// The gateway of each worker.
     pub gateways: Vec<LocalGateway<StoreProtocol>>,
     /// Why a store's port is not open.
-    failures: BTreeMap<ImageId, String>,
-    failure_codes: BTreeMap<ImageId, ListenFailure>,
-    ports: BTreeMap<ImageId, StorePort>,
+    failures: SortedMap<ImageId, String>,
+    failure_codes: SortedMap<ImageId, ListenFailure>,
+    ports: SortedMap<ImageId, StorePort>,
     /// The connections of all ports, from the first port on.
     table: Option<ConnectionTable>,
     worker_count: usize,
@@ -117,9 +117,9 @@ impl S3Server {
             access_log_path: settings.s3_access_log.clone(),
             access_log_thread,
             gateways: Vec::new(),
-            failures: BTreeMap::new(),
-            failure_codes: BTreeMap::new(),
-            ports: BTreeMap::new(),
+            failures: SortedMap::new(),
+            failure_codes: SortedMap::new(),
+            ports: SortedMap::new(),
             table: None,
             worker_count: worker_count.clamp(1, WORKERS_MAX),
             workers: Vec::new(),
@@ -189,7 +189,7 @@ impl S3Server {
     /// Opens and closes ports, so that exactly these stores are served. A stopped store keeps its port, so that its clients wait.
     pub(crate) fn reconcile(
         &mut self,
-        stores: &BTreeMap<ImageId, FsOptions>,
+        stores: &SortedMap<ImageId, FsOptions>,
         reserved: &ReservedPorts,
         setup: &ClientConfig,
     ) -> Result<(), Error> {
@@ -295,7 +295,7 @@ impl S3Server {
     }
 
     /// For each store, a bucket whose policy may take a proxy's address for the client's.
-    pub(crate) fn source_ip_buckets(&self) -> BTreeMap<ImageId, String> {
+    pub(crate) fn source_ip_buckets(&self) -> SortedMap<ImageId, String> {
         let ports = self.ports.iter();
         ports.filter_map(|(image, port)| Some((*image, port.context.source_ip_buckets.first()?))).collect()
     }

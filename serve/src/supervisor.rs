@@ -14,6 +14,7 @@ use admin::cluster::Contact;
 use admin::context::Context;
 use admin::files::ReservedPorts;
 use client::{AdminDone, AdminError, AdminTicket};
+use collections::{SortedMap, SortedSet};
 use meta::view::{View, ViewChange};
 use placement::files::{self as records, FsOptions, Kind, Network, S3Service, Service};
 use placement::{Image, ImageState, SliceStat, access, key, layers};
@@ -23,7 +24,6 @@ use serve_election::{
     Demand, Election, Formats, Host, LEADS_MAX, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume,
     Volumes,
 };
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
@@ -104,7 +104,7 @@ struct Supervisor {
     are_keys_stale: bool,
     readings: ClusterReadings,
     parts: Parts,
-    leaders: BTreeMap<ImageId, LeaderThread>,
+    leaders: SortedMap<ImageId, LeaderThread>,
     rechecks: Rechecks,
     cache_budget_bytes: u64,
     idle_after_ms: u64,
@@ -112,7 +112,7 @@ struct Supervisor {
     visits: Visits,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
-    renewals: BTreeSet<AdminTicket>,
+    renewals: SortedSet<AdminTicket>,
     refresh_at: Mono,
 }
 
@@ -147,14 +147,14 @@ pub(crate) fn run(
         are_keys_stale: true,
         readings: ClusterReadings::new(),
         parts,
-        leaders: BTreeMap::new(),
+        leaders: SortedMap::new(),
         rechecks: Rechecks::new(contact),
         idle_after_ms: settings.idle_after.as_millis() as u64,
         warm_leaders: settings.warm_leaders,
         visits: Visits::default(),
         cache_budget_bytes: memory_bytes / CACHE_DIVISOR,
         address: ServiceAddress::default(),
-        renewals: BTreeSet::new(),
+        renewals: SortedSet::new(),
         refresh_at: Mono(0),
     };
 
@@ -413,7 +413,7 @@ impl Supervisor {
             version: env!("CARGO_PKG_VERSION").into(),
             nfs: nfs.and_then(|server| self.advertised_address(server.address)),
             may_lead: self.keyring.is_some(),
-            failures: BTreeMap::new(),
+            failures: SortedMap::new(),
             address_failure: None,
         };
         let details = ServiceDetails {
@@ -447,8 +447,8 @@ impl Supervisor {
     }
 
     /// The stores in which nothing expires at present, each with the reason.
-    fn clock_waits(&self) -> BTreeMap<ImageId, String> {
-        let mut waits = BTreeMap::new();
+    fn clock_waits(&self) -> SortedMap<ImageId, String> {
+        let mut waits = SortedMap::new();
         for (image, leader) in &self.leaders {
             let shared = locked(&leader.shared);
             let is_store = Kind::of(&leader.admission.image) == Some(Kind::Store);
@@ -519,7 +519,7 @@ impl Supervisor {
     }
 
     fn reconcile_stores(&mut self, volumes: &Volumes) {
-        let mut stores = BTreeMap::new();
+        let mut stores = SortedMap::new();
         for (image, volume) in volumes {
             if volume.kind == Kind::Store {
                 stores.insert(*image, volume.options.clone());

@@ -3,9 +3,9 @@
 //! A store's leader says in its record until when it has no work, and every service remembers that. Nothing is stored, so a service
 //! visits each store once after its own start. It also does so daily, which covers whatever has changed a store without a leader.
 
+use collections::SortedMap;
 use reactor::Mono;
 use s3_protocol::DAY_MS;
-use std::collections::BTreeMap;
 use wire::ImageId;
 
 /// The shortest time between two visits. At midnight all stores with lifecycle rules are due.
@@ -34,7 +34,7 @@ struct Visit {
 
 #[derive(Default)]
 pub(crate) struct Visits {
-    stores: BTreeMap<ImageId, Visit>,
+    stores: SortedMap<ImageId, Visit>,
     next_at: Mono,
 }
 

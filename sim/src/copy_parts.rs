@@ -1,10 +1,10 @@
 //! Stands in for a node's journal: it puts the parts of a control core's copy together, without packing them.
 
+use collections::SortedMap;
 use engine_control::{CopyPart, MetaCopy, PartKind};
-use std::collections::BTreeMap;
 use wire::control::{Change, KeyValue};
 
-type Keys = BTreeMap<String, KeyValue>;
+type Keys = SortedMap<String, KeyValue>;
 
 #[derive(Default)]
 pub(crate) struct CopyParts {

@@ -5,9 +5,9 @@
 use super::{CATCH_UP_TIMEOUT, Cluster, POLL_INTERVAL};
 use crate::Error;
 use client::{AdminDone, AdminTicket};
+use collections::SortedMap;
 use meta::selection::ASK_IMAGE_CHANGES;
 use placement::{USERS, access, key, layers, users_of};
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -32,7 +32,7 @@ const LAG_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 struct MirrorState {
-    items: BTreeMap<String, KeyValue>,
+    items: SortedMap<String, KeyValue>,
     prefixes: Vec<String>,
     events: u64,
     /// The last answer to `ASK_IMAGE_CHANGES`.

@@ -2,7 +2,7 @@
 
 use super::Cluster;
 use crate::Error;
-use std::collections::BTreeMap;
+use collections::SortedMap;
 use wire::{ImageId, Layer};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -13,7 +13,7 @@ pub(super) enum Resolution {
 
 /// The images and snapshots that were looked up, as they were the first time.
 #[derive(Clone, Debug, Default)]
-pub struct ResolvedNames(BTreeMap<String, Resolution>);
+pub struct ResolvedNames(SortedMap<String, Resolution>);
 
 impl ResolvedNames {
     /// A fingerprint that differs if any name resolved differently.

@@ -3,8 +3,8 @@
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use client::{ImageScan, IoError, ScanResult};
+use collections::SortedMap;
 use placement::Image;
-use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::{Deadline, Stopwatch};
@@ -15,7 +15,7 @@ use wire::{BLOCK_BYTES, ImageId, Layer, PoolId};
 const LISTED_BYTES_MAX: u64 = 512 << 30;
 
 /// Maps an object's index to the mask of its blocks that hold data. An object stays listed when higher layers hide all its data.
-pub type BlockMasks = BTreeMap<u64, u32>;
+pub type BlockMasks = SortedMap<u64, u32>;
 
 /// The size of the blocks in a mask.
 pub fn bytes_of(mask: u32) -> u64 {

@@ -5,13 +5,13 @@ use crate::cluster::Cluster;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
 use crate::usage::{self, ImageLifecycle, SpaceUsage};
+use collections::SortedSet;
 use meta::disk_status::fullness_by_class;
 use meta::problems::ProblemKind;
 use meta::txn::codes::Protection;
 use meta::txn::{counted, last_word};
 use placement::{Pool, Settings, SliceStat};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use wire::{PoolId, SliceId};
 
 /// Snapshots, trash or removed parents are reported if they hold more than this share of a pool's data.
@@ -161,7 +161,7 @@ impl Explainer<'_> {
         &mut self,
         cluster: &mut Cluster,
         pool: &Pool,
-        nearfull_pools: &BTreeSet<PoolId>,
+        nearfull_pools: &SortedSet<PoolId>,
         effort: ScanEffort,
     ) {
         let is_nearfull = nearfull_pools.contains(&pool.id);

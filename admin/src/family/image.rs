@@ -4,6 +4,7 @@ use super::{Progress, ScheduleRule, name_of};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::units::ByteSize;
+use collections::SortedMap;
 use meta::selection::{ImageSet, NUMBERS_MAX, of_numbers};
 use meta::txn::{Keys, clones, images};
 use placement::files::is_volume;
@@ -11,7 +12,6 @@ use placement::layers::{self, Layers, Trashed, key_of};
 use placement::{Image, ImageState, Pool, key};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeMap;
 use std::fmt;
 use wire::{ImageId, Layer};
 
@@ -69,7 +69,7 @@ impl fmt::Display for ParentSnapshot {
 
 /// Many clones share one parent, which is read only once.
 #[derive(Default)]
-struct ParentCache(BTreeMap<(ImageId, Layer), ParentSnapshot>);
+struct ParentCache(SortedMap<(ImageId, Layer), ParentSnapshot>);
 
 impl ParentCache {
     fn parent_of(&mut self, cluster: &mut Cluster, record: &Layers) -> Result<Option<ParentSnapshot>, Error> {
@@ -98,7 +98,7 @@ pub struct ImageDetails {
     /// The image's length as a disk, in bytes.
     disk_bytes: u64,
     /// The image's labels, by key.
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
     /// The rules by which snapshots are taken. Empty if there is no schedule.
     pub schedule: Vec<ScheduleRule>,
     /// The number of snapshots, including hidden ones.

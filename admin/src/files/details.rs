@@ -6,6 +6,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::family::{ImageDetails, ParentSnapshot, ScheduleRule};
 use crate::units::ByteSize;
+use collections::SortedMap;
 use meta::problems::why_leaderless;
 use meta::selection::ImageSet;
 use meta::view::View;
@@ -14,7 +15,6 @@ use placement::layers::{self, key_of};
 use placement::{Image, ImageState, key};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeMap;
 use std::fmt;
 use wire::ImageId;
 
@@ -92,7 +92,7 @@ pub struct ImageAttributes {
     /// The time of creation, in milliseconds since 1970.
     pub created_ms: u64,
     /// The labels, by key.
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
     /// The rules by which snapshots are taken. Empty if there is no schedule.
     pub schedule: Vec<ScheduleRule>,
     /// The number of snapshots, including hidden ones.

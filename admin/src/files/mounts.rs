@@ -3,13 +3,13 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::users::{self, QueryScope};
+use collections::SortedSet;
 use meta::view::View;
-use std::collections::BTreeSet;
 use wire::{ImageId, NodeId};
 
 /// Mounts matter only while their file system has no leader, so the nodes are asked only then.
 pub(crate) fn add_unpublished_mounts(cluster: &mut Cluster, view: &mut View) -> Result<(), Error> {
-    let older_nodes: BTreeSet<NodeId> =
+    let older_nodes: SortedSet<NodeId> =
         view.live().keys().copied().filter(|node| !view.files.mounts.contains_key(node)).collect();
     if older_nodes.is_empty() {
         return Ok(());

@@ -5,9 +5,9 @@ use crate::Error;
 use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT, DEFAULT_HTTP_PORT};
 use crate::links::{self, LinkRow, NodeLinks};
 use crate::scrape::{HttpResponse, PageClient, PageError, TOKEN_VARIABLE};
+use collections::SortedMap;
 use placement::Node;
 use reactor::backend::{LinkLoss, LinkState};
-use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -198,7 +198,7 @@ fn find_partly_blocked(status: &ClusterStatus, nodes: &[Node]) -> Vec<NodeId> {
 struct NodeProber<'a> {
     status: &'a ClusterStatus,
     nodes: &'a [Node],
-    listeners: BTreeMap<SocketAddr, NodeId>,
+    listeners: SortedMap<SocketAddr, NodeId>,
     /// The excluded nodes of which only some ports do not answer.
     partly_blocked: Vec<NodeId>,
     reader: PageClient,

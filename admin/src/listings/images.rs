@@ -7,6 +7,7 @@ use crate::family::{CloneDepth, CloneGraph, ImageDetails, SnapshotDetails};
 use crate::units::Seconds;
 use crate::usage::ImageSpace;
 use crate::users::{self, QueryScope, UserReport};
+use collections::SortedSet;
 use meta::image_order::{FoundImages, ImageSearch, has_label};
 use meta::selection::ImageSet;
 use meta::txn::last_word;
@@ -15,7 +16,6 @@ use placement::layers::{self, Snapshot};
 use placement::{Image, ImageState, ImageUser};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::slice;
 use wire::ImageId;
 
@@ -322,7 +322,7 @@ pub fn clones(cluster: &mut Cluster, spec: &str, depth: CloneDepth) -> Result<Ve
     let (image, snapshot) = cluster.resolve(spec)?;
     let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
     let graph = CloneGraph::read_family(cluster, image.id)?;
-    let clone_ids = BTreeSet::from_iter(graph.find_clones(image.id, layer, depth));
+    let clone_ids = SortedSet::from_iter(graph.find_clones(image.id, layer, depth));
 
     ImageDetails::read_matching(cluster, Some(ImageSet::Family(image.id)), |found| {
         clone_ids.contains(&found.id)

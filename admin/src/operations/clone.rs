@@ -17,6 +17,7 @@ use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
 use clap::Args;
+use collections::SortedMap;
 use meta::problems::{JobBlocker, wait_of};
 use meta::txn::clones::{self, NewClone};
 use meta::txn::edit::Edit;
@@ -29,7 +30,6 @@ use placement::trouble::{Job, Stall};
 use placement::{Feature, Image, Node, Pool, key};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::ImageId;
@@ -65,7 +65,7 @@ pub struct Destination {
     /// Labels to give it; the flag may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
-    #[schemars(with = "BTreeMap<String, String>")]
+    #[schemars(with = "SortedMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 

@@ -18,6 +18,7 @@ use crate::standalone::loopback_warning;
 use crate::units::{ByteSize, Count, typed};
 use crate::words::START_SERVE;
 use clap::Args;
+use collections::SortedMap;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, is_same_network, set_address};
 use meta::txn::some_of;
@@ -25,7 +26,6 @@ use placement::Image;
 use placement::files::{ADDRESS, Export, ExportPath, ExportedDirectory, FsOptions, HandleKey, Network};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use std::collections::BTreeMap;
 use support_os::random_bytes;
 use wire::ImageId;
 
@@ -124,7 +124,7 @@ pub struct Create {
     /// Labels to give it; the flag may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
-    #[schemars(with = "BTreeMap<String, String>")]
+    #[schemars(with = "SortedMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 

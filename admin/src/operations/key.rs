@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::operations::quota_settings::{QuotaSettings, note_warnings};
 use crate::plan::{Plan, warning};
 use clap::Args;
+use collections::{SortedMap, SortedSet};
 use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
 use meta::txn::{AdminError, Keys, counted, quotas, tenants};
 use placement::Limits;
@@ -28,7 +29,6 @@ use placement::quotas::{Account, KEY_QUOTAS, Quota, QuotaRecord};
 use placement::tenants::{SUSPENDED, TENANTS};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use wire::access::{Key, KeyRole, Rights, SecretId};
 use wire::control::MetaRequest;
@@ -88,7 +88,7 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
         context.note(&gap);
     }
 
-    let mut clients_by_key: BTreeMap<String, Vec<Connected>> = BTreeMap::new();
+    let mut clients_by_key: SortedMap<String, Vec<Connected>> = SortedMap::new();
     for client in clients.other_processes(|_| true) {
         if let Some(key) = client.key.clone() {
             clients_by_key.entry(key).or_default().push(client);
@@ -333,7 +333,7 @@ pub struct Change {
 pub struct Rotation {
     new_secret: NewSecret,
     /// The old secrets that may be dropped to make room for the new one.
-    unused: BTreeSet<SecretId>,
+    unused: SortedSet<SecretId>,
 }
 
 /// The secrets that are known to be unused, if the key has no room for another.
@@ -341,14 +341,14 @@ fn evictable_secrets(
     cluster: &mut Cluster,
     record: &KeyRecord,
     in_file: Option<SecretId>,
-) -> Result<BTreeSet<SecretId>, Error> {
+) -> Result<SortedSet<SecretId>, Error> {
     if record.secrets.len() < KEY_SECRETS_MAX {
-        return Ok(BTreeSet::new());
+        return Ok(SortedSet::new());
     }
 
     let clients = ConnectedClients::query(cluster)?;
     if clients.incomplete_note().is_some() {
-        return Ok(BTreeSet::new());
+        return Ok(SortedSet::new());
     }
 
     // The file's secret stays, too: this command may be cut off before it has replaced the file.

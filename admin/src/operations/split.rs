@@ -8,12 +8,12 @@ use crate::plan::Plan;
 use crate::state::{ClusterState, describe_forecast};
 use crate::units::{ByteSize, Seconds};
 use clap::Args;
+use collections::SortedMap;
 use meta::split::{self, SplitOutcome};
 use meta::txn::reads_map;
 use placement::{PgWord, Pool};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::NodeId;
 use wire::control::MetaRequest;
@@ -55,8 +55,8 @@ pub struct Grown {
 }
 
 /// A core counts the objects of all its slices, one slice after the other.
-fn objects_on_cores(state: &ClusterState) -> BTreeMap<(NodeId, u16), u64> {
-    let mut sums = BTreeMap::new();
+fn objects_on_cores(state: &ClusterState) -> SortedMap<(NodeId, u16), u64> {
+    let mut sums = SortedMap::new();
     for node in state.view.nodes().values() {
         for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
             let objects = state.reports.slice(node.id, slice.id).map_or(0, |stat| stat.objects);

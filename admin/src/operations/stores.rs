@@ -14,6 +14,7 @@ use crate::files::{StoreDetails, check_store_port, display_name, volume_image_na
 use crate::plan::Plan;
 use crate::units::{ByteSize, Count, Seconds, typed};
 use clap::Args;
+use collections::SortedMap;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, Port};
 use meta::txn::some_of;
@@ -21,7 +22,6 @@ use placement::Image;
 use placement::files::{FsOptions, Kind, PolicyDialect};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
-use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 use std::time::Duration;
 use wire::ImageId;
@@ -182,7 +182,7 @@ pub struct Create {
     /// Labels to give it; the flag may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
-    #[schemars(with = "BTreeMap<String, String>")]
+    #[schemars(with = "SortedMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 

@@ -5,10 +5,10 @@ use super::{MissingReason, RateSample};
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
 use client::{AdminDone, AdminTicket, Options};
+use collections::SortedMap;
 use drystone::{Client, Hosting, TransportChoice};
 use meta::rates::{ASK_RATES, LoadReport};
 use placement::{Feature, Node, key};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -29,8 +29,8 @@ pub struct RateMeter {
     nodes: Vec<Node>,
     nodes_expiry: Deadline,
     /// The lease of each node that is up.
-    leases: BTreeMap<NodeId, Option<u64>>,
-    clients: BTreeMap<NodeEndpoint, Client>,
+    leases: SortedMap<NodeId, Option<u64>>,
+    clients: SortedMap<NodeEndpoint, Client>,
 }
 
 /// The key of a connection. It includes the address, so that a node which has moved gets a new one.
@@ -50,8 +50,8 @@ impl Default for RateMeter {
         Self {
             nodes: Vec::new(),
             nodes_expiry: Deadline::after(Duration::ZERO),
-            leases: BTreeMap::new(),
-            clients: BTreeMap::new(),
+            leases: SortedMap::new(),
+            clients: SortedMap::new(),
         }
     }
 }
@@ -103,7 +103,7 @@ impl RateMeter {
     fn send_requests(
         &mut self,
         contact: &Contact,
-        old_clients: &mut BTreeMap<NodeEndpoint, Client>,
+        old_clients: &mut SortedMap<NodeEndpoint, Client>,
     ) -> Vec<PendingRequest> {
         let mut pending = Vec::new();
         for node in &self.nodes {
@@ -127,9 +127,9 @@ impl RateMeter {
     fn receive_reports(
         &mut self,
         mut pending: Vec<PendingRequest>,
-    ) -> BTreeMap<NodeId, Result<LoadReport, MissingReason>> {
+    ) -> SortedMap<NodeId, Result<LoadReport, MissingReason>> {
         let deadline = Deadline::after(REPLY_TIMEOUT);
-        let mut reports = BTreeMap::new();
+        let mut reports = SortedMap::new();
 
         // The first round does not block, so that all requests go out. Each later round blocks only on its first client.
         let mut wait = None;

@@ -6,11 +6,11 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::data::footprint::{BlockMasks, overlay};
 use crate::units::{ByteSize, Seconds};
+use collections::SortedMap;
 use placement::layers::{self, ImageOptions, Parent, Snapshot};
 use placement::{Feature, Image};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeMap;
 use wire::layers::{Question, blocks};
 use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
 
@@ -34,7 +34,7 @@ pub struct ImageSpace {
     inherited_bytes: u64,
     /// Each snapshot's part of `snapshot_bytes`.
     #[serde(skip)]
-    pub by_snapshot: BTreeMap<Layer, u64>,
+    pub by_snapshot: SortedMap<Layer, u64>,
 }
 
 impl ImageSpace {
@@ -69,7 +69,7 @@ impl ImageSpace {
             shared_bytes: space.shared_bytes,
             freeing_bytes: space.garbage_bytes,
             inherited_bytes: bytes_before(inherited, disk_bytes),
-            by_snapshot: space.snapshot_bytes,
+            by_snapshot: space.snapshot_bytes.into_iter().collect(),
         })
     }
 

@@ -4,8 +4,8 @@ use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::units::Seconds;
 use client::{ImageScan, IoError, OpenMode, ScanResult};
+use collections::SortedSet;
 use placement::{Feature, Image, Node, PgRecord, key};
-use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::layers::Question;
@@ -23,7 +23,7 @@ impl SpaceScanner {
     pub(super) fn start(
         cluster: &mut Cluster,
         via: &Image,
-        pools: &BTreeSet<PoolId>,
+        pools: &SortedSet<PoolId>,
         feature: Feature,
         timeout: Seconds,
     ) -> Result<Self, Error> {

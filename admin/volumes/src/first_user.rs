@@ -10,15 +10,15 @@ use admin::files::StoreDetails;
 use admin::operations::stores::{self, NewStore};
 use admin::operations::{ApplyResult, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use admin::words::START_SERVE;
+use collections::SortedSet;
 use serde::Serialize;
-use std::collections::BTreeSet;
 
 /// Creates a store, an access key for a user, and buckets of that user. The API has a route for each step instead.
 #[derive(Debug)]
 pub struct CreateWithUser {
     pub store: stores::Create,
     pub user: String,
-    pub buckets: BTreeSet<String>,
+    pub buckets: SortedSet<String>,
 }
 
 /// The new store, and what a client needs for it.

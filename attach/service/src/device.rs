@@ -1,8 +1,8 @@
 //! Block devices of the kernel's NBD client and of its ublk driver, as `/sys` and `/proc` show them: whose they are, and who uses
 //! them. Nothing here opens a device: that can take as long as the service is away.
 
+use collections::{SortedMap, SortedSet};
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use wire::{ClusterId, ImageId, Layer};
@@ -246,7 +246,7 @@ impl User {
 }
 
 /// Devices by their paths and by the kernel's pairs of numbers, and by those of their partitions.
-type Nodes = BTreeMap<String, Device>;
+type Nodes = SortedMap<String, Device>;
 
 /// Everybody who uses a device or one of its partitions, but for this process.
 pub fn users(device: Device) -> Vec<User> {
@@ -254,8 +254,8 @@ pub fn users(device: Device) -> Vec<User> {
 }
 
 /// The same of several devices, with one look at each process.
-pub fn users_of(devices: impl IntoIterator<Item = Device>) -> BTreeMap<Device, BTreeSet<User>> {
-    let (mut nodes, mut users) = (Nodes::new(), BTreeMap::<Device, BTreeSet<User>>::new());
+pub fn users_of(devices: impl IntoIterator<Item = Device>) -> SortedMap<Device, SortedSet<User>> {
+    let (mut nodes, mut users) = (Nodes::new(), SortedMap::<Device, SortedSet<User>>::new());
     let mut add = |device, user| users.entry(device).or_default().insert(user);
     for device in devices {
         let entries = std::fs::read_dir(device.dir()).into_iter().flatten().flatten();
@@ -281,7 +281,7 @@ pub fn users_of(devices: impl IntoIterator<Item = Device>) -> BTreeMap<Device, B
         add(*device, User::Swap(path.clone()));
     }
     // Each mount namespace has a list of its own. This program's comes first: copies of its mounts are not named again.
-    let (mut namespaces, mut mounts) = (BTreeSet::new(), BTreeSet::new());
+    let (mut namespaces, mut mounts) = (SortedSet::new(), SortedSet::new());
     let own = (None, Path::new(PROC).join("self"));
     for (pid, dir) in [own].into_iter().chain(processes().map(|(pid, dir)| (Some(pid), dir))) {
         let name = || read(&dir, "comm").unwrap_or_default();

@@ -1,7 +1,7 @@
 //! The control addresses that a client tries in turn: first those that it was given, then those of the live nodes in its map.
 //! Avoided ones come last.
 
-use std::collections::BTreeSet;
+use collections::SortedSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 
@@ -13,9 +13,9 @@ pub(super) struct AddressRing {
     given: Vec<SocketAddr>,
     source: Option<AddressSource>,
     learned: Vec<SocketAddr>,
-    avoided: BTreeSet<SocketAddr>,
+    avoided: SortedSet<SocketAddr>,
     /// The addresses that were left in this round. Each of the others gets its turn before them.
-    tried: BTreeSet<SocketAddr>,
+    tried: SortedSet<SocketAddr>,
     current: Option<SocketAddr>,
     preferred: Option<SocketAddr>,
     /// Decides the order of the learned addresses.
@@ -52,7 +52,7 @@ impl AddressRing {
         &self.given
     }
 
-    pub(super) fn distinct(&self) -> BTreeSet<SocketAddr> {
+    pub(super) fn distinct(&self) -> SortedSet<SocketAddr> {
         self.given.iter().chain(&self.learned).copied().collect()
     }
 
@@ -81,7 +81,7 @@ impl AddressRing {
 
     /// All addresses but the current one, in the order in which they are tried.
     pub(super) fn others(&self) -> Vec<SocketAddr> {
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         let mut all =
             Vec::from_iter(self.given.iter().chain(&self.learned).copied().filter(|addr| seen.insert(*addr)));
         if let Some(position) = all.iter().position(|addr| Some(*addr) == self.current()) {

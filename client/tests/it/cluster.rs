@@ -1,7 +1,7 @@
 //! A cluster as its clients see it: what it answers to which frame. No time, no network.
 
+use collections::{SortedMap, SortedSet};
 use placement::{Image, Live, Node, PgRecord, Pool, Slice, key, pg_of};
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::layers::Referral;
@@ -75,14 +75,14 @@ pub struct FakeCluster {
     pub id: ClusterId,
     pub nodes: Vec<FakeNode>,
     pub image: Image,
-    keys: BTreeMap<String, (String, Revision)>,
+    keys: SortedMap<String, (String, Revision)>,
     pub revision: Revision,
     /// Frames pushed to subscribers by changes.
     pub pushed: Vec<(u64, Packet)>,
-    subscriptions: BTreeMap<u64, Vec<String>>,
-    greeted: BTreeMap<u64, Greeted>,
-    newest: BTreeMap<(SocketAddr, SessionId), u64>,
-    pub blocks: BTreeMap<(ImageId, u64), Vec<u8>>,
+    subscriptions: SortedMap<u64, Vec<String>>,
+    greeted: SortedMap<u64, Greeted>,
+    newest: SortedMap<(SocketAddr, SessionId), u64>,
+    pub blocks: SortedMap<(ImageId, u64), Vec<u8>>,
     /// Data requests that were performed, in order.
     pub performed: Vec<Header>,
     pub misdeeds: Vec<Misdeed>,
@@ -92,7 +92,7 @@ pub struct FakeCluster {
     /// Control requests the metadata store answers with this instead.
     pub meta_misdeeds: Vec<Status>,
     /// The metadata group that is named at these addresses.
-    pub groups: BTreeMap<SocketAddr, Option<wire::GroupId>>,
+    pub groups: SortedMap<SocketAddr, Option<wire::GroupId>>,
     /// The group that those succeed. Clients of any other are refused.
     pub predecessor: Option<wire::GroupId>,
     pub refuse_hello: Option<Status>,
@@ -105,12 +105,12 @@ pub struct FakeCluster {
     pub deaf: Option<SocketAddr>,
     /// Large packets to the client are lost: a snapshot does not arrive, and neither does what follows it on its connection.
     pub loses_snapshots: bool,
-    stuck: BTreeSet<u64>,
+    stuck: SortedSet<u64>,
     /// How many renewals have arrived.
     pub renewals: usize,
     code: Option<Code>,
     /// Changes of each object, by its index.
-    pub versions: BTreeMap<u64, u64>,
+    pub versions: SortedMap<u64, u64>,
     /// What `disk` has not written, it inherits from this image's snapshot.
     pub parent: Option<ImageId>,
 }
@@ -159,29 +159,29 @@ impl FakeCluster {
             id: ClusterId(0xc1),
             nodes: addrs.iter().enumerate().map(node).collect(),
             image: image.clone(),
-            keys: BTreeMap::new(),
+            keys: SortedMap::new(),
             revision: Revision(10),
             pushed: Vec::new(),
             miss_reports: Vec::new(),
             stall_reports: Vec::new(),
-            subscriptions: BTreeMap::new(),
-            greeted: BTreeMap::new(),
-            newest: BTreeMap::new(),
-            blocks: BTreeMap::new(),
+            subscriptions: SortedMap::new(),
+            greeted: SortedMap::new(),
+            newest: SortedMap::new(),
+            blocks: SortedMap::new(),
             performed: Vec::new(),
             misdeeds: Vec::new(),
             meta_misdeeds: Vec::new(),
-            groups: BTreeMap::new(),
+            groups: SortedMap::new(),
             predecessor: None,
             refuse_hello: None,
             close_after_refusal: None,
             wants_keys: false,
             deaf: None,
             loses_snapshots: false,
-            stuck: BTreeSet::new(),
+            stuck: SortedSet::new(),
             renewals: 0,
             code: None,
-            versions: BTreeMap::new(),
+            versions: SortedMap::new(),
             parent: None,
         };
         cluster.put(&key::pool(POOL), &pool);

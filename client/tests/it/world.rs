@@ -6,8 +6,9 @@ use crate::cluster::{FakeCluster, Packet};
 use client::{
     AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, SubmitError, Ticket,
 };
+use collections::SortedMap;
 use reactor::*;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use wire::CoreId;
 
@@ -28,7 +29,7 @@ pub struct Pipe {
     fresh: bool,
     /// To be told to the client.
     closing: Option<CloseReason>,
-    expected: BTreeMap<u64, IoBuf>,
+    expected: SortedMap<u64, IoBuf>,
 }
 
 pub struct TestEnv {
@@ -36,7 +37,7 @@ pub struct TestEnv {
     random: u64,
     arena: Arena,
     timers: Vec<(Mono, Token)>,
-    pub pipes: BTreeMap<u64, Pipe>,
+    pub pipes: SortedMap<u64, Pipe>,
     next_conn: u64,
     /// The transport uses what `expect` offers.
     pub deliver_in_place: bool,
@@ -104,7 +105,7 @@ impl Net for TestEnv {
             open: true,
             fresh: true,
             closing: None,
-            expected: BTreeMap::new(),
+            expected: SortedMap::new(),
         };
         self.pipes.insert(self.next_conn, pipe);
         ConnId(self.next_conn)
@@ -189,7 +190,7 @@ impl World {
                 random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678,
                 arena: Arena::new(64 << 20).unwrap(),
                 timers: Vec::new(),
-                pipes: BTreeMap::new(),
+                pipes: SortedMap::new(),
                 next_conn: 0,
                 deliver_in_place: true,
                 queue_frames: 4096,

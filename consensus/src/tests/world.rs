@@ -9,11 +9,11 @@ use crate::bounds::{META_TICK_MS, REQUEST_DEADLINE_MS};
 use crate::codec::{Body, Packet};
 use crate::planted::Planted;
 use crate::{Item, MetaConfig, MetaError, MetaNode, MetaOutput, Standing, WaitReason};
+use collections::{SortedMap, SortedSet};
 use reactor::{
     Arena, Buffers, Clock, ConnId, Disk, DiskError, DiskIndex, DiskInfo, DiskOp, Frame, Framing, Full, IoBuf,
     Mesh, MeshMsg, Mono, Net, NetError, Rng, Timers, Token, WallMs,
 };
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, KeyValue, MetaReply, MetaRequest, VoterAddress, Write};
 use wire::{BLOCK_BYTES, ClusterId, CoreId, NodeId, Revision};
@@ -47,7 +47,7 @@ type Block = Box<[u8]>;
 
 /// What was on a disk at some time.
 #[derive(Clone, Default)]
-pub struct Region(BTreeMap<u64, Block>);
+pub struct Region(SortedMap<u64, Block>);
 
 impl Region {
     /// Whether nothing was ever written.
@@ -61,10 +61,10 @@ pub struct TestEnv {
     now: Mono,
     random: Random,
     arena: Option<Arena>,
-    blocks: BTreeMap<u64, Block>,
+    blocks: SortedMap<u64, Block>,
     size: u64,
     submitted: Vec<(Token, DiskOp)>,
-    in_flight: BTreeMap<u64, DiskOp>,
+    in_flight: SortedMap<u64, DiskOp>,
     /// Largest number of operations taken before the queue is full.
     pub queue: usize,
     /// Device writes so far.
@@ -76,7 +76,7 @@ pub struct TestEnv {
     /// No operation ends.
     pub hangs: bool,
     /// The blocks whose reads fail until they are written.
-    pub unreadable: BTreeSet<u64>,
+    pub unreadable: SortedSet<u64>,
 }
 
 impl TestEnv {
@@ -230,7 +230,7 @@ impl Buffers for TestEnv {
 #[derive(Clone, Debug, Default)]
 pub struct Watch {
     /// Keys as the changes say.
-    pub keys: BTreeMap<String, KeyValue>,
+    pub keys: SortedMap<String, KeyValue>,
     /// Revision of the last changes.
     pub last: Option<Revision>,
     /// All changes, with the time they came.
@@ -324,16 +324,16 @@ pub struct World {
     /// How it behaves.
     pub options: Options,
     /// Replies by ticket: when, and what.
-    pub replies: BTreeMap<u64, (u64, MetaReply)>,
+    pub replies: SortedMap<u64, (u64, MetaReply)>,
     /// Digest of everything that has happened.
     pub trace: u64,
-    queue: BTreeMap<(u64, u64), Happening>,
+    queue: SortedMap<(u64, u64), Happening>,
     next: u64,
-    cut: BTreeSet<(usize, usize)>,
+    cut: SortedSet<(usize, usize)>,
     /// Digest of the keys at an applied index, of any node.
-    states: BTreeMap<u64, (u64, usize)>,
+    states: SortedMap<u64, (u64, usize)>,
     /// Elected leader of a term.
-    leaders: BTreeMap<u64, NodeId>,
+    leaders: SortedMap<u64, NodeId>,
     next_ticket: u64,
 }
 
@@ -356,16 +356,16 @@ impl World {
                     now: Mono(0),
                     random: Random(random.bits()),
                     arena: Some(Arena::new(1 << 18).expect("memory")),
-                    blocks: BTreeMap::new(),
+                    blocks: SortedMap::new(),
                     size: options.region + (1 << 20),
                     submitted: Vec::new(),
-                    in_flight: BTreeMap::new(),
+                    in_flight: SortedMap::new(),
                     queue: 64,
                     writes: 0,
                     read_bytes: 0,
                     failing: 0,
                     hangs: false,
-                    unreadable: BTreeSet::new(),
+                    unreadable: SortedSet::new(),
                 },
                 node: None,
                 watch: Watch::default(),
@@ -383,13 +383,13 @@ impl World {
             random,
             slots,
             options,
-            replies: BTreeMap::new(),
+            replies: SortedMap::new(),
             trace: 0,
-            queue: BTreeMap::new(),
+            queue: SortedMap::new(),
             next: 0,
-            cut: BTreeSet::new(),
-            states: BTreeMap::new(),
-            leaders: BTreeMap::new(),
+            cut: SortedSet::new(),
+            states: SortedMap::new(),
+            leaders: SortedMap::new(),
             next_ticket: 1,
         };
         for node in 0..world.slots.len() {

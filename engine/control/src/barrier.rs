@@ -17,13 +17,13 @@ use crate::feed::Feed;
 use crate::records::publish;
 use crate::view::LayerChange;
 use crate::view::View;
+use collections::SortedSet;
 use engine::ToData;
 use engine::msg::{self, Record};
 use placement::gaps::EmptyGaps;
 use placement::layers::{Seen, seen_key};
 use reactor::invariant::OrBug;
 use reactor::{Mono, Retry};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::control::MetaRequest;
 use wire::{CoreId, ImageId, Layer, NodeId, Revision, SessionId};
@@ -102,7 +102,7 @@ impl Barrier {
     }
 
     /// Sets what `/seen/N` says for `readers`.
-    pub(crate) fn set_read_snapshots(&mut self, snapshots: BTreeSet<(ImageId, Layer)>) {
+    pub(crate) fn set_read_snapshots(&mut self, snapshots: SortedSet<(ImageId, Layer)>) {
         self.own.read = snapshots;
     }
 

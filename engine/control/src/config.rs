@@ -4,12 +4,12 @@ use crate::copies::{CopyPart, MetaCopy, PARTS_WAITING_MAX};
 use crate::planted::Planted;
 use crate::restored::Journal;
 use crate::restored::{Backup, Catalogue};
+use collections::SortedMap;
 use placement::layout::DiskTraits;
 use placement::restored::CopyGaps;
 use placement::{Disk, Slice};
 use prometheus::Registry;
 use reactor::DiskIndex;
-use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::fmt::{self, Display, Formatter};
 use std::net::{IpAddr, SocketAddr};
@@ -385,7 +385,7 @@ pub struct StatusInner {
     /// The same for their journals (`ControlStatus::offer_journal`).
     pub journals: Vec<Arc<Journal>>,
     /// What the node has found out about its disks (`ControlStatus::offer_traits`).
-    pub traits: BTreeMap<DiskUuid, DiskTraits>,
+    pub traits: SortedMap<DiskUuid, DiskTraits>,
 }
 
 impl ControlStatus {

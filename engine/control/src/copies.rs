@@ -13,10 +13,10 @@
 
 use crate::mirror::Mirror;
 use crate::view::{View, ViewChange};
+use collections::SortedSet;
 use placement::access::SECRETS;
 use placement::key::{PGS, SCRUBS};
 use reactor::Mono;
-use std::collections::BTreeSet;
 use wire::control::{Change, KeyValue};
 use wire::{PgId, Revision};
 
@@ -95,12 +95,12 @@ pub struct MetaCopier {
     /// Whether the receiver has a copy that `changed` leads on from.
     has_base: bool,
     scan: Option<Scan>,
-    changed: BTreeSet<String>,
+    changed: SortedSet<String>,
     /// The size of the last base, and of the changes since.
     base_bytes: usize,
     change_bytes: usize,
     /// The PGs whose records have absentees.
-    with_absentees: BTreeSet<PgId>,
+    with_absentees: SortedSet<PgId>,
 }
 
 impl MetaCopier {
@@ -265,7 +265,7 @@ mod tests {
 
     use super::*;
     use crate::restored::{Journal, JournalBuilder};
-    use std::collections::BTreeMap;
+    use collections::SortedMap;
     use wire::{BLOCK_BYTES, PoolId};
 
     /// A copier, and the journals that its parts make.
@@ -307,7 +307,7 @@ mod tests {
             let journal = self.builder.push(&part, 7)?;
 
             let durable = self.mirror.range("/").filter(|item| item.lease.is_none());
-            let expected = BTreeMap::from_iter(durable.map(|item| (item.key.clone(), item.value.clone())));
+            let expected = SortedMap::from_iter(durable.map(|item| (item.key.clone(), item.value.clone())));
             let found = journal.unpack(|_| true).unwrap();
             assert!(found.keys == expected && found.revision == self.mirror.revision(), "{:?}", self.kinds);
             Some(journal)

@@ -44,13 +44,13 @@ use crate::stop::StopStage;
 use crate::sums::SumsClient;
 use crate::suspects::Suspects;
 use crate::view::View;
+use collections::SortedMap;
 use consensus::{DiskPace, MetaNode};
 use engine::msg::{Opened, PgReport};
 use engine::{MeshMessage, ToControl, ToData};
 use reactor::invariant::impossible;
 use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, Mono, Service, Token};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use support_metrics::http::Http;
 use wire::access::Denial;
@@ -90,7 +90,7 @@ pub struct ControlCore {
     pub(crate) detour: Detour,
     pub(crate) staleness: Staleness,
     /// The requests in flight.
-    pub(crate) tickets: BTreeMap<u64, Requester>,
+    pub(crate) tickets: SortedMap<u64, Requester>,
     pub(crate) next_ticket: u64,
 
     // The node's copy of the metadata.
@@ -111,13 +111,13 @@ pub struct ControlCore {
     pub(crate) control_addr: Option<SocketAddr>,
     pub(crate) http_addr: Option<SocketAddr>,
     /// The addresses of the data cores.
-    pub(crate) listening: BTreeMap<CoreId, SocketAddr>,
+    pub(crate) listening: SortedMap<CoreId, SocketAddr>,
     /// Their addresses in the cluster network.
-    pub(crate) cluster_listening: BTreeMap<CoreId, SocketAddr>,
+    pub(crate) cluster_listening: SortedMap<CoreId, SocketAddr>,
 
     // The disks.
     /// The slices that are open or have failed. The others are being opened.
-    pub(crate) opened: BTreeMap<SliceId, Result<Opened, String>>,
+    pub(crate) opened: SortedMap<SliceId, Result<Opened, String>>,
     pub(crate) marks: GenerationMarks,
     pub(crate) damaged: DamagedSlices,
     pub(crate) new_disks: NewDisks,
@@ -153,7 +153,7 @@ pub struct ControlCore {
     // The HTTP pages.
     pub(crate) http: Http,
     /// The connections that wait for the metrics.
-    pub(crate) scrapes: BTreeMap<ConnId, crate::pages::Scrape>,
+    pub(crate) scrapes: SortedMap<ConnId, crate::pages::Scrape>,
     pub(crate) health: HealthMonitor,
     pub(crate) sums: SumsClient,
     pub(crate) metrics: Option<ControlMetrics>,
@@ -202,7 +202,7 @@ impl ControlCore {
             probes: Probes::default(),
             secrets: Secrets::default(),
             http: Http::new(config.metrics_token.clone()),
-            scrapes: BTreeMap::new(),
+            scrapes: SortedMap::new(),
             health: HealthMonitor::default(),
             sums: SumsClient::default(),
             mounts: MountPublisher::default(),
@@ -218,15 +218,15 @@ impl ControlCore {
             stall_publisher: StallPublisher::default(),
             authority_until: Mono(0),
             next_session: SessionId(0),
-            tickets: BTreeMap::new(),
+            tickets: SortedMap::new(),
             next_ticket: 1,
             stop: StopStage::Running,
             metrics: None,
             control_addr: None,
             http_addr: None,
-            listening: BTreeMap::new(),
-            cluster_listening: BTreeMap::new(),
-            opened: BTreeMap::new(),
+            listening: SortedMap::new(),
+            cluster_listening: SortedMap::new(),
+            opened: SortedMap::new(),
             is_soon_armed: false,
             is_batch_armed: false,
             last_tick: Mono(0),

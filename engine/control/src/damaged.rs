@@ -20,11 +20,11 @@ use crate::untrusted;
 use crate::view::View;
 use reactor::invariant::OrBug;
 
+use collections::{SortedMap, SortedSet};
 use engine::ToData;
 use engine::msg::DamagedPart;
 use placement::{DiskRecord, PgRecord, key};
 use reactor::{Env, Mono, Retry};
-use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, PgId, SliceId};
 
@@ -43,9 +43,9 @@ struct DamagedSlice {
 /// This node's damaged slices.
 #[derive(Default)]
 pub(crate) struct DamagedSlices {
-    slices: BTreeMap<SliceId, DamagedSlice>,
+    slices: SortedMap<SliceId, DamagedSlice>,
     /// Copies that are marked as `untrusted`. Releases before 0.10.0 drop that mark, so a deep scrub follows their recovery.
-    unscrubbed: BTreeSet<(PgId, SliceId)>,
+    unscrubbed: SortedSet<(PgId, SliceId)>,
     retry: Retry,
 }
 
@@ -184,7 +184,7 @@ impl ControlCore {
             return SalvageStep::Wait;
         }
 
-        let old = OldCopies::find(view, self.mirror.revision(), BTreeSet::from([slice]));
+        let old = OldCopies::find(view, self.mirror.revision(), SortedSet::from([slice]));
         if !known.may_be_old {
             let records = || view.pgs_of_slice(slice).filter_map(|pg| Some(&view.pgs().get(&pg)?.record));
             let is_merged = records().any(|record| is_merged(record, slice));

@@ -16,10 +16,10 @@
 use crate::config::TICK_MS;
 use crate::lease::RegistrarRequest;
 use crate::links::{HEDGE_AFTER_MS, Link};
+use collections::{SortedMap, SortedSet};
 use consensus::{DiskPace, MetaNode, Standing};
 use placement::key;
 use reactor::{Backoff, Env};
-use std::collections::{BTreeMap, BTreeSet};
 use wire::NodeId;
 use wire::control::{ControlMsg, MetaReply, MetaRequest};
 
@@ -48,7 +48,7 @@ struct WatchedRequest {
     sent_ms: u64,
     /// Another voter's answer goes to the registrar. For a registration it is only evidence, as that needs the node's own map.
     is_renewal: bool,
-    asked: BTreeSet<NodeId>,
+    asked: SortedSet<NodeId>,
     answer: Option<HedgedAnswer>,
 }
 
@@ -56,9 +56,9 @@ struct WatchedRequest {
 pub(crate) struct Detour {
     /// The sum of the ticks.
     clock_ms: u64,
-    watched: BTreeMap<u64, WatchedRequest>,
+    watched: SortedMap<u64, WatchedRequest>,
     /// The other voters that have yet to answer a probe.
-    probed: BTreeSet<NodeId>,
+    probed: SortedSet<NodeId>,
     is_active: bool,
     probe_sent_ms: Option<u64>,
     /// Since when all probes have been answered in time.
@@ -81,7 +81,7 @@ impl Detour {
                 request,
                 sent_ms: self.clock_ms,
                 is_renewal,
-                asked: BTreeSet::new(),
+                asked: SortedSet::new(),
                 answer: None,
             };
             self.watched.insert(ticket, watched);

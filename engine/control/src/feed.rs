@@ -9,6 +9,7 @@
 use crate::config::{FEED_BACKLOG, FEEDS_PER_STEP};
 use crate::fence::ReadFence;
 use crate::view::{PgEntry, View};
+use collections::{SortedMap, SortedSet};
 use engine::msg::{ImageEnd, Member, PgUpdate};
 use engine::{MeshMessage, ToData};
 use meta::salvage::may_return;
@@ -17,7 +18,7 @@ use placement::late::LateCopies;
 use placement::skips::Skips;
 use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::mem::discriminant;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -28,9 +29,9 @@ use wire::{CoreId, HoldNumber, ImageId, NodeId, PgId, SessionId, SliceId};
 struct CoreFeed {
     backlog: VecDeque<ToData>,
     /// The last update that was queued for each PG.
-    sent: BTreeMap<PgId, PgUpdate>,
+    sent: SortedMap<PgId, PgUpdate>,
     /// The PGs that the core knows from an earlier session.
-    stale: BTreeSet<PgId>,
+    stale: SortedSet<PgId>,
 }
 
 impl CoreFeed {
@@ -68,21 +69,21 @@ pub struct Feed {
     node: NodeId,
     cores: Vec<CoreFeed>,
     /// The PGs whose updates have to be computed again.
-    dirty: BTreeSet<PgId>,
+    dirty: SortedSet<PgId>,
     /// The node is registered.
     is_open: bool,
     /// The content of the last `ToData::Full`.
-    full: BTreeSet<SliceId>,
+    full: SortedSet<SliceId>,
     /// The content of the last `ToData::RecoveryRate`.
     recovery_rate: Option<NonZeroU64>,
     /// The content of the last `ToData::Losses`.
-    with_losses: BTreeSet<ImageId>,
+    with_losses: SortedSet<ImageId>,
     /// The content of the last `ToData::AllImages`.
     images_below: ImageId,
     /// The content of the last `ToData::Skips`.
     skips: Arc<Skips>,
     /// Changes of images in a revision that is still being parsed.
-    images: BTreeMap<ImageId, Option<ImageEnd>>,
+    images: SortedMap<ImageId, Option<ImageEnd>>,
     pub(crate) fence: ReadFence,
 }
 
@@ -128,7 +129,7 @@ impl Feed {
     }
 
     /// The slices on which clients are to put nothing more.
-    pub fn set_full(&mut self, slices: BTreeSet<SliceId>) {
+    pub fn set_full(&mut self, slices: SortedSet<SliceId>) {
         if slices != self.full {
             self.replace(|| ToData::Full { slices: slices.clone() });
             self.full = slices;
@@ -136,7 +137,7 @@ impl Feed {
     }
 
     /// The volumes that may have lost data.
-    pub fn set_losses(&mut self, volumes: BTreeSet<ImageId>) {
+    pub fn set_losses(&mut self, volumes: SortedSet<ImageId>) {
         if volumes != self.with_losses {
             self.broadcast(|| ToData::Losses { volumes: volumes.clone() });
             self.with_losses = volumes;
@@ -277,7 +278,7 @@ impl Feed {
     /// Queues a PG's configuration for the cores that take part in it, and its end for those that no longer do.
     fn resolve(&mut self, view: &View, pg: PgId) {
         let entry = view.pgs().get(&pg);
-        let members = entry.map_or_else(BTreeSet::new, |entry| self.cores_of(view, entry));
+        let members = entry.map_or_else(SortedSet::new, |entry| self.cores_of(view, entry));
         let update = entry.filter(|_| !members.is_empty()).and_then(|entry| self.update_of(view, pg, entry));
 
         for (index, core) in (0..).zip(&mut self.cores) {
@@ -288,7 +289,7 @@ impl Feed {
         }
     }
 
-    fn cores_of(&self, view: &View, entry: &PgEntry) -> BTreeSet<u16> {
+    fn cores_of(&self, view: &View, entry: &PgEntry) -> SortedSet<u16> {
         let own = |slice: SliceId| view.home(slice).filter(|home| home.node == self.node);
         entry.record.slices().into_iter().filter_map(own).map(|home| home.core).collect()
     }

@@ -10,6 +10,7 @@ mod world;
 
 use crate::mirror::Mirror;
 use crate::units::NS_PER_MS;
+use collections::SortedMap;
 use meta::clock::{CLOCK, ClockReading};
 use meta::pg_tally::INACTIVE_GRACE;
 use meta::problems::{Assessment, ClusterProblem, Evaluation, Facts, ImageProblem, is_down, no_quorum};
@@ -21,7 +22,6 @@ use meta::usage::UsageReport;
 use meta::view::View;
 use placement::key;
 use reactor::{Mono, WallMs};
-use std::collections::BTreeMap;
 use wire::{NodeId, PgId, Revision};
 
 /// The records that the steps of one turn may pass over. A cluster with more gets one step in each turn.
@@ -76,7 +76,7 @@ pub(crate) struct HealthMonitor {
     round: Option<HealthRound>,
     reports: NodeReports,
     /// The end of the grace period of each placement group that the last round has found inactive.
-    grace_ends: BTreeMap<PgId, Mono>,
+    grace_ends: SortedMap<PgId, Mono>,
     latest: Option<Assessment>,
     reusable_until: Mono,
     /// The revision that `latest` has reached, and when it was completed. `None` if it is not fit to be sent.

@@ -9,7 +9,7 @@
 use crate::config::TICK_MS;
 use crate::director::decide::finish_hand_over;
 use crate::view::View;
-use std::collections::{BTreeMap, BTreeSet};
+use collections::{SortedMap, SortedSet};
 use wire::{NodeId, PgId, Revision, SessionId};
 
 /// How long a node may lag, in milliseconds: several times what the largest map takes to arrive.
@@ -76,12 +76,12 @@ pub(crate) struct Laggards {
     /// The PG whose record has changed last. Once it is removed, a node that starts later never sees that revision.
     latest_pg: Option<PgId>,
     /// The PGs between the halves of a hand-over.
-    hand_overs: BTreeSet<PgId>,
+    hand_overs: SortedSet<PgId>,
     /// Those that have yet to be examined in this pass.
     unexamined: Vec<PgId>,
-    revisions: BTreeMap<SessionId, OwedRevisions>,
-    consents: BTreeMap<SessionId, OwedConsent>,
-    suspended: BTreeSet<SessionId>,
+    revisions: SortedMap<SessionId, OwedRevisions>,
+    consents: SortedMap<SessionId, OwedConsent>,
+    suspended: SortedSet<SessionId>,
 }
 
 /// The excluded node's session that could finish this PG's hand-over. The director itself gives up those of other nodes.
@@ -118,7 +118,7 @@ impl Laggards {
     }
 
     /// Returns the leases that are not to be renewed. The view must have all of a revision.
-    pub(crate) fn on_tick(&mut self, view: &View) -> BTreeSet<u64> {
+    pub(crate) fn on_tick(&mut self, view: &View) -> SortedSet<u64> {
         self.update_revisions(view);
         self.update_consents(view);
 

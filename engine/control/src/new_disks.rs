@@ -26,12 +26,12 @@ use crate::layout::traits_of;
 use crate::lease::RETRY_MS;
 use crate::records::{put, while_live};
 use crate::stop::StopStage;
+use collections::{SortedMap, SortedSet};
 use engine::ToData;
 use engine::msg::{Fault, Opened, OpenedDisk};
 use placement::{Disk, NewDisk, Node, key};
 use reactor::invariant::OrBug;
 use reactor::{Env, Mono, Retry};
-use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{CoreId, DiskUuid, NodeId, SliceId};
@@ -71,7 +71,7 @@ pub enum NewDiskError {
 }
 
 /// What each slice of a new disk has reported so far.
-type SliceResults = BTreeMap<SliceId, Result<Opened, String>>;
+type SliceResults = SortedMap<SliceId, Result<Opened, String>>;
 
 enum NewDiskStage {
     /// The device is being opened.
@@ -96,9 +96,9 @@ impl DiskRequest {
 
 #[derive(Default)]
 pub(crate) struct NewDisks {
-    requests: BTreeMap<DiskUuid, DiskRequest>,
+    requests: SortedMap<DiskUuid, DiskRequest>,
     /// The slices of disks that were refused after they had been opened, or that have been retired.
-    abandoned: BTreeSet<SliceId>,
+    abandoned: SortedSet<SliceId>,
     last_ticket: u64,
 }
 
@@ -207,7 +207,7 @@ impl ControlCore {
         self.publish_wanted_disks();
     }
 
-    fn stored_disk_requests(&self) -> BTreeMap<DiskUuid, NewDisk> {
+    fn stored_disk_requests(&self) -> SortedMap<DiskUuid, NewDisk> {
         let prefix = key::new_disks_of(self.config.node);
         let requests = self.mirror.range(&prefix).filter_map(|item| {
             let uuid = item.key.strip_prefix(&prefix)?.parse().ok()?;

@@ -6,8 +6,8 @@ use crate::drive::MetaRoute;
 use crate::metrics::ControlMetrics;
 use crate::units::{MS_PER_S, NS_PER_S};
 use crate::{nvme_metrics, problem_metrics};
+use collections::SortedMap;
 use reactor::{ConnId, Env, Mono, WallMs};
-use std::collections::BTreeMap;
 use support_metrics::http::Page;
 use wire::pages::{HEALTHY, UNREGISTERED};
 
@@ -56,7 +56,7 @@ impl ControlCore {
         }
 
         let wall = env.wall();
-        let mut pages = BTreeMap::new();
+        let mut pages = SortedMap::new();
         for (conn, Scrape { is_summed, .. }) in std::mem::take(&mut self.scrapes) {
             let (code, text) =
                 pages.entry(is_summed).or_insert_with(|| self.metrics_page(now, wall, is_summed));

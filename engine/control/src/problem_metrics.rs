@@ -1,8 +1,8 @@
 //! The list of problems for Prometheus. Every node shows all of it.
 
+use collections::{SortedMap, SortedSet};
 use meta::problems::{Assessment, ClusterProblem, ImageProblem, Problem, ProblemKind, Scope, Severity};
 use prometheus::proto::{Metric, MetricFamily, MetricType};
-use std::collections::{BTreeMap, BTreeSet};
 use support_metrics::family::{family, gauge, label};
 
 /// The subjects that are named for each kind. The count has all.
@@ -53,11 +53,11 @@ const PAIRS: [GaugePair; 3] = [
 #[derive(Default)]
 struct KindSummary<'a> {
     count: usize,
-    subjects: BTreeSet<&'a str>,
+    subjects: SortedSet<&'a str>,
 }
 
 impl GaugePair {
-    fn families(&self, summaries: &BTreeMap<ProblemKind, KindSummary>) -> [MetricFamily; 2] {
+    fn families(&self, summaries: &SortedMap<ProblemKind, KindSummary>) -> [MetricFamily; 2] {
         let mut counts = Vec::new();
         let mut subjects = Vec::new();
         for kind in self.kinds {
@@ -89,7 +89,7 @@ fn gauges(name: &str, help: &str, metrics: Vec<Metric>) -> MetricFamily {
 }
 
 pub(crate) fn families(assessment: &Assessment, is_leader: bool) -> Vec<MetricFamily> {
-    let mut summaries: BTreeMap<ProblemKind, KindSummary> = BTreeMap::new();
+    let mut summaries: SortedMap<ProblemKind, KindSummary> = SortedMap::new();
     for Problem { kind, subject, .. } in &assessment.problems {
         let summary = summaries.entry(*kind).or_default();
         summary.count += 1;

@@ -6,13 +6,13 @@ use crate::drive::{MetaRoute, Requester};
 use crate::records::{put_leased, while_live};
 use crate::units::NS_PER_MS;
 
+use collections::SortedSet;
 use consensus::bounds::NEW_KEYS_LEAVE_PART;
 use engine::ToData;
 use placement::access::FEW_KEYS_MAX;
 use placement::files::VOLUME_BYTES;
 use placement::quotas::{Account, NodeUsage, OVER_QUOTA, USAGE, USAGE_SHARDS, UsageShard};
 use reactor::{Env, Mono, Retry};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::ImageId;
 use wire::control::{MetaRequest, Write};
@@ -32,7 +32,7 @@ const LISTED_VOLUMES_MAX: usize = 8_192;
 #[derive(PartialEq)]
 struct EnforcedQuotas {
     /// The accounts that are at their quota.
-    reached: BTreeSet<Account>,
+    reached: SortedSet<Account>,
     /// The generation of the assignment of images to accounts.
     generation: u64,
 }
@@ -149,7 +149,7 @@ impl ControlCore {
             return (Vec::new(), false);
         }
 
-        let urgent_shards = BTreeSet::from_iter(urgent.iter().filter_map(|account| match account {
+        let urgent_shards = SortedSet::from_iter(urgent.iter().filter_map(|account| match account {
             Account::Key(name) => Some(UsageShard::index_of(name)),
             Account::Pool(_) => None,
         }));

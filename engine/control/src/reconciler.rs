@@ -22,10 +22,10 @@ use crate::txn::{disks, nodes};
 use crate::units::NS_PER_S;
 use crate::view::View;
 use crate::{expiry, layout, retention};
+use collections::{SortedMap, SortedSet};
 use meta::{audit, domains};
 use reactor::invariant::{OrBug, holds};
 use reactor::{Mono, Retry, WallMs};
-use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest};
 use wire::{NodeId, Status};
 
@@ -54,9 +54,9 @@ impl From<MetaRequest> for CleanupTxn {
 pub struct Reconciler {
     planted: Planted,
     retry: Retry,
-    down_since: BTreeMap<NodeId, Mono>,
+    down_since: SortedMap<NodeId, Mono>,
     /// When a node's whole rack was last down. Its time runs from then: the hosts of a rack come back one by one.
-    domain_down_at: BTreeMap<NodeId, Mono>,
+    domain_down_at: SortedMap<NodeId, Mono>,
     leads_since: Option<Mono>,
     clock: Clock,
     readers: SnapshotReaders,
@@ -174,7 +174,7 @@ impl Reconciler {
         let is_dead = |node: &NodeId| {
             view.grace_s(*node).is_some_and(|grace_s| self.is_down_for(view, *node, grace_s, now))
         };
-        let dead: BTreeSet<NodeId> = self.down_since.keys().copied().filter(is_dead).collect();
+        let dead: SortedSet<NodeId> = self.down_since.keys().copied().filter(is_dead).collect();
         let alone = dead.iter().copied().filter(|node| self.is_down_alone(view, *node, now)).collect();
 
         let down = dead.iter().copied().filter(|node| !view.live().contains_key(node)).collect();
@@ -221,7 +221,7 @@ impl Reconciler {
         &self,
         view: &View,
         roster: &Roster,
-        dead: &BTreeSet<NodeId>,
+        dead: &SortedSet<NodeId>,
         now: Mono,
     ) -> Option<MetaRequest> {
         let mut absent = roster.joining.iter().filter(|node| !view.live().contains_key(node));

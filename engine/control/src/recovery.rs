@@ -2,8 +2,9 @@
 
 use crate::units::NS_PER_MS;
 use crate::view::View;
+use collections::SortedSet;
 use reactor::Mono;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::num::NonZeroU64;
 
 /// The rate is taken over this many samples, about a second apart.
@@ -49,7 +50,7 @@ pub(crate) fn rate_per_core(view: &View) -> Option<NonZeroU64> {
     let records = view.pgs().values().map(|entry| &entry.record);
     let filling = records.filter(|record| record.acting.iter().any(|slice| !record.in_sync.contains(slice)));
     let homes = filling.filter_map(|record| view.home(record.primary?));
-    let cores: BTreeSet<_> = homes.map(|home| (home.node, home.core)).collect();
+    let cores: SortedSet<_> = homes.map(|home| (home.node, home.core)).collect();
 
     let part = limit.get() / cores.len().max(1) as u64;
     Some(NonZeroU64::new(part).unwrap_or(NonZeroU64::MIN))

@@ -14,12 +14,12 @@ use crate::mirror::Mirror;
 use crate::planted::Bug;
 use crate::records::{GuardedWrite, put, put_leased};
 use crate::view::View;
+use collections::{SortedMap, SortedSet};
 use consensus::{GROUP_KEY, Group};
 use placement::{Disk, DiskRecord, FailureReason, Live, Node, key};
 use reactor::Mono;
 use reactor::invariant::impossible;
 use serde::de::DeserializeOwned;
-use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, Revision, SessionId, SliceId};
 
@@ -125,13 +125,13 @@ pub struct Registration {
     stored_group: Option<Fetched<Group>>,
     stored_node: Option<Fetched<Node>>,
     stored_live: Option<Fetched<Live>>,
-    stored_disks: BTreeMap<DiskUuid, Fetched<DiskRecord>>,
+    stored_disks: SortedMap<DiskUuid, Fetched<DiskRecord>>,
     /// The store's revision when it last answered about a disk. Plans from an older view are not used.
     disks_read_at: Revision,
 
     old_copies: OldCopies,
     /// For each disk whose traits the node has found out, the write of them if one is needed.
-    traits: BTreeMap<DiskUuid, Option<GuardedWrite>>,
+    traits: SortedMap<DiskUuid, Option<GuardedWrite>>,
     traits_planned_at: Revision,
 
     /// The slices of the disks that are left to the module `opening` to judge and claim.
@@ -422,7 +422,7 @@ impl Registration {
     }
 
     /// The slices on disks that have gone back in time.
-    fn old_slices(&self, config: &ControlConfig) -> BTreeSet<SliceId> {
+    fn old_slices(&self, config: &ControlConfig) -> SortedSet<SliceId> {
         let is_old = |disk: &&Disk| {
             !self.is_opening(disk) && self.judge(config, disk).is_err_and(|refusal| refusal.is_old())
         };

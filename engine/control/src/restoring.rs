@@ -10,11 +10,11 @@ use crate::drive::Requester;
 use crate::planted::Bug;
 use crate::records::{put, while_live};
 use crate::restored::{Backlog, Catalogue, held, settle};
+use collections::SortedMap;
 use engine::ToData;
 use meta::restored::{restored_pools, unheld};
 use placement::restored::{Held, RESTORED, Restored, held_key};
 use reactor::{Env, Mono};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, PoolId, Revision, SliceId};
@@ -95,7 +95,7 @@ impl ControlCore {
         let Some((restored, _)) = self.view.holdings().unsettled() else {
             return self.inventories.forget_counts();
         };
-        let pools: BTreeMap<PoolId, u32> =
+        let pools: SortedMap<PoolId, u32> =
             restored_pools(&self.view, restored).map(|pool| (pool.id, pool.pg_count)).collect();
         self.inventories.set_pools(&pools);
 

@@ -20,10 +20,10 @@ use crate::view::{View, parse};
 use engine::ToData;
 use engine::msg::ImageName;
 
+use collections::SortedSet;
 use placement::access::{ACCESS, NEXT_SECRET, SECRET_CHANGE, SecretChange, SecretStep, kept_by};
 use placement::{key, layers};
 use reactor::{Env, Mono, Retry};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::access::{Clients, Denial, Keyring, NodeSecrets, Secret};
 use wire::control::{Change, Compare, MetaRequest, Write};
@@ -57,7 +57,7 @@ pub(crate) struct Secrets {
     /// The mirror has reached the revision of such a read.
     has_caught_up: bool,
     /// The images whose names the data cores have yet to get; `None` while no key needs names.
-    renamed: Option<BTreeSet<ImageId>>,
+    renamed: Option<SortedSet<ImageId>>,
     step_start: StepStart,
     /// When the next transaction may be sent.
     retry: Retry,

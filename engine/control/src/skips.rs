@@ -11,6 +11,7 @@ use crate::drive::Requester;
 use crate::records::put;
 use crate::restored::{Backup, forgotten_changes};
 use crate::view::parse;
+use collections::SortedMap;
 use engine::msg::ForgottenObjects;
 use meta::forgotten::{absent_nodes, end_skips, warnings};
 use meta::txn::Keys;
@@ -20,7 +21,6 @@ use placement::layers::{LAYERS, Layers, key_of};
 use placement::skips::{Forgotten, SKIPS};
 use placement::{NextId, key};
 use reactor::{Env, Mono, Retry};
-use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{ImageId, Layer, Revision};
 
@@ -33,9 +33,9 @@ const HEADS_BYTES_MAX: usize = 8 << 10;
 /// What this node has yet to put on record.
 #[derive(Default)]
 pub(crate) struct SkipRecorder {
-    findings: BTreeMap<ImageId, Forgotten>,
+    findings: SortedMap<ImageId, Forgotten>,
     /// See `ForgottenObjects::heads`.
-    heads: BTreeMap<ImageId, Layer>,
+    heads: SortedMap<ImageId, Layer>,
     quiet_since: Option<Mono>,
     retry: Retry,
 }

@@ -7,9 +7,9 @@ use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::records::{put_leased, while_live};
 
+use collections::SortedMap;
 use placement::split::{NAMED_MAX, OldClient, Report, Split, Stage, report_key, split_key};
 use reactor::{Env, Mono, Retry};
-use std::collections::BTreeMap;
 use wire::PoolId;
 use wire::control::{Compare, MetaRequest};
 
@@ -30,7 +30,7 @@ struct RecentClients {
 #[derive(Default)]
 pub(crate) struct SplitReporter {
     retry: Retry,
-    recent: BTreeMap<PoolId, RecentClients>,
+    recent: SortedMap<PoolId, RecentClients>,
 }
 
 impl SplitReporter {

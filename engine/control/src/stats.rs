@@ -6,6 +6,7 @@ use crate::config::{STATS_INTERVAL_MS, STATS_PGS_PER_KEY};
 use crate::records::while_live;
 use crate::recovery::RecoveryMeter;
 use crate::units::NS_PER_MS;
+use collections::{SortedMap, SortedSet};
 use engine::msg::PgReport;
 use meta::restored::record_json;
 use placement::restored::CopyGaps;
@@ -14,7 +15,6 @@ use placement::{
     key,
 };
 use reactor::{Mono, Shortage, WallMs};
-use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use wire::control::{MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, PgId, PoolId, SessionId, SliceId};
@@ -54,26 +54,26 @@ impl DiskAssessment {
 /// The PGs are published in order, in parts of `STATS_PGS_PER_KEY`, from `first_pg_part` on.
 #[derive(Default)]
 pub struct Stats {
-    pgs: BTreeMap<PgId, PgStat>,
-    slices: BTreeMap<SliceId, SliceStat>,
+    pgs: SortedMap<PgId, PgStat>,
+    slices: SortedMap<SliceId, SliceStat>,
     /// Slices that are lost when the process ends, and why.
-    failing: BTreeMap<SliceId, FailureReason>,
-    assessments: BTreeMap<SliceId, DiskAssessment>,
+    failing: SortedMap<SliceId, FailureReason>,
+    assessments: SortedMap<SliceId, DiskAssessment>,
     limit_met: Option<LimitMet>,
     /// Bounded by the disks that a process can open. Readers ignore those that are not in the node's record.
-    nvme: BTreeMap<DiskUuid, NvmeHealth>,
+    nvme: SortedMap<DiskUuid, NvmeHealth>,
     recovery: RecoveryMeter,
     recovered_per_minute: Option<NonZeroU64>,
     /// The parts that have to be written.
-    dirty: BTreeSet<u32>,
+    dirty: SortedSet<u32>,
     /// The parts that were written under this session.
-    written: BTreeSet<u32>,
+    written: SortedSet<u32>,
     in_flight: Option<u32>,
     next: Mono,
     /// When a report is due in which only counts have changed.
     next_counts: Mono,
     /// The dirty parts in which more than counts have changed.
-    news: BTreeSet<u32>,
+    news: SortedSet<u32>,
     /// The part that was written last. They take turns, so that one that always changes holds up no other.
     last_part: Option<u32>,
     first_pg_part: u32,

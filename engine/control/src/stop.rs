@@ -14,9 +14,9 @@ use crate::config::{Phase, STOP_CORES_MS, STOP_HAND_OVER_MS, STOP_LEAVE_MS};
 use crate::core::ControlCore;
 use crate::director::decide::finish_hand_over;
 use crate::drive::{MetaRoute, Requester};
+use collections::SortedSet;
 use reactor::invariant::impossible;
 use reactor::{Env, Mono};
-use std::collections::BTreeSet;
 use wire::CoreId;
 
 /// How far a stop is.
@@ -32,7 +32,7 @@ pub enum StopStage {
     /// Data cores are finishing.
     Cores {
         /// The cores that have not finished.
-        left: BTreeSet<CoreId>,
+        left: SortedSet<CoreId>,
         /// The deadline.
         until: Mono,
     },

@@ -245,7 +245,7 @@ impl ControlCore {
             all.extend(nodes.map(|node| Voter { node: node.id, addr: node.control }));
         }
 
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = collections::SortedSet::new();
         all.retain(|voter| seen.insert(voter.node));
         let excluded = seen.into_iter().filter(|node| self.view.connectivity.is_excluded(*node)).collect();
         UplinkCandidates { nodes: all, voting, excluded }

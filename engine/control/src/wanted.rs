@@ -3,9 +3,9 @@
 use crate::publisher::{PublishContext, Publisher};
 use crate::records::put_leased;
 use crate::view::View;
+use collections::SortedMap;
 use meta::wanted::{WANTED_MAX, key_of};
 use reactor::Mono;
-use std::collections::BTreeMap;
 use wire::ImageId;
 use wire::control::MetaRequest;
 
@@ -16,7 +16,7 @@ const PAUSE_MS: u64 = 20;
 
 #[derive(Default)]
 pub(crate) struct WantedLeaders {
-    until: BTreeMap<ImageId, Mono>,
+    until: SortedMap<ImageId, Mono>,
     pub(crate) publisher: Publisher,
 }
 

@@ -31,11 +31,11 @@ use crate::rounds::Rounds;
 use crate::share::BackgroundTurn;
 use crate::slab::Key;
 use crate::ticket;
+use collections::SortedMap;
 use engine_store::{ListCursor, ListEntry, Presence, StoreError};
 use placement::pg_of;
 use reactor::invariant::OrBug;
 use reactor::{Env, Mono, Retry};
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use wire::{ObjectId, PgId, PoolId, SliceId};
 
@@ -56,7 +56,7 @@ struct SweepPass {
     at: usize,
     cursor: ListCursor,
     /// The control core's answers for the pools met on this slice.
-    scopes: BTreeMap<PoolId, OrphanScope>,
+    scopes: SortedMap<PoolId, OrphanScope>,
     /// When the control core was asked, while the pass waits for its answer.
     asked_at: Option<Mono>,
     /// Until when the pass leaves a busy store alone.

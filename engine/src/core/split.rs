@@ -12,23 +12,23 @@ use crate::dedup::DedupLog;
 use crate::msg::PgUpdate;
 use crate::planted::Bug;
 use crate::slab::Key;
+use collections::{SortedMap, SortedSet};
 use placement::pg_of;
 use reactor::Env;
 use reactor::invariant::OrBug;
-use std::collections::{BTreeMap, BTreeSet};
 use wire::{Epoch, ObjectId, PgId, PoolId, SliceId, Status};
 
 /// What a core keeps for splits.
 #[derive(Default)]
 pub(crate) struct Splits {
     /// The count of each pool that has PGs here.
-    counts: BTreeMap<PoolId, u32>,
+    counts: SortedMap<PoolId, u32>,
     /// Dedup logs of parents and children whose next records have not come yet. Together no larger than those of their parents were.
-    heirs: BTreeMap<(PgId, SliceId), DedupLog>,
+    heirs: SortedMap<(PgId, SliceId), DedupLog>,
     /// Pools that have changes from before their split in flight on a slice.
-    draining: BTreeSet<(PoolId, usize)>,
+    draining: SortedSet<(PoolId, usize)>,
     /// For planted bugs: the count before the first split.
-    former: BTreeMap<PoolId, u32>,
+    former: SortedMap<PoolId, u32>,
 }
 
 impl Splits {
@@ -57,7 +57,7 @@ impl Splits {
     }
 
     /// Forgets all other pools.
-    pub(crate) fn retain(&mut self, pools: &BTreeSet<PoolId>) {
+    pub(crate) fn retain(&mut self, pools: &SortedSet<PoolId>) {
         self.counts.retain(|pool, _| pools.contains(pool));
         self.heirs.retain(|(pg, _), _| pools.contains(&pg.pool));
     }
@@ -111,7 +111,7 @@ impl DataCore {
         env: &mut dyn Env,
         pool: PoolId,
         pg_count: u32,
-    ) -> BTreeMap<(PgId, SliceId), DedupLog> {
+    ) -> SortedMap<(PgId, SliceId), DedupLog> {
         let heirs = std::mem::take(&mut self.splits.heirs);
         let (mut logs, of_other_pools) = heirs.into_iter().partition(|((pg, _), _)| pg.pool == pool);
         self.splits.heirs = of_other_pools;
@@ -141,7 +141,7 @@ impl DataCore {
     /// Has the slices counted again that have finished all changes from before a split.
     #[cold]
     pub(crate) fn recount_drained(&mut self, env: &mut dyn Env) {
-        let mut drained = BTreeSet::new();
+        let mut drained = SortedSet::new();
         for (pool, at) in std::mem::take(&mut self.splits.draining) {
             let mut locals =
                 self.pgs.iter().filter(|(_, pg)| pg.id.pool == pool).flat_map(|(_, pg)| &pg.locals);

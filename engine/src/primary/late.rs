@@ -16,10 +16,10 @@ use super::state::late::{Suspect, epoch_of, surplus};
 use super::{MemberState, PgContext, Primary};
 use crate::member_set::MemberSet;
 use crate::msg::ToControl;
+use collections::SortedSet;
 use engine_store::{Presence, digest_of};
 use placement::late::{ConflictChoice, Resolution};
 use reactor::invariant::OrBug;
-use std::collections::BTreeSet;
 use wire::{Epoch, Layer, OBJECT_BYTES, ObjectId, SliceId};
 
 /// What becomes of a late copy's state of an object.
@@ -187,7 +187,7 @@ impl Primary {
         let Some(member) = self.members.get(index).or_bug() else { return };
 
         let mut changes = 0u64;
-        let mut epochs = BTreeSet::new();
+        let mut epochs = SortedSet::new();
         // Restored records are only hints, so the newest state of an object is never undone on their word.
         let mut would_win_merge = false;
         for &Suspect { object, theirs } in member.late.ahead() {

@@ -25,10 +25,10 @@ use crate::op::Op;
 use crate::payload::{attach, bytes_of};
 use crate::peer::request;
 use crate::planted::Bug;
+use collections::SortedMap;
 use engine_store::{DIGEST_BUCKETS, Digests, Presence, bucket_of};
 use reactor::Frame;
 use reactor::invariant::OrBug;
-use std::collections::BTreeMap;
 use wire::{FrameKind, ListEntry, LookupEntry, ObjectId, Status};
 
 const DIGEST_BYTES: usize = size_of::<u64>();
@@ -215,7 +215,7 @@ impl Primary {
         };
         let Some(entries) = ListEntry::decode_all(payload) else { return self.reset_link(cx, index) };
 
-        let found: BTreeMap<ObjectId, Presence> =
+        let found: SortedMap<ObjectId, Presence> =
             entries.map(|entry| (entry.object, presence_of(&entry))).collect();
         for object in std::mem::take(&mut self.members[index].lookups) {
             let theirs = found.get(&object).copied().unwrap_or(Presence::Absent);

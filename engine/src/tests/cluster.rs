@@ -8,11 +8,11 @@ use crate::planted::Planted;
 use crate::slab::Key;
 use crate::ticket;
 use crate::{DataCore, PgState};
+use collections::{SortedMap, SortedSet};
 use engine_store::{DiskPlan, Presence, StoreError, StoreOptions};
 use placement::{PgRecord, Pool};
 use reactor::session::{hello_frame, parse_hello};
 use reactor::*;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,18 +45,18 @@ pub(super) struct Node {
 
 pub(super) struct Cluster {
     pub(super) world: Shared,
-    pub(super) nodes: BTreeMap<usize, Node>,
-    pub(super) paused: BTreeSet<usize>,
+    pub(super) nodes: SortedMap<usize, Node>,
+    pub(super) paused: SortedSet<usize>,
     pub(super) record: PgRecord,
     pub(super) late: placement::late::LateCopies,
-    geometry: BTreeMap<usize, SliceConfig>,
+    geometry: SortedMap<usize, SliceConfig>,
     /// Of the nodes that are up, as far as the director knows.
-    pub(super) sessions: BTreeMap<usize, SessionId>,
+    pub(super) sessions: SortedMap<usize, SessionId>,
     pub(super) client_env: CoreEnv,
     pub(super) client_events: Vec<Event>,
-    pub(super) replies: BTreeMap<u64, Frame>,
-    pub(super) welcomed: BTreeMap<ConnId, Hello>,
-    pub(super) closed: BTreeSet<ConnId>,
+    pub(super) replies: SortedMap<u64, Frame>,
+    pub(super) welcomed: SortedMap<ConnId, Hello>,
+    pub(super) closed: SortedSet<ConnId>,
     request: u64,
     planted: Planted,
     /// Changes that a slice remembers, from its next start on.
@@ -105,17 +105,17 @@ impl Cluster {
         let client_env = CoreEnv { world: world.clone(), node: CLIENT, arena: Arena::new(1 << 20).unwrap() };
         let mut cluster = Self {
             world,
-            nodes: BTreeMap::new(),
-            paused: BTreeSet::new(),
+            nodes: SortedMap::new(),
+            paused: SortedSet::new(),
             record: PgRecord::default(),
-            late: BTreeMap::new(),
-            geometry: BTreeMap::new(),
-            sessions: BTreeMap::new(),
+            late: SortedMap::new(),
+            geometry: SortedMap::new(),
+            sessions: SortedMap::new(),
             client_env,
             client_events: Vec::new(),
-            replies: BTreeMap::new(),
-            welcomed: BTreeMap::new(),
-            closed: BTreeSet::new(),
+            replies: SortedMap::new(),
+            welcomed: SortedMap::new(),
+            closed: SortedSet::new(),
             request: 0,
             planted,
             disk_bytes,

@@ -5,8 +5,8 @@ use crate::config::ORPHANS_RETRY;
 use crate::msg::OrphanScope;
 use crate::planted::Planted;
 use crate::{ToControl, ToData};
+use collections::SortedSet;
 use engine_store::Presence;
-use std::collections::BTreeSet;
 use wire::*;
 
 const OBJECTS: u64 = 60;
@@ -28,7 +28,7 @@ fn left(seed: u64, planted: Planted) -> Cluster {
 }
 
 fn settled() -> OrphanScope {
-    OrphanScope::Of { pg_count: 1, settled: BTreeSet::from([0]) }
+    OrphanScope::Of { pg_count: 1, settled: SortedSet::from([0]) }
 }
 
 /// Questions that node 2 has asked so far.
@@ -60,7 +60,7 @@ fn what_was_left_behind_goes_when_it_may_and_not_before() {
     c.pass(3_000);
     assert_eq!(here(&c), OBJECTS as usize, "erased although nothing was known");
     next_question(&mut c);
-    answer(&mut c, OrphanScope::Of { pg_count: 1, settled: BTreeSet::new() });
+    answer(&mut c, OrphanScope::Of { pg_count: 1, settled: SortedSet::new() });
     c.pass(3_000);
     assert_eq!(here(&c), OBJECTS as usize, "erased although its other copies are not in sync");
     next_question(&mut c);

@@ -1,9 +1,9 @@
 //! A small world in memory: cores on virtual time, a network with delays, holds and breaks, disks that
 //! survive a crash. Everything is seeded; nothing runs by itself.
 
+use collections::{SortedMap, SortedSet};
 use reactor::*;
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::{CONTROL_CORE, CoreId};
@@ -11,7 +11,7 @@ use wire::{CONTROL_CORE, CoreId};
 use crate::{MeshMessage, ToControl};
 
 /// Blocks of a disk in memory, by number.
-type Blocks = BTreeMap<u64, Box<[u8]>>;
+type Blocks = SortedMap<u64, Box<[u8]>>;
 
 #[derive(Default)]
 pub(super) struct DiskMem {
@@ -51,16 +51,16 @@ pub(super) struct World {
     seq: u64,
     rng: u64,
     next_conn: u64,
-    pub(super) queue: BTreeMap<(u64, u64), (usize, u64, Due)>,
-    ends: BTreeMap<ConnId, End>,
-    pub(super) listeners: BTreeMap<SocketAddr, usize>,
-    pub(super) disks: BTreeMap<usize, DiskMem>,
+    pub(super) queue: SortedMap<(u64, u64), (usize, u64, Due)>,
+    ends: SortedMap<ConnId, End>,
+    pub(super) listeners: SortedMap<SocketAddr, usize>,
+    pub(super) disks: SortedMap<usize, DiskMem>,
     /// Rises with every crash: what was due for the process before is not for the next one.
-    pub(super) life: BTreeMap<usize, u64>,
+    pub(super) life: SortedMap<usize, u64>,
     /// Directions in which frames wait, with what waits.
-    held: BTreeMap<(usize, usize), Vec<(ConnId, Frame)>>,
+    held: SortedMap<(usize, usize), Vec<(ConnId, Frame)>>,
     /// The same for single connections, by the sender's end.
-    held_conns: BTreeMap<ConnId, Vec<Frame>>,
+    held_conns: SortedMap<ConnId, Vec<Frame>>,
     /// Directions in which a frame of a block or more never arrives, nor what follows it on its connection.
     pub(super) black_holes: Vec<(usize, usize)>,
     pub(super) told: Vec<(usize, ToControl)>,
@@ -79,13 +79,13 @@ impl World {
             seq: 0,
             rng: seed | 1,
             next_conn: 1,
-            queue: BTreeMap::new(),
-            ends: BTreeMap::new(),
-            listeners: BTreeMap::new(),
-            disks: BTreeMap::new(),
-            life: BTreeMap::new(),
-            held: BTreeMap::new(),
-            held_conns: BTreeMap::new(),
+            queue: SortedMap::new(),
+            ends: SortedMap::new(),
+            listeners: SortedMap::new(),
+            disks: SortedMap::new(),
+            life: SortedMap::new(),
+            held: SortedMap::new(),
+            held_conns: SortedMap::new(),
             black_holes: Vec::new(),
             told: Vec::new(),
             disk_room: usize::MAX,
@@ -268,7 +268,7 @@ impl World {
     pub(super) fn crash(&mut self, node: usize) {
         *self.life.entry(node).or_default() += 1;
         self.listeners.retain(|_, listener| *listener != node);
-        let peers: BTreeSet<ConnId> =
+        let peers: SortedSet<ConnId> =
             self.ends.values().filter(|end| end.node == node && end.open).map(|end| end.peer).collect();
         for end in self.ends.values_mut().filter(|end| end.node == node) {
             end.open = false;

@@ -13,9 +13,10 @@ use crate::txn::votes::Roster;
 use crate::txn::{AdminError, Keys};
 use crate::usage::UsageReport;
 use crate::view::View;
+use collections::SortedMap;
 use placement::{Pool, Topology};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use wire::{NodeId, PgId, PoolId};
 
@@ -63,13 +64,13 @@ pub struct Assessment {
     /// The worst come first, and each cause stands before its consequences.
     #[serde(with = "super::transfer")]
     pub problems: Vec<Problem>,
-    pub pgs: BTreeMap<PoolId, PgTally>,
+    pub pgs: SortedMap<PoolId, PgTally>,
     /// The result of `View::provisioned`.
-    pub provisioned: BTreeMap<PoolId, u64>,
+    pub provisioned: SortedMap<PoolId, u64>,
     /// The space of the pools that lie on some open slice.
-    pub spaces: BTreeMap<PoolId, PoolSpace>,
+    pub spaces: SortedMap<PoolId, PoolSpace>,
     /// How many more placement groups each pool should have that has far too few.
-    pub lacking_pgs: BTreeMap<PoolId, u32>,
+    pub lacking_pgs: SortedMap<PoolId, u32>,
 }
 
 enum Step {

@@ -4,8 +4,8 @@ use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::names::node_name;
 use crate::txn::{counted, format_seconds, some_of};
 use crate::view::View;
+use collections::SortedMap;
 use placement::connectivity::{EVIDENCE_LINKS_MAX, Evidence, Exclusion, FaultyLink, LinkFault, LinkPath};
-use std::collections::BTreeMap;
 use wire::NodeId;
 
 pub(super) fn check(&Facts { view, .. }: &Facts) -> Vec<Problem> {
@@ -118,7 +118,7 @@ fn partition(view: &View) -> Option<Problem> {
         return None;
     }
 
-    let mut cuts = BTreeMap::new();
+    let mut cuts = SortedMap::new();
     for (&reporter, report) in view.connectivity.reports() {
         for (&peer, measured) in report.peers.iter().filter(|(_, measured)| measured.fault.is_cut()) {
             let link = FaultyLink { reporter, peer, fault: measured.fault, path: measured.path };

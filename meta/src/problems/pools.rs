@@ -9,8 +9,8 @@ use crate::placing::fits;
 use crate::space::PoolSpace;
 use crate::txn::{counted, format_bytes, last_word, quoted};
 use crate::view::View;
+use collections::SortedSet;
 use placement::{FailureDomain, PgRecord, Pool, Topology};
-use std::collections::BTreeSet;
 use wire::SliceId;
 
 /// A deep scrub is overdue after two intervals and this long, in milliseconds: one that has begun needs time to end.
@@ -156,7 +156,7 @@ fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<Problem> {
 /// A pool whose rule dates from a smaller cluster, unless its owner wants it so.
 fn unprotected(view: &View, pool: &Pool) -> Option<Problem> {
     let with_disks = || view.nodes().values().filter(|node| !node.disks.is_empty());
-    let hosts = with_disks().map(|node| &node.host).collect::<BTreeSet<_>>().len();
+    let hosts = with_disks().map(|node| &node.host).collect::<SortedSet<_>>().len();
     let disks: usize = with_disks().map(|node| node.disks.len()).sum();
     let name = last_word(&pool.name);
 

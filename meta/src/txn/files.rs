@@ -4,6 +4,7 @@ use super::images::{change_options, options_of};
 use super::{AdminError, Keys, TxnBuilder, check_name, image_of, unconditional};
 use crate::note::Note;
 use crate::selection::ImageSet;
+use collections::SortedSet;
 use placement::files::{
     self, EXPORTS_MAX, Export, ExportPath, ExportedDirectory, FsOptions, Kind, Network, PolicyDialect,
     STORE_PORT, VOLUME_BYTES, is_volume,
@@ -11,7 +12,6 @@ use placement::files::{
 use placement::layers::{self, ImageOptions};
 use placement::{Image, key};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::ImageId;
 use wire::control::{MetaRequest, Write};
@@ -199,7 +199,7 @@ pub fn reads_ports() -> Vec<String> {
 pub(super) fn find_port(keys: &Keys, store: ImageId, wanted: Port) -> Result<Option<u16>, AdminError> {
     let mut others = keys.all::<ImageOptions>(layers::OPTIONS)?;
     others.retain(|other| other.image != store && other.trashed.is_none());
-    let taken: BTreeSet<u16> = others.iter().filter_map(|other| other.fs.port).collect();
+    let taken: SortedSet<u16> = others.iter().filter_map(|other| other.fs.port).collect();
 
     match wanted {
         Port::None => Ok(None),

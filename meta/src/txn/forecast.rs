@@ -3,10 +3,10 @@
 use super::{AdminError, Keys};
 use crate::placing::{assigner_of, fits};
 use crate::view::View;
+use collections::SortedMap;
 use placement::{NodeStats, PgRecord, PgStat, Pool, SliceStat, Topology, key};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::control::MetaRequest;
 use wire::{DiskUuid, NodeId, OBJECT_BLOCKS, OBJECT_BYTES, PgId, SliceId};
@@ -16,7 +16,7 @@ pub const FILL_BYTES_PER_SECOND: u64 = 100 << 20;
 
 /// What the nodes report of themselves.
 #[derive(Clone, Debug, Default)]
-pub struct NodeReports(pub BTreeMap<NodeId, NodeStats>);
+pub struct NodeReports(pub SortedMap<NodeId, NodeStats>);
 
 impl NodeReports {
     /// What is reported of all slices.
@@ -27,7 +27,7 @@ impl NodeReports {
 
     /// Reads `key::STATS`. A node that is primary of very many PGs reports in several pieces.
     pub fn of(keys: &Keys) -> Result<Self, AdminError> {
-        let mut whole: BTreeMap<NodeId, NodeStats> = BTreeMap::new();
+        let mut whole: SortedMap<NodeId, NodeStats> = SortedMap::new();
         for name in keys.names(key::STATS) {
             let Some(mut piece) = keys.get::<NodeStats>(name)? else { continue };
             let Some(node) = name.split('+').next().and_then(key::parse_node) else { continue };
@@ -106,7 +106,7 @@ impl Forecast {
             reports,
             room: Arc::new(view.room()),
             object_bytes: reports.object_bytes(),
-            incoming_bytes: BTreeMap::new(),
+            incoming_bytes: SortedMap::new(),
             limited_bytes: 0,
             forecast: Self::default(),
         };
@@ -125,7 +125,7 @@ struct Forecaster<'a> {
     /// The size of the average object, for PGs that report no bytes.
     object_bytes: u64,
     /// What each slice is to receive.
-    incoming_bytes: BTreeMap<SliceId, u64>,
+    incoming_bytes: SortedMap<SliceId, u64>,
     /// What counts against `recovery_rate`: each copy, and the data of a coded PG once.
     limited_bytes: u64,
     forecast: Forecast,
@@ -185,7 +185,7 @@ impl Forecaster<'_> {
 
     /// Finds the fullest slice and the busiest disk.
     fn finish(mut self) -> Forecast {
-        let mut by_disk: BTreeMap<DiskUuid, u64> = BTreeMap::new();
+        let mut by_disk: SortedMap<DiskUuid, u64> = SortedMap::new();
         let mut worst_percent = u64::from(self.view.settings().backfillfull_percent);
 
         for (slice, bytes) in self.incoming_bytes {

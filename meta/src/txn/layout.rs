@@ -9,9 +9,9 @@ use super::join::known_nodes;
 use super::{AdminError, Keys, TxnBuilder, some_of};
 use crate::placing::fits;
 use crate::view::View;
+use collections::{SortedMap, SortedSet};
 use placement::layout::{self, DiskTraits, Level, Location, Weight};
 use placement::{Feature, PlacementError};
-use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::MetaRequest;
 use wire::{DiskUuid, NodeId};
@@ -150,7 +150,7 @@ fn finish_checked(
 
 /// A rack stands in one room, and a room in one site.
 fn check_nesting(view: &View) -> Result<(), LayoutRefusal> {
-    let mut seen = BTreeMap::new();
+    let mut seen = SortedMap::new();
     for location in view.layout.nodes.values() {
         for (inner, label) in location {
             for (outer, other) in location.iter().filter(|(outer, _)| *outer > inner) {
@@ -171,10 +171,10 @@ fn check_nesting(view: &View) -> Result<(), LayoutRefusal> {
 }
 
 /// All nodes on the hosts that these numbers or names mean, also those that have joined and not started yet.
-pub fn nodes_named(keys: &Keys, view: &View, names: &[String]) -> Result<BTreeSet<NodeId>, AdminError> {
+pub fn nodes_named(keys: &Keys, view: &View, names: &[String]) -> Result<SortedSet<NodeId>, AdminError> {
     let known = known_nodes(keys, view)?;
 
-    let mut found = BTreeSet::new();
+    let mut found = SortedSet::new();
     for name in names {
         let by_number = known.iter().find(|(node, _)| node.to_string() == *name);
         let by_host = known.iter().find(|(_, identity)| identity.host == *name);
@@ -267,7 +267,7 @@ impl DiskChange {
 /// Where all disks of a class get one that no disk has, the class is only renamed: its pools follow, and nothing moves.
 pub fn set_disks(
     keys: &Keys,
-    disks: &BTreeSet<DiskUuid>,
+    disks: &SortedSet<DiskUuid>,
     change: &DiskChange,
 ) -> Result<Option<MetaRequest>, AdminError> {
     change.check()?;
@@ -299,7 +299,7 @@ pub fn set_disks(
 }
 
 /// The class that `new` only renames: it is that of these disks and of no others, and no disk has `new` yet.
-fn renamed_class(view: &View, disks: &BTreeSet<DiskUuid>, new: &str) -> Option<String> {
+fn renamed_class(view: &View, disks: &SortedSet<DiskUuid>, new: &str) -> Option<String> {
     let topology = view.topology();
     let changed = topology.only(|spot| disks.contains(&spot.disk));
     let others = topology.only(|spot| !disks.contains(&spot.disk));

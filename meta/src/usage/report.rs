@@ -3,10 +3,10 @@
 use super::critical_percent;
 use super::{AccountUsage, Accounts, Resource, UsageReport};
 use crate::view::View;
+use collections::SortedSet;
 use placement::access::FEW_KEYS_MAX;
 use placement::quotas::{ASK_USAGE, Account, QuotaRecord};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use wire::access::NamedRights;
 
 /// The keys that a report is about. It always has all pools.
@@ -120,7 +120,7 @@ impl Accounts {
             KeyScope::OwnersOfVolumes => {
                 let owners = view.volume_images().iter().flat_map(|volume| self.owners(*volume));
                 let limited = owners.filter(|owner| self.quota(owner).bytes.is_some());
-                Box::new(BTreeSet::from_iter(limited.filter_map(name_of)).into_iter())
+                Box::new(SortedSet::from_iter(limited.filter_map(name_of)).into_iter())
             }
         }
     }

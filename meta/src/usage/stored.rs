@@ -3,10 +3,10 @@
 use super::shards::{NamedShard, Shards};
 use super::{Accounts, Usage};
 use crate::view::View;
+use collections::SortedMap;
 use placement::access::FEW_KEYS_MAX;
 use placement::quotas::{Account, NodeUsage, USAGE_SHARDS, UsageShard};
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use wire::{BLOCK_BYTES, ImageId, NodeId, PgId};
 
 /// While primaries change, a PG is counted twice or not at all. For this many milliseconds, sums do not move in the direction of that
@@ -16,13 +16,13 @@ const HANDOVER_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct Stored {
     /// The blocks of each image in the PGs that this node leads, ordered by image.
-    pgs: BTreeMap<PgId, Vec<(ImageId, u64)>>,
-    nodes: BTreeMap<NodeId, NodeUsage>,
+    pgs: SortedMap<PgId, Vec<(ImageId, u64)>>,
+    nodes: SortedMap<NodeId, NodeUsage>,
     pub shards: Shards,
     /// The sums over `nodes` and `shards`.
-    published: BTreeMap<Account, u64>,
+    published: SortedMap<Account, u64>,
     /// The cluster's bytes, as of the last `sum_up`.
-    totals: BTreeMap<Account, u64>,
+    totals: SortedMap<Account, u64>,
     pub is_complete: bool,
     complete_at_ms: Option<u64>,
     /// That of the smallest region among the voters.
@@ -38,14 +38,14 @@ fn shard_entries(shard: &NamedShard) -> impl Iterator<Item = (Account, u64)> {
     shard.entries().map(|(name, bytes)| (Account::Key(name.clone()), bytes))
 }
 
-fn add(sums: &mut BTreeMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
+fn add(sums: &mut SortedMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
     for (account, bytes) in part.filter(|(_, bytes)| *bytes > 0) {
         let sum = sums.entry(account).or_default();
         *sum = sum.saturating_add(bytes);
     }
 }
 
-fn subtract(sums: &mut BTreeMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
+fn subtract(sums: &mut SortedMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
     for (account, bytes) in part {
         match sums.get_mut(&account) {
             Some(sum) if *sum > bytes => *sum -= bytes,
@@ -120,12 +120,12 @@ impl Accounts {
     }
 
     /// What each node has published.
-    pub fn published(&self) -> &BTreeMap<NodeId, NodeUsage> {
+    pub fn published(&self) -> &SortedMap<NodeId, NodeUsage> {
         &self.stored.nodes
     }
 
     /// The stored bytes of each account that one node has published.
-    pub fn published_by(&self, node: NodeId) -> BTreeMap<Account, u64> {
+    pub fn published_by(&self, node: NodeId) -> SortedMap<Account, u64> {
         self.stored.part_of(node).collect()
     }
 

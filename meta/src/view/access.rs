@@ -2,10 +2,10 @@
 
 use super::{View, ViewChange, parse, parse_with_revision, set};
 use crate::owners::OwnerIndex;
+use collections::SortedMap;
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::key;
 use placement::tenants::{SUSPENDED, TENANTS, TenantSet};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::access::{Caller, KeyRole, NamedRights, Policy, Right, Rights, SecretId, Verifier};
 use wire::control::KeyValue;
@@ -31,14 +31,14 @@ pub struct AccessMap {
     /// The latest change of the cluster's secret, with its revision.
     pub change: Option<(SecretChange, Revision)>,
     /// The revision of that change which each node has stored.
-    pub kept: BTreeMap<NodeId, Revision>,
+    pub kept: SortedMap<NodeId, Revision>,
     pub owners: OwnerIndex,
     /// The tenants that have a key.
     pub tenants: TenantSet,
     /// The tenants whose names are closed.
     pub suspended: TenantSet,
     /// Keys and tokens, by the names of their records.
-    principals: BTreeMap<String, Principal>,
+    principals: SortedMap<String, Principal>,
 }
 
 impl AccessMap {

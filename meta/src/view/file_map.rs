@@ -4,39 +4,39 @@ use super::{View, ViewChange, id_after, parse, set};
 use crate::flushes::{FlushError, FlushProgress, FlushRequester, LeaderRecord};
 use crate::mounts::{MOUNTS, NodeMounts};
 use crate::services::Record;
+use collections::{SortedMap, SortedSet};
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
 use placement::losses::KnownLosses;
 use placement::{Image, ImageState};
-use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
 use wire::{ImageId, NodeId, Revision};
 
 #[derive(Debug, Default)]
 pub struct FileMap {
     /// The leaders of the file systems and stores that have one.
-    pub leaders: BTreeMap<ImageId, Leader>,
+    pub leaders: SortedMap<ImageId, Leader>,
     /// Those of them that flush ahead of a snapshot.
-    pub flushes: BTreeMap<ImageId, FlushProgress>,
+    pub flushes: SortedMap<ImageId, FlushProgress>,
     /// The date of the next work that the leaders of stores have announced.
-    pub work_due_ms: BTreeMap<ImageId, u64>,
-    flush_requests: BTreeMap<(ImageId, FlushRequester), Revision>,
+    pub work_due_ms: SortedMap<ImageId, u64>,
+    flush_requests: SortedMap<(ImageId, FlushRequester), Revision>,
     /// The services that run, by their session as keys have it.
-    pub services: BTreeMap<String, Service>,
+    pub services: SortedMap<String, Service>,
     /// How the services that know stores answer S3, by their session.
-    pub s3: BTreeMap<String, S3Service>,
+    pub s3: SortedMap<String, S3Service>,
     /// The whole records of the services, by their session.
-    pub records: BTreeMap<String, Record>,
+    pub records: SortedMap<String, Record>,
     /// The FUSE mounts among the clients of each node.
-    pub mounts: BTreeMap<NodeId, NodeMounts>,
+    pub mounts: SortedMap<NodeId, NodeMounts>,
     /// The volumes for whose leaders the clients of each node wait.
-    pub(crate) wanted: BTreeMap<NodeId, BTreeSet<ImageId>>,
+    pub(crate) wanted: SortedMap<NodeId, SortedSet<ImageId>>,
     /// The service address.
     pub address: Option<Network>,
     /// The session of the service that has it.
     pub address_holder: Option<String>,
     pub losses: KnownLosses,
     /// The volumes that each node gives no more space.
-    over_quota: BTreeMap<NodeId, BTreeSet<ImageId>>,
+    over_quota: SortedMap<NodeId, SortedSet<ImageId>>,
 }
 
 impl FileMap {

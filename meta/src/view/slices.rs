@@ -1,9 +1,9 @@
 //! What follows from the `View` for slices and nodes: which serve, and which may take copies.
 
 use super::{Drawback, View};
+use collections::SortedSet;
 use placement::layout::Weight;
 use placement::{DiskFailure, DrainScope, Feature, Topology};
-use std::collections::BTreeSet;
 use wire::{NodeId, SessionId, SliceId};
 
 impl View {
@@ -34,7 +34,7 @@ impl View {
     }
 
     /// The slices on which clients are to put nothing more.
-    pub fn full(&self) -> BTreeSet<SliceId> {
+    pub fn full(&self) -> SortedSet<SliceId> {
         self.live.values().flat_map(|live| &live.full).copied().collect()
     }
 
@@ -124,12 +124,12 @@ impl View {
     }
 
     /// The nodes that are to lead nothing.
-    pub fn drained(&self) -> BTreeSet<NodeId> {
+    pub fn drained(&self) -> SortedSet<NodeId> {
         self.drains.keys().copied().collect()
     }
 
     /// The nodes that are to keep no copies.
-    pub fn emptied(&self) -> BTreeSet<NodeId> {
+    pub fn emptied(&self) -> SortedSet<NodeId> {
         let emptied = self.drains.iter().filter(|(_, drain)| drain.scope == DrainScope::Everything);
         emptied.map(|(node, _)| *node).collect()
     }

@@ -7,10 +7,11 @@
 
 use super::RdmaTransport;
 use crate::link::{ACK_CHECK_MS, STALL_CHECK_MS, StallStatus};
+use collections::SortedMap;
 use reactor::backend::TransportIo;
 use reactor::invariant::OrBug;
 use reactor::{CloseReason, ConnId, Event, Mono};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use wire::frame::LINK_ABANDON;
 
 /// How long a connection's end may wait for the peer to learn why, in milliseconds: nobody may use it
@@ -31,7 +32,7 @@ struct Farewell {
 #[derive(Default)]
 pub(super) struct Endings {
     /// Those that we are closing, with the reason that the service gets in place of TCP's.
-    reasons: BTreeMap<ConnId, CloseReason>,
+    reasons: SortedMap<ConnId, CloseReason>,
     /// The oldest first.
     farewells: VecDeque<Farewell>,
     /// Those whose TCP connection has closed, and whose last completions have yet to be polled.

@@ -1,7 +1,8 @@
 //! The connections on which this side may offer RDMA, and whose turn it is. Only the side that connected makes offers.
 
+use collections::{SortedMap, SortedSet};
 use reactor::{ConnId, Mono};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 /// The interval at which connections that are still on TCP get another turn.
@@ -9,13 +10,13 @@ const RETRY_MS: u64 = 1_000;
 
 #[derive(Default)]
 pub(super) struct OfferQueue {
-    connecting: BTreeMap<ConnId, SocketAddr>,
+    connecting: SortedMap<ConnId, SocketAddr>,
     /// Established connections that may use RDMA sooner or later.
-    candidates: BTreeMap<ConnId, SocketAddr>,
+    candidates: SortedMap<ConnId, SocketAddr>,
     /// Those that wait for their turn. Some may have closed since.
     queue: VecDeque<ConnId>,
     /// Connections of either direction that must stay on TCP: the peer has not proved its secret yet, or they are encrypted.
-    barred: BTreeSet<ConnId>,
+    barred: SortedSet<ConnId>,
     retry_at: Option<Mono>,
 }
 

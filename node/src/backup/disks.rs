@@ -7,6 +7,7 @@
 use super::{Backup, FoundJournal, unpack_newest};
 use crate::Error;
 use crate::disks::{open_as, peek, problem};
+use collections::{SortedMap, SortedSet};
 use consensus::GROUP_KEY;
 use engine_control::ControlStatus;
 use engine_control::restored::{Journal, LEFT_OUT, newest_of, spares, without};
@@ -15,7 +16,6 @@ use meta::rights::image_of_key;
 use placement::restored::CopyGaps;
 use placement::{key, layers};
 use rustix::fs::OFlags;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -75,8 +75,8 @@ pub(super) fn first_images(journal: &Journal) -> Option<Backup> {
     let image_in = |name: &str| image_of_key(name).or_else(|| image_of(name));
 
     // A record that has changed counts several times.
-    let mut bytes: BTreeMap<ImageId, usize> = BTreeMap::new();
-    let mut images = BTreeSet::new();
+    let mut bytes: SortedMap<ImageId, usize> = SortedMap::new();
+    let mut images = SortedSet::new();
     journal.replay(|name, value| {
         let Some(image) = image_in(name).filter(|_| is_needed(name)) else { return };
         *bytes.entry(image).or_default() += name.len() + value.map_or(0, str::len);
@@ -341,7 +341,7 @@ pub(super) mod tests {
         }
 
         let disks = unpack(&pack(&backup));
-        let state = restore(GroupId(5), None, disks.as_ref(), &BTreeSet::new(), String::new(), 7).unwrap();
+        let state = restore(GroupId(5), None, disks.as_ref(), &SortedSet::new(), String::new(), 7).unwrap();
         Backup { keys: state.keys.into_iter().collect(), ..backup }
     }
 
@@ -387,7 +387,7 @@ pub(super) mod tests {
 
     /// The restored state, the layers of its snapshots, and the warning.
     fn restored(base: &Backup, newer: Option<&Backup>) -> (Backup, Vec<u32>, Option<String>) {
-        let outcome = restore(GroupId(5), Some(base), newer, &BTreeSet::new(), String::new(), 7).unwrap();
+        let outcome = restore(GroupId(5), Some(base), newer, &SortedSet::new(), String::new(), 7).unwrap();
         let state =
             Backup { revision: outcome.revision, keys: outcome.keys.into_iter().collect(), ..base.clone() };
         let found: Vec<u32> = state
@@ -395,7 +395,7 @@ pub(super) mod tests {
             .iter()
             .map(|snapshot| snapshot.lineage.layer.0)
             .collect();
-        assert!(BTreeSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
+        assert!(SortedSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
         assert_eq!(state.all::<Layers>(layers::LAYERS)[0].snapshots as usize, found.len());
         (state, found, OmittedRecords::warning(&outcome.left_out))
     }

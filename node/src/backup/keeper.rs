@@ -8,11 +8,11 @@ use super::daily::{keep_daily, kept_in};
 use super::disks::{PackedCatalogue, first_images, pack_catalogue};
 use super::kept_disk::{DiskPlace, KeptDisk, StateNumber};
 use crate::disks::OwnDisk;
+use collections::SortedMap;
 use engine::ToControl;
 use engine_control::restored::{Journal, JournalBuilder};
 use engine_control::{ControlStatus, CopyPart, PartKind};
 use placement::{Node, key};
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -34,7 +34,7 @@ const URGENT: [&str; 4] =
 /// Where this process has opened its disks. The metadata cannot tell: until the node has opened its slices and registered, that has the
 /// names of the boot before.
 #[derive(Clone, Default)]
-pub struct OpenedAt(Arc<Mutex<BTreeMap<DiskUuid, DiskPlace>>>);
+pub struct OpenedAt(Arc<Mutex<SortedMap<DiskUuid, DiskPlace>>>);
 
 impl OpenedAt {
     /// A disk has been opened.
@@ -120,7 +120,7 @@ pub struct Keeper {
     catalogue: Option<Catalogue>,
     /// Whether the catalogue is all that the disks have.
     lacks_journal: bool,
-    disks: BTreeMap<DiskUuid, KeptDisk>,
+    disks: SortedMap<DiskUuid, KeptDisk>,
 }
 
 impl Keeper {
@@ -145,7 +145,7 @@ impl Keeper {
             catalogued: (StateNumber::default(), Stopwatch::start()),
             catalogue: None,
             lacks_journal: true,
-            disks: BTreeMap::new(),
+            disks: SortedMap::new(),
         }
     }
 

@@ -8,10 +8,10 @@ use admin::cluster::{Cluster, OpenImage};
 use admin::data::footprint::{FootprintScan, bytes_of};
 use admin::family::Progress;
 use client::{IoError, Op, OpenMode};
+use collections::SortedMap;
 use meta::txn::clones;
 use placement::Image;
 use placement::trouble::Stall;
-use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::OBJECT_BYTES;
@@ -34,7 +34,7 @@ pub(super) fn run(work: &Work, cluster: &mut Cluster, image: &Image) -> Result<O
     };
     let (open, room) =
         (cluster.open_exactly(image, OpenMode::Maintenance)?, Room::read(cluster, &work.ledger, image)?);
-    let mut pass = Pass { work, image, open, room, in_flight: BTreeMap::new(), lost: None, is_full: false };
+    let mut pass = Pass { work, image, open, room, in_flight: SortedMap::new(), lost: None, is_full: false };
     // Whether the last obstacle is still there costs far less to find out than another scan.
     if let Some(stall @ (Stall::Full | Stall::Lost { .. })) = work.stall(cluster)? {
         let stays = match stall {
@@ -73,7 +73,7 @@ struct Pass<'a> {
     image: &'a Image,
     open: OpenImage,
     room: Room,
-    in_flight: BTreeMap<u64, Grant>,
+    in_flight: SortedMap<u64, Grant>,
     /// The first object that has a lost block, and how many have.
     lost: Option<(u64, u64)>,
     is_full: bool,

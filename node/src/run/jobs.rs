@@ -10,11 +10,11 @@ use admin::cluster::{Cluster, Contact};
 use admin::context::Bar;
 use admin::data::transfer::TransferOptions;
 use admin::users::{self, QueryScope};
+use collections::SortedMap;
 use engine_control::StatusInner;
 use placement::trouble::{Job, Stall};
 use placement::{Access, Image, ImageState, key};
 use reactor::{Backoff, Mono};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::supervised::{SupervisedThread, ThreadFailure};
@@ -34,7 +34,7 @@ const SHRINK_DEPTH: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Workers {
-    workers: BTreeMap<(ImageId, Job), Worker>,
+    workers: SortedMap<(ImageId, Job), Worker>,
     ledger: Ledger,
 }
 

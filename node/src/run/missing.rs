@@ -10,8 +10,8 @@ use admin::cluster::Cluster;
 use admin::context::Unattended;
 use admin::operations::Operation;
 use admin::operations::disk::Add;
+use collections::SortedMap;
 use placement::{Live, Node, key};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -72,7 +72,7 @@ pub fn look_for(disks: impl IntoIterator<Item = MissingDisk>, node: NodeId, cont
 
 /// The host's block devices by path and `diskseq`, with the Drystone disk on each. Each is read once, so that drives may sleep.
 #[derive(Default)]
-struct Drives(BTreeMap<(PathBuf, String), Option<DiskUuid>>);
+struct Drives(SortedMap<(PathBuf, String), Option<DiskUuid>>);
 
 impl Drives {
     /// Takes disks of the node's record that it runs without; returns how many those were. The `hung` drives are not read.

@@ -16,9 +16,9 @@ pub use super::network::{Network, NotANetwork};
 use super::features::Feature;
 use super::legacy;
 use super::map::key;
+use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use wire::{ImageId, SessionId};
 
@@ -323,7 +323,7 @@ pub struct Service {
     pub may_lead: bool,
     /// Why it has failed to lead these file systems.
     #[serde(default)]
-    pub failures: BTreeMap<ImageId, String>,
+    pub failures: SortedMap<ImageId, String>,
     /// Why it cannot take the service address, if so.
     #[serde(default)]
     pub address_failure: Option<String>,
@@ -340,10 +340,10 @@ pub struct S3Service {
     /// The stores at whose ports it listens.
     pub stores: Vec<ImageId>,
     /// For each store at whose port it does not listen, the reason.
-    pub failures: BTreeMap<ImageId, String>,
+    pub failures: SortedMap<ImageId, String>,
     /// The same failures, for programs. Services before 0.8.0 leave this out.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub failure_codes: BTreeMap<ImageId, ListenFailure>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub failure_codes: SortedMap<ImageId, ListenFailure>,
 }
 
 impl S3Service {

@@ -8,9 +8,9 @@
 //! | `/layout/pools/ID` | [`Spread`] | `pool create` / `set` |
 
 use super::map::FailureDomain;
+use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use wire::{DiskUuid, NodeId, PoolId};
 
 /// Prefix of all these keys.
@@ -74,7 +74,7 @@ impl std::fmt::Display for Level {
 /// Where a node stands: a label for each level that it has. A label names one domain in the whole cluster.
 ///
 /// A host without a label could stand anywhere, so it takes nothing of the pools that spread over that level.
-pub type Location = BTreeMap<Level, String>;
+pub type Location = SortedMap<Level, String>;
 
 /// A factor on a disk's size, in thousandths.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
@@ -160,13 +160,13 @@ impl Spread {
 pub struct Layout {
     /// By node.
     #[serde(default)]
-    pub nodes: BTreeMap<NodeId, Location>,
+    pub nodes: SortedMap<NodeId, Location>,
     /// By disk.
     #[serde(default)]
-    pub disks: BTreeMap<DiskUuid, DiskTraits>,
+    pub disks: SortedMap<DiskUuid, DiskTraits>,
     /// By pool.
     #[serde(default)]
-    pub pools: BTreeMap<PoolId, Spread>,
+    pub pools: SortedMap<PoolId, Spread>,
 }
 
 impl Layout {

@@ -8,9 +8,9 @@
 //! | `/over-quota/NODE` | the file systems and stores that it gives no more space | the same |
 
 use super::map::Limits;
+use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use wire::access::{Right, Rights};
 use wire::{NodeId, PoolId};
 
@@ -99,11 +99,11 @@ pub struct NodeUsage {
     /// How many PGs it has counted, as their primary.
     pub pgs: usize,
     /// The stored bytes in those PGs, by key. In a cluster with many keys they are in the shards instead.
-    pub keys: BTreeMap<String, u64>,
+    pub keys: SortedMap<String, u64>,
     /// The same by pool.
-    pub pools: BTreeMap<PoolId, u64>,
+    pub pools: SortedMap<PoolId, u64>,
     /// The leases that each key keeps through this node, rounded down.
-    pub leases: BTreeMap<String, u64>,
+    pub leases: SortedMap<String, u64>,
     /// The bytes that its metadata region has for new keys when it is empty, if it votes.
     pub metadata_capacity: Option<u64>,
 }

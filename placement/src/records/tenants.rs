@@ -8,7 +8,7 @@
 //! A tenant's names are its own name, a dot, and anything. No tenant's name has a dot, so an image's name alone tells whose it is.
 
 use super::files::Kind;
-use std::collections::BTreeSet;
+use collections::SortedSet;
 
 /// Prefix of the marks of tenants' keys.
 pub const TENANTS: &str = "/tenants/";
@@ -36,7 +36,7 @@ pub fn tenant_in(image_name: &str) -> Option<&str> {
 
 /// The tenants that have a record below one prefix.
 #[derive(Clone, Debug, Default)]
-pub struct TenantSet(BTreeSet<String>);
+pub struct TenantSet(SortedSet<String>);
 
 impl TenantSet {
     /// Follows the change of a key, and returns whether it lies below the prefix. A record counts whatever its value is.

@@ -7,7 +7,7 @@ use super::clock;
 use super::stats::Counter;
 use crate::env::{CloseReason, ConnId, Delivery, Mono};
 use crate::probe::black_holes::BlackHoles;
-use std::collections::BTreeMap;
+use collections::SortedMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -216,11 +216,11 @@ struct Outage {
 
 #[derive(Default, Debug)]
 struct LinkRows {
-    links: BTreeMap<ConnId, Link>,
+    links: SortedMap<ConnId, Link>,
     /// Why RDMA broke on connections that end for it.
-    broken: BTreeMap<ConnId, Arc<str>>,
+    broken: SortedMap<ConnId, Arc<str>>,
     /// Of addresses that we connect to.
-    history: BTreeMap<SocketAddr, LinkHistory>,
+    history: SortedMap<SocketAddr, LinkHistory>,
     holes: BlackHoles,
 }
 

@@ -4,7 +4,8 @@ use super::proof::{self, SealedHello};
 use super::{Accepted, Greeting, Identity};
 use crate::invariant::{OrBug, holds};
 use crate::{CloseReason, ConnId, Env, Frame, Protection};
-use std::collections::{BTreeMap, VecDeque};
+use collections::SortedMap;
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use wire::access::{Caller, Clients, Denial, Keyring, SessionClaim};
@@ -18,7 +19,7 @@ pub const WAITING_MAX: usize = 512;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Denials {
     /// How many, by reason.
-    pub counts: BTreeMap<Denial, u64>,
+    pub counts: SortedMap<Denial, u64>,
     /// The last one, and who got it.
     pub last: Option<(Denial, SocketAddr)>,
 }
@@ -89,7 +90,7 @@ impl Gate {
     }
 
     fn evict_waiting(&mut self) -> Option<ConnId> {
-        let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
+        let mut counts: SortedMap<IpAddr, usize> = SortedMap::new();
         for (_, from) in &self.waiting {
             *counts.entry(*from).or_default() += 1;
         }

@@ -9,7 +9,7 @@
 //! - At most one snapshot is being received, and each request is answered at most once.
 
 use crate::{ConnId, Env, Mono, frames};
-use std::collections::BTreeMap;
+use collections::SortedMap;
 use wire::Revision;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
 use wire::subscription::{ASK_DIFFERENCE, is_covered};
@@ -62,7 +62,7 @@ struct PartialSnapshot {
 #[derive(Debug, Default)]
 pub struct MetaClient {
     /// Requests that this connection has not answered, and when they were sent.
-    pending: BTreeMap<u64, Mono>,
+    pending: SortedMap<u64, Mono>,
     /// What is subscribed to on this connection.
     prefixes: Vec<String>,
     /// The snapshot of `prefixes`, until it is complete.

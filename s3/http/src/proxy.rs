@@ -2,10 +2,10 @@
 
 use crate::policy::Policy;
 use crate::request::Request;
+use collections::SortedSet;
 use placement::files::Network;
 use s3_gateway::Store;
 use s3_protocol::{BeginReply, BeginRequest, Op, POLICY};
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -60,10 +60,10 @@ impl TrustedProxies {
 /// The buckets of one store in which a gateway has met a policy with `aws:SourceIp`, while it was not told whether it has proxies.
 /// Clones refer to the same set.
 #[derive(Clone, Default)]
-pub struct SourceIpBuckets(Arc<Mutex<BTreeSet<String>>>);
+pub struct SourceIpBuckets(Arc<Mutex<SortedSet<String>>>);
 
 impl SourceIpBuckets {
-    fn names(&self) -> MutexGuard<'_, BTreeSet<String>> {
+    fn names(&self) -> MutexGuard<'_, SortedSet<String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

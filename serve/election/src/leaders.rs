@@ -4,9 +4,9 @@
 
 use crate::standing::{Cost, Standing};
 use crate::{Bug, Demand, Host, Record, STEP_MS, StepContext};
+use collections::{SortedMap, SortedSet};
 use placement::files::{Kind, WARM_LEADERS, service_key};
 use reactor::{Backoff, Mono, Retry};
-use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 pub use placement::files::LEADS_MAX;
@@ -41,16 +41,16 @@ struct Rank {
 #[derive(Default)]
 pub(crate) struct LeaderElection {
     /// The leaders that were started and have not ended.
-    running: BTreeSet<ImageId>,
+    running: SortedSet<ImageId>,
     /// Those of them that were started on demand. The others are warm.
-    on_demand: BTreeSet<ImageId>,
+    on_demand: SortedSet<ImageId>,
     pub warm_max: usize,
     /// When each volume without a holder is tried.
-    due: BTreeMap<ImageId, Mono>,
+    due: SortedMap<ImageId, Mono>,
     /// The volumes for which this service has given way lately.
-    handovers: BTreeMap<ImageId, Retry>,
+    handovers: SortedMap<ImageId, Retry>,
     /// A failure stays until some service leads the volume.
-    pub failures: BTreeMap<ImageId, String>,
+    pub failures: SortedMap<ImageId, String>,
 }
 
 impl LeaderElection {
@@ -194,7 +194,7 @@ impl LeaderElection {
     /// On a sound network all releases compute the same order.
     fn rank(&self, image: ImageId, kind: Kind, context: &StepContext<'_>) -> Rank {
         let peers = context.peers;
-        let rank_key = |key: &str, record: &Record, failures: &BTreeMap<ImageId, String>| RankKey {
+        let rank_key = |key: &str, record: &Record, failures: &SortedMap<ImageId, String>| RankKey {
             has_failed: failures.contains_key(&image),
             cost: Standing::of(record, image, peers).cost,
             volumes_led: peers.volumes_led(&record.service.host),

@@ -22,13 +22,13 @@ pub use planted::Bug;
 pub use tickles::{Connection, TickleHost, Tickles};
 
 use address::AddressElection;
+use collections::SortedMap;
 use formats::FormatGate;
 use leaders::LeaderElection;
 use peers::Peers;
 use placement::files::{FsOptions, Kind, Network, service_key};
 use reactor::session::{LeaseHolder, LeaseTerms, Renewal, RenewalTicket, usable_ms};
 use reactor::{Mono, Planted};
-use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest, Write};
 use wire::{ImageId, SessionId};
 
@@ -91,7 +91,7 @@ pub enum Demand {
 }
 
 /// All volumes outside the trash.
-pub type Volumes = BTreeMap<ImageId, Volume>;
+pub type Volumes = SortedMap<ImageId, Volume>;
 
 /// What all decisions of one step are based on.
 struct StepContext<'a> {
@@ -113,7 +113,7 @@ pub struct Election {
     address: AddressElection,
     lease: LeaseHolder,
     /// The renewals in flight. Those that are too old to extend the lease are dropped.
-    renewals: BTreeMap<Ticket, RenewalTicket>,
+    renewals: SortedMap<Ticket, RenewalTicket>,
     /// The deadline of the handover, once the service stops.
     leave_by: Option<Mono>,
     planted: Planted<Bug>,
@@ -127,7 +127,7 @@ impl Election {
             leaders: LeaderElection::new(),
             formats: FormatGate::new(migrate_after_ms),
             address: AddressElection::default(),
-            renewals: BTreeMap::new(),
+            renewals: SortedMap::new(),
             lease: LeaseHolder::new(session.0, LeaseTerms { ttl_ms: LEASE_MS, renew_ms: RENEW_MS }),
             leave_by: None,
             planted,

@@ -1,11 +1,11 @@
 //! What the watch has shown of services, holds and the service address. It may be out of date at any moment.
 
 use crate::Record;
+use collections::{SortedMap, SortedSet};
 use placement::files::{self, Leader, Network};
 use placement::key;
 use placement::stalls::{Blocker, CLIENT_STALLS, ClientMiss, MissTarget, NodeStalls};
 use serde::de::DeserializeOwned;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::KeyValue;
 use wire::{ImageId, Revision, SessionId};
@@ -15,18 +15,18 @@ pub(crate) struct Peers {
     /// This service's own record.
     pub published: Option<Record>,
     /// The records of the other services, by key.
-    pub others: BTreeMap<String, Record>,
-    pub leader_hosts: BTreeMap<ImageId, String>,
+    pub others: SortedMap<String, Record>,
+    pub leader_hosts: SortedMap<ImageId, String>,
     pub address: Option<Network>,
     /// The key that names the holder of the address.
     pub claim: Option<KeyValue>,
-    hold_keys: BTreeSet<String>,
+    hold_keys: SortedSet<String>,
     /// What the clients of each node miss, by the key of its record.
-    misses: BTreeMap<String, Vec<ClientMiss>>,
-    leader_addresses: BTreeMap<ImageId, SocketAddr>,
+    misses: SortedMap<String, Vec<ClientMiss>>,
+    leader_addresses: SortedMap<ImageId, SocketAddr>,
     /// The hosts at which a move has stalled a client before 0.11.0. Such a client reports no misses, and remembers none, so these
     /// are kept for as long as the reason for the move is.
-    stranding_hosts: BTreeSet<(ImageId, String)>,
+    stranding_hosts: SortedSet<(ImageId, String)>,
 }
 
 /// A record that this release cannot read counts as absent.
@@ -34,7 +34,7 @@ fn parse<T: DeserializeOwned>(item: Option<&KeyValue>) -> Option<T> {
     serde_json::from_str(&item?.value).ok()
 }
 
-fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+fn insert_or_remove<K: Ord, V>(map: &mut SortedMap<K, V>, key: K, value: Option<V>) {
     match value {
         Some(value) => map.insert(key, value),
         None => map.remove(&key),
@@ -46,14 +46,14 @@ impl Peers {
         Self {
             session,
             published: None,
-            others: BTreeMap::new(),
-            leader_hosts: BTreeMap::new(),
+            others: SortedMap::new(),
+            leader_hosts: SortedMap::new(),
             address: None,
             claim: None,
-            hold_keys: BTreeSet::new(),
-            misses: BTreeMap::new(),
-            leader_addresses: BTreeMap::new(),
-            stranding_hosts: BTreeSet::new(),
+            hold_keys: SortedSet::new(),
+            misses: SortedMap::new(),
+            leader_addresses: SortedMap::new(),
+            stranding_hosts: SortedSet::new(),
         }
     }
 

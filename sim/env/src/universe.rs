@@ -11,9 +11,10 @@ use crate::env::SimEnv;
 use crate::net::{Fabric, NetAction, SimNet};
 use crate::rng::Stream;
 use crate::trace::Trace;
+use collections::SortedMap;
 use reactor::{Arena, DiskInfo, DiskOp, Event, MESH_RING_MESSAGES, MeshMsg, Mono, Service, Token};
 use std::cmp::{Ordering, Reverse};
-use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::collections::{BinaryHeap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
 use wire::{CoreId, Header};
 
@@ -208,7 +209,7 @@ pub struct Universe {
     /// Events delivered.
     pub delivered: u64,
     queue: BinaryHeap<Entry>,
-    rings: BTreeMap<(CoreIdx, CoreIdx), Ring>,
+    rings: SortedMap<(CoreIdx, CoreIdx), Ring>,
     seq: u64,
     rng: Stream,
     pub(crate) disk_rng: Stream,
@@ -230,7 +231,7 @@ impl Universe {
             observer: None,
             delivered: 0,
             queue: BinaryHeap::new(),
-            rings: BTreeMap::new(),
+            rings: SortedMap::new(),
             seq: 0,
             rng: Stream::new(seed, "schedule"),
             disk_rng: Stream::new(seed, "disk"),

@@ -12,7 +12,7 @@
 
 use super::client::LOCKS;
 use super::history::{Call, History, Outcome, Stamp, Watch, writer};
-use std::collections::{BTreeMap, BTreeSet};
+use collections::{SortedMap, SortedSet};
 use std::fmt;
 use wire::Revision;
 use wire::control::{Change, Compare, KeyValue, MetaRequest, Write};
@@ -59,7 +59,7 @@ struct Item<'a> {
 /// All states of all keys: per key, what it was from a revision on.
 #[derive(Default)]
 struct Model<'a> {
-    keys: BTreeMap<&'a str, Vec<(Revision, Option<Item<'a>>)>>,
+    keys: SortedMap<&'a str, Vec<(Revision, Option<Item<'a>>)>>,
 }
 
 impl<'a> Model<'a> {
@@ -100,8 +100,8 @@ impl<'a> Model<'a> {
     }
 
     /// Revisions within a span, both included, at which one of these keys changed; and the span's start.
-    fn moments(&self, compares: &[Compare], from: Revision, to: Revision) -> BTreeSet<Revision> {
-        let mut moments = BTreeSet::from([from]);
+    fn moments(&self, compares: &[Compare], from: Revision, to: Revision) -> SortedSet<Revision> {
+        let mut moments = SortedSet::from([from]);
         for states in compares.iter().filter_map(|compare| self.keys.get(key_of(compare))) {
             let start = states.partition_point(|(at, _)| *at < from);
             moments.extend(states.iter().skip(start).map(|(at, _)| *at).take_while(|at| *at <= to));
@@ -131,11 +131,11 @@ struct Judge<'a> {
     history: &'a History,
     judged: Judged,
     /// Who was applied when.
-    order: BTreeMap<Revision, usize>,
-    placed: BTreeMap<usize, Revision>,
+    order: SortedMap<Revision, usize>,
+    placed: SortedMap<usize, Revision>,
     model: Model<'a>,
     /// Keys that an unseen transaction may have changed, from when on.
-    fuzzy: BTreeMap<&'a str, Stamp>,
+    fuzzy: SortedMap<&'a str, Stamp>,
     /// Prefixes under which one may have deleted everything.
     fuzzy_below: Vec<(&'a str, Stamp)>,
 }
@@ -145,10 +145,10 @@ pub fn judge(history: &History) -> Judged {
     let mut judge = Judge {
         history,
         judged: Judged::default(),
-        order: BTreeMap::new(),
-        placed: BTreeMap::new(),
+        order: SortedMap::new(),
+        placed: SortedMap::new(),
         model: Model::default(),
-        fuzzy: BTreeMap::new(),
+        fuzzy: SortedMap::new(),
         fuzzy_below: Vec::new(),
     };
     judge.find_order();
@@ -368,7 +368,7 @@ impl<'a> Judge<'a> {
                 continue;
             };
             self.judged.reads += 1;
-            let mut shown: BTreeMap<&str, &KeyValue> =
+            let mut shown: SortedMap<&str, &KeyValue> =
                 items.iter().map(|item| (item.key.as_str(), item)).collect();
             let keys: Vec<&str> = self
                 .model
@@ -398,14 +398,14 @@ impl<'a> Judge<'a> {
 
     /// Whoever applies a watch's events has, after each, exactly the keys of that revision.
     fn watch(&mut self, watch: &Watch) {
-        let mut mirror: BTreeMap<&str, (&str, Revision)> = BTreeMap::new();
+        let mut mirror: SortedMap<&str, (&str, Revision)> = SortedMap::new();
         let mut seen = Revision(0);
         let name = format!("the watch of client {}", watch.client);
         for (nth, (revision, changes)) in watch.events.iter().enumerate() {
             if *revision <= seen && nth > 0 {
                 return self.wrong(format!("{name}: revision {revision} came after {seen}"));
             }
-            let mut touched: BTreeSet<&str> = BTreeSet::new();
+            let mut touched: SortedSet<&str> = SortedSet::new();
             for change in changes {
                 match change {
                     Change::Put(item) if is_lock(&item.key) => {}

@@ -6,9 +6,10 @@ use crate::cluster::{CONTROL_PORT, node_ip};
 use crate::options::Options;
 use crate::workload::{Mode, WorkloadState};
 use client::{AdminDone, AdminError, AdminTicket, ClientCore};
+use collections::SortedMap;
 use reactor::{Env, Event, Mono, Service, Token};
 use sim_env::rng::Stream;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::control::{Change, Compare, MetaReply, MetaRequest, VoterAddress, Write};
@@ -71,9 +72,9 @@ pub struct MetaClient {
     /// Nodes that may vote.
     nodes: usize,
     rng: Stream,
-    calls: BTreeMap<AdminTicket, (usize, For)>,
+    calls: SortedMap<AdminTicket, (usize, For)>,
     watch: usize,
-    seen: BTreeMap<String, (String, Revision)>,
+    seen: SortedMap<String, (String, Revision)>,
     lock: Option<Lock>,
     tick: bool,
     last_reads: Option<VecDeque<&'static str>>,
@@ -99,9 +100,9 @@ impl MetaClient {
             number,
             nodes: options.nodes,
             rng,
-            calls: BTreeMap::new(),
+            calls: SortedMap::new(),
             watch,
-            seen: BTreeMap::new(),
+            seen: SortedMap::new(),
             lock: None,
             tick: false,
             last_reads: None,

@@ -8,10 +8,10 @@ use super::scene::{Activity, Machine, Network, VOTERS};
 use super::script::{RATE_PERIOD_NS, Script};
 use crate::stalls::problems_of;
 use crate::world::Over;
+use collections::SortedMap;
 use engine_control::problems::{Problem, ProblemKind, Scope};
 use serde::{Deserialize, Serialize};
 use sim_env::clock::{MS, Nanos, SEC};
-use std::collections::BTreeMap;
 use wire::control::{MetaReply, MetaRequest};
 
 /// Where packets stop, guests are served again within this time.
@@ -54,7 +54,7 @@ struct Judge<'a> {
     /// The request for the last snapshot.
     snapshot: Option<u64>,
     /// The first complaint under each rule.
-    complaints: BTreeMap<&'static str, String>,
+    complaints: SortedMap<&'static str, String>,
 }
 
 pub(super) fn run(script: &mut Script, fault: Fault) -> Result<CaseOutcome, Over> {
@@ -67,7 +67,7 @@ pub(super) fn run(script: &mut Script, fault: Fault) -> Result<CaseOutcome, Over
         primaries: script.nodes_of(&Vec::from_iter(pgs.iter().filter_map(|(_, pg)| pg.primary))),
         problems: Vec::new(),
         snapshot: None,
-        complaints: BTreeMap::new(),
+        complaints: SortedMap::new(),
         script,
     };
     let outcome = judge.play();

@@ -12,6 +12,7 @@ mod tree;
 use crate::cluster::{CLUSTER, CONTROL_PORT, META_BYTES, NodeState, node_ip};
 use crate::options::Options;
 use crate::world::{Over, World};
+use collections::SortedMap;
 use consensus::region::Bootstrap;
 use engine_control::MetaCopy;
 use engine_control::restored::{self, Backup};
@@ -23,7 +24,6 @@ use sim_env::clock::{MS, SEC};
 use sim_env::disk::Contents;
 use sim_env::rng::Stream;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use tree::{Command, Volume};
@@ -80,7 +80,7 @@ struct Run<'a> {
     world: &'a mut World,
     rng: Stream,
     counter: Rc<RefCell<Counter>>,
-    tree: BTreeMap<ImageId, Volume>,
+    tree: SortedMap<ImageId, Volume>,
     /// For names and contents.
     serial: u64,
     /// A backup of the metadata.
@@ -117,7 +117,7 @@ impl<'a> Run<'a> {
     fn new(world: &'a mut World) -> Self {
         let rng = Stream::new(world.cluster.options.seed, "mishaps");
         let mut run =
-            Self { world, rng, counter: Rc::default(), tree: BTreeMap::new(), serial: 0, file: None };
+            Self { world, rng, counter: Rc::default(), tree: SortedMap::new(), serial: 0, file: None };
         run.start_client();
         run
     }

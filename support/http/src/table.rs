@@ -4,9 +4,9 @@
 //! connection is accepted, and a full table evicts the one that has been idle longest. Only requests are refused, and early enough
 //! that some of the table always stays idle. So a new client has time to send its request, and to read the refusal.
 
+use collections::SortedMap;
 use futures_util::task::AtomicWaker;
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -39,11 +39,11 @@ pub struct ConnectionTable {
 struct Occupancy {
     capacity: usize,
     /// The first has been idle longest.
-    idle: BTreeMap<IdleTicket, Arc<Eviction>>,
+    idle: SortedMap<IdleTicket, Arc<Eviction>>,
     next_ticket: IdleTicket,
     busy: usize,
     /// Its values add up to `busy`, and none is zero.
-    busy_by_group: BTreeMap<ConnectionGroup, usize>,
+    busy_by_group: SortedMap<ConnectionGroup, usize>,
 }
 
 /// A position in the queue of idle connections.
@@ -104,10 +104,10 @@ impl ConnectionTable {
         let capacity = requests_max + requests_max.div_ceil(BUSY_PER_SPARE);
         let occupancy = Occupancy {
             capacity,
-            idle: BTreeMap::new(),
+            idle: SortedMap::new(),
             next_ticket: IdleTicket(0),
             busy: 0,
-            busy_by_group: BTreeMap::new(),
+            busy_by_group: SortedMap::new(),
         };
 
         Self {

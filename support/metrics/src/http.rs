@@ -1,8 +1,8 @@
 //! HTTP for people and Prometheus: `GET` or `HEAD` of `/metrics`, `/links`, `/images` and `/healthz`, one request per connection.
 //! With a token, all but `/healthz` need it.
 
+use collections::SortedMap;
 use reactor::{ConnId, Env, IoBuf, Mono};
-use std::collections::BTreeMap;
 use wire::pages::{BearerToken, NEEDS_TOKEN};
 
 /// HTTP connections: a few scrapers.
@@ -53,7 +53,7 @@ struct Session {
 /// All HTTP connections.
 #[derive(Default)]
 pub struct Http {
-    sessions: BTreeMap<ConnId, Session>,
+    sessions: SortedMap<ConnId, Session>,
     accepted: u64,
     token: Option<BearerToken>,
 }

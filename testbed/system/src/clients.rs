@@ -2,8 +2,8 @@
 
 use crate::pace::Pace;
 use crate::pattern;
+use collections::SortedMap;
 use drystone::OpenMode;
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,7 +25,7 @@ struct Shared {
 /// Running clients. Any error of theirs is a panic, which `finish` passes on.
 pub struct Clients {
     shared: Arc<Shared>,
-    threads: Vec<std::thread::JoinHandle<BTreeMap<u64, u64>>>,
+    threads: Vec<std::thread::JoinHandle<SortedMap<u64, u64>>>,
 }
 
 impl Clients {
@@ -57,7 +57,7 @@ impl Clients {
     }
 
     /// Stops them; the seed of what each block must hold now.
-    pub fn finish(mut self) -> BTreeMap<u64, u64> {
+    pub fn finish(mut self) -> SortedMap<u64, u64> {
         self.shared.stop.store(true, Ordering::Relaxed);
         let threads = std::mem::take(&mut self.threads);
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
@@ -76,10 +76,10 @@ fn run(
     clients: u64,
     blocks: u64,
     shared: &Shared,
-) -> BTreeMap<u64, u64> {
+) -> SortedMap<u64, u64> {
     let client = drystone::blocking::Cluster::connect(addresses, drystone::Options::default()).unwrap();
     let image = client.open("i", OpenMode::ReadWrite).unwrap();
-    let mut written = BTreeMap::new();
+    let mut written = SortedMap::new();
     let mut read = vec![0; BLOCK as usize];
     let mut state = seed;
     while !shared.stop.load(Ordering::Relaxed) {
@@ -114,7 +114,7 @@ fn run(
 }
 
 /// Reads back what the clients wrote.
-pub fn verify(cluster: &super::TestCluster, written: &BTreeMap<u64, u64>) {
+pub fn verify(cluster: &super::TestCluster, written: &SortedMap<u64, u64>) {
     let image = cluster.client().open("i", OpenMode::ReadOnly).unwrap();
     let mut read = vec![0; BLOCK as usize];
     for (block, seed) in written {

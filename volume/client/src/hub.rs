@@ -8,12 +8,13 @@ use crate::{
     Mailbox, Promise, Protocol, VolumeRef, follow_losses, promise,
 };
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, LeaderNote};
+use collections::SortedMap;
 use placement::Feature;
 use placement::files::ASK_LEADER;
 use placement::losses::Ledger;
 use reactor::session::Identity;
 use reactor::{Env, Event, IoBuf, Mono};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 use wire::access::SessionClaim;
@@ -40,15 +41,15 @@ pub struct Hub<P: Protocol> {
     pub event_loop: EventLoop,
     setup: ClientConfig,
     catalog: Catalog,
-    routes: BTreeMap<VolumeRef, Route<P>>,
+    routes: SortedMap<VolumeRef, Route<P>>,
     local_answers: AnswerMailbox<P>,
     /// The events that belong to no route.
     owner_events: VecDeque<Event>,
-    pending_io: BTreeMap<u64, PendingIo>,
-    pending_owned: BTreeMap<u64, Promise<IoDone>>,
+    pending_io: SortedMap<u64, PendingIo>,
+    pending_owned: SortedMap<u64, Promise<IoDone>>,
     /// The ledgers of the open images in which zeroes were read: see `losses`.
-    pub(crate) ledgers: BTreeMap<ImageHandle, Rc<Ledger>>,
-    pending_admin: BTreeMap<AdminTicket, Promise<AdminDone>>,
+    pub(crate) ledgers: SortedMap<ImageHandle, Rc<Ledger>>,
+    pending_admin: SortedMap<AdminTicket, Promise<AdminDone>>,
     openings: Openings,
     claim: SessionClaim,
     instance_id: u64,
@@ -73,13 +74,13 @@ impl<P: Protocol> Hub<P> {
             event_loop,
             setup: setup.clone(),
             catalog: Catalog::default(),
-            routes: BTreeMap::new(),
+            routes: SortedMap::new(),
             local_answers,
             owner_events: VecDeque::new(),
-            pending_io: BTreeMap::new(),
-            pending_owned: BTreeMap::new(),
-            ledgers: BTreeMap::new(),
-            pending_admin: BTreeMap::new(),
+            pending_io: SortedMap::new(),
+            pending_owned: SortedMap::new(),
+            ledgers: SortedMap::new(),
+            pending_admin: SortedMap::new(),
             openings: Openings::default(),
             claim,
             instance_id,

@@ -15,6 +15,7 @@ use crate::data::transfer::{LostRange, TransferOptions};
 use crate::error::StreamError;
 use crate::{Error, Failure as _, Kind, users};
 use client::OpenMode;
+use collections::SortedSet;
 use meta::txn::edit::Edit;
 use placement::layers::{self, Receiving, Snapshot, Stage, key_of};
 use placement::losses::VolumeVerdict;
@@ -22,7 +23,6 @@ use placement::{Image, ImageState};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -72,11 +72,11 @@ pub(super) enum Request {
     Receive { undated: bool },
     /// Returns the lost ranges of the backup `id`: those that the cluster knows of, and any among the blocks that it does not share
     /// with the backups in `going`, which are about to be pruned. With `all`, every block is read.
-    Verify { id: String, going: BTreeSet<String>, all: bool },
+    Verify { id: String, going: SortedSet<String>, all: bool },
     /// Abandons an interrupted import.
     Abort,
     /// Removes the backups with these identities, and returns the names of those that were removed.
-    Prune { ids: BTreeSet<String> },
+    Prune { ids: SortedSet<String> },
 }
 
 /// How much of a backup is read in order to verify it.
@@ -233,7 +233,7 @@ impl VisibleSnapshots {
         let cluster_id = cluster.id()?;
         let newest_first = cluster.snapshots(image.id)?.into_iter().rev().filter(|snapshot| !snapshot.hidden);
 
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         let (mut current, superseded): (Vec<_>, _) =
             newest_first.partition(|snapshot| seen.insert(identity(cluster_id, snapshot)));
         current.reverse();
@@ -424,7 +424,7 @@ impl Receiver<'_> {
         &mut self,
         channel: &mut Channel,
         id: &str,
-        going: &BTreeSet<String>,
+        going: &SortedSet<String>,
         mode: VerifyMode,
     ) -> Result<Vec<LostRange>, Error> {
         let cluster = &mut self.cluster;
@@ -501,7 +501,7 @@ impl Receiver<'_> {
         Ok(received.kept_as)
     }
 
-    fn prune(&mut self, ids: &BTreeSet<String>) -> Result<Vec<String>, Error> {
+    fn prune(&mut self, ids: &SortedSet<String>) -> Result<Vec<String>, Error> {
         let cluster_id = self.cluster.id()?;
         let image = self.cluster.image(&self.hello.name)?;
         let mut going = self.cluster.snapshots(image.id)?;

@@ -16,11 +16,11 @@ use crate::data::transfer::TransferOptions;
 use crate::error::StreamError;
 use crate::{Error, users};
 use client::OpenMode;
+use collections::SortedSet;
 use meta::txn::edit::{Edit, SnapshotPurpose};
 use meta::txn::{AdminError, moves};
 use placement::layers::{self, ImageOptions, Snapshot, Stage};
 use placement::{Image, ImageState};
-use std::collections::BTreeSet;
 use wire::{ImageId, Layer};
 
 /// How often a run catches up with a source that was written meanwhile.
@@ -207,7 +207,7 @@ impl ImageMove<'_> {
     /// Returns the stream of the oldest snapshot below this layer that has no copy yet.
     fn next_stream(&mut self, below: Layer) -> Result<Option<LocalStream>, Error> {
         let cluster_id = self.cluster.id()?;
-        let copies: BTreeSet<String> = self.copies()?.into_iter().filter_map(|copy| copy.origin).collect();
+        let copies: SortedSet<String> = self.copies()?.into_iter().filter_map(|copy| copy.origin).collect();
         let originals = self.cluster.snapshots(self.source)?.into_iter().filter(moves::is_copied);
         let (copied, missing): (Vec<_>, Vec<_>) =
             originals.partition(|original| copies.contains(&identity(cluster_id, original)));

@@ -23,13 +23,13 @@ use crate::units::ByteSize;
 use crate::words::dated_name;
 use crate::{Error, Kind, users};
 use client::OpenMode;
+use collections::{SortedMap, SortedSet};
 use meta::txn::AdminError;
 use meta::txn::edit::SnapshotPurpose;
 use placement::Image;
 use placement::layers::Snapshot;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::ClusterId;
 
@@ -169,7 +169,7 @@ struct SendSession<'a> {
     /// The identity of the target image, which is stored as `Snapshot::sent_to`.
     target: String,
     /// The source's snapshots, by identity.
-    source_snapshots: BTreeMap<String, Snapshot>,
+    source_snapshots: SortedMap<String, Snapshot>,
     target_state: TargetState,
     /// The time in the source's cluster when the target reported its own.
     now_ms: u64,
@@ -213,7 +213,7 @@ impl<'a> SendSession<'a> {
             image,
             cluster_id,
             target: format!("{target_cluster}:{name}"),
-            source_snapshots: BTreeMap::new(),
+            source_snapshots: SortedMap::new(),
             target_state: TargetState::default(),
             now_ms: 0,
             report,
@@ -495,7 +495,7 @@ impl<'a> SendSession<'a> {
 
         let image = self.image.id;
         let now_ms = self.now_ms;
-        let mut taken: BTreeSet<String> =
+        let mut taken: SortedSet<String> =
             self.source_snapshots.values().map(|snapshot| snapshot.name.clone()).collect();
         taken.extend(self.target_state.snapshots.iter().map(|backup| backup.snapshot.name.clone()));
 
@@ -603,7 +603,7 @@ impl<'a> SendSession<'a> {
     }
 
     /// The identities of the snapshots that the next stream or a later run builds on.
-    fn needed(&self, next: Option<&PlannedStream>) -> BTreeSet<String> {
+    fn needed(&self, next: Option<&PlannedStream>) -> SortedSet<String> {
         let mut needed = Vec::new();
         needed.extend(self.common().next());
         // A user may remove a base that a user took, so the newest one that a run took is kept too.

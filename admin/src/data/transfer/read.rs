@@ -4,9 +4,9 @@ use super::{CHUNK_BYTES, Pipeline, write_failed};
 use crate::Error;
 use crate::context::ProgressEvent;
 use client::{Op, SubmitError};
+use collections::SortedMap;
 use meta::problems::LostRange;
 use reactor::IoBuf;
-use std::collections::BTreeMap;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
@@ -65,9 +65,9 @@ enum Slot {
 /// The ranges between the one that is delivered next and the last that was asked for, by offset.
 #[derive(Default)]
 struct ReorderWindow {
-    slots: BTreeMap<u64, Slot>,
+    slots: SortedMap<u64, Slot>,
     /// The lengths of the pending ranges that have not been submitted yet, by offset.
-    queued: BTreeMap<u64, u64>,
+    queued: SortedMap<u64, u64>,
 }
 
 impl ReorderWindow {

@@ -5,9 +5,9 @@ use crate::Error;
 use crate::device::Backend;
 use crate::record::Store;
 use admin::cluster::service_addresses;
+use collections::{SortedMap, SortedSet};
 use drystone::{AdminDone, AdminTicket, Change, Client, Options};
 use placement::{Image, ImageState, key};
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use support_os::Stop;
@@ -21,9 +21,9 @@ const TURN: Duration = Duration::from_millis(250);
 #[derive(Default)]
 struct Followed {
     /// The images that devices use.
-    wanted: BTreeSet<ImageId>,
+    wanted: SortedSet<ImageId>,
     /// Their records, by their keys.
-    images: BTreeMap<String, Image>,
+    images: SortedMap<String, Image>,
 }
 
 #[derive(Clone, Default)]
@@ -32,7 +32,7 @@ pub struct Monitor(Arc<Mutex<Followed>>);
 /// A client, and the images that it watches.
 struct Watcher {
     client: Client,
-    watched: BTreeSet<ImageId>,
+    watched: SortedSet<ImageId>,
     ticket: Option<AdminTicket>,
 }
 
@@ -63,7 +63,7 @@ impl Monitor {
     }
 
     /// Follows these images from the next turn on, and no others.
-    pub fn set_images(&self, images: BTreeSet<ImageId>) {
+    pub fn set_images(&self, images: SortedSet<ImageId>) {
         self.followed().wanted = images;
     }
 
@@ -119,5 +119,5 @@ fn connect(cluster: &str) -> Option<Watcher> {
     let addresses = service_addresses(cluster).ok()?;
     let mut client = Client::new(&addresses.current(), Options::default()).ok()?;
     client.follow(&addresses);
-    Some(Watcher { client, watched: BTreeSet::new(), ticket: None })
+    Some(Watcher { client, watched: SortedSet::new(), ticket: None })
 }

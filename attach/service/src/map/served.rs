@@ -15,8 +15,8 @@ use admin::cluster::Cluster;
 use attach_devices::OpenImage;
 use attach_devices::ublk::{Control, DEPTH, Served, State, UblkError};
 use client::UserHistory;
+use collections::SortedMap;
 use drystone::{NodeAddresses, OpenMode};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Sender, channel};
@@ -93,14 +93,14 @@ struct Server {
 
 /// All devices that this program serves.
 pub struct Servers {
-    running: BTreeMap<Backend, Server>,
+    running: SortedMap<Backend, Server>,
     threading: Threading,
 }
 
 impl Servers {
     /// None yet.
     pub fn new(threading: Threading) -> Self {
-        Self { running: BTreeMap::new(), threading }
+        Self { running: SortedMap::new(), threading }
     }
 
     /// Whether an image is served, or about to be.
@@ -160,7 +160,7 @@ impl Servers {
             Ok(result) => result.err(),
             Err(_) => Some(MapError::Served("its thread has failed".into()).into()),
         };
-        let ended: BTreeMap<Backend, Server> = ended;
+        let ended: SortedMap<Backend, Server> = ended;
         ended.into_iter().map(|(backend, server)| (backend, result(server))).collect()
     }
 

@@ -15,8 +15,8 @@ use crate::threading::Threading;
 use crate::{Error, process};
 use admin::cluster::{Contact, service_addresses};
 use admin::context::Context;
+use collections::SortedMap;
 use reactor::{Backoff, Retry};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::{Deadline, Stopwatch, mono};
@@ -96,11 +96,11 @@ struct Watch<'a> {
     contact: &'a Contact,
     store: &'a Store,
     kernel: Kernel,
-    devices: BTreeMap<Backend, WatchedDevice>,
+    devices: SortedMap<Backend, WatchedDevice>,
     servers: Servers,
     monitor: Monitor,
     /// Images that are to be mapped and are not yet, by name.
-    missing: BTreeMap<String, (Record, Task)>,
+    missing: SortedMap<String, (Record, Task)>,
 }
 
 /// Watches until the context stops it. With `replace`, in the place of the process that does so now.
@@ -124,7 +124,7 @@ pub fn run(
     let missing = store.all_lasting().into_iter().map(|record| (record.image.clone(), (record, Task::new())));
     let missing = missing.collect();
     let servers = Servers::new(threading);
-    let mut watch = Watch { contact, store, kernel, devices: BTreeMap::new(), servers, monitor, missing };
+    let mut watch = Watch { contact, store, kernel, devices: SortedMap::new(), servers, monitor, missing };
     let starting = Deadline::after(START_LIMIT);
     let mut notifier = Notifier::default();
     while !stop.is_requested() {
@@ -259,7 +259,7 @@ impl Watch<'_> {
         let (contact, store, kernel) = (self.contact, self.store, &mut self.kernel);
         let wanted =
             self.devices.iter_mut().filter(|(_, care)| care.wanted && care.task.retry.is_due(mono()));
-        let records: BTreeMap<Backend, Record> = store.all_running().into_iter().collect();
+        let records: SortedMap<Backend, Record> = store.all_running().into_iter().collect();
         let (mut directory, mut wait) = (None, TURN);
         for (backend, WatchedDevice { wanted, task, .. }) in wanted {
             let is_nbd = |record: &&Record| record.driver == Driver::Nbd;

@@ -10,12 +10,12 @@ use crate::{Error, own_image};
 use attach_devices::vhost::{self, DiskOptions};
 use attach_devices::{IoThreads, OpenImage};
 use attach_nbd::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User};
+use collections::SortedMap;
 use drystone::{AdminDone, Change, Client, Hosting, NodeAddresses, OpenMode, Options};
 use offered::Offered;
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -124,9 +124,9 @@ impl Setup {
         let mut client =
             Client::hosted(&self.addresses.current(), Options::default(), self.hosting).map_err(failed)?;
         client.follow(&self.addresses);
-        let mut image_sockets: BTreeMap<String, ImageSocket> = BTreeMap::new();
-        let mut protected: BTreeMap<String, Snapshot> = BTreeMap::new();
-        let mut names = BTreeMap::new();
+        let mut image_sockets: SortedMap<String, ImageSocket> = SortedMap::new();
+        let mut protected: SortedMap<String, Snapshot> = SortedMap::new();
+        let mut names = SortedMap::new();
         while !self.stop.load(Ordering::Relaxed) {
             offered.update_watch(&mut client);
             while client.poll(None).map_err(failed)? > 0 {}
@@ -190,9 +190,9 @@ impl Setup {
 
 /// Opens and closes doors as images and protected snapshots come and go.
 fn follow(
-    image_sockets: &mut BTreeMap<String, ImageSocket>,
-    protected: &mut BTreeMap<String, Snapshot>,
-    names: &mut BTreeMap<String, String>,
+    image_sockets: &mut SortedMap<String, ImageSocket>,
+    protected: &mut SortedMap<String, Snapshot>,
+    names: &mut SortedMap<String, String>,
     dir: &Path,
     changes: &[Change],
 ) {
@@ -226,7 +226,7 @@ fn follow(
 
 /// Sees to it that a record has a door of this name, or none.
 fn name_image_socket(
-    image_sockets: &mut BTreeMap<String, ImageSocket>,
+    image_sockets: &mut SortedMap<String, ImageSocket>,
     dir: &Path,
     key: &str,
     name: Option<String>,

@@ -5,9 +5,9 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::CloneGraph;
 use admin::units::disk_size;
+use collections::SortedSet;
 use meta::date::date;
 use placement::layers::{Lineage, Snapshot};
-use std::collections::BTreeSet;
 use wire::ImageId;
 
 /// Of one image, or of all whose name is `wanted`.
@@ -37,7 +37,7 @@ pub(super) fn run(
 
     let table = Table::new(&["NAME", ">SIZE", "CREATED", "NOTES"]);
     let sees_all_clones = cluster.sees_all_images()?;
-    let mut tree = Tree { cluster, family: &family, sees_all_clones, table, drawn: BTreeSet::new() };
+    let mut tree = Tree { cluster, family: &family, sees_all_clones, table, drawn: SortedSet::new() };
     for root in roots {
         tree.draw(root, Default::default())?;
     }
@@ -49,7 +49,7 @@ struct Tree<'a> {
     family: &'a CloneGraph,
     sees_all_clones: bool,
     table: Table,
-    drawn: BTreeSet<ImageId>,
+    drawn: SortedSet<ImageId>,
 }
 
 /// What stands before a child's name, and before those of its own children.

@@ -13,11 +13,11 @@ use super::flapping::FLAPS;
 use super::survey::Survey;
 use crate::director::{RouteSummary, SETTLE_MS};
 use crate::view::View;
+use collections::SortedMap;
 use meta::domains::domains_without;
 use placement::connectivity::{Evidence, ExcludedDomain, Exclusion, FaultyLink, NetworkVerdict};
 use reactor::invariant::OrBug;
 use reactor::{Backoff, Mono};
-use std::collections::BTreeMap;
 use wire::NodeId;
 
 /// How long an excluded node has to be sound before it returns.
@@ -53,7 +53,7 @@ pub(super) struct Exclusions {
     verdict: NetworkVerdict,
     links: FaultyLinks,
     /// Each with the time at which it began.
-    standings: BTreeMap<NodeId, (Standing, Mono)>,
+    standings: SortedMap<NodeId, (Standing, Mono)>,
     last_occasion: Option<Occasion>,
     /// When everybody was last known to be slow.
     widespread_at: Mono,
@@ -66,7 +66,7 @@ impl Exclusions {
         Self {
             verdict,
             links: FaultyLinks::default(),
-            standings: BTreeMap::new(),
+            standings: SortedMap::new(),
             last_occasion: None,
             widespread_at: now,
             settle_until: now.plus_ms(SETTLE_MS),
@@ -218,8 +218,8 @@ impl Exclusions {
     }
 
     /// The links from each excluded node to those that take part, as far as their faults are not tolerated.
-    fn evidence(&self) -> BTreeMap<NodeId, Evidence> {
-        let mut evidence: BTreeMap<NodeId, Evidence> = BTreeMap::new();
+    fn evidence(&self) -> SortedMap<NodeId, Evidence> {
+        let mut evidence: SortedMap<NodeId, Evidence> = SortedMap::new();
         let tolerance = self.tolerance();
         for link in self.links.all().filter(|link| !tolerance.includes(link.fault)) {
             let node = match [link.reporter, link.peer].map(|end| self.is_excluded(end)) {

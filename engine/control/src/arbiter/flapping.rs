@@ -1,8 +1,9 @@
 //! Counts the leases that each running process has lost. Every node counts, so a change of leader forgets nothing.
 
 use crate::view::View;
+use collections::SortedMap;
 use reactor::Mono;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use wire::{NodeId, SessionId};
 
 /// A process is flapping when it has come back this often within `WINDOW_MS`.
@@ -23,7 +24,7 @@ struct LeaseHistory {
 
 #[derive(Default)]
 pub(super) struct LostLeases {
-    nodes: BTreeMap<NodeId, LeaseHistory>,
+    nodes: SortedMap<NodeId, LeaseHistory>,
     overloaded_until: Mono,
 }
 

@@ -25,12 +25,12 @@ use super::routing::{self, Route, Router};
 use super::salvage::{salvage, without_given_up};
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
+use collections::SortedSet;
 use meta::pg::has_minimum;
 pub use meta::pg::{begin_hand_over, may_serve};
 use placement::absentee::AbsenteeUpdate;
 use placement::{DiskFailure, PgRecord, PgTarget, Pool, Scheme};
 use reactor::invariant::holds;
-use std::collections::BTreeSet;
 use wire::{Epoch, NodeId, SessionId, SliceId};
 
 /// Members of one epoch that a primary takes: the old and the new holder of each position of the widest code.
@@ -48,9 +48,9 @@ pub struct PgSituation<'a> {
     /// The director, or everything, has just begun: members that are not here yet are on their way.
     pub settling: bool,
     /// Nodes that have gone since it began: they are not on their way.
-    pub lost: &'a BTreeSet<NodeId>,
+    pub lost: &'a SortedSet<NodeId>,
     /// Members that are not to be taken back yet.
-    pub held: &'a BTreeSet<SliceId>,
+    pub held: &'a SortedSet<SliceId>,
     /// What the network means for the PG: the result of `find_route`.
     pub route: Option<&'a Route>,
     /// Members that will never be back.
@@ -91,7 +91,7 @@ impl PgSituation<'_> {
         }
 
         let record = &self.retargeted(old);
-        let acting_without = &|omitted: &BTreeSet<SliceId>| {
+        let acting_without = &|omitted: &SortedSet<SliceId>| {
             PgSituation { held: &(self.held | omitted), ..*self }.acting(record, PrimaryFence::Free)
         };
         let resigned = old.acting.first().copied().filter(|_| self.consent);
@@ -256,7 +256,7 @@ impl PgSituation<'_> {
         if may_act || self.settling || !self.gone.may_go_on_without(self.scheme(), old) {
             return None;
         }
-        salvage(self.view, self.scheme(), old, &BTreeSet::new(), true)
+        salvage(self.view, self.scheme(), old, &SortedSet::new(), true)
     }
 
     /// Placement wants two slices that have one position: the record that forgets the less useful one, so that the next can
@@ -518,7 +518,7 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
         pool,
         aim: &PgTarget::of(record),
         settling: false,
-        lost: &BTreeSet::new(),
+        lost: &SortedSet::new(),
         held: &held,
         route: None,
         gone: &RetiredSlices::default(),

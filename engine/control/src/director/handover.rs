@@ -13,10 +13,10 @@
 //!
 //! - At most `HAND_OVERS` are in progress, and each has a deadline.
 
+use collections::SortedMap;
 use placement::PgRecord;
 use reactor::invariant::holds;
 use reactor::{Backoff, Mono, Retry};
-use std::collections::BTreeMap;
 use wire::{PgId, SliceId};
 
 /// How long a PG must be clean, and the cluster without arrivals and departures, before its primary is
@@ -65,8 +65,8 @@ pub enum ConsentWait {
 #[derive(Debug, Default)]
 pub struct HandOvers {
     /// PGs that would like another primary, and since when.
-    wanted: BTreeMap<PgId, WantedHandover>,
-    in_progress: BTreeMap<PgId, PendingHandover>,
+    wanted: SortedMap<PgId, WantedHandover>,
+    in_progress: SortedMap<PgId, PendingHandover>,
     /// No hand-over begins before then.
     retry: Retry,
     /// The last hand-over has succeeded: several at once may be tried.

@@ -7,10 +7,10 @@
 //! nobody serves there is nothing to stop, and the pause stays short. So it does once the nodes report that a cut link is repaired.
 
 use crate::view::View;
+use collections::{SortedMap, SortedSet};
 use placement::PgRecord;
 use placement::connectivity::LinkFault;
 use reactor::{Backoff, Mono, Retry};
-use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId, SliceId};
 
 /// How long a live member that a primary has dropped stays out. The trial at
@@ -48,17 +48,17 @@ impl HoldDown {
 
 #[derive(Debug, Default)]
 pub struct HoldDowns {
-    holds: BTreeMap<(PgId, SliceId), HoldDown>,
+    holds: SortedMap<(PgId, SliceId), HoldDown>,
     /// When something about a hold changes.
-    deadlines: BTreeSet<(Mono, PgId, SliceId)>,
+    deadlines: SortedSet<(Mono, PgId, SliceId)>,
     /// The result of `interrupted_links`, and the generation of the reports that it was computed from.
-    interrupted: BTreeSet<[NodeId; 2]>,
+    interrupted: SortedSet<[NodeId; 2]>,
     generation: u64,
 }
 
 /// The links that are reported as cut or flapping, in both directions.
-fn interrupted_links(view: &View) -> BTreeSet<[NodeId; 2]> {
-    let mut links = BTreeSet::new();
+fn interrupted_links(view: &View) -> SortedSet<[NodeId; 2]> {
+    let mut links = SortedSet::new();
     for (&reporter, report) in view.connectivity.reports() {
         for (&peer, entry) in &report.peers {
             if entry.fault.is_cut() || entry.fault == LinkFault::Flapping {
@@ -86,7 +86,7 @@ impl HoldDowns {
     }
 
     /// Members that are not to be taken back into a PG with this record yet.
-    pub fn of(&self, pg: PgId, record: Option<&PgRecord>, now: Mono) -> BTreeSet<SliceId> {
+    pub fn of(&self, pg: PgId, record: Option<&PgRecord>, now: Mono) -> SortedSet<SliceId> {
         let holds = self.holds.range((pg, SliceId(0))..=(pg, SliceId(u64::MAX)));
         let bound = holds.filter(|(_, hold)| hold.binds(record, now)).map(|((_, slice), _)| *slice);
 
@@ -104,7 +104,7 @@ impl HoldDowns {
 
         let before = std::mem::replace(&mut self.interrupted, interrupted_links(view));
         let repaired = &before - &self.interrupted;
-        let ends: BTreeSet<NodeId> = repaired.iter().flatten().copied().collect();
+        let ends: SortedSet<NodeId> = repaired.iter().flatten().copied().collect();
 
         for (&(pg, slice), hold) in &mut self.holds {
             let Some(member) = view.home(slice).filter(|home| ends.contains(&home.node)) else { continue };
@@ -117,8 +117,8 @@ impl HoldDowns {
     }
 
     /// The PGs to decide again: a hold of theirs is over, or would be if nobody served.
-    pub fn due(&mut self, now: Mono) -> BTreeSet<PgId> {
-        let mut pgs = BTreeSet::new();
+    pub fn due(&mut self, now: Mono) -> SortedSet<PgId> {
+        let mut pgs = SortedSet::new();
         while let Some(&(at, pg, slice)) = self.deadlines.first().filter(|(at, ..)| *at <= now) {
             self.deadlines.remove(&(at, pg, slice));
             let Some(hold) = self.holds.get(&(pg, slice)) else { continue };

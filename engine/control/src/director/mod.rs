@@ -34,6 +34,7 @@ use reactor::invariant::holds;
 pub use route_table::RouteSummary;
 
 use bundle::Bundle;
+use collections::{SortedMap, SortedSet};
 use decide::{PgSituation, begin_hand_over};
 use handover::{ConsentWait, HandOvers, HandoverReason};
 use hold_down::HoldDowns;
@@ -41,7 +42,6 @@ use placement::{Assigner, PgRecord, PgTarget, PlacementError, Pool, Positions, T
 use reactor::Mono;
 use route_table::RouteTable;
 use split::{SplitOutcome, SplitTracker};
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{NodeId, PgId, PoolId, Revision, SessionId, SliceId};
@@ -117,36 +117,36 @@ struct LeaderState {
     /// No transaction is planned before then.
     paused_until: Mono,
     /// Nodes that have gone since this director began to lead.
-    lost: BTreeSet<NodeId>,
+    lost: SortedSet<NodeId>,
     /// The PGs that have to be decided.
-    dirty: BTreeSet<PgId>,
+    dirty: SortedSet<PgId>,
     /// The PGs that need a new epoch because a member has a new session.
-    restarted: BTreeSet<PgId>,
+    restarted: SortedSet<PgId>,
     /// The pools that may lack PGs, or be ready for removal.
-    dirty_pools: BTreeSet<PoolId>,
+    dirty_pools: SortedSet<PoolId>,
     /// What the targets were computed from.
     topology: Arc<Topology>,
     /// Nodes that are to keep no copies.
-    emptied: BTreeSet<NodeId>,
+    emptied: SortedSet<NodeId>,
     /// Nodes that are marked out.
-    out: BTreeSet<NodeId>,
+    out: SortedSet<NodeId>,
     /// Slices that failed in the processes of their nodes seen last, or may have (`infer_failures_of_absent`). A node that is
     /// down has not repaired them.
-    failed: BTreeMap<NodeId, Vec<SliceId>>,
+    failed: SortedMap<NodeId, Vec<SliceId>>,
     /// The pool that is being placed.
     placing: Option<(PoolId, Assigner)>,
     /// The pools that have to be placed again.
-    retarget: BTreeSet<PoolId>,
-    targets: BTreeMap<PoolId, PoolTargets>,
-    problems: BTreeMap<PoolId, PlacementError>,
+    retarget: SortedSet<PoolId>,
+    targets: SortedMap<PoolId, PoolTargets>,
+    problems: SortedMap<PoolId, PlacementError>,
     hold_downs: HoldDowns,
     routes: RouteTable,
     hand_overs: HandOvers,
     splits: SplitTracker,
-    in_flight: BTreeMap<u64, Batch>,
-    busy: BTreeSet<PgId>,
+    in_flight: SortedMap<u64, Batch>,
+    busy: SortedSet<PgId>,
     /// Only for `Bug::DemoteBeforeLeaseExpiry`: the nodes that somebody could not reach.
-    unreachable: BTreeSet<NodeId>,
+    unreachable: SortedSet<NodeId>,
 }
 
 impl Director {
@@ -465,7 +465,7 @@ impl LeaderState {
     fn plan_pool(&mut self, view: &View, id: PoolId) -> Option<MetaRequest> {
         let pool = view.pools().get(&id)?;
         if !pool.removing {
-            let known: BTreeSet<u32> = view.pgs_of_pool(id).map(|(pg, _)| pg.index).collect();
+            let known: SortedSet<u32> = view.pgs_of_pool(id).map(|(pg, _)| pg.index).collect();
             if known.len() < pool.pg_count as usize {
                 let missing = (0..pool.pg_count).filter(|index| !known.contains(index));
                 self.dirty.extend(missing.map(|index| PgId { pool: id, index }));

@@ -3,9 +3,9 @@
 use super::{LeaderState, PoolTargets};
 use crate::planted::{Bug, Planted};
 use crate::view::View;
+use collections::SortedSet;
 use meta::placing::{assigner_of, fits};
 use placement::{LOOKS_PER_STEP, Pool, Topology};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{NodeId, PgId, PoolId, SliceId};
 
@@ -61,7 +61,7 @@ impl LeaderState {
         Arc::new(view.topology().only(|spot| sound.spot(spot.slice).is_some() || is_only_suspect(spot.slice)))
     }
 
-    fn all_but(view: &View, failed: &BTreeSet<SliceId>) -> Arc<Topology> {
+    fn all_but(view: &View, failed: &SortedSet<SliceId>) -> Arc<Topology> {
         Arc::new(view.topology().only(|spot| !failed.contains(&spot.slice)))
     }
 

@@ -4,8 +4,9 @@
 //! This guess takes a second. It names nobody, and a wrong one costs only a hand-over.
 
 use super::Link;
+use collections::SortedMap;
 use reactor::{ConnId, Delivery, Env};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 /// The samples that count, one for each tick: three seconds.
 const WINDOW_SAMPLES: usize = 60;
@@ -18,7 +19,7 @@ const LOSSY_LINKS_MIN: usize = 2;
 
 #[derive(Default)]
 pub struct PortLoss {
-    windows: BTreeMap<ConnId, VecDeque<Delivery>>,
+    windows: SortedMap<ConnId, VecDeque<Delivery>>,
 }
 
 fn is_lossy(window: &VecDeque<Delivery>) -> bool {

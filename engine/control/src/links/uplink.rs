@@ -11,11 +11,12 @@ use super::hedges::{HedgeEvent, Hedges};
 use super::{Link, LinkEvent};
 use crate::config::{LEASE_TTL_MS, RECONNECT_MIN_MS, Voter};
 use crate::identity::NodeIdentity;
+use collections::SortedMap;
 use consensus::bounds::VOTERS_MAX;
 use reactor::invariant::{OrBug, holds};
 use reactor::session::{MetaClient, MetaEvent, Refusal};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
 use wire::subscription::{ALL_KEYS, ASK_COMPRESSION, ASK_NO_PG_REPORTS, Position};
@@ -101,7 +102,7 @@ pub struct Uplink {
     read_at: Mono,
     waiting: VecDeque<WaitingRequest>,
     /// Requests that were sent, and that no voter has answered.
-    sent: BTreeMap<u64, Hedging>,
+    sent: SortedMap<u64, Hedging>,
     /// Since when this voter is tried.
     trying_since: Option<Mono>,
     hedges: Hedges,
@@ -144,7 +145,7 @@ impl Uplink {
             snapshot_at: Mono(0),
             read_at: Mono(0),
             waiting: VecDeque::new(),
-            sent: BTreeMap::new(),
+            sent: SortedMap::new(),
             trying_since: None,
             hedges: Hedges::default(),
             events: Vec::new(),

@@ -11,10 +11,10 @@ use crate::director::decide::PgRequest;
 use crate::feed::Feed;
 use crate::pg_requests::PgRequests;
 use crate::view::View;
+use collections::SortedSet;
 use engine::ToData;
 use placement::{Feature, PgRecord, Pool};
 use reactor::{Env, Mono};
-use std::collections::BTreeSet;
 use wire::{CoreId, NodeId, SliceId};
 
 /// How long a PG is kept, so that new connections and joining members can make a hand-over needless.
@@ -22,7 +22,7 @@ const GIVE_AWAY_MS: u64 = 400;
 
 #[derive(Default)]
 pub(super) struct Fallback {
-    cut: BTreeSet<NodeId>,
+    cut: SortedSet<NodeId>,
     /// When `cut` last grew.
     since: Mono,
 }
@@ -53,7 +53,7 @@ fn could_serve(
     is_chosen: impl Fn(SliceId) -> bool,
 ) -> bool {
     let scheme = pool.scheme();
-    let chosen: BTreeSet<SliceId> = slices.iter().copied().filter(|slice| is_chosen(*slice)).collect();
+    let chosen: SortedSet<SliceId> = slices.iter().copied().filter(|slice| is_chosen(*slice)).collect();
     let in_sync =
         chosen.iter().filter(|slice| record.acting.contains(slice) && record.in_sync.contains(slice));
 
@@ -88,7 +88,7 @@ impl Probes {
         feed: &mut Feed,
     ) {
         let cut = self.report.peers.iter().filter(|(_, entry)| entry.fault.is_cut());
-        let cut: BTreeSet<NodeId> = cut.map(|(node, _)| *node).collect();
+        let cut: SortedSet<NodeId> = cut.map(|(node, _)| *node).collect();
         if cut.is_empty() || view.supports(Feature::NetworkVerdicts) {
             return self.fallback.cut.clear();
         }

@@ -18,6 +18,7 @@ use crate::feed::Feed;
 use crate::identity::NodeIdentity;
 use crate::records::publish;
 use crate::view::View;
+use collections::SortedMap;
 use delay::AddedDelay;
 use engine::ToData;
 use engine::msg::CoreLinks;
@@ -28,7 +29,6 @@ use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault, link_r
 use reactor::probe::{PathFault, PathProber, ProbeOptions};
 use reactor::session::Identity;
 use reactor::{CloseReason, ConnId, Env, Frame, Mono, Retry};
-use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::net::SocketAddr;
 use wire::control::{MetaRequest, Role};
@@ -76,9 +76,9 @@ impl ProbedNode {
 
 #[derive(Default)]
 pub(crate) struct Probes {
-    peers: BTreeMap<NodeId, ProbedNode>,
+    peers: SortedMap<NodeId, ProbedNode>,
     /// The last report of each data core.
-    cores: BTreeMap<CoreId, CoreLinks>,
+    cores: SortedMap<CoreId, CoreLinks>,
     load: LoadGauge,
     report: LinkReport,
     /// How many entries all nodes' reports had at the last tick.
@@ -140,7 +140,7 @@ impl Probes {
 
     fn follow_view(&mut self, env: &mut dyn Env, view: &View, own: NodeId) {
         let Some(own) = view.nodes().get(&own) else { return };
-        let mut former_delays = BTreeMap::new();
+        let mut former_delays = SortedMap::new();
         self.peers.retain(|id, peer| {
             let addr = view.nodes().get(id).and_then(|node| probed_address(own, node));
             let has_restarted = view.live().get(id).is_some_and(|live| Some(live.process()) != peer.process);

@@ -5,13 +5,13 @@ use super::{Server, Session};
 use crate::mirror::Mirror;
 use crate::txn::NAME_BYTES_MAX;
 use crate::view::View;
+use collections::{SortedMap, SortedSet};
 use meta::mounts::{MOUNT_PROGRAM, NodeMounts};
 use meta::restored::record_json;
 use placement::layers::parse_snapshot_key;
 use placement::split::{NAMED_MAX, OldClient};
 use placement::{Access, Feature, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
 use reactor::WallMs;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use wire::control::{KeyValue, MetaReply, Role};
 use wire::{ImageId, Layer, NodeId, PoolId, Revision, SessionId};
@@ -31,17 +31,17 @@ pub(super) struct ImageUses {
     /// On whose behalf it says it acts.
     pub(super) caller: Option<IpAddr>,
     /// The images that it says it has open, and since when; `None` if it says nothing.
-    images: Option<BTreeMap<ImageId, WallMs>>,
+    images: Option<SortedMap<ImageId, WallMs>>,
     /// Keys of single images that it follows, or of their names, and since when. As bounded as subscriptions are.
-    keys: BTreeMap<String, WallMs>,
+    keys: SortedMap<String, WallMs>,
     /// It follows all images, and its subscription names the open ones no more: only their names show them.
     by_name: bool,
     /// How it says it has them open.
-    access: BTreeMap<ImageId, Access>,
+    access: SortedMap<ImageId, Access>,
     /// The snapshots that it says it has open.
-    snapshots: BTreeSet<(ImageId, Layer)>,
+    snapshots: SortedSet<(ImageId, Layer)>,
     /// The snapshots whose keys it follows: all that is known of a client before 0.4.0.
-    followed: BTreeSet<(ImageId, Layer)>,
+    followed: SortedSet<(ImageId, Layer)>,
 }
 
 impl ImageUses {
@@ -52,11 +52,11 @@ impl ImageUses {
             program: None,
             caller: None,
             images: None,
-            keys: BTreeMap::new(),
+            keys: SortedMap::new(),
             by_name: false,
-            access: BTreeMap::new(),
-            snapshots: BTreeSet::new(),
-            followed: BTreeSet::new(),
+            access: SortedMap::new(),
+            snapshots: SortedSet::new(),
+            followed: SortedSet::new(),
         }
     }
 
@@ -102,7 +102,7 @@ impl ImageUses {
     }
 
     /// The snapshots that are open.
-    fn snapshots(&self) -> &BTreeSet<(ImageId, Layer)> {
+    fn snapshots(&self) -> &SortedSet<(ImageId, Layer)> {
         if self.access.is_empty() { &self.followed } else { &self.snapshots }
     }
 
@@ -196,7 +196,7 @@ impl Server {
         limit: u32,
         sees: impl Fn(&str) -> bool,
     ) -> MetaReply {
-        let mut found = BTreeMap::new();
+        let mut found = SortedMap::new();
         for uses in self.clients() {
             for (image, since) in uses.images(mirror) {
                 let key = user_key(image, uses.session);

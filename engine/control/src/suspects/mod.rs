@@ -21,12 +21,12 @@ mod tests;
 use crate::mirror::Mirror;
 use crate::stats::{DiskAssessment, Stats};
 use crate::view::View;
+use collections::SortedMap;
 use engine::msg::{StallReport, WORN_READ_ERRORS};
 use lost_time::LostTime;
 use peers::{Baseline, PeerDisks};
 use placement::{Disk, DiskFailure, FailureReason};
 use reactor::{Backoff, Mono};
-use std::collections::BTreeMap;
 use wire::DiskUuid;
 
 /// As often as the data cores report.
@@ -126,7 +126,7 @@ impl DiskHistory {
 /// The judge of this node's disks.
 #[derive(Default)]
 pub(crate) struct Suspects {
-    histories: BTreeMap<DiskUuid, DiskHistory>,
+    histories: SortedMap<DiskUuid, DiskHistory>,
     peers: PeerDisks,
     next_poll: Mono,
 }

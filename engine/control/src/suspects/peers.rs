@@ -2,11 +2,11 @@
 
 use crate::mirror::Mirror;
 use crate::view::View;
+use collections::SortedMap;
 use engine::msg::DeviceWork;
 use placement::layout::HARD_DISK_CLASS;
 use placement::{Disk, DiskFailure, SliceStat, key};
 use serde::Deserialize;
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use wire::{DiskUuid, NodeId};
 
@@ -44,7 +44,7 @@ pub(super) struct DiskFigures {
 }
 
 impl DiskFigures {
-    fn of(disk: &Disk, slices: &BTreeMap<String, SliceStat>) -> Self {
+    fn of(disk: &Disk, slices: &SortedMap<String, SliceStat>) -> Self {
         let stats = disk.slices.iter().filter_map(|slice| slices.get(&slice.id.to_string()));
         let stats: Vec<&SliceStat> = stats.filter(|stat| stat.is_open()).collect();
         Self {
@@ -101,13 +101,13 @@ fn median<T: Ord + Copy>(values: impl Iterator<Item = T>) -> Option<T> {
 #[derive(Deserialize)]
 struct SliceStats {
     #[serde(default)]
-    slices: BTreeMap<String, SliceStat>,
+    slices: SortedMap<String, SliceStat>,
 }
 
 /// The disks of all live nodes, as last read.
 #[derive(Default)]
 pub(super) struct PeerDisks {
-    nodes: BTreeMap<NodeId, BTreeMap<DiskUuid, DiskFigures>>,
+    nodes: SortedMap<NodeId, SortedMap<DiskUuid, DiskFigures>>,
     read_last: NodeId,
 }
 

@@ -1,17 +1,17 @@
 //! Members that are alive and that a primary cannot reach, as it reports them beside older nodes.
 
 use super::world::*;
+use collections::SortedSet;
 use engine_control::director::decide::{PgRequest, fulfil};
 use engine_control::director::hold_down::{CALM_MS, HOLD};
 use placement::PgRecord;
 use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault, link_report_key};
-use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
 
 const PG: PgId = PgId { pool: POOL, index: 0 };
 
 /// The links between nodes that are cut.
-type Cuts = BTreeSet<(u64, u64)>;
+type Cuts = SortedSet<(u64, u64)>;
 
 fn record(world: &World) -> PgRecord {
     world.view.pgs()[&PG].record.clone()

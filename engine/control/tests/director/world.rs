@@ -1,6 +1,7 @@
 //! The metadata store, the director's view of it, and everybody who acts on it, driven by hand. Every record
 //! written is checked.
 
+use collections::{SortedMap, SortedSet};
 use engine_control::Planted;
 use engine_control::director::decide::{PgRequest, finish_hand_over, fulfil};
 use engine_control::director::gone::RetiredSlices;
@@ -10,7 +11,6 @@ use placement::{
     Announcement, Disk, Drain, DrainScope, FailureDomain, Live, Node, PgRecord, Pool, Slice, key,
 };
 use reactor::Mono;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
 use wire::shard::Code;
@@ -22,7 +22,7 @@ pub const MS: u64 = 1_000_000;
 
 /// The metadata store, the director's view of it, and who may believe itself primary.
 pub struct World {
-    pub kv: BTreeMap<String, (String, u64)>,
+    pub kv: SortedMap<String, (String, u64)>,
     pub revision: u64,
     pub view: View,
     pub director: Director,
@@ -31,9 +31,9 @@ pub struct World {
     pub late: Vec<PlannedTxn>,
     /// Processes that act as primary as far as they know: from a record to the end of their lease or
     /// their consent.
-    pub holders: BTreeMap<PgId, (SliceId, SessionId)>,
+    pub holders: SortedMap<PgId, (SliceId, SessionId)>,
     /// Nodes whose process is dead, lease or not.
-    pub dead: BTreeSet<u64>,
+    pub dead: SortedSet<u64>,
     /// The node whose disk has gone back in time last.
     pub gone_back: u64,
 }
@@ -71,7 +71,7 @@ fn check_positions(pool: &Pool, old: Option<&PgRecord>, new: &PgRecord) {
         );
     }
     let count =
-        |list: &[SliceId]| list.iter().map(|slice| new.positions[slice]).collect::<BTreeSet<_>>().len();
+        |list: &[SliceId]| list.iter().map(|slice| new.positions[slice]).collect::<SortedSet<_>>().len();
     assert_eq!([new.target.len(), count(&new.target)], [usize::from(pool.copies); 2], "{new:?}");
     assert!(count(&new.in_sync) >= needed, "too few positions are in sync: {new:?}");
     if new.primary.is_some() {
@@ -92,15 +92,15 @@ impl World {
 
     fn with(nodes: u64, copies: u8, min_copies: u8, code: Option<Code>) -> Self {
         let mut world = Self {
-            kv: BTreeMap::new(),
+            kv: SortedMap::new(),
             revision: 0,
             view: View::default(),
             director: Director::new(Planted::none()),
             now: Mono(0),
             sessions: 100,
             late: Vec::new(),
-            holders: BTreeMap::new(),
-            dead: BTreeSet::new(),
+            holders: SortedMap::new(),
+            dead: SortedSet::new(),
             gone_back: 0,
         };
         world.director.lead(&world.view, world.now);
@@ -151,7 +151,7 @@ impl World {
         }
     }
 
-    pub fn records(&self) -> BTreeMap<PgId, PgEntry> {
+    pub fn records(&self) -> SortedMap<PgId, PgEntry> {
         self.view.pgs().clone()
     }
 
@@ -160,7 +160,7 @@ impl World {
     }
 
     /// The invariants of one step from record to record.
-    pub fn check(&mut self, before: &BTreeMap<PgId, PgEntry>) {
+    pub fn check(&mut self, before: &SortedMap<PgId, PgEntry>) {
         for (pg, entry) in self.view.pgs() {
             let new = &entry.record;
             assert!(!new.in_sync.is_empty(), "{pg}: nobody is in sync: {new:?}");

@@ -2,13 +2,13 @@
 //! thing, metadata voter included. (The simulator does the same with faults.)
 #![allow(dead_code, clippy::unwrap_used, clippy::expect_used)] // every test uses its own part
 
+use collections::{SortedMap, SortedSet};
 use engine::msg::{Opened, PgReport};
 use engine::{MeshMessage, ToControl, ToData};
 use engine_control::{ControlConfig, ControlCore, ControlStatus, MetaRegion, Planted, StatusInner, Voter};
 use placement::{Disk, Slice};
 use reactor::*;
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -46,28 +46,28 @@ struct Shared {
     now: u64,
     seq: u64,
     next_conn: u64,
-    queue: BTreeMap<(u64, u64), (usize, Event)>,
-    listeners: BTreeMap<SocketAddr, (usize, Token)>,
-    conns: BTreeMap<ConnId, End>,
-    disks: BTreeMap<usize, Vec<u8>>,
+    queue: SortedMap<(u64, u64), (usize, Event)>,
+    listeners: SortedMap<SocketAddr, (usize, Token)>,
+    conns: SortedMap<ConnId, End>,
+    disks: SortedMap<usize, Vec<u8>>,
     mesh: Vec<(usize, CoreId, ToData)>,
     /// Nodes whose frames are lost, both ways.
-    cut: BTreeSet<usize>,
+    cut: SortedSet<usize>,
     /// Pairs of nodes without a link, in both orders.
-    parted: BTreeSet<(usize, usize)>,
-    without_large_frames: BTreeSet<usize>,
+    parted: SortedSet<(usize, usize)>,
+    without_large_frames: SortedSet<usize>,
     /// Connections that have lost a frame by one of those two faults, and so deliver no later one.
-    stuck: BTreeSet<ConnId>,
+    stuck: SortedSet<ConnId>,
     /// What each connection brings to a node, in bytes a millisecond.
-    throttled: BTreeMap<usize, u64>,
+    throttled: SortedMap<usize, u64>,
     /// When a connection has delivered all that was sent.
-    busy_until: BTreeMap<ConnId, u64>,
-    disk_ns: BTreeMap<usize, u64>,
-    overloads: BTreeMap<usize, Overload>,
+    busy_until: SortedMap<ConnId, u64>,
+    disk_ns: SortedMap<usize, u64>,
+    overloads: SortedMap<usize, Overload>,
     /// Every attempt to connect: when, in ms, and to whom.
     dialled: Vec<(u64, SocketAddr)>,
     /// By how much wall clocks are wrong, in milliseconds.
-    wall_off: BTreeMap<usize, i64>,
+    wall_off: SortedMap<usize, i64>,
 }
 
 impl Shared {
@@ -273,7 +273,7 @@ pub struct Rig {
     parties: Vec<Party>,
     pub voters: Vec<Voter>,
     /// Nodes that have been started.
-    started: BTreeSet<u64>,
+    started: SortedSet<u64>,
 }
 
 /// The control address of a node.
@@ -293,7 +293,7 @@ impl Rig {
     /// No node yet; these will be the voters.
     pub fn new(voters: &[u64]) -> Self {
         let voters = voters.iter().map(|id| Voter { node: NodeId(*id), addr: address(*id) }).collect();
-        Self { shared: Rc::default(), parties: Vec::new(), voters, started: BTreeSet::new() }
+        Self { shared: Rc::default(), parties: Vec::new(), voters, started: SortedSet::new() }
     }
 
     pub fn now_ms(&self) -> u64 {

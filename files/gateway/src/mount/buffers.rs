@@ -1,9 +1,10 @@
 //! The data that a write-back mount has answered and not sent, and the errors that it has yet to report.
 
 use super::env::FileHandle;
+use collections::{SortedMap, SortedSet};
 use files_protocol::{Attr, AttrChanges, Error, Handle, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX, buffer_cost};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use tokio::sync::Mutex;
 
@@ -103,12 +104,12 @@ pub enum Lost {
 #[derive(Default)]
 pub struct WriteBuffers {
     /// The files that have runs or attributes, also in flight.
-    files: BTreeMap<Handle, Rc<FileBuffer>>,
+    files: SortedMap<Handle, Rc<FileBuffer>>,
     bytes: usize,
     /// The errors that no `fsync` has reported. As in Linux, they also reach a program that opens the file later.
-    unreported: BTreeMap<Handle, Error>,
+    unreported: SortedMap<Handle, Error>,
     /// Those of these files that have lost writes.
-    lacking_data: BTreeSet<Handle>,
+    lacking_data: SortedSet<Handle>,
     /// An error for which there was no room. It stands for all files, until the unmount.
     overflow: Option<Error>,
 }

@@ -3,9 +3,9 @@
 //! A job that has copied a file and closed the copy has no descriptor on which it could hear that the copy was lost. So its process
 //! group becomes *misled*: as long as it lives, it can neither remove nor replace a file from before the loss.
 
+use collections::SortedMap;
 use files_protocol::{Inode, LEASE_S};
 use reactor::Mono;
-use std::collections::BTreeMap;
 
 /// A group stays misled at least this long. That is all the time for the callers that cannot be seen.
 const MISLED_MS_MIN: u64 = LEASE_S * 1000;
@@ -28,9 +28,9 @@ struct Loss {
 #[derive(Default)]
 pub struct Dependents {
     /// Each group has the number of syncs that had begun at its last change.
-    unsynced: BTreeMap<ProcessGroup, u64>,
+    unsynced: SortedMap<ProcessGroup, u64>,
     syncs: u64,
-    misled: BTreeMap<ProcessGroup, Loss>,
+    misled: SortedMap<ProcessGroup, Loss>,
 }
 
 impl Dependents {

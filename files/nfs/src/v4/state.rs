@@ -11,9 +11,10 @@ use super::stateid::{ALL_ONES, ALL_ZEROS, GrantId, LATEST_SEQID, StateId};
 use super::subscription::DelegationTask;
 use crate::handle::HandleFormat;
 use crate::{Peer, Status, digest};
+use collections::{SortedMap, SortedSet};
 use files_protocol::{ClientId, Handle, LEASE_S, Share};
 use reactor::Mono;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::rc::Weak;
@@ -163,15 +164,15 @@ pub(super) struct Client {
     /// The client's host has named a session or a client that is not known here, so it may have been at another gateway meanwhile.
     pub(super) may_have_moved: bool,
 
-    pub(super) leases: BTreeMap<ImageId, Lease>,
-    pub(super) grants: BTreeSet<GrantId>,
+    pub(super) leases: SortedMap<ImageId, Lease>,
+    pub(super) grants: SortedSet<GrantId>,
     /// The grants that the client has lost and not freed yet.
-    pub(super) revoked: BTreeSet<GrantId>,
+    pub(super) revoked: SortedSet<GrantId>,
     /// The same for the delegations that it has not returned in time.
-    pub(super) revoked_delegations: BTreeSet<GrantId>,
+    pub(super) revoked_delegations: SortedSet<GrantId>,
     pub(super) lost_opens: LostOpens,
     pub(super) delegation_count: usize,
-    pub(super) unsent_recalls: BTreeSet<GrantId>,
+    pub(super) unsent_recalls: SortedSet<GrantId>,
     /// The owners for which the gateway waits at a leader.
     pub(super) lock_waiters: Vec<LockWaiter>,
     /// Those that have to ask again.
@@ -256,13 +257,13 @@ pub(crate) struct StateTable {
     /// Counts up, for whatever needs an order or a fresh number.
     pub(super) serial: u64,
     /// The clients, by clientid.
-    pub(super) clients: BTreeMap<u64, Client>,
-    pub(super) sessions: BTreeMap<SessionId, Session>,
+    pub(super) clients: SortedMap<u64, Client>,
+    pub(super) sessions: SortedMap<SessionId, Session>,
     /// Each grant is also listed in `grants_by_file` and in its client's `grants`.
-    pub(super) grants: BTreeMap<GrantId, Grant>,
-    grants_by_file: BTreeSet<(Handle, GrantId)>,
+    pub(super) grants: SortedMap<GrantId, Grant>,
+    grants_by_file: SortedSet<(Handle, GrantId)>,
     /// The opens in flight, by their serial.
-    pub(super) pending_opens: BTreeMap<u64, PendingOpen>,
+    pub(super) pending_opens: SortedMap<u64, PendingOpen>,
     /// There is at most one task for each lease and each file that was open.
     pub(super) tasks: VecDeque<LeaseTask>,
     /// The waiters that have no task yet.
@@ -512,7 +513,7 @@ mod tests {
     fn a_lease_is_renewed_while_its_client_is_heard_and_given_up_when_it_is_not() {
         let mut state = StateTable::new(1);
         let at = |seconds: u64| Mono(0).plus_ms(seconds * 1000);
-        let leases = BTreeMap::from([(ImageId(7), Lease::default())]);
+        let leases = SortedMap::from([(ImageId(7), Lease::default())]);
         state.clients.insert(1, Client { leases, last_seen: at(29), ..Client::default() });
 
         let mut actions = Vec::new();

@@ -9,11 +9,11 @@ use crate::txn::files::{FsChange, Port, check_image_name};
 use crate::txn::snapshots::{GROUP_MAX, LayerError};
 use crate::txn::{AdminError, Keys, Source};
 use crate::view::View;
+use collections::SortedSet;
 use placement::files::FsOptions;
 use placement::key;
 use placement::layers::{self, Snapshot, key_of};
 use placement::losses::KnownLosses;
-use std::collections::BTreeSet;
 use wire::access::{KeyRole, Right, Rights};
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer};
@@ -364,8 +364,8 @@ impl<'a, S: Source> RightsChecker<'a, S> {
     }
 
     /// The images that these writes change, with the right that each write needs. Refuses a write that belongs to no image.
-    fn touched_images(&self, writes: &[Write]) -> Result<BTreeSet<(ImageId, Right)>, AdminError> {
-        let mut touched = BTreeSet::new();
+    fn touched_images(&self, writes: &[Write]) -> Result<SortedSet<(ImageId, Right)>, AdminError> {
+        let mut touched = SortedSet::new();
         for write in writes {
             let (Write::Put { key, .. } | Write::Delete { key } | Write::DeletePrefix { prefix: key }) =
                 write;

@@ -9,11 +9,11 @@ use crate::txn::{
     AdminError, Keys, TxnBuilder, backups, generations, image_of, images, import, names_pools, put,
     resize_image, unconditional,
 };
+use collections::SortedMap;
 use placement::files::is_volume;
 use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Stage};
 use placement::{Hold, Image, ImageState, Program, key};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{HoldNumber, ImageId, Layer, SessionId};
 
@@ -118,12 +118,12 @@ struct TxnChain {
     now_ms: u64,
     keys: Keys,
     compares: Vec<Compare>,
-    writes: BTreeMap<String, Write>,
+    writes: SortedMap<String, Write>,
 }
 
 impl TxnChain {
     fn new(keys: &Keys, id: ImageId, now_ms: u64) -> Self {
-        Self { id, now_ms, keys: keys.clone(), compares: Vec::new(), writes: BTreeMap::new() }
+        Self { id, now_ms, keys: keys.clone(), compares: Vec::new(), writes: SortedMap::new() }
     }
 
     /// Adds a transaction. A key that an earlier one writes is not compared again, and only its last write stays.

@@ -1,9 +1,9 @@
 //! The two records of losses in the metadata, and what holds when either is missing or cannot be decoded.
 
 use super::{AcceptedLoss, LossId, VOLUME_LOSSES, VolumeLosses, VolumeVerdict};
+use collections::{SortedMap, SortedSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 /// Key of the [`LossIndex`]. It lies below [`VOLUME_LOSSES`], so that one read or watch has both, and changes only with that.
@@ -14,9 +14,9 @@ const UNDECODABLE: LossId = LossId(0);
 /// Which volumes have losses. It shows when a description is missing from [`VolumeLosses`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LossIndex {
-    pub hit: BTreeMap<LossId, BTreeSet<ImageId>>,
+    pub hit: SortedMap<LossId, SortedSet<ImageId>>,
     /// The volumes that record losses of their own, from a stream or a repair.
-    pub marked: BTreeSet<ImageId>,
+    pub marked: SortedSet<ImageId>,
 }
 
 impl LossIndex {
@@ -90,13 +90,13 @@ impl KnownLosses {
     }
 
     /// The losses that have hit a volume, and of which nothing else is on record.
-    pub(super) fn undescribed(&self, volume: ImageId) -> BTreeSet<LossId> {
+    pub(super) fn undescribed(&self, volume: ImageId) -> SortedSet<LossId> {
         if self.is_undecodable() {
-            return BTreeSet::from([UNDECODABLE]);
+            return SortedSet::from([UNDECODABLE]);
         }
 
         let indexed = self.index.get().into_iter().flat_map(|index| &index.hit);
-        let mut ids: BTreeSet<LossId> =
+        let mut ids: SortedSet<LossId> =
             indexed.filter(|(_, hit)| hit.contains(&volume)).map(|(id, _)| *id).collect();
         for accepted in self.accepted().iter().filter(|accepted| accepted.volumes.contains_key(&volume)) {
             ids.remove(&accepted.loss.id());
@@ -128,13 +128,13 @@ impl KnownLosses {
 
     /// The volumes in which a program that knows no ledger might read zeroes for lost data. A clean check ends that for an
     /// accepted loss, which counts for all volumes of a pool whether or not it has touched them.
-    pub fn barred_volumes(&self) -> BTreeSet<ImageId> {
+    pub fn barred_volumes(&self) -> SortedSet<ImageId> {
         let LossIndex { hit, marked } = self.index();
         hit.into_values().flatten().filter(|volume| self.verdict(*volume).is_some()).chain(marked).collect()
     }
 
     /// The volumes that any loss is on record for.
-    pub fn volumes(&self) -> BTreeSet<ImageId> {
+    pub fn volumes(&self) -> SortedSet<ImageId> {
         let LossIndex { hit, marked } = self.index();
         hit.into_values().flatten().chain(marked).collect()
     }

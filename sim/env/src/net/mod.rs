@@ -22,8 +22,8 @@ pub use impairment::{Fabric, Impairment};
 use crate::clock::{MS, Nanos, SEC, US};
 use crate::rng::Stream;
 use crate::universe::{CoreIdx, HostId, Universe};
+use collections::SortedMap;
 use reactor::{CloseReason, ConnId, Framing, NetError, SEND_QUEUE_FRAMES, Token};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 /// How the network is, and how often it misbehaves by itself.
@@ -118,10 +118,10 @@ pub struct SimNet {
     pub options: NetOptions,
     links: Vec<Vec<Link>>,
     /// By sender and receiver.
-    impairments: BTreeMap<(Fabric, HostId, HostId), Impairment>,
-    ack_stalls: BTreeMap<(CoreIdx, HostId), avoidance::AckStalls>,
-    listeners: BTreeMap<SocketAddr, Listener>,
-    conns: BTreeMap<usize, Box<Conn>>,
+    impairments: SortedMap<(Fabric, HostId, HostId), Impairment>,
+    ack_stalls: SortedMap<(CoreIdx, HostId), avoidance::AckStalls>,
+    listeners: SortedMap<SocketAddr, Listener>,
+    conns: SortedMap<usize, Box<Conn>>,
     next_conn: usize,
     rng: Stream,
     /// What RDMA draws: where there is none, the other stream goes on as if this did not exist.
@@ -142,10 +142,10 @@ impl SimNet {
         Self {
             options: NetOptions::default(),
             links: Vec::new(),
-            impairments: BTreeMap::new(),
-            ack_stalls: BTreeMap::new(),
-            listeners: BTreeMap::new(),
-            conns: BTreeMap::new(),
+            impairments: SortedMap::new(),
+            ack_stalls: SortedMap::new(),
+            listeners: SortedMap::new(),
+            conns: SortedMap::new(),
             next_conn: 0,
             rng,
             rdma_rng,

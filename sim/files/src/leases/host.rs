@@ -5,11 +5,12 @@ use super::env::{Mount, SimEnv};
 use super::handle_of;
 use super::programs::Programs;
 use crate::image::Shared;
+use collections::SortedSet;
 use files_gateway::mount::{Bug, MountClient, MountEnv, kernel_credentials};
 use files_protocol::*;
 use sim_env::rng::Stream;
 use std::cell::RefCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use volume_client::{Executor, TaskId};
 
@@ -35,7 +36,7 @@ pub struct Host {
     withheld: Vec<(u64, Call)>,
     /// The requests of `programs`, as long as their tasks run.
     requests: Vec<(TaskId, Weak<Call>)>,
-    succeeded: BTreeSet<IdempotencyKey>,
+    succeeded: SortedSet<IdempotencyKey>,
     rng: Stream,
 }
 
@@ -68,7 +69,7 @@ impl Host {
             client: None,
             withheld: Vec::new(),
             requests: Vec::new(),
-            succeeded: BTreeSet::new(),
+            succeeded: SortedSet::new(),
             rng,
         }
     }

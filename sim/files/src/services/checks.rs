@@ -3,9 +3,9 @@
 use super::machine::{LEGACY, Machine, NEIGHBOUR, OWN, Shared};
 use super::mounts::{Mount, leader_of};
 use crate::Checked;
+use collections::SortedMap;
 use placement::files::{ADDRESS_HOLDER, Kind, leader_key, service_key};
 use serve_election::Record;
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use wire::ImageId;
 
@@ -25,7 +25,7 @@ pub fn reach(
     shared: &Shared,
     running: &[&Machine],
     mounts: &[Mount],
-    before: &BTreeMap<ImageId, usize>,
+    before: &SortedMap<ImageId, usize>,
 ) -> Checked {
     let is_sound =
         |it: &Machine| !it.is_excluded && mounts.iter().all(|mount| !mount.unreachable.contains(&it.index));

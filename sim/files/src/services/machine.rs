@@ -2,13 +2,13 @@
 
 use super::metadata::Metadata;
 use crate::world::Counts;
+use collections::SortedMap;
 use placement::files::{ADDRESS_HOLDER, Network, S3Service, Service, leader_key};
 use placement::key;
 use reactor::Mono;
 use serde_json::json;
 use serve_election::{ADDRESS_LIFETIME_S, Election, Formats, Host, Record, ServiceDetails, Ticket, Volumes};
 use sim_env::rng::Stream;
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use wire::control::{MetaReply, MetaRequest};
 use wire::{ImageId, SessionId};
@@ -33,9 +33,9 @@ pub struct Shared {
     pub metadata: Metadata,
     pub address: Option<IpAddr>,
     pub volumes: Volumes,
-    pub formats: BTreeMap<ImageId, u32>,
+    pub formats: SortedMap<ImageId, u32>,
     /// When a service of each release that may lead was last on record, and had been for `NOTICE_MS`.
-    pub last_seen: BTreeMap<u32, Mono>,
+    pub last_seen: SortedMap<u32, Mono>,
     /// The hosts that answer for an address on the segment.
     pub answering: Vec<(usize, IpAddr)>,
     /// The host in a client's neighbour cache.
@@ -87,7 +87,7 @@ pub struct Machine {
     pub added: Option<(IpAddr, Mono)>,
     pub selected: Option<IpAddr>,
     pub is_probe_answered: bool,
-    pub leaders: BTreeMap<ImageId, LeaderThread>,
+    pub leaders: SortedMap<ImageId, LeaderThread>,
     /// Each with the time of its arrival. They overtake each other, as they do when a client changes its node.
     pub in_flight: Vec<(Mono, Message)>,
     pub tickets: u64,
@@ -106,7 +106,7 @@ impl Machine {
             version: String::new(),
             nfs: self.nfs.and(Some((OWN, 2049).into())),
             may_lead: self.may_lead,
-            failures: BTreeMap::new(),
+            failures: SortedMap::new(),
             address_failure: None,
         };
         let formats = Formats { files: self.release, s3: self.release };

@@ -1,16 +1,16 @@
 //! The metadata: keys, leases, transactions, and the log that watches follow.
 
+use collections::SortedMap;
 use reactor::Mono;
-use std::collections::BTreeMap;
 use wire::Revision;
 use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
 
 #[derive(Default)]
 pub struct Metadata {
-    pub items: BTreeMap<String, KeyValue>,
+    pub items: SortedMap<String, KeyValue>,
     /// Every change, in order; `None` is a deletion.
     pub log: Vec<(String, Option<KeyValue>)>,
-    leases: BTreeMap<u64, Mono>,
+    leases: SortedMap<u64, Mono>,
 }
 
 impl Metadata {

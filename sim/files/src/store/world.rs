@@ -10,12 +10,12 @@ use super::work::{BUCKETS, KEYS, Work};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::world::Counts;
 use crate::{Checked, Simulation};
+use collections::SortedSet;
 use placement::files::DATA_AT;
 use reactor::Mono;
 use s3::{Bug, Leader, StoreConfig};
 use s3_protocol::*;
 use sim_env::rng::Stream;
-use std::collections::BTreeSet;
 use volume::{Fault, ReplyTo, VolumeIdentity};
 use wire::HoldNumber;
 
@@ -41,7 +41,7 @@ pub struct World {
     model: Model,
     gateways: [Gateway; GATEWAYS],
     keys: Vec<&'static str>,
-    late: BTreeSet<u64>,
+    late: SortedSet<u64>,
     is_calm: bool,
 }
 
@@ -71,7 +71,7 @@ impl Simulation for World {
             model: Model::default(),
             gateways: Default::default(),
             keys,
-            late: BTreeSet::new(),
+            late: SortedSet::new(),
             is_calm: false,
         }
     }
@@ -414,7 +414,7 @@ impl World {
             calls.extend(self.next_tally());
         }
         let waiting =
-            BTreeSet::from_iter(self.gateways.iter().flat_map(Gateway::calls).map(|it| it.idempotency_key));
+            SortedSet::from_iter(self.gateways.iter().flat_map(Gateway::calls).map(|it| it.idempotency_key));
         self.model.replies.retain(|once, _| waiting.contains(once));
         let before = self.model.clone();
         let at = self.at;
@@ -480,7 +480,7 @@ impl World {
         self.pass(1000);
         let date_ms = self.at.date_ms;
         let due = |model: &Model| {
-            BTreeSet::from_iter(
+            SortedSet::from_iter(
                 model
                     .buckets
                     .values()
@@ -531,7 +531,7 @@ impl World {
     fn empty(&mut self) -> Checked {
         self.delete_all()?;
         (0..3).try_for_each(|_| self.idle(LEASE_MS + 1000))?;
-        let left = BTreeSet::from_iter(self.image.borrow().blocks.data());
+        let left = SortedSet::from_iter(self.image.borrow().blocks.data());
         ensure!(
             left.is_subset(&self.late),
             "{} blocks of data are left",

@@ -8,9 +8,10 @@ use super::driver::{Driver, LATER, START, checkpoint};
 use super::layout::block_of;
 use crate::Checked;
 use crate::image::{BLOCK, numbers};
+use collections::SortedSet;
 use placement::files::DATA_AT;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
@@ -28,7 +29,7 @@ const TICKS_PER_S: f64 = 100.0;
 
 struct FileImage {
     file: File,
-    written: RefCell<BTreeSet<u64>>,
+    written: RefCell<SortedSet<u64>>,
     lost: Cell<Option<u64>>,
 }
 

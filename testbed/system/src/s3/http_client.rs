@@ -3,10 +3,10 @@
 use super::rig::S3Rig;
 use crate::{LIMIT, TestCluster};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use collections::SortedMap;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use ring::hmac;
 use s3_protocol::AccessKey;
-use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
@@ -176,7 +176,7 @@ pub struct Request {
     s3: S3,
     method: String,
     target: String,
-    headers: BTreeMap<String, String>,
+    headers: SortedMap<String, String>,
     pub body: Vec<u8>,
     stamp: String,
 }
@@ -373,7 +373,7 @@ impl<S: Read + Write> Connection<S> {
 
 pub struct Response {
     pub status: u16,
-    pub headers: BTreeMap<String, String>,
+    pub headers: SortedMap<String, String>,
     pub body: Vec<u8>,
 }
 

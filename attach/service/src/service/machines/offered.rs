@@ -1,10 +1,10 @@
 //! Which images get a socket: all, or those that a file names. Of the metadata the service follows only what that takes.
 
 use crate::Error;
+use collections::{SortedMap, SortedSet};
 use drystone::{AdminTicket, Change, Client};
 use placement::key;
 use placement::layers::{SNAPSHOTS, key_of};
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use wire::ImageId;
 use wire::subscription::{PREFIXES_MAX, key_and_item};
@@ -16,15 +16,15 @@ const NAMES_MAX: usize = PREFIXES_MAX / 4;
 struct ImageList {
     path: PathBuf,
     /// The keys of the names, each with its image's number if it has one.
-    images: BTreeMap<String, Option<ImageId>>,
+    images: SortedMap<String, Option<ImageId>>,
     failure: Option<String>,
 }
 
-fn read_names(path: &Path) -> Result<BTreeSet<String>, Error> {
+fn read_names(path: &Path) -> Result<SortedSet<String>, Error> {
     let what = || format!("read the images in {}", path.display());
     let text = std::fs::read_to_string(path).map_err(|error| Error::refused(what(), error.to_string()))?;
 
-    let names = BTreeSet::from_iter(text.lines().filter(|line| !line.is_empty()).map(key::image_name));
+    let names = SortedSet::from_iter(text.lines().filter(|line| !line.is_empty()).map(key::image_name));
     if names.len() > NAMES_MAX {
         return Err(Error::refused(what(), format!("it has more than {NAMES_MAX} names")));
     }
@@ -66,7 +66,7 @@ pub struct Offered {
     prefixes: Vec<String>,
     ticket: Option<AdminTicket>,
     /// The keys that exist, while there is a list.
-    present: BTreeSet<String>,
+    present: SortedSet<String>,
     /// The next changes are the first of a watch, and name all keys that exist.
     is_new_watch: bool,
 }
@@ -76,8 +76,8 @@ impl Offered {
     pub fn new(file: Option<PathBuf>) -> Result<Self, Error> {
         file.as_deref().map(read_names).transpose()?;
 
-        let list = file.map(|path| ImageList { path, images: BTreeMap::new(), failure: None });
-        Ok(Self { list, prefixes: Vec::new(), ticket: None, present: BTreeSet::new(), is_new_watch: false })
+        let list = file.map(|path| ImageList { path, images: SortedMap::new(), failure: None });
+        Ok(Self { list, prefixes: Vec::new(), ticket: None, present: SortedSet::new(), is_new_watch: false })
     }
 
     /// Reads the file again, and has the client watch what is offered now.
@@ -104,7 +104,7 @@ impl Offered {
         let Some(list) = &mut self.list else { return changes };
 
         if std::mem::take(&mut self.is_new_watch) {
-            let reported = BTreeSet::from_iter(changes.iter().map(|change| key_and_item(change).0));
+            let reported = SortedSet::from_iter(changes.iter().map(|change| key_and_item(change).0));
             let missing = self.present.iter().filter(|key| !reported.contains(key.as_str()));
             changes = missing.map(|key| Change::Delete { key: key.clone() }).chain(changes.clone()).collect();
         }

@@ -1,11 +1,11 @@
 //! Metadata that has outgrown the disks' catalogues is in their journals.
 
+use collections::SortedSet;
 use engine_store::SliceSuper;
 use engine_store::superblock::FIRST_SLICE_BYTES;
 use node::backup::{Backup, FoundJournal, read_catalogue, read_disk};
 use placement::key;
 use placement::layers::{ImageOptions, LAYERS, OPTIONS, SNAPSHOTS, key_of};
-use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use testbed_system::restoring::*;
@@ -28,7 +28,7 @@ fn outgrow_catalogues(cluster: &TestCluster) -> Vec<ImageId> {
     images
 }
 
-fn records(cluster: &TestCluster) -> BTreeSet<(String, String)> {
+fn records(cluster: &TestCluster) -> SortedSet<(String, String)> {
     let backup = Backup::decode(&cluster.ok(&["meta", "backup", "-"])).unwrap();
     let is_record =
         |name: &str| [key::IMAGES, LAYERS, SNAPSHOTS, OPTIONS].iter().any(|table| name.starts_with(table));

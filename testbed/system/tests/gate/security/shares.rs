@@ -3,6 +3,7 @@
 use super::crowd::Crowd;
 use super::tenants::Tenants;
 use admin::{Failure, Kind};
+use collections::SortedMap;
 use drystone::OpenMode;
 use engine_control::restored::{Backup, spares};
 use meta::txn::edit::Edit;
@@ -14,7 +15,6 @@ use placement::quotas::NodeUsage;
 use placement::trouble::Job;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use testbed_system::hosts::assert_says;
 use testbed_system::{pattern, wait_until};
 use wire::control::{Change, MetaReply, MetaRequest};
@@ -100,7 +100,7 @@ fn one_key_cannot_use_up_the_leaders_or_the_voters_memory() {
 fn one_keys_schedules_and_jobs_leave_turns_to_others() {
     let tenants = Tenants::single();
     let mut root = tenants.admin("root");
-    let mut jobs = BTreeMap::new();
+    let mut jobs = SortedMap::new();
     for name in (0..100).map(|number| format!("anna-{number}")).chain(["bob".to_owned()]) {
         let image = root.create_image(&name, "p", 1 << 20).unwrap().id;
         root.edit::<Value>(Edit::Schedule { image, periods: vec![(1, 1)], at_s: None, off: false }).unwrap();
