@@ -21,7 +21,7 @@ use placement::key::Key;
 use placement::layers::{self, Snapshot};
 use placement::layout::LAYOUT;
 use placement::tenants::{SUSPENDED, TenantSet};
-use placement::{Feature, Hold, Image, Live, Node, PgRecord, Pool, Successor, key};
+use placement::{Feature, FromJson, Hold, Image, Live, Node, PgRecord, Pool, Successor, key};
 use reactor::invariant::OrBug;
 use records::update;
 use std::net::SocketAddr;
@@ -363,7 +363,7 @@ impl ClusterMap {
             _ if self.suspended.apply(SUSPENDED, key, item.is_some()) => {}
             _ if key == NETWORK_VERDICT => {
                 self.verdict =
-                    item.and_then(|item| serde_json::from_str(&item.value).ok()).unwrap_or_default();
+                    item.and_then(|item| NetworkVerdict::from_json(&item.value).ok()).unwrap_or_default();
             }
             _ => self.classes.apply(key, item),
         }
@@ -371,8 +371,7 @@ impl ClusterMap {
 
     /// A PG whose record is gone or cannot be parsed has no primary, so its operations wait.
     fn apply_pg(&mut self, pg: PgId, item: Option<&KeyValue>) {
-        let Some(mut record) = item.and_then(|item| serde_json::from_str::<PgRecord>(&item.value).ok())
-        else {
+        let Some(mut record) = item.and_then(|item| PgRecord::from_json(&item.value).ok()) else {
             return self.set_pg(pg, Epoch(0), None);
         };
         self.set_pg(pg, record.epoch, record.primary);

@@ -18,7 +18,7 @@ use crate::subscriptions::{Subscriber, Subscription};
 use crate::zeroes;
 use collections::SortedMap;
 use placement::access::{ASK_IMAGE, MayOpen};
-use placement::{Image, key, layers, tenants};
+use placement::{FromJson, Image, key, layers, tenants};
 use reactor::invariant::{OrBug, impossible};
 use reactor::{Env, Mono};
 use wire::access::Denial;
@@ -119,7 +119,7 @@ impl Opening {
             OpenStage::Record(_) => {
                 // The image may have been removed since its name was read.
                 let revision = item.ok_or(AdminError::NotFound)?.mod_revision;
-                let image: Image = parse(item, |json| serde_json::from_str(json).ok())?;
+                let image = parse(item, |json| Image::from_json(json).ok())?;
                 self.mode.admits_at(&image, self.snapshot)?;
 
                 let mut subscription =

@@ -1,6 +1,6 @@
 //! A hold's record, with the fields that only clients read. Older clients and nodes drop those when they rewrite it.
 
-use placement::Hold;
+use placement::{FromJson, Hold};
 use serde::{Deserialize, Serialize};
 use wire::HoldNumber;
 
@@ -30,6 +30,12 @@ pub(crate) struct StoredHold {
     /// leaving a trace for that user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub suspended: bool,
+}
+
+impl FromJson for StoredHold {
+    fn from_json(text: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(text)
+    }
 }
 
 impl StoredHold {

@@ -2,6 +2,7 @@
 //!
 //! Readers cannot tell the difference. So an opening does not wait for the label, and a label that cannot be read counts as none.
 
+use placement::FromJson;
 use placement::layers::{ImageOptions, OPTIONS, key_of};
 use reactor::IoBuf;
 use wire::control::{MetaReply, MetaRequest};
@@ -18,7 +19,7 @@ pub(crate) fn labels_request(id: ImageId) -> MetaRequest {
 /// Whether the answer to `labels_request` turns zero detection on.
 pub(crate) fn is_enabled_by(reply: &MetaReply) -> bool {
     let MetaReply::Range { items, .. } = reply else { return false };
-    let options = items.first().and_then(|item| serde_json::from_str::<ImageOptions>(&item.value).ok());
+    let options = items.first().and_then(|item| ImageOptions::from_json(&item.value).ok());
     options.is_some_and(|options| options.labels.get(LABEL).is_some_and(|value| value == ON))
 }
 

@@ -31,6 +31,7 @@ pub use assign::{Assigner, LOOKS_PER_STEP, assign};
 pub use fair::{DISK_TOLERANCE_PERCENT, TOLERANCE_PERCENT};
 pub use positions::{PgTarget, Positions};
 pub use records::cluster_network::ClusterNetwork;
+pub use records::decoding::FromJson;
 pub use records::failure::{DiskFailure, FailureReason};
 pub use records::features::{Announcement, Feature, Lack, Release, Unsupported};
 pub use records::hold::{Hold, Successor};

@@ -1,6 +1,7 @@
 //! The keys and values of the metadata store. They know nothing of the placement rule, and the crate's top exports them.
 //!
 //! - `map`: the JSON values and their keys: the cluster's whole persistent state. Start reading there.
+//! - `decoding`: their decoders, compiled once.
 //! - `state`: the words in which nodes publish the states of slices and PGs.
 //! - `failure`: why a slice does not serve.
 //! - `legacy`: the parsers for the sentences of peers that publish no codes.
@@ -28,6 +29,7 @@ pub mod absentee;
 pub mod access;
 pub mod cluster_network;
 pub mod connectivity;
+pub mod decoding;
 mod directory_export;
 pub mod failure;
 pub mod features;

@@ -5,7 +5,7 @@
 
 use crate::handshake::Refused;
 use crate::limits::{LIST_MAX, LISTED_IMAGES_MAX};
-use placement::{Image, ImageState, files, key};
+use placement::{FromJson, Image, ImageState, files, key};
 use wire::control::{KeyValue, MetaRequest};
 
 /// A list that is being put together.
@@ -35,7 +35,7 @@ impl Listing {
                 later.for_each(|digit| self.prefixes.insert(first, format!("{before}{digit}")));
             }
         }
-        let images = items.iter().filter_map(|item| serde_json::from_str::<Image>(&item.value).ok());
+        let images = items.iter().filter_map(|item| Image::from_json(&item.value).ok());
         let is_disk = |image: &Image| image.state() == ImageState::Ready && !files::is_volume(&image.name);
         self.names.extend(images.filter(is_disk).map(|image| image.name));
         if self.names.len() > LISTED_IMAGES_MAX {

@@ -5,7 +5,7 @@ use crate::context::ClientContext;
 use crate::error::AdminError;
 use crate::fence::{HoldGrant, HoldState};
 use crate::stored_hold::{Machine, StoredHold};
-use placement::{Hold, Successor, key};
+use placement::{FromJson, Hold, Successor, key};
 use reactor::WallMs;
 use reactor::invariant::OrBug;
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
@@ -34,7 +34,7 @@ impl HoldRecords<'_> {
     /// `None` if the image has never been held.
     pub(super) fn hold(&self) -> Result<Option<StoredHold>, AdminError> {
         let key = key::hold(self.id);
-        let parsed = self.item(&key).map(|item| serde_json::from_str(&item.value));
+        let parsed = self.item(&key).map(|item| StoredHold::from_json(&item.value));
         parsed.transpose().map_err(|_| AdminError::Malformed { key })
     }
 
@@ -125,7 +125,7 @@ impl HoldRecords<'_> {
     }
 
     pub(super) fn successor(&self) -> Option<Successor> {
-        serde_json::from_str(&self.admission()?.value).ok()
+        Successor::from_json(&self.admission()?.value).ok()
     }
 
     pub(super) fn admits(&self, host: &str, now: WallMs) -> bool {

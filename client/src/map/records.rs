@@ -1,13 +1,13 @@
 //! Keeps a table of parsed records in step with their keys.
 
 use collections::SortedMap;
-use serde::de::DeserializeOwned;
+use placement::FromJson;
 use wire::Revision;
 use wire::control::KeyValue;
 
 /// Applies a key's new value, or without one its deletion. A value that cannot be parsed changes nothing: a newer cluster may write
 /// what this client does not know.
-pub(super) fn update<K: Ord, T: DeserializeOwned, V>(
+pub(super) fn update<K: Ord, T: FromJson, V>(
     table: &mut SortedMap<K, V>,
     key: K,
     item: Option<&KeyValue>,
@@ -17,7 +17,7 @@ pub(super) fn update<K: Ord, T: DeserializeOwned, V>(
         table.remove(&key);
         return;
     };
-    if let Ok(record) = serde_json::from_str(&item.value) {
+    if let Ok(record) = T::from_json(&item.value) {
         table.insert(key, entry_of(record, item.mod_revision));
     }
 }
