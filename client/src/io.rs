@@ -301,7 +301,7 @@ impl Io {
         self.expire_proxies(now);
         self.expire_ops(env, now);
 
-        if cfg!(debug_assertions) {
+        if reactor::invariant::IS_TESTED {
             holds(self.in_flight == self.peers.sent_count());
             holds(self.ops.len() == self.images.values().map(|image| image.op_count as usize).sum::<usize>());
             holds(self.is_busy() || self.parts.len() + self.spreads.len() == 0);

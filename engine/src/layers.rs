@@ -250,12 +250,14 @@ impl LayerTable {
 
     /// See `Seen::unusable`.
     pub(crate) fn unusable(&self) -> SortedSet<ImageId> {
-        debug_assert!(
-            self.images
-                .iter()
-                .all(|(image, layered)| self.is_usable(layered) != self.unusable.contains(image)),
-            "an image has changed without `reindex`"
-        );
+        if reactor::invariant::IS_TESTED {
+            assert!(
+                self.images
+                    .iter()
+                    .all(|(image, layered)| self.is_usable(layered) != self.unusable.contains(image)),
+                "an image has changed without `reindex`"
+            );
+        }
         self.unusable.iter().copied().take(REPORTED_MAX).collect()
     }
 

@@ -4,6 +4,9 @@
 use std::panic::Location;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// Whether this is a build for tests, which stops at a broken invariant.
+pub const IS_TESTED: bool = cfg!(any(debug_assertions, feature = "planted"));
+
 /// Of all cores of the process. Nothing writes it while all is well.
 static BROKEN: AtomicU64 = AtomicU64::new(0);
 
@@ -48,8 +51,9 @@ fn report(place: &'static Location<'static>) {
     if count.is_power_of_two() {
         tracing::error!(%place, count, "an invariant is broken; this is a bug, please report it");
     }
-    let is_tested = cfg!(any(debug_assertions, feature = "planted"));
-    assert!(!is_tested, "an invariant is broken at {place}");
+    if IS_TESTED {
+        panic!("an invariant is broken at {place}");
+    }
 }
 
 /// How often one was found broken.

@@ -185,7 +185,7 @@ impl DataCore {
 
         self.report_layers(env);
         self.update_gauges(env);
-        if cfg!(debug_assertions) {
+        if reactor::invariant::IS_TESTED {
             self.check_invariants();
         }
     }

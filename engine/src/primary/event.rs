@@ -151,7 +151,7 @@ impl Primary {
     }
 
     fn on_tick(&mut self, cx: &mut PgContext) {
-        if cfg!(debug_assertions) {
+        if reactor::invariant::IS_TESTED {
             self.check_invariants(cx);
         }
         self.expire_supersession(cx);

@@ -30,7 +30,8 @@ impl View {
             // Only clients ask for it.
             Feature::Differences => false,
             _ => {
-                debug_assert_eq!(feature.hello_bit(), 0, "nothing says when {feature:?} keeps nodes out");
+                // A feature with a bit needs an arm that says when it keeps nodes out.
+                reactor::invariant::holds(feature.hello_bit() == 0);
                 false
             }
         }
