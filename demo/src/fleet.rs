@@ -10,6 +10,7 @@ use admin::error::{at, doing};
 use admin::scrape::{DataCoreCounters, NodeAddresses, scrape};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use std::ffi::OsString;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
@@ -96,24 +97,36 @@ pub struct Fleet {
     pub cluster: ClusterId,
     /// Its nodes.
     pub nodes: Vec<FleetNode>,
+    /// Further variables of its nodes, and of the commands that prepare their disks.
+    pub variables: Vec<(&'static str, OsString)>,
     plan: FleetPlan,
 }
 
 impl Fleet {
     /// Makes directories and prepares disks; starts nothing.
     pub fn prepare(plan: FleetPlan) -> Result<Self, Error> {
-        let controls = free_ports(plan.nodes as usize)?;
         let mut fleet = Self::empty(plan)?;
-        for control in controls {
-            let disk = fleet.next_dir().join("disk");
-            fleet.add(control, disk, true)?;
-        }
+        fleet.add_planned_nodes()?;
         Ok(fleet)
+    }
+
+    /// Adds as many voters as the plan says.
+    pub fn add_planned_nodes(&mut self) -> Result<(), Error> {
+        for control in free_ports(self.plan.nodes as usize)? {
+            let disk = self.next_dir().join("disk");
+            self.add(control, disk, true)?;
+        }
+        Ok(())
     }
 
     /// A fleet without nodes yet, whatever the plan says of their number: `add` brings them.
     pub fn empty(plan: FleetPlan) -> Result<Self, Error> {
-        Ok(Self { cluster: ClusterId(support_os::random_u128()?), nodes: Vec::new(), plan })
+        Ok(Self {
+            cluster: ClusterId(support_os::random_u128()?),
+            nodes: Vec::new(),
+            variables: Vec::new(),
+            plan,
+        })
     }
 
     /// The directory of the node that `add` makes next.
@@ -150,6 +163,7 @@ impl Fleet {
     fn prepare_at(&self, disk: &Path) -> Result<(), Error> {
         Ok(run_to_end(
             Command::new(&self.plan.binary)
+                .envs(self.variables.clone())
                 .args(["disk", "prepare"])
                 .arg(disk)
                 .args(["--create", &self.plan.disk_bytes.to_string()])
@@ -203,6 +217,7 @@ impl Fleet {
             .arg("--die-with-parent")
             .args(&self.plan.flags)
             .env("RUST_LOG", &self.plan.log)
+            .envs(self.variables.clone())
             // Ctrl-C at the terminal is for the parent, which stops its children in its own order.
             .process_group(0)
             .stdin(Stdio::null());

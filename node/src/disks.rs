@@ -24,7 +24,7 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
-use support_os::random_u128;
+use support_os::overrides::new_identifier;
 use support_os::signatures::{Disk, EDGE_BYTES, Signature};
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId, SliceId};
 
@@ -403,7 +403,7 @@ pub(crate) fn plan(
 ) -> Result<(DiskPlan, DiskSuper), Error> {
     let plan = DiskPlan {
         cluster,
-        disk: DiskUuid(random_u128()?),
+        disk: DiskUuid(new_identifier()?),
         node,
         disk_bytes,
         slices: (0..slices).map(|_| random_slice()).collect::<Result<_, _>>()?,
@@ -414,7 +414,7 @@ pub(crate) fn plan(
 
 /// A slice's identity: 63 random bits, never zero.
 fn random_slice() -> Result<SliceId, Error> {
-    let bits = random_u128()? as u64;
+    let bits = new_identifier()? as u64;
     Ok(SliceId((bits >> 1).max(1)))
 }
 

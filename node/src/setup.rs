@@ -100,7 +100,7 @@ pub fn create<'a>(
         return Ok(Some(setup));
     }
     let cut_off = ConfigFile::read(&host.pending_file()).ok().and_then(|file| file.cluster.id);
-    let cluster = cluster_id.or(cut_off).unwrap_or(ClusterId(support_os::random_u128()?));
+    let cluster = cluster_id.or(cut_off).unwrap_or(ClusterId(support_os::overrides::new_identifier()?));
     let (node, identity) = (host.id.unwrap_or(NodeId(1)), host.identity(None)?);
     let document = host.draft(cluster, node, &identity, &[Voter { node, address: identity.control }])?;
     let is_closed = closed.unwrap_or(closed_by_default);

@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use support_os::deadline::wait_for;
+use support_os::overrides::new_identifier;
 use support_os::paths::{absolute, directory_of};
-use support_os::random_u128;
 use support_os::signatures::Disk;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId};
 
@@ -366,7 +366,7 @@ impl<'a> Pairing<'a> {
         match holds.filter(|_| self.existing == Existing::Keep) {
             Some(holds) => Err(problem(ssd, DiskProblem::SsdOccupied(holds))),
             None => {
-                Ok((SsdSuper::new(cluster, DiskUuid(random_u128()?), lock.info().size_bytes), Some(lock)))
+                Ok((SsdSuper::new(cluster, DiskUuid(new_identifier()?), lock.info().size_bytes), Some(lock)))
             }
         }
     }

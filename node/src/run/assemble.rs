@@ -164,6 +164,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     // Disks that were prepared again may be meant for a new cluster: the directory does not bind them to the old one.
     control.disk_labels.extend(memo.filter(|_| disks.is_empty()));
     control.metrics_token = config.metrics_token()?;
+    control.lease_ttl_ms = support_os::overrides::lease_ttl_ms()?.unwrap_or(control.lease_ttl_ms);
     control.problems = problems;
     control.problems.extend(lack.map(|what| StartupProblem { disk: None, what, cause: StartupCause::Other }));
     control.links = Some(LinksPage::new(move || links::render_page(&linked)));

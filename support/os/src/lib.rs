@@ -8,6 +8,7 @@ pub mod kernel;
 pub mod netlink;
 pub mod notify;
 pub mod nvme;
+pub mod overrides;
 pub mod paths;
 pub mod ports;
 pub mod process;

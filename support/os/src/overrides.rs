@@ -1,0 +1,52 @@
+//! What a test can fix for the processes that it starts, so that its result does not depend on chance or on the machine's load.
+//!
+//! These are variables and not flags, because they must reach a program's children, and earlier releases must ignore them.
+//! A shipped program ignores them too.
+
+use crate::Error;
+use crate::error::{at, doing};
+use std::ffi::OsString;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+/// Names a file whose contents seed the identifiers of disks and slices. Placement follows from those.
+pub const SEED_FILE_VARIABLE: &str = "DRYSTONE_TEST_SEED_FILE";
+/// The time to live of a node's lease, in milliseconds.
+pub const LEASE_VARIABLE: &str = "DRYSTONE_TEST_LEASE_MS";
+
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|_| reactor::invariant::IS_TESTED)
+}
+
+/// A new identifier, which is random unless a test has seeded it. It must never be used as a secret.
+pub fn new_identifier() -> Result<u128, Error> {
+    match variable(SEED_FILE_VARIABLE) {
+        Some(path) => next_identifier(Path::new(&path)),
+        None => crate::random_u128(),
+    }
+}
+
+/// Draws an identifier from a seed file. Each draw lengthens the file, so that no process gets the same one again.
+#[allow(clippy::disallowed_methods, reason = "a test's seed is no disk")]
+pub fn next_identifier(path: &Path) -> Result<u128, Error> {
+    let mut file = std::fs::File::options().read(true).append(true).open(path).map_err(at("open", path))?;
+    let mut contents = Vec::new();
+    file.lock().map_err(at("lock", path))?;
+    file.read_to_end(&mut contents).map_err(at("read", path))?;
+    file.write_all(b"+").map_err(at("write", path))?;
+
+    let half = |number: u8| {
+        let mut hasher = DefaultHasher::new();
+        (number, &contents).hash(&mut hasher);
+        u128::from(hasher.finish())
+    };
+    Ok(half(0) << u64::BITS | half(1))
+}
+
+/// The time to live of a node's lease, if a test has chosen one.
+pub fn lease_ttl_ms() -> Result<Option<u64>, Error> {
+    let Some(text) = variable(LEASE_VARIABLE) else { return Ok(None) };
+    let parsed = text.to_string_lossy().parse().map_err(io::Error::other);
+    parsed.map(Some).map_err(doing(format!("read {LEASE_VARIABLE}")))
+}
