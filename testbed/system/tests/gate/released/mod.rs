@@ -17,9 +17,13 @@ mod twins;
 mod versions;
 mod volumes;
 
+use placement::Release;
 use std::path::Path;
 use std::process::Command;
 use testbed_system::TestCluster;
+
+/// For each release from 0.12 on: the folder with a cluster that it has stored, and the script that checks all but its images.
+const STORED: &[(Release, &str, &str)] = &[(Release(0, 12), "de7768c", "tenants.sh")];
 
 fn opens(build: &str, state: &str) {
     opens_after(build, state, None);
@@ -68,6 +72,20 @@ fn a_stopped_cluster_with_a_names_pool_and_encrypted_objects_opens_whole() {
 #[test]
 fn a_killed_cluster_with_a_names_pool_and_encrypted_objects_opens_whole() {
     opens_after("ed3046a", "crashed", Some("serves.sh"));
+}
+
+#[test]
+fn the_stopped_cluster_of_each_recent_release_opens_whole() {
+    for (_, build, script) in STORED {
+        opens_after(build, "clean", Some(script));
+    }
+}
+
+#[test]
+fn the_killed_cluster_of_each_recent_release_opens_whole() {
+    for (_, build, script) in STORED {
+        opens_after(build, "crashed", Some(script));
+    }
 }
 
 #[test]

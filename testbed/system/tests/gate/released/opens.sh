@@ -25,7 +25,7 @@ for n in 1 2 3; do
 done
 deadline=$((SECONDS + 120))
 until "$program" status >/dev/null 2>&1; do
-    [ $SECONDS -lt $deadline ] || fail "no node answers"
+    [ $SECONDS -lt $deadline ] || fail "gave up waiting for a node's answer"
     sleep 0.2
 done
 "$program" status --wait-clean 120 >"$dir/status" 2>&1 || fail "not clean: $(cat "$dir/status")"

@@ -6,6 +6,7 @@ use collections::SortedSet;
 use placement::{Feature, Release};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use testbed_system::TestCluster;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -91,6 +92,22 @@ fn a_new_format_or_feature_has_a_higher_version() {
         let first = feature.since().max(FIRST_LISTED);
         assert!(listed(first).contains(&line_of(feature)), "{first:?} did not have {feature:?}");
     }
+}
+
+#[test]
+fn this_version_has_a_stored_cluster_that_it_wrote() {
+    let release = Release::parse(VERSION).unwrap();
+    let Some((_, build, _)) = super::STORED.iter().find(|(stored, ..)| *stored == release) else {
+        panic!("{VERSION} has no stored cluster in `STORED`: docs/internals/features.md says what to add");
+    };
+
+    // Each node has registered with its version.
+    let Release(major, minor) = release;
+    let registered = format!(r#""version":"{major}.{minor}."#);
+    let archive = root().join(format!("testbed/system/tests/gate/released/{build}/crashed.tar.xz"));
+    let search =
+        Command::new("xzgrep").args(["--quiet", "--fixed-strings", &registered]).arg(archive).status();
+    assert!(search.unwrap().success(), "{build} was not written by {VERSION}");
 }
 
 #[test]
