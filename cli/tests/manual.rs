@@ -148,14 +148,31 @@ fn every_guarantee_names_tests_that_exist() {
         functions_in(&root().join(folder), &mut tests);
     }
 
+    for name in tests_of_guarantees().concat() {
+        assert!(tests.contains(&name), "there is no test {name}");
+    }
+}
+
+/// The tests that each row names.
+fn tests_of_guarantees() -> Vec<Vec<String>> {
     let page = read("docs/start/guarantees.md");
     let rows =
         [table_rows(&page, "| fault | result | test |"), table_rows(&page, "| guarantee | test |")].concat();
     assert!(rows.len() > 25);
-    for row in rows {
-        for name in row.last().unwrap().split(", ") {
-            assert!(tests.contains(name.trim_matches('`')), "there is no test {name}");
-        }
+
+    let names_in_cell = |cell: &str| cell.split(", ").map(|name| name.replace('`', "")).collect();
+    rows.iter().map(|row| names_in_cell(row.last().unwrap())).collect()
+}
+
+#[test]
+fn make_test_covers_every_guarantee() {
+    let quick = read("testbed/runner/quick.txt");
+    let mut tests =
+        BTreeSet::from_iter(quick.lines().filter_map(|line| Some(line.rsplit_once("::")?.1.to_owned())));
+    functions_in(&root().join("engine"), &mut tests);
+
+    for row in tests_of_guarantees() {
+        assert!(row.iter().any(|name| tests.contains(name)), "testbed/runner/quick.txt has none of {row:?}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! The file systems that are measured. Each keeps three copies, and is mounted twice.
 
-use demo::fleet::{Fleet, FleetPlan};
+use demo::fleet::FleetPlan;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -40,7 +40,7 @@ pub struct Drystone {
 
 impl Drystone {
     pub fn start(scratch: &Path, program: &Path, mount_flags: &[&str]) -> Self {
-        let dir = TempDir::new_in(scratch).unwrap();
+        let dir = testbed_system::TestDir::new_in(scratch);
         let plan = FleetPlan {
             binary: program.to_owned(),
             dir: dir.path().to_owned(),
@@ -50,7 +50,7 @@ impl Drystone {
             flags: ["--cores", "1", "--cpus", "none"].map(String::from).to_vec(),
             log: "warn".into(),
         };
-        let mut cluster = TestCluster { fleet: Fleet::prepare(plan).unwrap(), dir };
+        let mut cluster = TestCluster::planned(plan, dir);
         cluster.fleet.start_all().unwrap();
         for line in ["pool create p --copies 3 --pgs 8", "status --wait-clean 60", "fs create home --pool p"]
         {

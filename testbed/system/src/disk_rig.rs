@@ -195,7 +195,7 @@ pub fn wait_for_problem(cluster: &TestCluster, words: &[&str]) -> ClusterStatus 
         if named(&status) {
             return status;
         }
-        assert!(!deadline.passed(), "nothing says {words:?}: {:?}", status.problems);
+        assert!(!deadline.passed(), "gave up waiting for a problem with {words:?}: {:?}", status.problems);
         admin.wait_for_change().unwrap();
     }
 }
@@ -225,7 +225,11 @@ pub fn wait_clean_elsewhere(cluster: &TestCluster, disk: &Path) {
         if status.is_clean() && records.iter().all(free) {
             return;
         }
-        assert!(!deadline.passed(), "{}: {records:?}", status.summary());
+        assert!(
+            !deadline.passed(),
+            "gave up waiting for copies elsewhere: {}: {records:?}",
+            status.summary()
+        );
         admin.wait_for_change().unwrap();
     }
 }

@@ -1,9 +1,10 @@
 //! Hosts as `drystone cluster` sets them up: a directory and an address each, with the default ports, in a network of their own.
 
-use crate::{binary, failure, said, temp_dir, wait_until};
+use crate::{TestDir, binary, chance, failure, said, settling, temp_dir, wait_until};
 use node::config::ConfigFile;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
+use std::ffi::OsString;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -22,10 +23,11 @@ pub fn isolated(body: impl FnOnce()) {
         .arg(std::env::current_exe().unwrap())
         .args(["--include-ignored", "--nocapture", "--exact", std::thread::current().name().unwrap()])
         .env(INSIDE, "1")
+        .stderr(Stdio::inherit())
         .output()
         .unwrap();
     let printed = String::from_utf8_lossy(&output.stdout);
-    assert!(printed.contains(" 1 passed"), "{printed}{}", said(&output));
+    assert!(printed.contains(" 1 passed"), "the test failed in its namespaces:\n{printed}");
     print!("{printed}");
 }
 
@@ -56,16 +58,19 @@ pub struct Host {
     pub name: String,
     pub address: String,
     node: Option<Child>,
-    dir: tempfile::TempDir,
+    variables: Vec<(&'static str, OsString)>,
+    dir: TestDir,
 }
 
 impl Host {
     pub fn new(number: u8) -> Self {
+        let dir = temp_dir();
         let host = Self {
             name: format!("h{number}"),
             address: format!("127.0.0.{number}"),
             node: None,
-            dir: temp_dir(),
+            variables: chance::variables(chance::write_seed(dir.path())),
+            dir,
         };
         host.blank("a", 512);
         host.blank("b", 512);
@@ -140,6 +145,7 @@ impl Host {
         let mut command = Command::new(binary());
         command.args(line.split_whitespace()).current_dir(self.dir.path()).stdin(Stdio::null());
         command.env("DRYSTONE_CONFIG", self.path("node.toml")).env_remove("DRYSTONE_CLUSTER");
+        command.envs(self.variables.clone());
         command
     }
 
@@ -163,6 +169,12 @@ impl Host {
     #[track_caller]
     pub fn refuses(&self, line: &str, words: &str) {
         assert_says(&failure(self.command(line)), words);
+    }
+
+    /// Waits until its cluster, which must be open, has come to rest.
+    pub fn settle(&self) {
+        let control = format!("{}:7700", self.address).parse().unwrap();
+        settling::settle(&mut admin::cluster::Cluster::at(&[control]).unwrap(), &[]);
     }
 
     pub fn wait_for_status(&self, words: &str) {
@@ -197,8 +209,5 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         let _ = self.node.take().map(|mut node| node.kill().and_then(|()| node.wait()));
-        if std::thread::panicking() {
-            eprintln!("log of {}:\n{}", self.name, self.text("log"));
-        }
     }
 }

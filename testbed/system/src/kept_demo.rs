@@ -34,6 +34,7 @@ impl KeptDemo {
         let mut demo = Command::new(binary())
             .args(["demo", "--keep", "--seconds", "0", "--image-size", "320MiB", "--dir"])
             .arg(dir)
+            .env_remove(support_os::overrides::LEASE_VARIABLE)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()

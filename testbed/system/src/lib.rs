@@ -6,6 +6,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 pub mod api;
+mod cases;
+pub mod chance;
 pub mod clients;
 pub mod damage;
 pub mod disk_rig;
@@ -24,8 +26,13 @@ pub mod put_back;
 pub mod restoring;
 pub mod s3;
 pub mod sending;
+mod settling;
 pub mod stalled;
+mod test_dir;
 pub mod trees;
+
+pub use chance::use_short_leases;
+pub use test_dir::{TestDir, temp_dir};
 
 use admin::cluster::Cluster;
 use admin::health::ClusterStatus;
@@ -67,14 +74,7 @@ pub fn binary() -> PathBuf {
 /// A cluster of processes with its directory. Dropping it kills what still runs and removes everything.
 pub struct TestCluster {
     pub fleet: Fleet,
-    pub dir: tempfile::TempDir,
-}
-
-/// A directory in memory, so that tests measure nobody's disk.
-pub fn temp_dir() -> tempfile::TempDir {
-    let base = Path::new("/dev/shm");
-    let base = if base.is_dir() { base.to_path_buf() } else { std::env::temp_dir() };
-    tempfile::Builder::new().prefix("drystone-test-").tempdir_in(base).unwrap()
+    pub dir: TestDir,
 }
 
 impl TestCluster {
@@ -111,7 +111,18 @@ impl TestCluster {
             flags: usual.iter().chain(flags).map(|flag| (*flag).to_owned()).collect(),
             log: "info".into(),
         };
-        Self { fleet: Fleet::prepare(plan).unwrap(), dir }
+        Self::planned(plan, dir)
+    }
+
+    /// The same, by any plan in this directory.
+    pub fn planned(plan: FleetPlan, dir: TestDir) -> Self {
+        let seed_file = chance::write_seed(dir.path());
+        let mut fleet = Fleet::empty(plan).unwrap();
+        fleet.cluster = wire::ClusterId(support_os::overrides::next_identifier(&seed_file).unwrap());
+        fleet.variables = chance::variables(seed_file);
+
+        fleet.add_planned_nodes().unwrap();
+        Self { fleet, dir }
     }
 
     /// Prepares a disk of this cluster, made with its full size if it is not there.
@@ -124,7 +135,7 @@ impl TestCluster {
     /// A pool `p` of three copies with an image `i`, all of it clean.
     pub fn make_image(&self, image_bytes: u64) {
         self.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
-        self.wait_clean();
+        self.settle();
         self.ok(&["image", "create", "i", "--pool", "p", "--size", &image_bytes.to_string()]);
     }
 
@@ -164,7 +175,7 @@ impl TestCluster {
     pub fn with_image(nodes: u64, image_bytes: u64) -> Self {
         let cluster = Self::start(nodes);
         cluster.ok(&["pool", "create", "p", "--copies", &nodes.to_string(), "--pgs", "8"]);
-        cluster.wait_clean();
+        cluster.settle();
         cluster.ok(&["image", "create", "i", "--pool", "p", "--size", &image_bytes.to_string()]);
         cluster
     }
@@ -183,10 +194,12 @@ impl TestCluster {
             .unwrap();
     }
 
-    /// Waits until every placement group has every copy.
-    pub fn wait_clean(&self) -> ClusterStatus {
-        let mut admin = self.admin();
-        ClusterStatus::wait_for(&mut admin, "a clean cluster", LIMIT, ClusterStatus::is_clean).unwrap()
+    /// Waits until the cluster has come to rest: see `settling`.
+    pub fn settle(&self) -> ClusterStatus {
+        let nodes = self.fleet.nodes.iter().enumerate();
+        let ended =
+            nodes.filter(|(index, node)| node.addresses.is_some() && self.fleet.pid(*index).is_none());
+        settling::settle(&mut self.admin(), &Vec::from_iter(ended.map(|(_, node)| node.id)))
     }
 
     /// A client with a thread of its own.
@@ -203,6 +216,7 @@ impl TestCluster {
     pub fn command_of(&self, program: &std::path::Path, args: &[&str]) -> Command {
         let mut command = Command::new(program);
         command.args(args).env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdin(Stdio::null());
+        command.envs(self.fleet.variables.clone());
         command
     }
 
@@ -226,7 +240,7 @@ pub fn failure(mut command: Command) -> String {
     if wait_for_exit(&mut child, Deadline::after(LIMIT)).unwrap().is_none() {
         child.kill().unwrap();
         let output = child.wait_with_output().unwrap();
-        panic!("{command:?} did not end by itself: {}", said(&output));
+        panic!("gave up waiting for the end of {command:?}: {}", said(&output));
     }
     let output = child.wait_with_output().unwrap();
     let said = said(&output);

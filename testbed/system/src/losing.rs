@@ -21,7 +21,7 @@ const STRIPES: [u64; 5] = [0, DATABASE_AT, DATA_AT, DATA_AT + STRIPE_BYTES, LEDG
 pub fn with_one_copy(nodes: u64) -> TestCluster {
     let cluster = TestCluster::start(nodes);
     cluster.run(&format!("pool create p --copies 1 --pgs {PGS}"));
-    cluster.wait_clean();
+    cluster.settle();
     cluster
 }
 

@@ -2,6 +2,7 @@
 
 use crate::{LIMIT, TestCluster, binary, said, temp_dir, wait_until};
 use attach_nbd::proto;
+use demo::fleet::send_signal;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -17,7 +18,7 @@ const STRIPE_BYTES: u64 = placement::PG_STRIPE_OBJECTS * wire::OBJECT_BYTES as u
 
 /// The service as a process; killed when dropped.
 pub struct Attached {
-    pub dir: tempfile::TempDir,
+    pub dir: crate::TestDir,
     pub socket: PathBuf,
     pub child: Child,
 }
@@ -263,5 +264,36 @@ impl Raw {
             0 => Ok(()),
             errno => Err(errno),
         }
+    }
+}
+
+/// Two services take an image from each other in turns, each time while its holder is stopped with writes in flight.
+pub fn replace_stopped_holders(rounds: u8) {
+    const EIO: u32 = 5;
+    const WRITES: u64 = 16;
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    let services = [Attached::start(&cluster), Attached::start(&cluster)];
+    let signal = |service: &Attached, signal| send_signal(Pid::from_child(&service.child), signal).unwrap();
+    let mut holder = Raw::connect(&services[0].socket, "i");
+    holder.write(0, &[0; 4096]).unwrap();
+    for round in 1..=rounds {
+        let [old, new] = [1, 0].map(|other| &services[usize::from(round + other) % 2]);
+        // On their way, or with the service, when it is stopped.
+        for block in 0..WRITES {
+            holder.send(1, block * 4096, 4096).unwrap();
+            holder.stream.write_all(&[round + 100; 4096]).unwrap();
+        }
+        signal(old, Signal::STOP);
+        cluster.ok(&["attach", "admit", "i"]);
+        let mut next = Raw::connect(&new.socket, "i");
+        next.write(0, &[round; WRITES as usize * 4096]).unwrap();
+        signal(old, Signal::CONT);
+        let refused = (0..WRITES).filter(|_| holder.reply() != 0).count();
+        assert_eq!(holder.write(0, &[round + 100; 4096]), Err(EIO), "{refused} were refused before");
+        assert!(
+            next.read(0, WRITES as u32 * 4096).unwrap().iter().all(|byte| *byte == round),
+            "round {round}"
+        );
+        holder = next;
     }
 }

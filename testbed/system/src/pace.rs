@@ -13,7 +13,7 @@ const BURST_ROUNDS: u64 = 200;
 /// A client's pause after any other round.
 const PAUSE: Duration = Duration::from_millis(10);
 
-static FULL_LOAD: LazyLock<bool> = LazyLock::new(|| std::env::var_os("DRYSTONE_FULL_LOAD").is_some());
+static FULL_LOAD: LazyLock<bool> = LazyLock::new(crate::chance::is_night);
 
 /// The rounds that a group of clients has done.
 #[derive(Default)]

@@ -126,7 +126,7 @@ pub fn confirm_within(cluster: &TestCluster, limit: Duration) {
             return;
         }
 
-        assert!(!deadline.passed(), "`meta confirm` is still refused: {}", said(&output));
+        assert!(!deadline.passed(), "gave up waiting for `meta confirm`: {}", said(&output));
         std::thread::park_timeout(PAUSE);
     }
 }
@@ -137,7 +137,7 @@ pub fn with_a_host_that_was_down() -> (TestCluster, SortedMap<&'static str, Vec<
     const MIB: usize = 1 << 20;
     let mut cluster = TestCluster::start(3);
     run(&cluster, "pool create p --copies 3 --pgs 4");
-    cluster.wait_clean();
+    cluster.settle();
     for (seed, name) in (1..).zip(["a", "trashed", "shrunk", "removed"]) {
         cluster.import(name, &pattern(seed, MIB));
     }

@@ -79,7 +79,7 @@ impl Pair {
     pub fn to(there: TestCluster, image_bytes: u64) -> Self {
         script(&there, "pool create q --copies 1 --pgs 8");
         let here = TestCluster::with_image(1, image_bytes);
-        there.wait_clean();
+        there.settle();
         Self { here, there, contents: SortedMap::new(), seed: 0 }
     }
 

@@ -268,7 +268,7 @@ pub fn grow_and_fell(nodes: u64, seed: u64, steps: u64, every: u64) {
             forest.check(&cluster);
             cluster.assert_stored(forest.stored_bytes());
             cluster.fleet.start_all().unwrap();
-            cluster.wait_clean();
+            cluster.settle();
         }
     }
     cluster.assert_stored(0);

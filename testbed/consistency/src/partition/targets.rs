@@ -107,7 +107,7 @@ fn start_cluster() -> Checked<TestCluster> {
     }
 
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "2"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["fs", "create", FILE_SYSTEM, "--pool", "p"]);
     Ok(cluster)
 }

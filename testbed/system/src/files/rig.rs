@@ -52,7 +52,7 @@ impl Rig {
     pub fn start(services: usize) -> Self {
         let cluster = TestCluster::start(3);
         cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
-        cluster.wait_clean();
+        cluster.settle();
         cluster.ok(&["fs", "create", "home", "--pool", "p"]);
         Self::on(cluster, None, services)
     }
@@ -61,7 +61,7 @@ impl Rig {
     pub fn small(services: usize) -> Self {
         let cluster = TestCluster::start(1);
         cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "2"]);
-        cluster.wait_clean();
+        cluster.settle();
         cluster.ok(&["fs", "create", "home", "--pool", "p"]);
         Self::on(cluster, None, services)
     }
@@ -109,7 +109,7 @@ impl Rig {
         }
         command.args(&service.flags);
         command.envs(self.key_file.iter().map(|file| ("DRYSTONE_KEY_FILE", file))).env("RUST_LOG", "info");
-        let log = log_file(&self.cluster.dir.path().join(&service.host));
+        let log = log_file(&self.cluster.dir.path().join(format!("{}.log", service.host)));
         service.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
         if self.key_file.is_none() {
             let mut admin = self.cluster.admin();
@@ -189,9 +189,6 @@ impl Drop for Rig {
         let dirs = mounts.lines().filter_map(|line| line.split(' ').nth(1));
         for dir in dirs.filter(|dir| std::path::Path::new(dir).starts_with(self.cluster.dir.path())) {
             let _ = Command::new("umount").args(["--lazy", "--no-canonicalize", dir]).output();
-        }
-        for service in self.services.iter().filter(|_| std::thread::panicking()) {
-            eprintln!("{}", support_os::process::last_lines(&self.cluster.dir.path().join(&service.host)));
         }
     }
 }

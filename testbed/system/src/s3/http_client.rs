@@ -16,9 +16,15 @@ pub const CHECKSUMS: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha25
 /// One node with one copy, and the owner's client of the first service with its bucket `box`.
 pub fn start(services: usize) -> (S3Rig, S3) {
     let rig = S3Rig::on(small_cluster(), services, false);
-    let s3 = S3::new(&rig, 0, Some(&rig.key));
-    s3.put("/box").ok();
+    let s3 = with_bucket(&rig, "box");
     (rig, s3)
+}
+
+/// The owner's client of the first service, which has made this bucket.
+pub fn with_bucket(rig: &S3Rig, bucket: &str) -> S3 {
+    let s3 = S3::new(rig, 0, Some(&rig.key));
+    s3.put(&format!("/{bucket}")).ok();
+    s3
 }
 
 pub fn small_cluster() -> TestCluster {

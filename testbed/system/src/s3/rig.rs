@@ -58,7 +58,7 @@ impl S3Rig {
 
     /// The same with the services of any release.
     pub fn of_program(program: PathBuf, cluster: TestCluster, services: usize, is_tls: bool) -> Self {
-        cluster.wait_clean();
+        cluster.settle();
         let port = support_os::ports::free_ports(1).unwrap()[0].port();
         if cluster.admin().image("s3/main").is_ok() {
             cluster.ok(&["s3", "set", "main", "--port", &port.to_string()]);

@@ -14,7 +14,7 @@ const SCENES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/s3-clients/scenes");
 pub const SCENE_LIMIT: Duration = Duration::from_secs(280);
 
 pub struct User {
-    pub home: tempfile::TempDir,
+    pub home: crate::TestDir,
     /// The scenes' environment, which has nothing else but the key.
     pub variables: Vec<(&'static str, String)>,
 }

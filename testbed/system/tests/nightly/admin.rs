@@ -15,7 +15,7 @@ fn cluster(nodes: u64, voters: usize, copies: u8) -> TestCluster {
     cluster.fleet.nodes.iter_mut().skip(voters).for_each(|node| node.voter = false);
     cluster.fleet.start_all().unwrap();
     run(&cluster, &format!("pool create p --copies {copies} --pgs 8"));
-    cluster.wait_clean();
+    cluster.settle();
     cluster.import("i", &pattern(1, IMAGE_BYTES));
     cluster
 }
@@ -73,12 +73,12 @@ fn a_dead_node_is_named_and_then_its_copies_and_its_vote_move() {
     has(&run(&cluster, "explain full"), "put node 3 (host3) back");
     has(&run(&cluster, "explain slow"), "recovery takes its share");
     run(&cluster, "unset backfillfull");
-    cluster.wait_clean();
+    cluster.settle();
     kill(&mut cluster, 2);
     assert!(is_whole(&cluster));
     cluster.start_node(2);
     wait_for_voters(&cluster, &[1, 3, 4]);
-    cluster.wait_clean();
+    cluster.settle();
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_refused_disk_of_another_cluster_is_not_written_on() {
     let belongs = || node::disks::peek(&other.fleet.nodes[0].disk).unwrap().belongs;
     let before = belongs();
     own.start_node(0);
-    own.wait_clean();
+    own.settle();
     assert!(is_whole(&own));
     assert_eq!(belongs(), before);
 }
@@ -167,10 +167,10 @@ fn a_node_with_the_only_copy_is_forgotten_only_with_the_loss_and_the_rest_can_be
     has(&cluster.fails(&words("node rm 2")), "Images with parts there: i, other");
     run(&cluster, "image rm other");
     has(&run(&cluster, "node rm 2 --accept-data-loss"), "LOST with it");
-    cluster.wait_clean();
+    cluster.settle();
     assert!(!is_whole(&cluster));
     run(&cluster, "image rm i");
-    wait_until("orphans to be erased", || cluster.wait_clean().pgs.objects == 0);
+    wait_until("orphans to be erased", || cluster.settle().pgs.objects == 0);
     run(&cluster, "pool rm p");
 }
 

@@ -160,33 +160,8 @@ fn a_live_migration_hands_an_image_over_with_the_first_write() {
 }
 
 #[test]
-fn nothing_of_a_stopped_holder_lands_once_it_is_replaced() {
-    const WRITES: u64 = 16;
-    let cluster = TestCluster::with_image(1, 8 << 20);
-    let services = [Attached::start(&cluster), Attached::start(&cluster)];
-    let signal = |service: &Attached, signal| send_signal(Pid::from_child(&service.child), signal).unwrap();
-    let mut holder = Raw::connect(&services[0].socket, "i");
-    holder.write(0, &[0; 4096]).unwrap();
-    for round in 1..=50u8 {
-        let [old, new] = [1, 0].map(|other| &services[usize::from(round + other) % 2]);
-        // On their way, or with the service, when it is stopped.
-        for block in 0..WRITES {
-            holder.send(1, block * 4096, 4096).unwrap();
-            holder.stream.write_all(&[round + 100; 4096]).unwrap();
-        }
-        signal(old, Signal::STOP);
-        cluster.ok(&["attach", "admit", "i"]);
-        let mut next = Raw::connect(&new.socket, "i");
-        next.write(0, &[round; WRITES as usize * 4096]).unwrap();
-        signal(old, Signal::CONT);
-        let refused = (0..WRITES).filter(|_| holder.reply() != 0).count();
-        assert_eq!(holder.write(0, &[round + 100; 4096]), Err(EIO), "{refused} were refused before");
-        assert!(
-            next.read(0, WRITES as u32 * 4096).unwrap().iter().all(|byte| *byte == round),
-            "round {round}"
-        );
-        holder = next;
-    }
+fn nothing_of_fifty_stopped_holders_lands() {
+    testbed_system::nbd::replace_stopped_holders(50);
 }
 
 fn said_by(command: &mut Command) -> String {

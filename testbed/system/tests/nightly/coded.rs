@@ -34,7 +34,7 @@ fn try_all_codes(hosts: usize) {
         Promise { name, data, width: data + parity, served, survived: number_before(&told, "without loss") }
     };
     let pools: Vec<Promise> = codes.filter(|(data, parity)| data + parity <= hosts).map(create).collect();
-    cluster.wait_clean();
+    cluster.settle();
     let mut contents = Contents::new();
     pools.iter().for_each(|pool| make(&cluster, &mut contents, &pool.name, &pool.name, IMAGE_BYTES));
     for down in 1..hosts.min(6) {
@@ -61,7 +61,7 @@ fn try_all_codes(hosts: usize) {
         }
     }
     (1..hosts.min(6)).for_each(|down| cluster.start_node(hosts - down));
-    cluster.wait_clean();
+    cluster.settle();
     compare(&cluster, &contents);
 }
 

@@ -141,7 +141,7 @@ fn a_majority_that_knows_nothing_waits_for_who_knows() {
     start(&mut cluster, &[1]);
     ready(&mut cluster, &[0, 1, 2]);
     assert!(cluster.ok(&["image", "ls"]).contains('y'));
-    cluster.wait_clean();
+    cluster.settle();
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn a_region_put_back_while_the_others_work_is_filled_by_itself() {
     copy(&old, &region(&cluster, 2));
     start(&mut cluster, &[2]);
     ready(&mut cluster, &[2]);
-    cluster.wait_clean();
+    cluster.settle();
     kill(&mut cluster, &[0]);
     cluster.ok(&["meta", "get", "/notes/19", "--exact"]);
 }
@@ -194,7 +194,7 @@ fn directories_swapped_between_hosts_are_named_and_harmless() {
     swap(&cluster);
     start(&mut cluster, &[1, 2]);
     ready(&mut cluster, &[1, 2]);
-    cluster.wait_clean();
+    cluster.settle();
 }
 
 #[test]

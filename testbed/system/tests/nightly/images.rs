@@ -231,11 +231,11 @@ fn an_export_has_its_name_when_it_is_whole() {
 fn a_huge_image_that_holds_little_is_removed_without_a_walk_over_all_of_it() {
     let cluster = TestCluster::with_image(1, 64 << 40);
     cluster.client().open("i", OpenMode::ReadWrite).unwrap().write_at(63 << 40, &pattern(1, MIB)).unwrap();
-    wait_until("its objects to be counted", || cluster.wait_clean().pgs.objects == 8);
+    wait_until("its objects to be counted", || cluster.settle().pgs.objects == 8);
     let mut removal = cluster.command(&["image", "rm", "i", "--force"]).spawn().unwrap();
     wait_until("the command to end", || removal.try_wait().unwrap().is_some());
     assert!(removal.wait().unwrap().success());
-    wait_until("its objects to be erased", || cluster.wait_clean().pgs.objects == 0);
+    wait_until("its objects to be erased", || cluster.settle().pgs.objects == 0);
 }
 
 #[test]

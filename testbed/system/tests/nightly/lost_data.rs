@@ -110,7 +110,7 @@ fn an_accepted_older_disk_has_lost_and_stale_files() {
     let cluster = &mut rig.cluster;
     cluster.fleet.stop(VICTIM).unwrap();
     cluster.start_node(VICTIM);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.fleet.stop(VICTIM).unwrap();
     put_back(cluster, &older);
     cluster.start_node(VICTIM);
@@ -140,7 +140,7 @@ fn a_file_with_too_few_shards_is_lost() {
     let cluster = TestCluster::start(5);
     cluster.run(&format!("pool create p --ec 2+1 --pgs {PGS}"));
     cluster.run(&format!("pool create ssd --copies 3 --pgs {PGS}"));
-    cluster.wait_clean();
+    cluster.settle();
     expose_next(&cluster, "ssd", &VICTIMS, &[DATA_AT]);
     cluster.run("fs create home --pool p --names-pool ssd");
 

@@ -20,7 +20,7 @@ fn put_back_in_a_power_cut(first: &[(usize, Part)], second: &[(usize, Part)]) {
     cut_power(&mut cluster);
     backups.iter().for_each(|backup| put_back(&cluster, backup));
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     assert_eq!(others(&cluster, 3), 0);
 }
 
@@ -47,7 +47,7 @@ fn a_disk_put_back_while_the_others_work_is_recovered() {
     cluster.fleet.spawn(1).unwrap();
     fill(&cluster, 4);
     cluster.fleet.wait_ready(1).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     // Nobody else is left to ask.
     cluster.fleet.stop(0).unwrap();
     assert_eq!(others(&cluster, 4), 0);
@@ -76,6 +76,6 @@ fn when_all_disks_are_put_back_a_person_accepts_the_last() {
     cluster.fleet.stop(node).unwrap();
     cluster.fleet.spawn(node).unwrap();
     cluster.fleet.wait_ready(node).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     assert_eq!(others(&cluster, 1), 0);
 }

@@ -47,7 +47,7 @@ fn a_split_waits_for_an_old_client_and_names_it_and_afterwards_it_reads_right() 
     let mut cluster = TestCluster::with_three_voters(4);
     cluster.fleet.start_all().unwrap();
     cluster.run("pool create p --copies 2 --pgs 2");
-    cluster.wait_clean();
+    cluster.settle();
     let mut expected = pattern(1, IMAGE_MIB * MIB);
     cluster.import("i", &expected);
     let (mut service, mut disk) = old_service(&cluster);
@@ -69,7 +69,7 @@ fn a_split_waits_for_an_old_client_and_names_it_and_afterwards_it_reads_right() 
     let (mut service, mut disk) = old_service(&cluster);
     compare_and_write(&mut disk, &mut expected, 4);
     wait_until("the split to end", || !cluster.run("tasks").contains("split"));
-    assert_eq!(cluster.wait_clean().pgs.total, 32);
+    assert_eq!(cluster.settle().pgs.total, 32);
     compare_and_write(&mut disk, &mut expected, 5);
     drop(disk);
     service.end();
@@ -100,8 +100,7 @@ fn one_old_node_prevents_classes_racks_weights_splits_and_pairs() {
     cluster.make_image(MIB as u64);
     cluster.import("golden", &pattern(1, MIB));
     assert!(by_old(&cluster, "pool create usual").status.success());
-    let counts =
-        |cluster: &TestCluster| Vec::from_iter(cluster.wait_clean().pools.iter().map(|pool| pool.pgs));
+    let counts = |cluster: &TestCluster| Vec::from_iter(cluster.settle().pools.iter().map(|pool| pool.pgs));
     let before = counts(&cluster);
     install(&binary(), &installed);
     let disk = cluster.data("disk ls")[0]["disk"].as_str().unwrap().to_owned();

@@ -1,5 +1,5 @@
 //! Nodes, services and mounts of 0.7.0, the last release whose volumes had only one format, and of ed3046a, the last build that
-//! called itself so. That one has the formats of 0.8.0, and announces its features by flags.
+//! called itself so. That one has the formats of 0.8.0, and announces its features by flags. And those of 0.12.0.
 
 use crate::old_layouts::install;
 use client::OpenMode;
@@ -8,6 +8,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use testbed_system::disk_rig::Load;
 use testbed_system::files::caches::Case;
 use testbed_system::files::mounted::{Mounted, WRITE_BACK};
 use testbed_system::files::rig::Rig;
@@ -31,6 +32,19 @@ fn formats(cluster: &TestCluster, snapshot: &str) -> [u32; 2] {
         let contents = volume::Contents { name, kind, migrations: &[], schema: "", vital_tables: &[] };
         volume::Database::open_snapshot(device, &contents).unwrap().format()
     })
+}
+
+fn old_program(variable: &str) -> PathBuf {
+    PathBuf::from(std::env::var_os(variable).unwrap()).join("drystone")
+}
+
+/// Three nodes with a pool `p`. They run whatever is installed when they start, and at first that is the old program.
+fn old_cluster(old: &Path, installed: &Path) -> TestCluster {
+    install(old, installed);
+    let mut cluster = TestCluster::prepared_as(installed.to_owned(), 3, &[]);
+    cluster.fleet.start_all().unwrap();
+    cluster.run("pool create p --copies 3 --pgs 8");
+    cluster
 }
 
 /// An old mount and a new one. The old one keeps a log open and locked throughout.
@@ -77,13 +91,10 @@ impl Clients {
 #[test]
 #[ignore = "needs the program of 0.7.0 in OLD_PROGRAMS_0_7: `make upgrade-test` builds it and runs this"]
 fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
-    let old = PathBuf::from(std::env::var_os("OLD_PROGRAMS_0_7").unwrap()).join("drystone");
+    let old = old_program("OLD_PROGRAMS_0_7");
     let dir = temp_dir();
     let installed = dir.path().join("drystone");
-    install(&old, &installed);
-    let mut cluster = TestCluster::prepared_as(installed.clone(), 3, &[]);
-    cluster.fleet.start_all().unwrap();
-    cluster.run("pool create p --copies 3 --pgs 8");
+    let cluster = old_cluster(&old, &installed);
     cluster.run("fs create home --pool p");
 
     let mut rig = S3Rig::of_program(installed.clone(), cluster, 2, false);
@@ -97,7 +108,7 @@ fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
         rig.cluster.fleet.stop(node).unwrap();
         clients.work(&rig);
         rig.cluster.start_node(node);
-        rig.cluster.wait_clean();
+        rig.cluster.settle();
     }
 
     let restart = |rig: &mut S3Rig, clients: &mut Clients, service: usize, program: &PathBuf| {
@@ -140,7 +151,7 @@ fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
 #[test]
 #[ignore = "needs the program of 0.7.0 in OLD_PROGRAMS_0_7: `make upgrade-test` builds it and runs this"]
 fn an_old_mount_recalls_the_leases_of_new_ones() {
-    let program = PathBuf::from(std::env::var_os("OLD_PROGRAMS_0_7").unwrap()).join("drystone");
+    let program = old_program("OLD_PROGRAMS_0_7");
     for flags in [&[], WRITE_BACK] {
         let rig = Rig::small(1);
         let old = Mounted::by(
@@ -170,13 +181,10 @@ fn an_old_mount_recalls_the_leases_of_new_ones() {
 #[test]
 #[ignore = "needs the program of ed3046a in OLD_PROGRAMS_ED3046A: `make upgrade-test` builds it and runs this"]
 fn names_pools_and_quotas_work_through_a_rolling_upgrade_that_status_shows() {
-    let old = PathBuf::from(std::env::var_os("OLD_PROGRAMS_ED3046A").unwrap()).join("drystone");
+    let old = old_program("OLD_PROGRAMS_ED3046A");
     let dir = temp_dir();
     let installed = dir.path().join("drystone");
-    install(&old, &installed);
-    let mut cluster = TestCluster::prepared_as(installed.clone(), 3, &[]);
-    cluster.fleet.start_all().unwrap();
-    cluster.run("pool create p --copies 3 --pgs 8");
+    let cluster = old_cluster(&old, &installed);
     cluster.run("pool create names --copies 3 --pgs 4");
     cluster.run("fs create home --pool p --names-pool names");
 
@@ -193,7 +201,7 @@ fn names_pools_and_quotas_work_through_a_rolling_upgrade_that_status_shows() {
         rig.cluster.fleet.stop(node).unwrap();
         clients.work(&rig);
         rig.cluster.start_node(node);
-        rig.cluster.wait_clean();
+        rig.cluster.settle();
         assert!(is_half_done(&rig));
 
         // The commands of both builds recognise the features of both builds' nodes.
@@ -216,4 +224,49 @@ fn names_pools_and_quotas_work_through_a_rolling_upgrade_that_status_shows() {
     wait_until("the upgrade to be complete", || !is_half_done(&rig));
     rig.cluster.run("fs check home");
     rig.cluster.run("s3 check main");
+}
+
+#[test]
+#[ignore = "needs the program of 0.12.0 in OLD_PROGRAMS_0_12: `make upgrade-test` builds it and runs this"]
+fn disks_files_and_objects_work_through_a_rolling_upgrade_from_0_12() {
+    let old = old_program("OLD_PROGRAMS_0_12");
+    let dir = temp_dir();
+    let installed = dir.path().join("drystone");
+    let cluster = old_cluster(&old, &installed);
+    let run_old = |cluster: &TestCluster, line: &str| {
+        let output = cluster.command_of(&old, &Vec::from_iter(line.split(' '))).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+    };
+    run_old(&cluster, "pool create coded --ec 2+1 --pgs 4");
+    run_old(&cluster, "image create i --pool p --size 32MiB");
+    run_old(&cluster, "fs create home --pool coded --names-pool p");
+
+    let mut rig = S3Rig::of_program(installed.clone(), cluster, 2, false);
+    S3::new(&rig, 0, Some(&rig.key)).put("/box").ok();
+    let mut clients = Clients::mount(&rig, &old);
+    let load = Load::start(&rig.cluster);
+    clients.work(&rig);
+
+    install(&binary(), &installed);
+    for node in 0..3 {
+        rig.cluster.fleet.stop(node).unwrap();
+        load.more(200);
+        clients.work(&rig);
+
+        rig.cluster.start_node(node);
+        run_old(&rig.cluster, &format!("snap create i@old-{node}"));
+        load.more(200);
+        rig.cluster.run(&format!("snap create i@new-{node}"));
+        rig.cluster.settle();
+    }
+
+    for service in 0..2 {
+        rig.stop(service);
+        rig.start_service(service);
+        clients.work(&rig);
+    }
+    load.finish(&rig.cluster);
+    for line in ["fs check home", "s3 check main"] {
+        rig.cluster.run(line);
+    }
 }

@@ -12,7 +12,7 @@ fn filled() -> (TestCluster, Contents) {
     let cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "three", "--copies", "3", "--pgs", "8"]);
     cluster.ok(&["pool", "create", "two", "--copies", "2", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     let mut contents = Contents::new();
     make(&cluster, &mut contents, "a", "three", 2 << 20);
     make(&cluster, &mut contents, "b", "two", 2 << 20);
@@ -62,7 +62,7 @@ fn go_on(cluster: &TestCluster, contents: &mut Contents) {
     });
     fill(cluster, contents, "c", 2 << 20);
     cluster.ok(&["node", "undrain", "3"]);
-    cluster.wait_clean();
+    cluster.settle();
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn an_old_backup_is_completed_by_what_the_disks_know() {
     lose_everything(&mut cluster);
     revive(&cluster, 0, &["restore", old.to_str().unwrap()]);
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     compare(&cluster, &contents);
 }
 
@@ -89,7 +89,7 @@ fn of_two_backups_the_older_one_does_where_disks_know_no_names() {
         forget_names(&cluster);
         revive(&cluster, 0, &["restore", file.to_str().unwrap()]);
         cluster.fleet.start_all().unwrap();
-        cluster.wait_clean();
+        cluster.settle();
         let images = cluster.ok(&["image", "ls"]);
         let mut names = images.lines().filter_map(|line| line.split_whitespace().next());
         let Some(found) = names.find(|found| found.starts_with(name)).map(str::to_owned) else {
@@ -135,7 +135,7 @@ fn a_missing_host_is_waited_for_until_a_person_gives_it_up() {
     // It comes after all, and is filled from the others.
     cluster.fleet.spawn(2).unwrap();
     cluster.fleet.wait_ready(2).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["meta", "confirm"]);
     compare(&cluster, &contents);
 }
@@ -200,7 +200,7 @@ fn two_hosts_that_both_start_afresh_are_brought_together_again() {
     for index in 1..3 {
         cluster.fleet.wait_ready(index).unwrap();
     }
-    cluster.wait_clean();
+    cluster.settle();
     compare(&cluster, &contents);
 }
 

@@ -50,7 +50,7 @@ fn endures_deaths(scene: &str) {
                 rig.cluster.fleet.kill(node).unwrap();
                 running.passes_within(PEACE);
                 rig.cluster.start_node(node);
-                rig.cluster.wait_clean();
+                rig.cluster.settle();
             } else {
                 let victim = (rig.leader("main") + deaths % 3) % GATEWAYS;
                 rig.kill(victim);

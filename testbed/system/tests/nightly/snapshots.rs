@@ -106,7 +106,7 @@ fn old_nodes_prevent_snapshots_and_old_clients_go_on_through_them() {
         assert_says(&cluster.run("image info i"), &why);
         cluster.fleet.stop(index).unwrap();
         cluster.start_node(index);
-        cluster.wait_clean();
+        cluster.settle();
     }
     verify_under_a_schedule(&cluster, &old);
 
@@ -172,7 +172,7 @@ fn a_clone_made_while_a_copy_recovers_reads_the_same_without_each_node() {
     bytes[512..MIB].fill(7);
     cluster.write("c", 512, &bytes[512..MIB]);
     for index in 0..3 {
-        cluster.wait_clean();
+        cluster.settle();
         cluster.fleet.stop(index).unwrap();
         cluster.assert_holds("c", &bytes);
         cluster.start_node(index);

@@ -22,7 +22,7 @@ fn on_frozen_ground(dir: &Path, nodes: u64, copies: u64) -> (TestCluster, Vec<Mo
     }
     cluster.fleet.start_all().unwrap();
     cluster.ok(&["pool", "create", "p", "--copies", &copies.to_string(), "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "p", "--size", &IMAGE_BYTES.to_string()]);
     (cluster, grounds)
 }

@@ -254,7 +254,7 @@ impl Year {
 impl Drop for Year {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.cluster.dir.disable_cleanup(true);
+            self.cluster.dir.keep();
             println!("logs and disks stay in {}", self.cluster.dir.path().display());
         }
     }

@@ -145,7 +145,7 @@ fn replace_leader(cluster: &mut TestCluster) {
     lose_metadata(cluster, leader);
     cluster.start_node(leader);
     wait_until("the voter to be filled", || gauge(cluster, leader, "drystone_meta_used_ratio") > 0.0);
-    cluster.wait_clean();
+    cluster.settle();
     report("its replacement by a blank voter", watch.elapsed().as_secs_f64(), "s");
     report("the longest delay of the other control cores meanwhile", lag_ms(cluster, others()), "ms");
 }
@@ -167,7 +167,7 @@ fn restore(cluster: &mut TestCluster, images: &[ImageId]) {
     assert!(restored.status.success(), "{}", said(&restored));
     cluster.fleet.start_all().unwrap();
     confirm_within(cluster, CONFIRM_LIMIT);
-    assert_eq!(cluster.wait_clean().images, before);
+    assert_eq!(cluster.settle().images, before);
     report("meta restore, until it is confirmed", watch.elapsed().as_secs_f64(), "s");
 
     let newest = cluster.admin().layers(*images.last().unwrap()).unwrap().unwrap();
@@ -184,7 +184,7 @@ fn fifty_thousand_images_with_a_week_of_snapshots() {
     let mut images = many_images::add(&cluster, FEW_IMAGES);
     let few = costs(&cluster, &images);
     images.extend(many_images::add(&cluster, variable("IMAGES").unwrap_or(IMAGES) - FEW_IMAGES));
-    cluster.wait_clean();
+    cluster.settle();
 
     let many = costs(&cluster, &images);
     for (what, bytes) in &many {

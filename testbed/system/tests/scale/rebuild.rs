@@ -61,7 +61,7 @@ pub fn from_disks(cluster: &mut TestCluster, images: &[ImageId]) {
 
     cluster.fleet.start_all().unwrap();
     confirm_within(cluster, CONFIRM_LIMIT);
-    assert_eq!(cluster.wait_clean().images, before);
+    assert_eq!(cluster.settle().images, before);
     report("meta rebuild, until it is confirmed", watch.elapsed().as_secs_f64(), "s");
 
     let mut admin = cluster.admin();

@@ -28,7 +28,7 @@ fn a_thousand_file_systems_are_led_on_demand() {
     let mut cluster = prepare(3, DISK_BYTES, "64MiB");
     cluster.fleet.start_all().unwrap();
     cluster.run("pool create p --copies 1 --pgs 16");
-    cluster.wait_clean();
+    cluster.settle();
 
     let mut admin = cluster.admin();
     for name in (1..FILE_SYSTEMS).map(|number| format!("claim-{number}")).chain(["home".to_owned()]) {
@@ -79,7 +79,7 @@ fn a_thousand_stores_are_led_on_demand() {
     let mut cluster = prepare(3, DISK_BYTES, "64MiB");
     cluster.fleet.start_all().unwrap();
     cluster.run("pool create p --copies 1 --pgs 16");
-    cluster.wait_clean();
+    cluster.settle();
 
     let mut admin = cluster.admin();
     let stores = Vec::from_iter((0..count).map(|number| {

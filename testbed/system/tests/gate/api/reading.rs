@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use testbed_system::api::{ApiRig, timeless};
-use testbed_system::wait_until;
+use testbed_system::{use_short_leases, wait_until};
 
 /// Without the figures that nodes report every second.
 fn steady(value: &Value) -> Value {
@@ -131,6 +131,7 @@ fn a_listing_comes_in_pages_and_shows_a_change_at_once() {
 
 #[test]
 fn a_dead_node_is_shown_and_a_lost_cluster_is_said_to_be() {
+    use_short_leases();
     let mut rig = ApiRig::closed(3);
     let api = rig.admin();
     assert_eq!(api.get("status").ok()["nodes"][0]["up"], true);

@@ -4,7 +4,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use std::io::{Read, Write};
 use testbed_system::api::{Answer, ApiRig};
-use testbed_system::wait_until;
+use testbed_system::{use_short_leases, wait_until};
 
 #[test]
 fn a_request_with_the_same_key_takes_effect_once() {
@@ -41,6 +41,7 @@ fn an_answer_has_the_warnings_of_the_command() {
 
 #[test]
 fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
+    use_short_leases();
     let mut rig = ApiRig::closed(3);
     let (api, other) = (rig.admin(), rig.with_key("other --role admin"));
     let task = api.post("image/create?wait=0", json!({"name": "a", "pool": "p", "size": "1M"}));
@@ -92,6 +93,7 @@ fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
 
 #[test]
 fn a_request_that_never_reached_the_cluster_is_tried_again() {
+    use_short_leases();
     let mut rig = ApiRig::closed(1);
     let (api, body) = (rig.admin(), br#"{"name": "a", "pool": "p", "size": "1M"}"#);
     // Its key is checked while the node lives, and its body comes afterwards.

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 use testbed_system::nbd::{Attached, Raw, run};
-use testbed_system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 const MIB: usize = 1 << 20;
 const TRIM: u16 = 4;
@@ -11,7 +11,7 @@ const WRITE_ZEROES: u16 = 6;
 fn coded(image_mib: usize) -> TestCluster {
     let cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--ec", "2+1", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "p", "--size", &format!("{image_mib}MiB")]);
     cluster
 }
@@ -54,6 +54,7 @@ fn use_at_random(disk: &mut Raw, model: &mut [u8], seed: u64) {
 
 #[test]
 fn sectors_and_discards_by_nbd_outlast_a_node_of_a_coded_pool() {
+    use_short_leases();
     let mut cluster = coded(8);
     let served = Attached::start(&cluster);
     let (mut disk, mut model) = (Raw::connect(&served.socket, "i"), vec![0; MIB]);
@@ -61,7 +62,7 @@ fn sectors_and_discards_by_nbd_outlast_a_node_of_a_coded_pool() {
     cluster.fleet.kill(1).unwrap();
     use_at_random(&mut disk, &mut model, 2);
     cluster.start_node(1);
-    wait_until("the node to be seen", || cluster.wait_clean().nodes_up() == 3);
+    wait_until("the node to be seen", || cluster.settle().nodes_up() == 3);
     // Now its rebuilt shards are needed.
     cluster.fleet.kill(2).unwrap();
     use_at_random(&mut disk, &mut model, 3);

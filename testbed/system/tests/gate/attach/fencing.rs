@@ -24,6 +24,11 @@ fn lose_the_image(cluster: &TestCluster, served: &mut Attached) {
 }
 
 #[test]
+fn nothing_of_a_stopped_holder_lands_once_it_is_replaced() {
+    testbed_system::nbd::replace_stopped_holders(2);
+}
+
+#[test]
 fn qemu_reconnects_by_nbd_unless_it_was_fenced() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     let mut served = Attached::start(&cluster);

@@ -2,7 +2,7 @@
 
 use rustix::process;
 use testbed_system::nbd::{Attached, Raw, answer, run};
-use testbed_system::{TestCluster, failure, pattern, said, wait_until};
+use testbed_system::{TestCluster, failure, pattern, said, use_short_leases, wait_until};
 use testbed_vhost_front::{ENTRIES, Front, Signal};
 
 /// All of it on one node and one service.
@@ -46,6 +46,7 @@ fn a_machine_by_vhost_user_is_counted_and_hears_of_a_new_size() {
 
 #[test]
 fn a_machine_that_offers_more_than_its_queue_holds_has_to_wait() {
+    use_short_leases();
     let cluster = TestCluster::with_image(1, 8 << 20);
     let served = Attached::for_machines(&cluster);
     let mut front = Front::new().unwrap();

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 use testbed_system::nbd::{Attached, Raw, answer};
-use testbed_system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 use testbed_vhost_front::{DEPTH, Front};
 
 const MIB: u32 = 1 << 20;
@@ -31,9 +31,10 @@ fn wait_until_closed(served: &Attached, name: &str) {
 
 #[test]
 fn a_stopped_pool_hangs_no_disk_of_another_and_its_guests_leave_nothing_behind() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, 64 << 20);
     cluster.run("pool create q --ec 2+1 --min-copies 3 --pgs 4");
-    cluster.wait_clean();
+    cluster.settle();
     let names: Vec<String> = (0..16).map(|nth| format!("x{nth}")).collect();
     let mut admin = cluster.admin();
     for name in names.iter().map(String::as_str).chain(["deep"]) {

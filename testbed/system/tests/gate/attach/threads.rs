@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use std::time::Duration;
 use support_os::procfs::{ThreadUsage, thread_usage};
 use testbed_system::nbd::{Attached, Raw, answer, run, serving};
-use testbed_system::{TestCluster, pattern, temp_dir, wait_until};
+use testbed_system::{TestCluster, pattern, temp_dir, use_short_leases, wait_until};
 use testbed_vhost_front::{Connection, DEPTH, Front, LARGE_DEPTH, LARGE_PAGES, Layout};
 
 const IMAGE_BYTES: u64 = 64 << 20;
@@ -130,6 +130,7 @@ fn a_disk_on_several_threads_reads_on_its_host_has_one_user_and_is_fenced() {
 
 #[test]
 fn writes_at_workers_outlive_a_stop_while_the_cluster_hangs_and_a_kill() {
+    use_short_leases();
     let cluster = TestCluster::with_image(1, IMAGE_BYTES);
     let mut served = with_four_threads(&cluster);
     let mut machine = Machine::spread(&served);
@@ -177,6 +178,7 @@ fn nbd_disks_spread_over_threads_and_the_connections_of_each_meet_on_one() {
 
 #[test]
 fn a_busy_nbd_disk_uses_idle_threads_which_do_not_count_as_its_users() {
+    use_short_leases();
     let cluster = TestCluster::with_image(1, IMAGE_BYTES);
     let served = with_four_threads(&cluster);
     let holder = Raw::connect(&served.socket, "i");

@@ -26,7 +26,7 @@ struct Listening {
 
 impl Listening {
     /// Runs a command that lacks only `attach` and the socket.
-    fn start(mut command: Command, dir: tempfile::TempDir) -> Self {
+    fn start(mut command: Command, dir: testbed_system::TestDir) -> Self {
         let socket = dir.path().join("nbd.sock");
         command.args(["attach", "--threads=2", "--socket"]).arg(&socket).env("RUST_LOG", "info");
         command.stderr(File::create(dir.path().join("log")).unwrap());

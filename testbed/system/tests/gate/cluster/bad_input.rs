@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 use support_os::ports::free_ports;
-use testbed_system::{TestCluster, failure, pattern, temp_dir, wait_until};
+use testbed_system::{TestCluster, failure, pattern, temp_dir, use_short_leases, wait_until};
 use wire::{BlockCrcs, FrameKind, Header, Status};
 
 /// Every address where the nodes expect frames.
@@ -56,6 +56,7 @@ fn frame(kind: FrameKind, payload_len: u32) -> Vec<u8> {
 /// Three nodes and what they meet, in one cluster; last come those who leave something behind.
 #[test]
 fn three_nodes_go_on_whatever_they_are_sent() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, 16 << 20);
     storms_of_connections_leak_no_descriptors(&cluster);
     strangers_on_every_port_are_turned_away_and_nobody_else_notices(&cluster);
@@ -257,7 +258,7 @@ fn storms_of_connections_leak_no_descriptors(cluster: &TestCluster) {
         (0..3).all(|index| open_files(index) <= before[index] + 4)
     });
     image.write_at(4096, &pattern(2, 4096)).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
 }
 
 fn half_a_frame_and_silence_hold_nothing_up(cluster: &TestCluster) {
@@ -449,7 +450,7 @@ fn a_node_that_joins_twice_is_refused_and_the_first_goes_on(cluster: &TestCluste
     let said = failure(twin);
     assert!(said.contains("already running on host host3"), "{said}");
     image.write_at(4096, &pattern(2, 4096)).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
 }
 
 fn a_node_of_another_cluster_is_refused_by_the_metadata(cluster: &TestCluster) {

@@ -3,7 +3,7 @@
 use collections::SortedSet;
 use std::net::SocketAddr;
 use testbed_system::hosts::{Host, isolated, run};
-use testbed_system::{pattern, wait_until};
+use testbed_system::{pattern, use_short_leases, wait_until};
 
 /// The hosts share their interfaces, so each names its own address.
 fn flags(number: usize) -> String {
@@ -38,6 +38,7 @@ fn store(host: &Host, seed: u64) {
 
 #[test]
 fn nodes_replicate_over_it_where_both_have_it_and_go_on_without_a_host_that_loses_it() {
+    use_short_leases();
     isolated(|| {
         let mut hosts = [1, 2, 3].map(Host::new);
         for number in 1..=3 {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use testbed_system::clients::{Clients, verify};
-use testbed_system::{LIMIT, TestCluster, wait_until};
+use testbed_system::{LIMIT, TestCluster, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 
@@ -20,13 +20,14 @@ fn node(cluster: &TestCluster, id: u64) -> Value {
 fn five_nodes() -> TestCluster {
     let cluster = TestCluster::start(5);
     cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "16"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "p", "--size", &IMAGE_BYTES.to_string()]);
     cluster
 }
 
 #[test]
 fn a_clean_stop_costs_no_client_an_error_and_any_node_can_be_stopped() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let clients = Clients::start(&cluster.fleet.controls(), 3, IMAGE_BYTES);
     clients.more(300);
@@ -41,25 +42,27 @@ fn a_clean_stop_costs_no_client_an_error_and_any_node_can_be_stopped() {
         );
         cluster.fleet.spawn(index).unwrap();
         cluster.fleet.wait_ready(index).unwrap();
-        cluster.wait_clean();
+        cluster.settle();
     }
     verify(&cluster, &clients.finish());
 }
 
 #[test]
 fn a_whole_cluster_stops_cleanly_at_once_and_comes_back() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let clients = Clients::start(&cluster.fleet.controls(), 1, IMAGE_BYTES);
     clients.more(100);
     let written = clients.finish();
     cluster.fleet.stop_all().unwrap();
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     verify(&cluster, &written);
 }
 
 #[test]
 fn a_node_in_maintenance_keeps_its_copies_gives_its_primaries_away_and_gets_them_back() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let clients = Clients::start(&cluster.fleet.controls(), 3, IMAGE_BYTES);
     clients.more(300);
@@ -80,7 +83,7 @@ fn a_node_in_maintenance_keeps_its_copies_gives_its_primaries_away_and_gets_them
     println!("drained and stopped: the longest operation took {:?}", clients.slowest());
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     clients.more(300);
     assert_eq!(node(&cluster, 2)["primaries"], 0, "taken back before the end of the drain");
     cluster.ok(&["node", "undrain", "2"]);
@@ -90,6 +93,7 @@ fn a_node_in_maintenance_keeps_its_copies_gives_its_primaries_away_and_gets_them
 
 #[test]
 fn a_drained_node_ends_up_with_nothing_and_can_be_switched_off_and_forgotten() {
+    use_short_leases();
     let mut cluster = five_nodes();
     let clients = Clients::start(&cluster.fleet.controls(), 3, IMAGE_BYTES);
     clients.more(300);
@@ -124,7 +128,7 @@ fn a_drained_node_ends_up_with_nothing_and_can_be_switched_off_and_forgotten() {
     assert!(!cluster.ok(&["node", "ls"]).contains("host3"));
     assert_eq!(json(&cluster.ok(&["meta", "get", "/drain/", "--json"])), Value::Array(vec![]));
     verify(&cluster, &clients.finish());
-    cluster.wait_clean();
+    cluster.settle();
 }
 
 #[test]
@@ -142,7 +146,7 @@ fn a_drain_that_has_no_room_is_refused_and_leaves_no_mark() {
     assert!(
         cluster.fails(&["node", "drain", "1", "--wait", &limit]).contains("pool p keeps its copies there")
     );
-    cluster.wait_clean();
+    cluster.settle();
     let said = cluster.fails(&["node", "drain", "77"]);
     assert!(said.contains("there is no node \"77\"; there is 1, 2, 3"), "{said}");
 }

@@ -4,7 +4,7 @@ use demo::fleet::{Fleet, FleetPlan};
 use std::path::PathBuf;
 use std::process::Command;
 use support_os::ports::free_ports;
-use testbed_system::{TestCluster, failure, pattern, temp_dir, wait_until};
+use testbed_system::{TestCluster, failure, pattern, temp_dir, use_short_leases, wait_until};
 
 const IMAGE_BYTES: usize = 4 << 20;
 
@@ -34,6 +34,7 @@ fn export(cluster: &TestCluster, name: &str) -> Vec<u8> {
 /// The directory of the only voter is empty: its file system was not mounted.
 #[test]
 fn an_empty_directory_over_disks_in_use_founds_nothing() {
+    use_short_leases();
     let mut cluster = TestCluster::start(1);
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "8"]);
     let content = import(&cluster, "i", 1);
@@ -57,9 +58,10 @@ fn an_empty_directory_over_disks_in_use_founds_nothing() {
 
 #[test]
 fn a_node_reinstalled_serves_again_under_its_old_number() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     let content = import(&cluster, "i", 2);
     cluster.fleet.kill(1).unwrap();
     std::fs::remove_file(region(&cluster, 1)).unwrap();
@@ -67,7 +69,7 @@ fn a_node_reinstalled_serves_again_under_its_old_number() {
     cluster.fleet.prepare_disk(1).unwrap();
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     // It votes again: without it there is no majority.
     cluster.fleet.kill(0).unwrap();
     cluster.ok(&["meta", "put", "/notes/a", "1"]);

@@ -2,10 +2,11 @@
 
 use std::os::unix::fs::FileExt;
 use testbed_system::hosts::{Host, assert_says, isolated, run};
-use testbed_system::{pattern, wait_until};
+use testbed_system::{pattern, use_short_leases, wait_until};
 
 #[test]
 fn one_token_makes_one_three_and_five_voters_and_every_file_names_them() {
+    use_short_leases();
     isolated(|| {
         let mut hosts = vec![Host::new(1)];
         let token = hosts[0].create("--disk a --voters 5");
@@ -139,6 +140,7 @@ fn hosts_that_join_at_once_get_different_numbers() {
 
 #[test]
 fn a_repeated_command_adds_disks_and_neither_drops_nor_wipes_one() {
+    use_short_leases();
     isolated(|| {
         let ([mut host], _) = Host::cluster([512]);
         let disk = host.json("disk info a");
@@ -167,6 +169,7 @@ fn a_repeated_command_adds_disks_and_neither_drops_nor_wipes_one() {
 
 #[test]
 fn a_repeated_join_does_without_dead_disks_and_skips_retired_ones() {
+    use_short_leases();
     isolated(|| {
         let mut host = Host::new(1);
         host.blank("c", 512);
@@ -202,6 +205,7 @@ fn a_repeated_join_does_without_dead_disks_and_skips_retired_ones() {
 
 #[test]
 fn a_host_that_was_reinstalled_founds_nothing_and_comes_back_with_its_data() {
+    use_short_leases();
     isolated(|| {
         let ([mut first, second, _third], token) = Host::cluster([512; 3]);
         second.ok("pool create p --copies 1 --pgs 8");

@@ -5,7 +5,7 @@ use drystone::OpenMode;
 use serde_json::Value;
 use std::process::Stdio;
 use testbed_system::clients::{Clients, verify};
-use testbed_system::{LIMIT, TestCluster, failure, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, failure, pattern, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 
@@ -30,7 +30,7 @@ fn host_names_that_look_like_numbers_or_nothing_are_only_names() {
         }
         cluster.fleet.start_all().unwrap();
         cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
-        cluster.wait_clean();
+        cluster.settle();
         let listed = json(&cluster.ok(&["node", "ls", "--json"]));
         let hosts: Vec<&str> =
             listed.as_array().unwrap().iter().map(|node| node["host"].as_str().unwrap()).collect();
@@ -130,9 +130,10 @@ fn director(cluster: &TestCluster) -> Option<usize> {
 
 #[test]
 fn a_director_that_is_killed_in_the_middle_of_a_change_leaves_nothing_paused() {
+    use_short_leases();
     let mut cluster = TestCluster::start(5);
     cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "32"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "p", "--size", &IMAGE_BYTES.to_string()]);
     let clients = Clients::start(&cluster.fleet.controls(), 2, IMAGE_BYTES);
     clients.more(200);
@@ -154,7 +155,7 @@ fn a_director_that_is_killed_in_the_middle_of_a_change_leaves_nothing_paused() {
         clients.more(200);
         cluster.fleet.spawn(victim).unwrap();
         cluster.fleet.wait_ready(victim).unwrap();
-        cluster.wait_clean();
+        cluster.settle();
     }
     wait_until("every record to be as its pool wants it", || {
         let records = json(&cluster.ok(&["meta", "get", "/pg/", "--json"]));
@@ -198,7 +199,7 @@ fn requests_that_come_before_the_cluster_does_fail_with_the_reason_or_wait_for_i
     assert_eq!(json(&cluster.ok(&["pg", "ls", "--json"])), Value::Array(vec![]));
     assert!(cluster.fails(&["image", "create", "i", "--pool", "p", "--size", "1MiB"]).contains("no pool"));
     cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     assert!(watcher.try_wait().unwrap().is_none(), "the watch gave up");
     watcher.kill().unwrap();
     watcher.wait().unwrap();

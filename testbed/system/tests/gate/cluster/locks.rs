@@ -3,11 +3,12 @@
 use admin::Error;
 use admin::cluster_lock::ClusterLock;
 use meta::txn::edit::sending_key;
-use testbed_system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, use_short_leases, wait_until};
 use wire::control::MetaRequest;
 
 #[test]
 fn a_lock_that_has_lapsed_is_taken_again_or_reported_as_lost() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, 1 << 20);
     let mut admin = cluster.admin();
     let image = admin.image("i").unwrap().id;

@@ -4,7 +4,7 @@ use drystone::OpenMode;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use testbed_system::{TestCluster, binary, pattern};
+use testbed_system::{TestCluster, binary, pattern, use_short_leases};
 
 /// What a user may lock in most distributions, in all processes together. A node's buffers have 64 MiB.
 const LIMIT_BYTES: u64 = 8 << 20;
@@ -24,6 +24,7 @@ fn limited(dir: &Path) -> PathBuf {
 
 #[test]
 fn three_nodes_of_a_user_who_may_lock_little_say_so_and_serve() {
+    use_short_leases();
     // Where tests are built, programs may be run; of a directory in memory nobody knows.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut cluster = TestCluster::prepared_as(limited(dir.path()), 3, &[]);

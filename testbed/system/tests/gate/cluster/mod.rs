@@ -10,6 +10,7 @@ mod large_hosts;
 mod locks;
 mod memlock;
 mod opening;
+mod rig;
 mod settings;
 mod single_node;
 mod stalls;

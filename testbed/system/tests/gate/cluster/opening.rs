@@ -7,7 +7,7 @@ use admin::state::ClusterState;
 use placement::{Live, key};
 use testbed_system::disk_rig::{Loop, Mount, need_mounts};
 use testbed_system::restoring::{run, write};
-use testbed_system::{LIMIT, TestCluster, pattern, sparse_copy};
+use testbed_system::{LIMIT, TestCluster, pattern, sparse_copy, use_short_leases};
 use wire::{NodeId, SliceId};
 
 const IMAGE_BYTES: usize = 5 << 20;
@@ -34,7 +34,7 @@ impl Rig {
 
         cluster.start_node(0);
         run(&cluster, "pool create p --copies 2 --min-copies 1 --failure-domain disk --class any --pgs 8");
-        cluster.wait_clean();
+        cluster.settle();
         cluster.import("i", &pattern(1, IMAGE_BYTES));
         cluster.fleet.stop(0).unwrap();
         Self { mount, cluster, slow }
@@ -56,7 +56,7 @@ impl Rig {
     fn thaw(&mut self) {
         self.mount.thaw();
         self.cluster.fleet.wait_ready(0).unwrap();
-        self.cluster.wait_clean();
+        self.cluster.settle();
     }
 
     fn live(&self) -> Live {
@@ -74,6 +74,7 @@ impl Rig {
 
 #[test]
 fn the_other_disks_serve_while_one_opens_and_it_joins_without_a_move() {
+    use_short_leases();
     let mut rig = Rig::stopped();
     let status = rig.start_frozen();
     let opening = Vec::from_iter(status.disks.iter().filter(|disk| disk.opening_percent.is_some()));
@@ -102,11 +103,12 @@ fn the_other_disks_serve_while_one_opens_and_it_joins_without_a_move() {
 
 #[test]
 fn an_older_copy_of_a_disk_is_recognised_when_it_opens_late() {
+    use_short_leases();
     let mut rig = Rig::stopped();
     let older = rig.cluster.dir.path().join("older");
     sparse_copy(&rig.slow.file, &older);
     rig.cluster.start_node(0);
-    rig.cluster.wait_clean();
+    rig.cluster.settle();
     write(&rig.cluster, "i", 0, &pattern(2, IMAGE_BYTES));
     rig.cluster.fleet.stop(0).unwrap();
     sparse_copy(&older, &rig.slow.file);

@@ -3,7 +3,7 @@
 use drystone::OpenMode;
 use serde_json::Value;
 use testbed_system::clients::{Clients, verify};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 
@@ -17,6 +17,7 @@ fn status(cluster: &TestCluster) -> Value {
 
 #[test]
 fn norecover_leaves_a_returned_node_without_what_it_missed_until_it_is_unset() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let image = cluster.client().open("i", OpenMode::ReadWrite).unwrap();
     assert!(cluster.ok(&["set"]).contains("norecover      off"), "{}", cluster.ok(&["set"]));
@@ -36,7 +37,7 @@ fn norecover_leaves_a_returned_node_without_what_it_missed_until_it_is_unset() {
     assert!(now["problems"].to_string().contains("norecover is set"), "{now}");
     assert_eq!(json(&cluster.ok(&["meta", "get", "/settings", "--json"]))[0]["value"]["norecover"], true);
     cluster.ok(&["unset", "norecover"]);
-    cluster.wait_clean();
+    cluster.settle();
     wait_until("health to be ok", || status(&cluster)["health"] == "ok");
     // The returned node has it now: it serves alone beside one other.
     cluster.fleet.kill(0).unwrap();
@@ -48,6 +49,7 @@ fn norecover_leaves_a_returned_node_without_what_it_missed_until_it_is_unset() {
 #[test]
 fn recovery_keeps_to_its_rate_and_status_says_when_it_ends() {
     const RATE: u64 = 1 << 20;
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let image = cluster.client().open("i", OpenMode::ReadWrite).unwrap();
     cluster.ok(&["set", "norecover"]);
@@ -81,7 +83,7 @@ fn recovery_keeps_to_its_rate_and_status_says_when_it_ends() {
 
     assert_eq!(cluster.ok(&["set", "prefer", "recovery"]), "prefer is recovery\n");
     assert_eq!(cluster.ok(&["unset", "recovery_rate"]), "recovery_rate is none\n");
-    cluster.wait_clean();
+    cluster.settle();
     assert_eq!(status(&cluster).get("recovery"), None);
 }
 
@@ -102,7 +104,7 @@ fn settings_that_make_no_sense_are_refused() {
 fn a_pool_gets_more_copies_and_fewer_while_clients_work() {
     let cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--copies", "2", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "p", "--size", &IMAGE_BYTES.to_string()]);
     let clients = Clients::start(&cluster.fleet.controls(), 2, IMAGE_BYTES);
     clients.more(200);
@@ -120,7 +122,7 @@ fn a_pool_gets_more_copies_and_fewer_while_clients_work() {
         });
         clients.more(200);
         println!("{copies} copies: the longest operation took {:?}, before {quiet:?}", clients.slowest());
-        cluster.wait_clean();
+        cluster.settle();
     }
     verify(&cluster, &clients.finish());
     // The minimum follows the copies, down and up.
@@ -147,7 +149,7 @@ fn scrubs_follow_their_pool_s_new_plan_and_noscrub_stops_those_by_schedule() {
     let cluster = TestCluster::start(3);
     let plan = ["--light-scrub", "0", "--deep-scrub", "0"];
     cluster.ok(&[&["pool", "create", "p", "--copies", "3", "--pgs", "8"][..], &plan].concat());
-    cluster.wait_clean();
+    cluster.settle();
     let records = || json(&cluster.ok(&["meta", "get", "/scrub/", "--json"])).as_array().unwrap().clone();
     wait_until("new groups to be known", || records().len() == 8);
     cluster.ok(&["set", "noscrub"]);

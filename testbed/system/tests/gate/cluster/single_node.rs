@@ -4,7 +4,7 @@ use drystone::OpenMode;
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
-use testbed_system::{TestCluster, binary, failure, pattern, said, temp_dir, wait_until};
+use testbed_system::{TestCluster, binary, failure, pattern, said, temp_dir, use_short_leases, wait_until};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -13,13 +13,14 @@ fn json(text: &str) -> Value {
 /// All of it on one node.
 #[test]
 fn one_node_is_administered_and_used() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, 64 << 20);
     pools_and_images_come_and_go(&cluster);
     metadata_is_shown_and_changed(&cluster);
     a_watch_shows_what_is_there_and_every_change_once(&cluster);
     wrong_use_is_explained(&cluster);
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "p", "--size", "8MiB"]);
     what_shrinking_cut_off_does_not_come_back(&cluster);
     a_sparse_file_goes_through_an_image_and_comes_back(&cluster);
@@ -199,7 +200,7 @@ fn a_node_stops_cleanly_and_finds_everything_again(cluster: &mut TestCluster) {
     assert_eq!(json(&checked)["findings"], Value::Array(vec![]), "{checked}");
     cluster.fleet.spawn(0).unwrap();
     cluster.fleet.wait_ready(0).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     let mut read = vec![0; 1 << 20];
     cluster.client().open("i", OpenMode::ReadOnly).unwrap().read_at(1 << 20, &mut read).unwrap();
     assert!(read == data, "the bytes changed");

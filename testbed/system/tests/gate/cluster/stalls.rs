@@ -8,10 +8,11 @@ use std::process::Stdio;
 use support_os::deadline::Deadline;
 use support_os::process::wait_for_exit;
 use testbed_system::disk_rig::wait_for_problem;
-use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, use_short_leases, wait_until};
 
 #[test]
 fn a_hang_up_does_not_end_a_node() {
+    use_short_leases();
     let mut cluster = TestCluster::start(1);
     cluster.fleet.signal(0, Signal::HUP).unwrap();
     let log = cluster.fleet.nodes[0].dir.join("log");
@@ -58,13 +59,14 @@ fn systemd_hears_for_whom_a_node_waits_and_that_it_is_ready_when_it_serves() {
 
 #[test]
 fn a_disk_that_comes_late_is_taken_whichever_of_the_configured_names_it_has() {
+    use_short_leases();
     let mut cluster = TestCluster::prepared(1);
     let dir = cluster.fleet.nodes[0].dir.clone();
     let [first, second, third] = ["disk", "disk2", "disk3"].map(|name| dir.join(name));
     cluster.fleet.add_disk(0, second.clone()).unwrap();
     cluster.fleet.start_all().unwrap();
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "p", "--size", "32MiB"]);
     let data = pattern(1, 32 << 20);
     cluster.client().open("i", OpenMode::ReadWrite).unwrap().write_at(0, &data).unwrap();

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
 use testbed_system::clients::{self, Clients};
-use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, use_short_leases, wait_until};
 use wire::{NodeId, SliceId};
 
 const IMAGE_BYTES: u64 = 32 << 20;
@@ -88,6 +88,7 @@ fn write_at(
 
 #[test]
 fn writes_go_on_when_any_node_is_killed_and_all_copies_return() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     for victim in 0..3 {
         let longest = writes_survive(&mut cluster, |cluster, more_writes| {
@@ -99,12 +100,13 @@ fn writes_go_on_when_any_node_is_killed_and_all_copies_return() {
             more_writes(200);
         });
         println!("the longest write while node {victim} died and returned: {longest:?}");
-        cluster.wait_clean();
+        cluster.settle();
     }
 }
 
 #[test]
 fn a_node_that_stops_cleanly_gives_up_its_primaries_and_no_write_fails() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let own = slices_of(&mut cluster.admin(), NodeId(2));
     let before = primaries(&mut cluster.admin());
@@ -118,7 +120,7 @@ fn a_node_that_stops_cleanly_gives_up_its_primaries_and_no_write_fails() {
     });
 
     cluster.fleet.spawn(1).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
 }
 
 /// The slice that is primary of each PG; a PG without one is left out.
@@ -148,6 +150,7 @@ fn slices_of(admin: &mut admin::cluster::Cluster, node: NodeId) -> SortedSet<Sli
 
 #[test]
 fn a_returned_node_gets_its_primaries_back_and_no_operation_fails() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let own = slices_of(&mut cluster.admin(), NodeId(2));
     let before = primaries(&mut cluster.admin());
@@ -163,12 +166,13 @@ fn a_returned_node_gets_its_primaries_back_and_no_operation_fails() {
     cluster.fleet.wait_ready(1).unwrap();
     wait_until("its primaries to be back", || primaries(&mut admin) == before);
     clients.more(200);
-    cluster.wait_clean();
+    cluster.settle();
     clients::verify(&cluster, &clients.finish());
 }
 
 #[test]
 fn a_node_that_hangs_is_replaced_and_harmless_when_it_wakes() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     writes_survive(&mut cluster, |cluster, more_writes| {
         more_writes(200);
@@ -177,11 +181,12 @@ fn a_node_that_hangs_is_replaced_and_harmless_when_it_wakes() {
         cluster.fleet.signal(0, Signal::CONT).unwrap();
         more_writes(500);
     });
-    cluster.wait_clean();
+    cluster.settle();
 }
 
 #[test]
 fn everything_survives_the_death_of_all_nodes() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     let addresses = cluster.fleet.controls();
@@ -199,12 +204,13 @@ fn everything_survives_the_death_of_all_nodes() {
         stop.store(true, Ordering::Relaxed);
         writer.join().unwrap().0
     });
-    cluster.wait_clean();
+    cluster.settle();
     clients::verify(&cluster, &written);
 }
 
 #[test]
 fn status_says_what_is_wrong_and_when_it_is_well_again() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let status = |cluster: &TestCluster| -> serde_json::Value {
         serde_json::from_str(&cluster.ok(&["status", "--json"])).unwrap()

@@ -2,7 +2,7 @@
 
 use support_os::ports::free_ports;
 use testbed_system::disk_rig::Load;
-use testbed_system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, use_short_leases, wait_until};
 use wire::control::{VoterRole, Write};
 
 const IMAGE_BYTES: u64 = 32 << 20;
@@ -24,6 +24,7 @@ fn voters(cluster: &TestCluster) -> Vec<u64> {
 
 #[test]
 fn a_lost_voter_is_replaced_and_then_another_one_may_be_lost() {
+    use_short_leases();
     let mut cluster = four();
     let load = Load::start(&cluster);
     load.more(50);
@@ -50,7 +51,7 @@ fn a_lost_voter_is_replaced_and_then_another_one_may_be_lost() {
     assert!(cluster.ok(&["meta", "get", "/meta/voters"]).contains("\"node\":4"));
     // Copies come back onto three nodes, so that the data, too, can do without one more.
     cluster.ok(&["node", "rm", "3"]);
-    cluster.wait_clean();
+    cluster.settle();
 
     cluster.fleet.kill(1).unwrap();
     load.more(50);
@@ -70,6 +71,7 @@ fn a_lost_voter_is_replaced_and_then_another_one_may_be_lost() {
 
 #[test]
 fn a_living_voter_that_is_replaced_goes_on_as_an_ordinary_node() {
+    use_short_leases();
     let mut cluster = four();
     let load = Load::start(&cluster);
     load.more(50);
@@ -87,7 +89,7 @@ fn a_living_voter_that_is_replaced_goes_on_as_an_ordinary_node() {
     cluster.fleet.spawn(index).unwrap();
     cluster.fleet.wait_ready(index).unwrap();
     assert!(!voters(&cluster).contains(&leader.0));
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["meta", "voters", "replace", "4", &leader.to_string()]);
     assert_eq!(voters(&cluster), [1, 2, 3]);
     load.more(50);
@@ -96,6 +98,7 @@ fn a_living_voter_that_is_replaced_goes_on_as_an_ordinary_node() {
 
 #[test]
 fn a_cluster_grows_from_one_voter_to_three_and_back() {
+    use_short_leases();
     let mut cluster = TestCluster::prepared(1);
     for _ in 0..2 {
         let disk = cluster.fleet.next_dir().join("disk");
@@ -121,6 +124,7 @@ fn a_leader_admits_only_what_the_smallest_region_holds() {
     const SMALL_BYTES: usize = 4 << 20;
     const VALUE_BYTES: usize = 100_000;
 
+    use_short_leases();
     let mut cluster = TestCluster::prepared(3);
     std::fs::write(cluster.fleet.nodes[2].dir.join("meta"), vec![0; SMALL_BYTES]).unwrap();
     cluster.fleet.start_all().unwrap();

@@ -15,6 +15,7 @@ fn interrupted_at(at: &str, signal: Signal) -> String {
     let mut demo = Command::new(binary())
         .args(["demo", "--seconds", "1", "--dir"])
         .arg(dir.path())
+        .env_remove(support_os::overrides::LEASE_VARIABLE)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())

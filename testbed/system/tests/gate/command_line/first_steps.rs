@@ -6,7 +6,7 @@ use testbed_system::api::{ApiRig, Service, serve};
 use testbed_system::hosts::{Host, assert_says, isolated};
 use testbed_system::nbd::{Attached, Raw};
 use testbed_system::restoring::{lose_metadata, revive, wait_for_catalogues};
-use testbed_system::{TestCluster, binary, pattern, said, wait_until};
+use testbed_system::{TestCluster, binary, pattern, said, use_short_leases, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -62,7 +62,7 @@ fn the_six_commands_of_the_manual_lead_to_a_disk_a_share_a_bucket_and_the_consol
              rclone copy node.toml drystone:photos --s3-no-check-bucket; rclone cat drystone:photos/node.toml | cmp - node.toml"
         );
         let mut shell = Command::new("sh");
-        shell.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+        shell.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("HOME", host.path(""));
         let output = shell.args(["-ec", &script]).current_dir(host.path("")).output().unwrap();
         assert!(output.status.success(), "{printed}{}", both_outputs(&output));
     });
@@ -181,6 +181,7 @@ fn a_store_is_not_made_for_a_bad_bucket_and_a_secret_may_come_from_a_pipe() {
 
 #[test]
 fn volumes_can_be_checked_before_restored_metadata_is_confirmed() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, MIB);
     let service = Service::start(serve(&cluster, "--api 127.0.0.1:0"));
     for line in
@@ -195,7 +196,7 @@ fn volumes_can_be_checked_before_restored_metadata_is_confirmed() {
     lose_metadata(&cluster, 0);
     revive(&cluster, 0, &["rebuild"]);
     cluster.start_node(0);
-    cluster.wait_clean();
+    cluster.settle();
     assert_says(&cluster.run("fs check home"), "0 files, 1 directory,");
     assert_says(&cluster.run("s3 check main"), "0 objects, 1 bucket,");
 

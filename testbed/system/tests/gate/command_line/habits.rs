@@ -148,7 +148,7 @@ fn what_is_in_the_trash_is_said_to_be_there_and_can_be_read_and_cloned() {
 fn an_image_can_be_named_with_its_pool_and_never_with_another() {
     let (cluster, bytes) = (TestCluster::with_image(1, MIB as u64), pattern(1, MIB));
     cluster.run("pool create q --copies 1 --pgs 8");
-    cluster.wait_clean();
+    cluster.settle();
     std::fs::write(cluster.dir.path().join("raw"), &bytes).unwrap();
     let script = "image create p/a --size 1M; image import DIR/raw q/b; image resize q/b --size 2M; image set q/b --iops 100000; \
         image label q/b k=v; snap create q/b@s; snap diff q/b@s; image clone q/b@s p/c; image copy q/b@s p/d; image flatten p/c; \

@@ -2,10 +2,11 @@
 
 use std::process::Command;
 use testbed_system::hosts::{Host, assert_says, isolated, run};
-use testbed_system::{binary, said};
+use testbed_system::{binary, said, use_short_leases};
 
 #[test]
 fn a_node_says_that_it_waits_for_voters_or_for_its_address() {
+    use_short_leases();
     isolated(|| {
         let (mut hosts, _) = Host::cluster([64; 3]);
         let mut late = Host::new(9);
@@ -29,6 +30,7 @@ fn a_node_says_that_it_waits_for_voters_or_for_its_address() {
 
 #[test]
 fn status_names_the_data_port_that_is_blocked() {
+    use_short_leases();
     isolated(|| {
         let (mut hosts, _) = Host::cluster([64; 2]);
         hosts[1].kill();
@@ -48,6 +50,7 @@ fn status_names_the_data_port_that_is_blocked() {
 
 #[test]
 fn pools_say_what_may_fail_and_which_nodes_count_as_one_host() {
+    use_short_leases();
     isolated(|| {
         let ([first, mut second], _) = Host::cluster([64; 2]);
         let created = first.ok("pool create p --copies 2 --pgs 8");

@@ -21,7 +21,7 @@ fn new_pool(name: &str, copies: u8) -> pool::Create {
 fn with_image() -> TestCluster {
     let cluster = TestCluster::start(1);
     new_pool("p", 1).run(&mut cluster.admin(), &Unattended).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     cluster.admin().create_image("i", "p", 1 << 20).unwrap();
     cluster
 }
@@ -53,7 +53,7 @@ fn limits_hold_in_the_transaction() {
 fn a_drain_does_not_wait_for_primaries_that_cannot_move() {
     let cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "12"]);
-    cluster.wait_clean();
+    cluster.settle();
     let told = cluster.fails(&["node", "drain", "2", "--primaries-only", "--wait", "20", "--yes"]);
     assert!(told.contains("have no copy on another node"), "{told}");
 }
@@ -80,7 +80,7 @@ fn an_open_image_is_not_removed_and_a_dry_run_removes_nothing() {
 #[test]
 fn the_last_copy_is_not_retired() {
     let cluster = with_image();
-    let disk = cluster.wait_clean().disks[0].disk.to_string();
+    let disk = cluster.settle().disks[0].disk.to_string();
     let retire = disk::Retire {
         disk,
         node: None,

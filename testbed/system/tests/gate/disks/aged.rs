@@ -3,12 +3,13 @@
 use admin::scrape::data_core_sum;
 use drystone::OpenMode;
 use serde_json::Value;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const BLOCKS: usize = 1024;
 
 #[test]
 fn a_scan_brings_order_back_without_the_other_copies_and_across_a_crash() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, BLOCKS as u64 * 4096);
     let (client, bytes) = (cluster.client(), pattern(1, BLOCKS * 4096));
     let image = client.open("i", OpenMode::ReadWrite).unwrap();
@@ -44,7 +45,7 @@ fn a_scan_brings_order_back_without_the_other_copies_and_across_a_crash() {
     pieces.sort_unstable();
     assert_eq!((pieces.first(), pieces.last()), (Some(&8), Some(&256)));
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     assert!(cluster.export("i") == bytes);
 }
 

@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use testbed_system::disk_rig::*;
-use testbed_system::{DISK_BYTES, TestCluster, wait_until};
+use testbed_system::{DISK_BYTES, TestCluster, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 /// One of a disk's two slices may have nothing to do: then a probe finds what has become of it.
@@ -50,6 +50,7 @@ fn goes_out(mut cluster: TestCluster, load: Load, disk: &Path, reason: &str) -> 
 
 #[test]
 fn a_disk_that_is_cut_short_goes_out_and_its_node_serves_from_the_other() {
+    use_short_leases();
     let cluster = cluster_with(ordinary, PROBED);
     let load = Load::start(&cluster);
     load.more(300);
@@ -72,6 +73,7 @@ fn a_disk_that_is_cut_short_goes_out_and_its_node_serves_from_the_other() {
 
 #[test]
 fn a_disk_that_vanishes_goes_out_and_its_node_serves_from_the_other() {
+    use_short_leases();
     need_mounts();
     let dir = testbed_system::temp_dir();
     let device = Loop::new(&dir.path().join("backing"), DISK_BYTES);
@@ -108,6 +110,7 @@ fn an_idle_disk_that_is_zeroed_is_noticed_although_nobody_uses_it() {
 
 #[test]
 fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other() {
+    use_short_leases();
     need_mounts();
     let dir = testbed_system::temp_dir();
     // Far less than the disk claims to have.
@@ -126,6 +129,7 @@ fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other(
 
 #[test]
 fn a_disk_that_hangs_goes_out_and_its_node_serves_from_the_other_and_stops_in_order() {
+    use_short_leases();
     need_mounts();
     let dir = testbed_system::temp_dir();
     let mut under = Mount::ext4(&dir.path().join("mnt"), &dir.path().join("ext4"), 256 << 20);
@@ -152,6 +156,7 @@ fn a_disk_that_hangs_goes_out_and_its_node_serves_from_the_other_and_stops_in_or
 
 #[test]
 fn a_node_starts_without_the_disk_that_is_no_longer_its_own_and_says_so() {
+    use_short_leases();
     let mut cluster = cluster_with(ordinary, &[]);
     let load = Load::start(&cluster);
     load.more(100);
@@ -169,6 +174,7 @@ fn a_node_starts_without_the_disk_that_is_no_longer_its_own_and_says_so() {
 
 #[test]
 fn a_node_starts_and_stops_beside_a_hung_drive_and_takes_it_when_it_answers() {
+    use_short_leases();
     need_mounts();
     let dir = testbed_system::temp_dir();
     let mut under = Mount::ext4(&dir.path().join("mnt"), &dir.path().join("ext4"), 256 << 20);
@@ -199,7 +205,7 @@ fn a_node_starts_and_stops_beside_a_hung_drive_and_takes_it_when_it_answers() {
     wait_for_problem(&cluster, &[path, "has hung since the node started"]);
     assert!(!cluster.ok(&["disk", "ls"]).contains("not there"));
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "4"]);
-    cluster.wait_clean();
+    cluster.settle();
 
     under.thaw();
     assert!(writer.wait().unwrap().success());

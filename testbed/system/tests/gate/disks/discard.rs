@@ -29,7 +29,7 @@ fn cluster_on(dir: &Path, flags: &[&str]) -> (TestCluster, Vec<PathBuf>, Option<
     cluster.fleet.add_flags(flags);
     cluster.fleet.start_all().unwrap();
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     (cluster, files, device)
 }
 

@@ -35,7 +35,7 @@ fn a_file_is_a_hard_disk_only_while_its_class_says_so() {
         !size.is_empty() && size.iter().zip(used).all(|(size, used)| *size > 8e6 && used < size / 2.0)
     });
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "4"]);
-    cluster.wait_clean();
+    cluster.settle();
     let data = pattern(3, 4 << 20);
     cluster.import("i", &data);
     cluster.ok(&["pg", "scrub", "--pool", "p", "--deep"]);

@@ -2,7 +2,7 @@
 
 use drystone::{OpenMode, Options, blocking};
 use placement::{Node, PG_STRIPE_OBJECTS, PgRecord, key};
-use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, use_short_leases, wait_until};
 
 /// So far apart that the blocks lie in different placement groups.
 const STRIPE_BYTES: u64 = PG_STRIPE_OBJECTS * wire::OBJECT_BYTES as u64;
@@ -27,9 +27,10 @@ fn only_on(cluster: &TestCluster, index: usize) -> Vec<String> {
 
 #[test]
 fn a_pool_of_one_copy_works_again_when_the_loss_of_a_disk_is_accepted() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "alone", "--copies", "1", "--pgs", "16"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "alone", "--size", &(STRIPES * STRIPE_BYTES).to_string()]);
     let options = Options { io_timeout_ms: Some(LIMIT.as_millis() as u64), ..Options::default() };
     let client = blocking::Cluster::connect(&cluster.fleet.controls(), options).unwrap();

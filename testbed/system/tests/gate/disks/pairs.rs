@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use testbed_system::clients::Clients;
 use testbed_system::hosts::{Host, assert_says, isolated};
-use testbed_system::{failure, pattern, sparse_copy, wait_until};
+use testbed_system::{failure, pattern, sparse_copy, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 24 << 20;
 /// An SSD of this many MiB has room for two shares and no more.
@@ -32,17 +32,10 @@ fn identity(host: &Host, disk: &str) -> Value {
     host.json(&format!("disk info {disk}"))[0]["disk"].clone()
 }
 
-fn wait_clean(host: &Host) {
-    wait_until("all copies", || {
-        let pgs = &host.json("status")["pgs"];
-        pgs["clean"] == 8 && pgs["total"] == 8
-    });
-}
-
 /// Image `i` in a pool of this many copies.
 fn fill(host: &Host, copies: u8) -> Vec<u8> {
     host.ok(&format!("pool create p --copies {copies} --min-copies 1 --pgs 8"));
-    wait_clean(host);
+    host.settle();
     let bytes = pattern(5, IMAGE_BYTES as usize);
     std::fs::write(host.path("source"), &bytes).unwrap();
     host.ok("image import source i --pool p");
@@ -106,6 +99,7 @@ fn what_cannot_be_a_pair_is_refused_and_nothing_is_written() {
 
 #[test]
 fn pairs_lose_nothing_to_kills_and_an_older_hard_disk_does_not_serve() {
+    use_short_leases();
     isolated(|| {
         let mut host = host(1);
         host.create(&format!("--voters 1 --disk a {FAST}"));
@@ -146,13 +140,14 @@ fn pairs_lose_nothing_to_kills_and_an_older_hard_disk_does_not_serve() {
         let _ = std::fs::remove_dir_all(host.path("var/backups"));
         host.ok("meta rebuild --config node.toml --yes");
         host.start();
-        wait_clean(&host);
+        host.settle();
         assert_holds(&host, &bytes);
     });
 }
 
 #[test]
 fn one_hard_disk_behind_a_shared_ssd_is_replaced_alone() {
+    use_short_leases();
     isolated(|| {
         let (mut first, second, bytes) = two_hosts();
         let disks = first.json("disk ls");
@@ -168,7 +163,7 @@ fn one_hard_disk_behind_a_shared_ssd_is_replaced_alone() {
         assert_eq!(shares(&second, "ssd"), ["c", "b"].map(|disk| identity(&second, disk)));
         second.refuses("disk check a", "another process");
         wait_until("the old disk to be forgotten", || !first.ok("disk ls").contains(old.as_str().unwrap()));
-        wait_clean(&first);
+        first.settle();
         assert_holds(&first, &bytes);
         first.kill();
         let mut second = second;
@@ -181,6 +176,7 @@ fn one_hard_disk_behind_a_shared_ssd_is_replaced_alone() {
 
 #[test]
 fn a_hard_disk_that_was_missing_at_the_start_passes_its_share_on() {
+    use_short_leases();
     isolated(|| {
         let (first, mut second, bytes) = two_hosts();
         let old = identity(&second, "a");
@@ -190,13 +186,14 @@ fn a_hard_disk_that_was_missing_at_the_start_passes_its_share_on() {
         first.wait_for_status("is not there");
         second.ok(&format!("disk replace {} c {FAST} --yes", old.as_str().unwrap()));
         assert_eq!(shares(&second, "ssd"), ["c", "b"].map(|disk| identity(&second, disk)));
-        wait_clean(&first);
+        first.settle();
         assert_holds(&first, &bytes);
     });
 }
 
 #[test]
 fn a_lost_ssd_takes_its_disks_out_and_does_not_block_its_successor() {
+    use_short_leases();
     isolated(|| {
         let (first, mut second, bytes) = two_hosts();
         let old = ["a", "b"].map(|disk| identity(&second, disk));
@@ -208,7 +205,7 @@ fn a_lost_ssd_takes_its_disks_out_and_does_not_block_its_successor() {
         // It comes late, and both disks serve again.
         std::fs::rename(second.path("drawer/ssd"), second.path("ssd")).unwrap();
         wait_until("both disks", || !first.ok("status").contains("SSD"));
-        wait_clean(&first);
+        first.settle();
 
         second.kill();
         second.blank("ssd", SSD_MIB);
@@ -227,13 +224,14 @@ fn a_lost_ssd_takes_its_disks_out_and_does_not_block_its_successor() {
             second.ok(&format!("disk replace {} {disk} {FAST} --overwrite --yes", old.as_str().unwrap()));
         }
         assert_eq!(shares(&second, "ssd"), ["a", "b"].map(|disk| identity(&second, disk)));
-        wait_clean(&first);
+        first.settle();
         assert_holds(&first, &bytes);
     });
 }
 
 #[test]
 fn an_ssd_whose_table_is_wiped_is_noticed_protected_and_repaired() {
+    use_short_leases();
     isolated(|| {
         let mut host = host(1);
         host.create(&format!("--voters 1 --disk a {FAST}"));

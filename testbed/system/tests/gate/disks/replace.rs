@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use support_os::ports::free_ports;
 use testbed_system::disk_rig::*;
-use testbed_system::{DISK_BYTES, TestCluster, failure, sparse_copy, wait_until};
+use testbed_system::{DISK_BYTES, TestCluster, failure, sparse_copy, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 
@@ -60,6 +60,7 @@ fn identity(cluster: &TestCluster, disk: &Path) -> String {
 
 #[test]
 fn a_failed_disk_is_replaced_while_the_cluster_serves_and_the_old_one_is_refused() {
+    use_short_leases();
     let mut cluster = cluster();
     let load = Load::start(&cluster);
     load.more(200);
@@ -90,7 +91,7 @@ fn a_failed_disk_is_replaced_while_the_cluster_serves_and_the_old_one_is_refused
     assert!(std::fs::read_to_string(&config).unwrap().contains(&format!("disks = [\"{new_text}\"]")));
     assert!(!cluster.ok(&["disk", "ls"]).contains(&id), "it is off the map");
     load.more(200);
-    let status = cluster.wait_clean();
+    let status = cluster.settle();
     assert!(status.problems.is_empty(), "{:?}", status.problems);
     assert!(holds_pgs(&cluster, &new), "nothing is on the new disk");
     load.more(200);
@@ -100,7 +101,7 @@ fn a_failed_disk_is_replaced_while_the_cluster_serves_and_the_old_one_is_refused
     cluster.fleet.nodes[1].disk.clone_from(&new);
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
-    let status = cluster.wait_clean();
+    let status = cluster.settle();
     assert!(status.problems.is_empty(), "{:?}", status.problems);
     load.more(200);
 
@@ -114,7 +115,7 @@ fn a_failed_disk_is_replaced_while_the_cluster_serves_and_the_old_one_is_refused
     cluster.fleet.nodes[1].disk = new;
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     assert!(!cluster.ok(&["disk", "ls"]).contains(&id));
     assert!(cluster.metrics(1).contains("has been retired"));
     load.finish(&cluster);
@@ -128,7 +129,7 @@ fn a_good_disk_can_be_retired_by_force_but_never_the_only_copy() {
     let disk = cluster.fleet.nodes[0].disk.clone();
     let path = disk.to_str().unwrap().to_owned();
     cluster.ok(&["pool", "create", "alone", "--copies", "1", "--pgs", "16"]);
-    cluster.wait_clean();
+    cluster.settle();
     assert!(cluster.fails(&["disk", "retire", &path]).contains("it serves; --force"));
     assert!(cluster.fails(&["disk", "retire", &path, "--force"]).contains("no other complete copy"));
     cluster.ok(&["pool", "rm", "alone"]);
@@ -167,6 +168,7 @@ fn with_copy(copy_running: bool) -> (TestCluster, Load, std::path::PathBuf) {
 
 #[test]
 fn an_older_copy_of_a_disk_is_recovered_and_so_is_the_disk_itself_after_it() {
+    use_short_leases();
     for copy_running in [false, true] {
         let (mut cluster, load, copy) = with_copy(copy_running);
         let disk = cluster.fleet.nodes[2].disk.clone();
@@ -174,13 +176,13 @@ fn an_older_copy_of_a_disk_is_recovered_and_so_is_the_disk_itself_after_it() {
             cluster.fleet.nodes[2].disk = path;
             cluster.fleet.spawn(2).unwrap();
             cluster.fleet.wait_ready(2).unwrap();
-            cluster.wait_clean();
+            cluster.settle();
             load.more(100);
             cluster.fleet.stop(2).unwrap();
         }
         cluster.fleet.spawn(2).unwrap();
         cluster.fleet.wait_ready(2).unwrap();
-        cluster.wait_clean();
+        cluster.settle();
         load.finish(&cluster);
     }
 }
@@ -211,6 +213,7 @@ fn stranger(cluster: &TestCluster, dir: &Path, id: u64, host: &str, disk: &Path)
 
 #[test]
 fn a_node_that_died_comes_back_at_once_with_another_disk_and_takes_its_copies_again() {
+    use_short_leases();
     let mut cluster = cluster();
     let load = Load::start(&cluster);
     load.more(100);
@@ -221,7 +224,7 @@ fn a_node_that_died_comes_back_at_once_with_another_disk_and_takes_its_copies_ag
     cluster.fleet.nodes[2].disk = disk.clone();
     cluster.fleet.spawn(2).unwrap();
     cluster.fleet.wait_ready(2).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     assert!(!slices_of(&cluster, &disk).is_empty());
     load.finish(&cluster);
 }
@@ -306,6 +309,7 @@ fn holds_pgs(cluster: &TestCluster, disk: &Path) -> bool {
 
 #[test]
 fn a_running_node_takes_a_further_disk_and_fills_it_and_has_it_after_a_restart() {
+    use_short_leases();
     let mut cluster = cluster();
     let load = Load::start(&cluster);
     load.more(100);
@@ -320,7 +324,7 @@ fn a_running_node_takes_a_further_disk_and_fills_it_and_has_it_after_a_restart()
     );
     assert!(cluster.fails(&add).contains("has disk"), "the same disk again");
     wait_until("the new disk to be filled", || holds_pgs(&cluster, &new));
-    cluster.wait_clean();
+    cluster.settle();
     load.more(100);
     assert_eq!(cluster.fleet.pid(1), Some(pid), "the same process serves");
     assert!(cluster.metrics(1).contains("drystone_slice_open"));
@@ -339,14 +343,14 @@ fn a_running_node_takes_a_further_disk_and_fills_it_and_has_it_after_a_restart()
             None => assert!(cluster.ok(&["disk", "add", path, "--node", "2"]).contains("is being filled")),
         }
         load.more(100);
-        cluster.wait_clean();
+        cluster.settle();
         cluster.fleet.stop(1).unwrap();
     }
     // With it in the configuration all is well.
     cluster.fleet.nodes[1].more_disks.push(new.clone());
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
-    let status = cluster.wait_clean();
+    let status = cluster.settle();
     assert!(status.problems.is_empty(), "{:?}", status.problems);
     assert!(holds_pgs(&cluster, &new));
     load.finish(&cluster);
@@ -373,7 +377,7 @@ fn disks_that_a_running_node_must_not_take_are_refused_with_the_reason() {
     cluster.prepare_disk(Path::new(&at("once")));
     sparse_copy(at("once"), at("again"));
     cluster.ok(&["disk", "add", &at("once"), "--node", "2"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["disk", "retire", &at("once"), "--force"]);
     assert!(add(&at("again"), "2").contains("has been retired"), "a copy of a retired disk");
     assert!(add(&at("again"), "3").contains("has been retired"), "on another node, too");
@@ -381,5 +385,5 @@ fn disks_that_a_running_node_must_not_take_are_refused_with_the_reason() {
     assert!(add(&at("again"), "9").contains("node 9 is not up"));
     let wishes = cluster.admin().range(placement::key::NEW_DISKS).unwrap();
     assert!(wishes.is_empty(), "{wishes:?}");
-    cluster.wait_clean();
+    cluster.settle();
 }

@@ -4,7 +4,7 @@ use drystone::OpenMode;
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use testbed_system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 8 << 20;
 const BLOCK: usize = 4096;
@@ -55,7 +55,7 @@ fn rotten_blocks_on_two_disks_are_found_by_a_deep_scrub_and_repaired() {
     assert_eq!((sum(&light, "objects"), sum(&light, "errors")), (64, 0), "versions do not show it");
     let deep = json(&cluster.ok(&["pg", "scrub", "--pool", "p", "--deep", "--json"]));
     assert_eq!((sum(&deep, "objects"), sum(&deep, "errors")), (64, 3));
-    cluster.wait_clean();
+    cluster.settle();
     wait_until("a deep scrub that finds nothing", || {
         sum(&json(&cluster.ok(&["pg", "scrub", "--pool", "p", "--deep", "--json"])), "errors") == 0
     });
@@ -85,9 +85,10 @@ fn what_is_no_placement_group_is_said_so() {
 
 #[test]
 fn copies_without_a_primary_are_not_waited_for_for_long() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--copies", "2", "--min-copies", "2", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.fleet.kill(2).unwrap();
     wait_until("placement groups below their minimum", || {
         let listed = json(&cluster.ok(&["pg", "ls", "--json"]));

@@ -9,7 +9,6 @@ use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use testbed_nfs_client::v4::Session;
@@ -17,7 +16,7 @@ use testbed_nfs_client::{Connection, Status, v3};
 use testbed_system::files::mounted::Mounted;
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
-use testbed_system::{LIMIT, wait_until};
+use testbed_system::{LIMIT, run_cases, wait_until};
 
 /// Each user, with the group that it has besides its own.
 const USERS: [(u32, u32); 5] = [(1, 10), (2, 10), (3, 11), (4, 2), (5, 5)];
@@ -79,7 +78,8 @@ fn permissions_work_as_on_a_local_file_system() {
     rig.cluster.run("fs export home --to 127.0.0.0/8 --any-port --no-root-squash");
     let hosts = Hosts { mounts: Mounted::two(&rig.cluster), rig };
 
-    let cases: [fn(&Hosts); 7] = [
+    run_cases!(
+        &hosts,
         inheritance_chmod_and_rsync,
         set_group_id_is_cleared_for_strangers_to_the_group,
         random_acls_are_enforced_on_every_path,
@@ -87,9 +87,7 @@ fn permissions_work_as_on_a_local_file_system() {
         bad_acls_are_refused,
         fallocate_respects_quotas,
         a_replaced_open_directory_keeps_its_attributes,
-    ];
-    let passed = cases.map(|case| catch_unwind(AssertUnwindSafe(|| case(&hosts))).is_ok());
-    assert!(!passed.contains(&false), "{passed:?}");
+    );
     hosts.rig.cluster.run("fs check home");
 }
 

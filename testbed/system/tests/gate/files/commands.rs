@@ -6,7 +6,7 @@ use drystone::OpenMode;
 use placement::files::DATA_AT;
 use serde_json::{Value, json};
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 pub(super) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -227,6 +227,7 @@ fn a_copy_on_another_cluster_costs_what_is_stored_and_is_stopped() {
 
 #[test]
 fn a_rebuild_brings_file_systems_back_with_their_options() {
+    use_short_leases();
     let mut cluster = with_home();
     write(&cluster, "fs/home", 1, DATA_AT);
     run(
@@ -261,9 +262,10 @@ fn du_shows_a_file_system_with_its_quota_or_what_it_uses() {
 
 #[test]
 fn the_addresses_of_a_volume_are_nowhere_shown_as_its_size() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     run(&cluster, "pool create p --copies 3 --min-copies 3 --pgs 1");
-    cluster.wait_clean();
+    cluster.settle();
     let stream = cluster.dir.path().join("stream").display().to_string();
     let mut lines = Vec::new();
     for kind in ["fs", "s3"] {

@@ -10,7 +10,7 @@ use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::hosts::{isolated, run};
 use testbed_system::restoring::{lose_metadata, revive, wait_for_catalogues};
-use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, use_short_leases, wait_until};
 use volume_client::{ClientConfig, EventLoop, ImageDevice};
 
 /// Small ones go through the leader, and large ones to the primaries.
@@ -117,7 +117,7 @@ fn files_are_removed_in_a_full_pool_with_a_snapshot_and_their_space_comes_back()
 fn a_coded_file_system_is_cloned_and_rolled_back() {
     let cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--ec", "2+1", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["fs", "create", "home"]);
     let rig = Rig::on(cluster, None, 1);
     let (user, old) = (User::keyless(&rig, "home"), contents(8));
@@ -258,12 +258,13 @@ pub(super) fn rebuild(rig: &mut Rig) {
     lose_metadata(cluster, 0);
     revive(cluster, 0, &["rebuild"]);
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     rig.signal(0, Signal::CONT);
 }
 
 #[test]
 fn after_a_rebuild_of_the_metadata_a_service_ends_and_the_next_finds_the_files() {
+    use_short_leases();
     let mut rig = before_a_rebuild();
     rebuild(&mut rig);
     assert!(!rig.ends(0));

@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, UNIX_EPOCH};
 use testbed_system::files::mounted::Mounted;
 use testbed_system::files::rig::Rig;
-use testbed_system::{pattern, said, wait_until};
+use testbed_system::{pattern, said, use_short_leases, wait_until};
 
 const MIB: usize = 1 << 20;
 const NOBODY: u32 = 65534;
@@ -463,6 +463,7 @@ fn mounts_detach_say_why_they_fail_and_end_also_without_a_leader() {
 
 #[test]
 fn after_a_rebuild_of_the_metadata_a_mount_gives_errors_until_it_is_made_again() {
+    use_short_leases();
     let mut rig = before_a_rebuild();
     let mut mount = Mounted::new(&rig.cluster, "home", "a", &[]);
     let bytes = fs::read(mount.at("file")).unwrap();

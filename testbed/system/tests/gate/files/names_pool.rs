@@ -12,7 +12,7 @@ use testbed_system::files::user::User;
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues};
 use testbed_system::s3::rig::S3Rig;
 use testbed_system::trees::becomes;
-use testbed_system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 /// What `write` puts below and above the border.
 const NAMES: usize = 8192;
@@ -24,7 +24,7 @@ const CREATE: &str = "fs create home --pool p --names-pool ssd";
 fn two_pools() -> TestCluster {
     let cluster = TestCluster::start(1);
     run(&cluster, &POOLS.join("; "));
-    cluster.wait_clean();
+    cluster.settle();
     cluster
 }
 
@@ -131,7 +131,7 @@ fn a_copy_or_move_whose_names_do_not_fit_is_refused_before_it_writes() {
         run(&cluster, &format!("disk set {} --class {class}", disk["disk"].as_str().unwrap()));
         run(&cluster, &format!("pool create {class} --copies 1 --pgs 2 --class {class}"));
     }
-    cluster.wait_clean();
+    cluster.settle();
 
     run(&cluster, &format!("{CREATE}; fs create plain --pool p; image create ssd/ballast --size 1G"));
     write(&cluster, "fs/home", 1);
@@ -254,6 +254,7 @@ fn a_key_reaches_the_names_of_its_volumes_and_nothing_else_in_their_pool() {
 
 #[test]
 fn a_rebuild_finds_both_pools_and_a_loss_of_names_is_reported() {
+    use_short_leases();
     let mut cluster = with_home();
     run(&cluster, "fs snap create home@s; fs clone home@s twin --names-pool p");
     write(&cluster, "fs/home", 2);
@@ -277,6 +278,7 @@ fn a_rebuild_finds_both_pools_and_a_loss_of_names_is_reported() {
 
 #[test]
 fn the_objects_tell_both_pools_where_no_record_is_left() {
+    use_short_leases();
     let mut cluster = two_pools();
     let backup = cluster.dir.path().join("meta.json").display().to_string();
     run(&cluster, &format!("meta backup {backup}; {CREATE}"));

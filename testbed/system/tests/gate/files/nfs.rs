@@ -16,7 +16,7 @@ use testbed_nfs_client::procedure::*;
 use testbed_nfs_client::v4::Session;
 use testbed_nfs_client::{Call, Connection, Error, File, Reader, Status, rpc, v3};
 use testbed_system::files::rig::Rig;
-use testbed_system::{pattern, said, wait_until};
+use testbed_system::{pattern, run_cases, said, wait_until};
 
 const ALL: (u64, u64) = (0, u64::MAX);
 
@@ -55,9 +55,22 @@ fn session(rig: &Rig, service: usize, owner: &str) -> (Session, File) {
 }
 
 #[test]
-fn neighbouring_unaligned_writes_in_flight_keep_every_byte() {
-    let rig = exported(1);
-    let (mut client, root) = mounted(&rig, 0);
+fn listings_writes_and_modes_are_those_of_a_local_file_system() {
+    let rig = exported(2);
+    // The first two need an empty root, and leave one.
+    run_cases!(
+        &rig,
+        empty_directories_list_at_once,
+        listings_keep_hard_links_and_go_on_during_deletes_with_small_inodes_and_cookies,
+        neighbouring_unaligned_writes_in_flight_keep_every_byte,
+        the_owner_may_read_and_write_whatever_the_mode,
+        no_earlier_write_changes_a_time_that_was_set_and_every_host_sees_the_new_size,
+        a_retransmitted_change_is_answered_once_through_another_gateway
+    );
+}
+
+fn neighbouring_unaligned_writes_in_flight_keep_every_byte(rig: &Rig) {
+    let (mut client, root) = mounted(rig, 0);
     for (name, len) in [(b"large", 1 << 20), (b"small", 1000)] {
         let (file, data) = (client.make(&v3::create(&root, name, 0o644)).unwrap(), pattern(1, 8 * len));
         for index in [0, 1, 2, 7, 5, 6, 4, 3] {
@@ -68,21 +81,17 @@ fn neighbouring_unaligned_writes_in_flight_keep_every_byte() {
     }
 }
 
-#[test]
-fn empty_directories_list_at_once() {
-    let rig = exported(1);
-    let (mut client, root) = mounted(&rig, 0);
+fn empty_directories_list_at_once(rig: &Rig) {
+    let (mut client, root) = mounted(rig, 0);
     let (entries, is_end) = v3::listed(client.ask(&v3::list(&root, 0, 4096)).unwrap()).unwrap();
     assert!(is_end && entries.iter().map(|entry| entry.name).eq([&b"."[..], b".."]), "{entries:?}");
-    let (mut session, root) = session(&rig, 0, "a");
+    let (mut session, root) = session(rig, 0, "a");
     assert!(session.names(&root).unwrap().is_empty());
     assert_eq!(session.names(&[]).unwrap(), ["home"]);
 }
 
-#[test]
-fn listings_keep_hard_links_and_go_on_during_deletes_with_small_inodes_and_cookies() {
-    let rig = exported(1);
-    let (mut client, root) = mounted(&rig, 0);
+fn listings_keep_hard_links_and_go_on_during_deletes_with_small_inodes_and_cookies(rig: &Rig) {
+    let (mut client, root) = mounted(rig, 0);
     let file = client.make(&v3::create(&root, b"0", 0o644)).unwrap();
     for name in 1..40 {
         client.run(&v3::on(LINK, &file, |out| out.bytes(&root).bytes(name.to_string().as_bytes()))).unwrap();
@@ -104,14 +113,12 @@ fn listings_keep_hard_links_and_go_on_during_deletes_with_small_inodes_and_cooki
     assert_eq!((seen.len(), client.stat(&file)), (40, refused(Status::STALE)));
 }
 
-#[test]
-fn the_owner_may_read_and_write_whatever_the_mode() {
-    let rig = exported(1);
-    let (mut client, root) = mounted(&rig, 0);
+fn the_owner_may_read_and_write_whatever_the_mode(rig: &Rig) {
+    let (mut client, root) = mounted(rig, 0);
     let file = client.be(1000, 1000, &[]).make(&v3::create(&root, b"pack", 0o444)).unwrap();
     assert_eq!(client.run(&v3::write(&file, 0, b"git")), Ok(()));
     assert_eq!(client.be(1001, 1000, &[]).run(&v3::write(&file, 0, b"not")), refused(Status::ACCESS));
-    let (mut session, root) = session(&rig, 0, "a");
+    let (mut session, root) = session(rig, 0, "owner");
     session.connection.be(1000, 1000, &[]);
     let open = session.open(&root, "index", 0, 0).unwrap();
     session.write(&open, 0, b"git").unwrap();
@@ -119,10 +126,8 @@ fn the_owner_may_read_and_write_whatever_the_mode() {
     assert_eq!(session.open(&root, "pack", 0o644, 0).map(drop), refused(Status::ACCESS));
 }
 
-#[test]
-fn no_earlier_write_changes_a_time_that_was_set_and_every_host_sees_the_new_size() {
-    let rig = exported(2);
-    let ((mut client, root), (mut other, _)) = (mounted(&rig, 0), mounted(&rig, 1));
+fn no_earlier_write_changes_a_time_that_was_set_and_every_host_sees_the_new_size(rig: &Rig) {
+    let ((mut client, root), (mut other, _)) = (mounted(rig, 0), mounted(rig, 1));
     let file = client.make(&v3::create(&root, b"copy", 0o644)).unwrap();
     assert_eq!(other.stat(&file).unwrap().size, 0);
     for (offset, len) in [(0, 1 << 20), (1 << 20, 5), (7, 5)] {
@@ -132,10 +137,8 @@ fn no_earlier_write_changes_a_time_that_was_set_and_every_host_sees_the_new_size
     assert_eq!(other.stat(&file).map(|it| (it.size, it.mtime)), Ok(((1 << 20) + 5, 12_345)));
 }
 
-#[test]
-fn a_retransmitted_change_is_answered_once_through_another_gateway() {
-    let rig = exported(2);
-    let ((mut first, root), (mut second, _)) = (mounted(&rig, 0), mounted(&rig, 1));
+fn a_retransmitted_change_is_answered_once_through_another_gateway(rig: &Rig) {
+    let ((mut first, root), (mut second, _)) = (mounted(rig, 0), mounted(rig, 1));
     let (create, remove) = (v3::create(&root, b"a", 0o644), v3::named(REMOVE, &root, b"a"));
     second.xid = first.xid;
     let file = first.make(&create).unwrap();

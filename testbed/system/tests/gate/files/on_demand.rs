@@ -6,7 +6,7 @@ use placement::{Node, key};
 use serde_json::json;
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
-use testbed_system::{LIMIT, TestCluster, pattern};
+use testbed_system::{LIMIT, TestCluster, pattern, use_short_leases};
 use wire::NodeId;
 use wire::control::{MetaRequest, Write};
 
@@ -97,9 +97,10 @@ fn all_volumes_are_led_while_an_older_node_is_in_the_cluster() {
 
 #[test]
 fn the_advice_for_a_mount_names_a_pool_that_is_down() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     cluster.run("pool create p --copies 1 --pgs 16");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create home");
 
     let advice = |cluster: &TestCluster| {

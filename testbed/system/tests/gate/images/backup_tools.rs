@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use testbed_system::nbd::{Attached, Raw, answer, run};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 use testbed_vhost_front::Front;
 
 /// A QEMU whose disk `disk` is served at a socket, where the test writes as the guest would. Dropping it is a crash.
@@ -82,6 +82,7 @@ fn file_of(cluster: &TestCluster, name: &str, bytes: &[u8]) -> String {
 
 #[test]
 fn backups_stay_small_and_exact_through_crashes_and_while_the_machine_is_off() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, 16 << 20);
     let models = ["1", "2", "3"].map(|name| file_of(&cluster, name, &vec![0; 16 << 20]));
     let served = Attached::start(&cluster);
@@ -93,7 +94,7 @@ fn backups_stay_small_and_exact_through_crashes_and_while_the_machine_is_off() {
     drop((qemu, served));
     (0..3).for_each(|node| cluster.fleet.kill(node).unwrap());
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     script(&cluster, "snap create i@2");
     let served = Attached::start(&cluster);
     qemu_io(&[&served.uri("i"), &models[2]], "write -P 4 9M 8k");

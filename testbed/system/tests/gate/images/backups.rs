@@ -10,7 +10,7 @@ use std::process::{Child, Command, Output, Stdio};
 use testbed_system::disk_rig::{Loop, need_mounts};
 use testbed_system::nbd::{Attached, Raw, run};
 use testbed_system::sending::{Failure, MIB, Pair, resume_point, script, snapshots, words, write};
-use testbed_system::{TestCluster, binary, failure, pattern, said, wait_until};
+use testbed_system::{TestCluster, binary, failure, pattern, said, use_short_leases, wait_until};
 
 /// An export whose reader has taken the first byte, and no more.
 struct Slow(Child, Vec<u8>);
@@ -278,6 +278,7 @@ fn a_nightly_send_heals_after_cuts_kills_and_a_lost_base() {
 
 #[test]
 fn the_source_shows_backups_that_keep_failing_until_one_succeeds() {
+    use_short_leases();
     let mut pair = Pair::new(MIB);
     // One route, on which the line is cut or the sender is killed as a file says.
     let fate = pair.here.dir.path().join("fate");
@@ -384,6 +385,7 @@ fn a_snapshot_is_sent_under_the_same_name_every_night() {
 
 #[test]
 fn no_backup_builds_on_one_whose_disk_went_back_and_was_accepted() {
+    use_short_leases();
     let mut pair = Pair::new(4 * MIB);
     pair.heal("");
     let disk = pair.there.fleet.nodes[0].disk.clone();

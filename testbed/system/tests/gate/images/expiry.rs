@@ -7,7 +7,7 @@ use placement::{Successor, key};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
-use testbed_system::{TestCluster, binary, libfaketime, said, wait_until};
+use testbed_system::{TestCluster, binary, libfaketime, said, use_short_leases, wait_until};
 
 const DAY_MS: u64 = DAY_S * 1000;
 /// The number that stands for the host on which commands are given.
@@ -43,7 +43,7 @@ impl Clocks {
         let mut clocks = Self { cluster: TestCluster::prepared_as(program, nodes, &[]), dir };
         clocks.cluster.fleet.start_all().unwrap();
         clocks.json(&format!("pool create p --copies {nodes} --pgs 8"));
-        clocks.cluster.wait_clean();
+        clocks.cluster.settle();
         clocks
     }
 
@@ -158,6 +158,7 @@ fn a_leader_with_a_wrong_clock_destroys_nothing_and_is_named() {
 
 #[test]
 fn the_clock_of_an_only_node_destroys_nothing_and_stops_no_schedule() {
+    use_short_leases();
     let mut clocks = Clocks::start(1);
     clocks.create("i");
     clocks.json("snap schedule i --weekly 1");

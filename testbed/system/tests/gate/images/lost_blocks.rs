@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use testbed_system::damage::{await_problems, spoil};
 use testbed_system::sending::{Pair, script, snapshots, words};
 use testbed_system::trees::{BLOCK, MIB};
-use testbed_system::{TestCluster, pattern, said};
+use testbed_system::{TestCluster, pattern, said, use_short_leases};
 
 fn ranges(all: &[(usize, usize)]) -> Value {
     all.iter().map(|(offset, length)| json!({ "offset": offset, "length": length })).collect()
@@ -20,6 +20,7 @@ fn assert_newest_is_whole(pair: &Pair) {
 
 #[test]
 fn a_send_repairs_what_the_target_knows_to_be_lost_and_what_verify_finds() {
+    use_short_leases();
     let mut pair = Pair::new(2 * MIB as u64);
     let data = pattern(9, 2 * MIB);
     pair.here.write("i", 0, &data);
@@ -46,6 +47,7 @@ fn a_send_repairs_what_the_target_knows_to_be_lost_and_what_verify_finds() {
 
 #[test]
 fn the_last_whole_backup_stays_although_no_scrub_has_found_the_damage_in_later_ones() {
+    use_short_leases();
     let mut pair = Pair::new(MIB as u64);
     pair.work(0, MIB as u64);
     pair.heal("");
@@ -70,6 +72,7 @@ fn the_last_whole_backup_stays_although_no_scrub_has_found_the_damage_in_later_o
 
 #[test]
 fn an_export_skips_exactly_the_lost_blocks_and_lists_them() {
+    use_short_leases();
     let cluster = &TestCluster::with_image(1, 3 * MIB as u64);
     let mut data = pattern(1, 3 * MIB);
     cluster.write("i", 0, &data);

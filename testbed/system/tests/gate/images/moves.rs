@@ -111,7 +111,7 @@ fn a_move_follows_what_others_do_meanwhile() {
 fn a_move_that_is_killed_is_resumed_or_undone() {
     let cluster = &two_pools();
     let before = Belongings::of(cluster);
-    cluster.wait_clean();
+    cluster.settle();
     kill_move(cluster, "cold", 7);
     script(cluster, "image move i --abort");
     assert_eq!(Belongings::of(cluster), before);

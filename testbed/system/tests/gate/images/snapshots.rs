@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use testbed_system::hosts::assert_says;
 use testbed_system::restoring::{lose_metadata, revive, wait_for_catalogues};
 use testbed_system::trees::{BLOCK, MIB, becomes, grow_and_fell};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 /// Image `i` holds pattern 2, and `i@s` pattern 1.
 fn with_snapshot(nodes: u64) -> TestCluster {
@@ -19,6 +19,7 @@ fn with_snapshot(nodes: u64) -> TestCluster {
 
 #[test]
 fn a_random_tree_has_the_contents_and_space_of_its_model_and_leaves_nothing() {
+    use_short_leases();
     grow_and_fell(1, 1, 20, 12);
 }
 
@@ -189,6 +190,7 @@ fn a_schedule_keeps_its_newest_snapshots() {
 #[test]
 fn a_trim_reaches_the_disk_file_when_the_last_snapshot_goes() {
     const BYTES: usize = 96 * MIB;
+    use_short_leases();
     let mut cluster = TestCluster::prepared_with(1, &["--discard", "true"]);
     cluster.start_node(0);
     cluster.run("pool create p --copies 1 --pgs 8");
@@ -205,9 +207,10 @@ fn a_trim_reaches_the_disk_file_when_the_last_snapshot_goes() {
 
 #[test]
 fn a_pool_that_is_down_holds_up_neither_info_nor_the_flattening_of_others() {
+    use_short_leases();
     let mut cluster = with_snapshot(3);
     cluster.run("pool create q --copies 3 --min-copies 3 --pgs 4");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.fleet.stop(2).unwrap();
     cluster.run("image cp i@s stuck --pool q --no-wait");
     cluster.run("image cp i@s free");
@@ -234,6 +237,7 @@ fn a_pool_that_is_down_holds_up_neither_info_nor_the_flattening_of_others() {
 
 #[test]
 fn a_rebuild_brings_layers_back() {
+    use_short_leases();
     let mut cluster = with_snapshot(1);
     for line in [
         "snap create i@t",
@@ -256,7 +260,7 @@ fn a_rebuild_brings_layers_back() {
     lose_metadata(&cluster, 0);
     assert_says(&revive(&cluster, 0, &["rebuild"]), "4 snapshots");
     cluster.start_node(0);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.refuses("snap create c@early", "busy", "meta confirm");
     cluster.run("meta confirm");
     assert_eq!(listings(&cluster), before);

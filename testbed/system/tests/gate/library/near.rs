@@ -5,7 +5,7 @@ use drystone::OpenMode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use testbed_system::nbd::{Attached, Raw, serving};
 use testbed_system::restoring::run;
-use testbed_system::{TestCluster, pattern, temp_dir, wait_until};
+use testbed_system::{TestCluster, pattern, temp_dir, use_short_leases, wait_until};
 
 const OBJECTS: u64 = 64;
 /// Each in a stripe of its own: the host is then a member of some of their PGs, and not the primary of all.
@@ -13,6 +13,7 @@ const APART: u64 = 4 << 20;
 
 #[test]
 fn with_three_hosts_a_holder_reads_on_its_own_and_goes_on_without_it() {
+    use_short_leases();
     let mut cluster = TestCluster::prepared(3);
     let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     cluster.fleet.nodes[0].host = machine.trim().to_owned();
@@ -84,7 +85,7 @@ fn neither_images_nor_snapshots_are_read_from_a_local_copy_of_a_slower_class() {
         set_class(index, class);
     }
     run(&cluster, "pool create p --class ssd,hdd --primary-class ssd --pgs 8");
-    cluster.wait_clean();
+    cluster.settle();
     run(&cluster, &format!("image create i --pool p --size {}", OBJECTS * APART));
     run(&cluster, "snap create i@s");
 

@@ -3,7 +3,7 @@
 use super::MIB;
 use drystone::{AdminDone, BLOCK_BYTES, Client, ImageHandle, IoBuf, IoDone, IoError, Op, OpenMode, Options};
 use std::time::Duration;
-use testbed_system::{TestCluster, pattern};
+use testbed_system::{TestCluster, pattern, run_cases, use_short_leases};
 
 const TURN: Duration = Duration::from_millis(100);
 /// Writes in flight at once.
@@ -66,13 +66,22 @@ fn a_sharer_that_hangs_across_a_forced_rollback_writes_nothing() {
 }
 
 #[test]
-fn operations_of_every_size_go_there_and_back() {
+fn clients_read_what_they_have_written() {
     let cluster = TestCluster::with_image(3, 64 * MIB);
-    let (mut client, image) = connect(&cluster);
+    run_cases!(
+        &cluster,
+        clients_in_several_threads_do_not_disturb_each_other,
+        operations_of_every_size_go_there_and_back,
+        dropping_a_client_gives_up_what_is_in_flight
+    );
+}
+
+fn operations_of_every_size_go_there_and_back(cluster: &TestCluster) {
+    let (mut client, image) = connect(cluster);
     for (offset, len) in
         [(0, 4096), (124 * 1024, 8192), (MIB, 128 * 1024), (3 * MIB - 4096, 32 * MIB as usize)]
     {
-        let data = pattern(offset, len);
+        let data = pattern(offset + 1, len);
         write(&mut client, image, offset, &data);
         assert_eq!(wait(&mut client).result, Ok(()));
         read(&mut client, image, offset, len);
@@ -82,6 +91,7 @@ fn operations_of_every_size_go_there_and_back() {
 
 #[test]
 fn a_full_queue_completes_while_nodes_die_and_return() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, 64 * MIB);
     let (mut client, image) = connect(&cluster);
     let blocks: Vec<Vec<u8>> = (0..DEPTH).map(|i| pattern(i, BLOCK_BYTES)).collect();
@@ -104,7 +114,7 @@ fn a_full_queue_completes_while_nodes_die_and_return() {
         }
         if round % 4 == 3 {
             cluster.fleet.wait_ready(victim).unwrap();
-            cluster.wait_clean();
+            cluster.settle();
         }
     }
     for i in 0..DEPTH {
@@ -114,12 +124,9 @@ fn a_full_queue_completes_while_nodes_die_and_return() {
     assert!(client.counters().retried > 0);
 }
 
-#[test]
-fn clients_in_several_threads_do_not_disturb_each_other() {
-    let cluster = TestCluster::with_image(3, 64 * MIB);
+fn clients_in_several_threads_do_not_disturb_each_other(cluster: &TestCluster) {
     std::thread::scope(|scope| {
         for thread in 0..4u64 {
-            let cluster = &cluster;
             scope.spawn(move || {
                 let (mut client, image) = connect(cluster);
                 for i in 0..50 {
@@ -136,16 +143,14 @@ fn clients_in_several_threads_do_not_disturb_each_other() {
     });
 }
 
-#[test]
-fn dropping_a_client_gives_up_what_is_in_flight() {
-    let cluster = TestCluster::with_image(3, 64 * MIB);
-    let (mut client, image) = connect(&cluster);
+fn dropping_a_client_gives_up_what_is_in_flight(cluster: &TestCluster) {
+    let (mut client, image) = connect(cluster);
     write(&mut client, image, 0, &pattern(1, 4 * MIB as usize));
     read(&mut client, image, 8 * MIB, 4 * MIB as usize);
     client.poll(None).unwrap();
     drop(client);
     // The cluster has forgotten it too: another one takes its place.
-    let (mut client, image) = connect(&cluster);
+    let (mut client, image) = connect(cluster);
     let data = pattern(2, BLOCK_BYTES);
     write(&mut client, image, 0, &data);
     assert_eq!(wait(&mut client).result, Ok(()));

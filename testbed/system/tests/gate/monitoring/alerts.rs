@@ -8,7 +8,7 @@ use std::time::Duration;
 use support_os::deadline::Deadline;
 use testbed_system::clients::Clients;
 use testbed_system::s3::rig::S3Rig;
-use testbed_system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 /// How long the process is stopped: far longer than a stall, far shorter than a lease.
@@ -28,6 +28,7 @@ fn of_core(page: &str, family: &str) -> f64 {
 
 #[test]
 fn a_loop_that_is_held_up_counts_a_stall_and_how_long_it_was() {
+    use_short_leases();
     let cluster = TestCluster::with_image(1, IMAGE_BYTES);
     let clients = Clients::start(&cluster.fleet.controls(), 4, IMAGE_BYTES);
     clients.more(100);

@@ -7,7 +7,7 @@ use placement::{ScrubRecord, key};
 use testbed_system::hints::{commands_in, mistake_in};
 use testbed_system::hosts::assert_says;
 use testbed_system::restoring::{confirm, lose_metadata, revive, run, wait_for_catalogues};
-use testbed_system::{LIMIT, TestCluster, pattern, sparse_file, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, sparse_file, use_short_leases, wait_until};
 use wire::{BLOCK_BYTES, OBJECT_BYTES, PgId, PoolId};
 
 fn status_when(cluster: &TestCluster, what: &str, holds: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
@@ -54,8 +54,9 @@ fn follow_advice(cluster: &TestCluster, problem: &ClusterProblem) {
 #[test]
 fn overdue_scrubs_are_a_warning_through_a_restart_and_disabled_ones_a_note() {
     const QUARTER_MS: u64 = 90 * 86_400_000;
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, 1 << 20);
-    assert_eq!(cluster.wait_clean().cluster_problems, []);
+    assert_eq!(cluster.settle().cluster_problems, []);
 
     run(&cluster, "set noscrub");
     let record =
@@ -123,6 +124,7 @@ fn full_metadata_is_a_warning_until_there_is_room() {
 
 #[test]
 fn a_voter_that_misses_a_rebuild_is_a_warning_and_votes_when_it_is_back() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, 1 << 20);
     wait_for_catalogues(&cluster);
     cluster.fleet.stop_all().unwrap();
@@ -149,10 +151,11 @@ fn a_voter_that_misses_a_rebuild_is_a_warning_and_votes_when_it_is_back() {
 
 #[test]
 fn a_clone_is_named_while_an_ancestor_in_another_pool_does_not_serve() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     run(&cluster, "pool create templates --copies 1 --pgs 8");
     run(&cluster, "pool create vms --pgs 8");
-    cluster.wait_clean();
+    cluster.settle();
     run(&cluster, "image create gold --pool templates --size 1G");
     for (parent, clone) in [("gold", "base"), ("base", "vm")] {
         run(&cluster, &format!("snap create {parent}@s"));
@@ -171,7 +174,7 @@ fn a_clone_is_named_while_an_ancestor_in_another_pool_does_not_serve() {
     wait_until("the metric", || cluster.metrics(0).contains(r#"image="vm",kind="parent_unavailable"} 1"#));
 
     cluster.start_node(2);
-    assert_eq!(cluster.wait_clean().image_problems, []);
+    assert_eq!(cluster.settle().image_problems, []);
 }
 
 #[test]
@@ -182,6 +185,7 @@ fn a_full_ssd_share_is_a_warning_and_stops_nothing() {
     /// Objects from one that is written again and read to the next.
     const SAMPLE_STEP: usize = 61;
 
+    use_short_leases();
     let mut cluster = TestCluster::prepared(1);
     let [disk, ssd] = ["hdd", "ssd"].map(|name| cluster.dir.path().join(name));
     sparse_file(&disk, 8 << 30);
@@ -192,7 +196,7 @@ fn a_full_ssd_share_is_a_warning_and_stops_nothing() {
     cluster.start_node(0);
     run(&cluster, "pool create p --copies 1 --pgs 8");
     run(&cluster, "image create i --pool p --size 8G");
-    assert_eq!(cluster.wait_clean().cluster_problems, []);
+    assert_eq!(cluster.settle().cluster_problems, []);
 
     let client = cluster.client();
     let image = client.open("i", OpenMode::ReadWrite).unwrap();

@@ -1,7 +1,7 @@
 //! `drystone status --links`: which node is connected to which, and over what.
 
 use serde_json::Value;
-use testbed_system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 8 << 20;
 
@@ -31,6 +31,7 @@ fn why(link: &Value) -> &str {
 
 #[test]
 fn three_nodes_are_connected_with_each_other_and_a_dead_one_is_named() {
+    use_short_leases();
     // Where the machine has RDMA, the nodes would use it.
     let mut cluster = TestCluster::prepared_with(3, &["--transport", "tcp"]);
     cluster.fleet.start_all().unwrap();

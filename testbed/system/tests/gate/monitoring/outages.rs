@@ -6,7 +6,7 @@ use serde_json::json;
 use std::ops::Range;
 use std::process::Command;
 use testbed_system::hosts::assert_says;
-use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, use_short_leases, wait_until};
 
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/prometheus/alerts.yml");
 
@@ -51,10 +51,11 @@ fn wait_for_rules(cluster: &TestCluster, nodes: Range<usize>, expression: &str) 
 
 #[test]
 fn hosts_die_one_by_one_until_the_quorum_is_lost() {
+    use_short_leases();
     let mut cluster = TestCluster::with_three_voters(4);
     cluster.fleet.start_all().unwrap();
     cluster.run("pool create p --copies 3 --pgs 32");
-    cluster.wait_clean();
+    cluster.settle();
 
     // A quarter of the PGs have no copy on the first host to die, and each stripe lies in one PG.
     const STRIPES: u64 = 128;
@@ -101,7 +102,7 @@ fn a_pool_at_its_quota_has_no_space_left_and_raises_an_alert() {
     cluster.import("vm", &pattern(1, 4 << 20));
     cluster.run("pool set p --quota 4400KiB");
     status_with(&cluster, PoolNearQuota);
-    wait_until("the capacity", || cluster.wait_clean().pools[0].space.capacity_bytes == 4400 << 10);
+    wait_until("the capacity", || cluster.settle().pools[0].space.capacity_bytes == 4400 << 10);
 
     cluster.run("pool set p --quota 4MiB");
     assert_eq!(status_with(&cluster, PoolAtQuota).health, Health::Error);
@@ -115,5 +116,5 @@ fn a_pool_at_its_quota_has_no_space_left_and_raises_an_alert() {
     );
 
     cluster.run("pool set --quota 1GiB p");
-    wait_until("good health", || cluster.wait_clean().health == Health::Ok);
+    wait_until("good health", || cluster.settle().health == Health::Ok);
 }

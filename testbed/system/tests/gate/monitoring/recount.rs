@@ -5,7 +5,7 @@ use collections::SortedMap;
 use drystone::OpenMode;
 use placement::{NodeStats, key};
 use serde_json::Value;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const OBJECT_BYTES: u64 = 128 << 10;
 const IMAGE_BYTES: u64 = 32 << 20;
@@ -81,9 +81,10 @@ fn wait_for(cluster: &TestCluster, objects: u64) {
 
 #[test]
 fn what_is_reported_is_what_is_there_after_removals_while_recovery_was_paused() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     image(&cluster, "removed", 100);
     image(&cluster, "kept", 60);
     wait_for(&cluster, 160);

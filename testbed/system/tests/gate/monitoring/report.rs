@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use testbed_system::api::{Client, Service};
 use testbed_system::hosts::{Host, assert_says, isolated, run};
-use testbed_system::{said, wait_until};
+use testbed_system::{said, use_short_leases, wait_until};
 
 /// A `journalctl` whose node has logged the file `journal`.
 const JOURNAL: &str = r#"[ "$2" != drystone ] || exec tac journal"#;
@@ -179,6 +179,7 @@ fn a_report_has_none_of_the_secrets_of_its_cluster_even_if_they_were_logged() {
 
 #[test]
 fn a_report_of_a_broken_cluster_ends_and_is_bounded() {
+    use_short_leases();
     isolated(|| {
         let ([first, mut second, mut third], _) = Host::cluster([512; 3]);
         first.ok("pool create p --pgs 4");

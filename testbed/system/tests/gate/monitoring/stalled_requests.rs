@@ -15,7 +15,7 @@ use testbed_system::nbd::{Attached, Raw, answer};
 use testbed_system::s3::http_client::S3;
 use testbed_system::s3::rig::S3Rig;
 use testbed_system::stalled::{has_reports, wait_for_no_reports, wait_for_problem};
-use testbed_system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 use testbed_vhost_front::Front;
 
 const NBD_WRITE: u16 = 1;
@@ -37,6 +37,7 @@ fn send_write(device: &mut Raw, offset: u64) {
 #[test]
 #[allow(clippy::disallowed_methods, reason = "fio runs beside the test")]
 fn gateways_and_fio_report_what_waits_for_a_pool() {
+    use_short_leases();
     let cluster = TestCluster::start(3);
     run(&cluster, "pool create p --copies 3 --min-copies 3 --pgs 2; status --wait-clean 60");
     run(&cluster, "image create scratch --size 1M; fs create home");
@@ -96,6 +97,7 @@ fn disks_that_wait_for_space_are_a_warning_until_there_is_some() {
 /// Idle mounts keep long polls open.
 #[test]
 fn idle_mounts_a_blocked_lock_a_throttled_disk_and_a_rolling_restart_report_nothing() {
+    use_short_leases();
     let mut rig = Rig::start(1);
     run(&rig.cluster, "image create slow --size 1M; image set slow --iops 1");
     let served = Attached::start(&rig.cluster);
@@ -113,7 +115,7 @@ fn idle_mounts_a_blocked_lock_a_throttled_disk_and_a_rolling_restart_report_noth
     for index in 0..3 {
         rig.cluster.fleet.stop(index).unwrap();
         rig.cluster.start_node(index);
-        rig.cluster.wait_clean();
+        rig.cluster.settle();
         assert!(!has_reports(&mut admin));
     }
     wait_until("time to pass", || {

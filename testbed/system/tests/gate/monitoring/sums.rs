@@ -5,7 +5,7 @@ use admin::health::ClusterStatus;
 use placement::{NodeStats, key};
 use serde_json::{Value, json};
 use std::time::Duration;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 use wire::NodeId;
 
 const NODES: usize = 9;
@@ -32,10 +32,11 @@ fn gets_reports(cluster: &TestCluster, node: usize) -> bool {
 
 #[test]
 fn status_and_metrics_have_the_voters_sums_and_only_who_watches_the_reports_gets_them() {
+    use_short_leases();
     let mut cluster = TestCluster::with_three_voters(NODES);
     cluster.fleet.start_all().unwrap();
     cluster.run(&format!("pool create p --copies 3 --pgs {PGS}"));
-    cluster.wait_clean();
+    cluster.settle();
     cluster.import("i", &pattern(1, 4 << 20));
 
     wait_until("the reports to be set apart", || {

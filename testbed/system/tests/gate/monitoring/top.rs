@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use testbed_system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -36,6 +36,7 @@ fn absences(sample: &RateSample) -> Vec<(u64, MissingReason)> {
 
 #[test]
 fn every_operation_counts_once_and_nodes_that_are_left_out_are_named() {
+    use_short_leases();
     let mut cluster = TestCluster::prepared(3);
     let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     cluster.fleet.nodes[0].host = machine.trim().to_owned();
@@ -90,7 +91,7 @@ fn every_operation_counts_once_and_nodes_that_are_left_out_are_named() {
     );
 
     cluster.start_node(2);
-    cluster.wait_clean();
+    cluster.settle();
     wait_until("it is back", || absences(&look(&mut meter)).is_empty());
     wait_until("all nodes answer", || {
         look(&mut meter);
@@ -255,6 +256,7 @@ impl Drop for Service {
 
 #[test]
 fn a_service_shows_each_key_its_part_of_the_rates_and_a_gap_for_a_lost_cluster() {
+    use_short_leases();
     let Closed { mut cluster, secret, own, monitor, mut admin } = closed();
     let (service, of_user) = (Service::start(&cluster, &secret), Service::start(&cluster, &own));
     let vm = admin.open("vm", OpenMode::ReadOnly).unwrap();

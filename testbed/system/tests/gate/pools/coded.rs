@@ -6,7 +6,7 @@ use testbed_system::clients::{Clients, verify};
 use testbed_system::nbd::{Attached, Raw};
 use testbed_system::put_back::{self, Part, back_up, cut_power};
 use testbed_system::restoring::*;
-use testbed_system::{DISK_BYTES, LIMIT, TestCluster, pattern, said, wait_until};
+use testbed_system::{DISK_BYTES, LIMIT, TestCluster, pattern, said, use_short_leases, wait_until};
 
 const MIB: usize = 1 << 20;
 const IMAGE_BYTES: u64 = 8 << 20;
@@ -25,7 +25,7 @@ fn coded(nodes: u64, code: &str) -> TestCluster {
     cluster.fleet.nodes[1..].iter_mut().for_each(|node| node.voter = false);
     cluster.fleet.start_all().unwrap();
     run(&cluster, &format!("pool create p --ec {code} --pgs 4"));
-    cluster.wait_clean();
+    cluster.settle();
     cluster
 }
 
@@ -96,9 +96,10 @@ fn a_pool_is_created_as_people_type_it_or_refused_with_what_would_work() {
 
 #[test]
 fn two_plus_one_on_three_hosts_goes_on_when_one_is_killed() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     run(&cluster, "pool create p --ec 2+1 --pgs 4");
-    cluster.wait_clean();
+    cluster.settle();
     run(&cluster, &format!("image create i --pool p --size {IMAGE_BYTES}"));
     let clients = Clients::start(&cluster.fleet.controls(), 2, IMAGE_BYTES);
     clients.more(200);
@@ -109,7 +110,7 @@ fn two_plus_one_on_three_hosts_goes_on_when_one_is_killed() {
         assert!(run(&cluster, "status").contains("4 PGs lack shards"));
         assert!(run(&cluster, "explain node 3").contains("below their minimum"));
         cluster.start_node(index);
-        cluster.wait_clean();
+        cluster.settle();
     }
     verify(&cluster, &clients.finish());
     assert!(run(&cluster, "pg scrub --deep --pool p").contains("all shards are there and consistent"));
@@ -117,6 +118,7 @@ fn two_plus_one_on_three_hosts_goes_on_when_one_is_killed() {
 
 #[test]
 fn a_degraded_pool_says_why_compaction_waits_and_when_to_rescue() {
+    use_short_leases();
     let mut cluster = coded(3, "2+1");
     cluster.import("i", &pattern(1, MIB));
     run(&cluster, "snap create i@s");
@@ -146,6 +148,7 @@ fn a_degraded_pool_says_why_compaction_waits_and_when_to_rescue() {
 
 #[test]
 fn with_just_enough_shards_left_one_new_disk_brings_recovery_and_service() {
+    use_short_leases();
     let mut cluster = coded(4, "2+2");
     let bytes = pattern(1, 8 * MIB);
     cluster.import("i", &bytes);
@@ -176,13 +179,14 @@ fn with_just_enough_shards_left_one_new_disk_brings_recovery_and_service() {
 
 #[test]
 fn a_drain_moves_shards_while_clients_work() {
+    use_short_leases();
     let mut cluster = coded(4, "2+1");
     run(&cluster, &format!("image create i --pool p --size {IMAGE_BYTES}"));
     let clients = Clients::start(&cluster.fleet.controls(), 2, IMAGE_BYTES);
     clients.more(300);
     run(&cluster, &format!("node drain 4 --wait {}", LIMIT.as_secs()));
     cluster.fleet.kill(3).unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     cluster.fleet.kill(2).unwrap();
     clients.more(100);
     verify(&cluster, &clients.finish());
@@ -192,7 +196,7 @@ fn a_drain_moves_shards_while_clients_work() {
 fn snapshots_clones_copies_and_streams_work_across_kinds_of_pools_and_stay_in_theirs() {
     let cluster = coded(3, "2+1");
     run(&cluster, "pool create three --pgs 4");
-    cluster.wait_clean();
+    cluster.settle();
     let (first, stream) = (pattern(1, 2 * MIB), cluster.dir.path().join("stream"));
     let changed =
         |bytes: &[u8], at: usize, seed| [&bytes[..at], &pattern(seed, 8192), &bytes[at + 8192..]].concat();
@@ -253,6 +257,7 @@ fn data_is_counted_once_and_takes_what_the_code_says() {
 
 #[test]
 fn when_all_metadata_is_lost_the_shards_say_where_they_belong() {
+    use_short_leases();
     let mut cluster = TestCluster::prepared(4);
     cluster.fleet.nodes[3].voter = false;
     cluster.fleet.start_all().unwrap();
@@ -260,17 +265,17 @@ fn when_all_metadata_is_lost_the_shards_say_where_they_belong() {
     run(&cluster, "node drain 4");
     run(&cluster, "pool create p --ec 2+1 --pgs 5");
     run(&cluster, "node undrain 4");
-    cluster.wait_clean();
+    cluster.settle();
     let mut contents = Contents::new();
     make(&cluster, &mut contents, "a", "p", 16 * MIB);
     wait_for_catalogues(&cluster);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.fleet.stop_all().unwrap();
     (0..3).for_each(|index| lose_metadata(&cluster, index));
 
     revive(&cluster, 0, &["rebuild"]);
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     compare(&cluster, &contents);
     confirm(&cluster);
     assert!(run(&cluster, "pg scrub --deep --pool p").contains("all shards are there and consistent"));
@@ -280,6 +285,7 @@ fn when_all_metadata_is_lost_the_shards_say_where_they_belong() {
 
 #[test]
 fn what_a_rebuild_cannot_decode_is_reported_until_a_person_gives_it_up() {
+    use_short_leases();
     let mut cluster = coded(3, "2+1");
     let bytes = pattern(1, MIB);
     cluster.import("i", &bytes);
@@ -320,13 +326,13 @@ fn with_disks_put_back(disks: usize) -> TestCluster {
     cluster.fleet.stop_all().unwrap();
     let backups: Vec<_> = (0..disks).map(|node| back_up(&cluster, node, Part::Disk)).collect();
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     put_back::fill(&cluster, 2);
     // How far disks have come is recorded when a node stops, if the metadata is still there: so one at a time.
     for index in 0..3 {
         cluster.fleet.stop(index).unwrap();
         cluster.start_node(index);
-        cluster.wait_clean();
+        cluster.settle();
     }
     cut_power(&mut cluster);
     backups.iter().for_each(|backup| put_back::put_back(&cluster, backup));
@@ -336,6 +342,7 @@ fn with_disks_put_back(disks: usize) -> TestCluster {
 
 #[test]
 fn with_two_of_three_disks_put_back_the_image_opens_and_gives_no_old_data() {
+    use_short_leases();
     let cluster = with_disks_put_back(2);
     wait_until("the cause to be named", || run(&cluster, "explain pg").contains("gone back in time"));
     let served = Attached::start(&cluster);
@@ -347,6 +354,7 @@ fn with_two_of_three_disks_put_back_the_image_opens_and_gives_no_old_data() {
 
 #[test]
 fn with_all_disks_put_back_one_is_refused_until_a_person_accepts_it() {
+    use_short_leases();
     let cluster = with_disks_put_back(3);
     wait_until("a disk to be refused", || run(&cluster, "disk ls").contains("drystone disk accept"));
     wait_for(&cluster, "no service", |status| status.pgs.active == 0);
@@ -354,13 +362,14 @@ fn with_all_disks_put_back_one_is_refused_until_a_person_accepts_it() {
 
 #[test]
 fn the_two_disks_that_took_a_write_are_not_both_taken_back_as_older_copies() {
+    use_short_leases();
     let mut cluster = coded(3, "2+1");
     run(&cluster, &format!("image create i --pool p --size {}", put_back::IMAGE_BYTES));
     put_back::fill(&cluster, 1);
     cluster.fleet.stop_all().unwrap();
     let backups = [0, 1].map(|node| back_up(&cluster, node, Part::Disk));
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     cluster.fleet.kill(2).unwrap();
     put_back::fill(&cluster, 2);
     // The voter stops last, so that both record how far their disks have come.
@@ -373,6 +382,7 @@ fn the_two_disks_that_took_a_write_are_not_both_taken_back_as_older_copies() {
 
 #[test]
 fn a_node_that_cannot_be_spared_gets_one_hint_with_the_flag_that_it_takes() {
+    use_short_leases();
     let mut cluster = coded(3, "2+1");
     (1..3).for_each(|index| cluster.fleet.kill(index).unwrap());
     wait_for(&cluster, "service to stop", |status| status.nodes_up() == 1 && status.pgs.active == 0);
@@ -387,6 +397,7 @@ fn a_node_that_cannot_be_spared_gets_one_hint_with_the_flag_that_it_takes() {
 
 #[test]
 fn a_disk_that_has_lost_its_whole_index_gets_its_shards_back_from_the_others() {
+    use_short_leases();
     let mut cluster = coded(3, "2+1");
     let bytes = pattern(1, 8 * MIB);
     cluster.import("i", &bytes);
@@ -403,7 +414,7 @@ fn a_disk_that_has_lost_its_whole_index_gets_its_shards_back_from_the_others() {
     run(&cluster, &format!("disk replace {disk} {} --create {DISK_BYTES}", new.display()));
     cluster.fleet.nodes[2].disk = new;
     cluster.start_node(2);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.fleet.kill(1).unwrap();
     assert!(cluster.export("i") == bytes);
 }

@@ -3,7 +3,7 @@
 use drystone::{IoError, OnNoSpace, OpenMode, Options, blocking};
 use serde_json::Value;
 use std::sync::mpsc::channel;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -22,7 +22,7 @@ fn small(a_mib: u64, b_mib: u64, thresholds: [&str; 3]) -> TestCluster {
         cluster.ok(&["set", name, value]);
     }
     cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     for (image, mib) in [("a", a_mib), ("b", b_mib)] {
         cluster.ok(&["image", "create", image, "--pool", "p", "--size", &format!("{mib}MiB")]);
     }
@@ -81,7 +81,7 @@ fn a_full_cluster_refuses_new_data_goes_on_with_the_old_and_recovers_when_an_ima
         cluster.ok(&["image", "rm", "a"]);
         is_done.recv_timeout(testbed_system::LIMIT).unwrap();
     });
-    cluster.wait_clean();
+    cluster.settle();
     wait_until("status to be ok", || json(&cluster.ok(&["status", "--json"]))["health"] == "ok");
     for nth in 0..64 {
         b.read_at(nth * MIB, &mut read).unwrap();
@@ -91,6 +91,7 @@ fn a_full_cluster_refuses_new_data_goes_on_with_the_old_and_recovers_when_an_ima
 
 #[test]
 fn recovery_onto_a_nearly_full_node_stops_is_reported_and_goes_on_when_there_is_space() {
+    use_short_leases();
     let mut cluster = small(256, 48, ["10%", "12%", "95%"]);
     let client = cluster.client();
     let a = client.open("a", OpenMode::ReadWrite).unwrap();
@@ -112,7 +113,7 @@ fn recovery_onto_a_nearly_full_node_stops_is_reported_and_goes_on_when_there_is_
     (0..8).for_each(|nth| write_mib(&b, nth).unwrap());
     drop(a);
     cluster.ok(&["image", "rm", "a"]);
-    cluster.wait_clean();
+    cluster.settle();
     wait_until("nothing to be wrong", || problems(&cluster) == "[]");
     // Its copies are as good as the others'.
     cluster.fleet.kill(0).unwrap();

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::process::Stdio;
 use testbed_system::clients::{Clients, verify};
 use testbed_system::restoring::*;
-use testbed_system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 64 << 20;
 
@@ -22,7 +22,7 @@ fn a_pool_grows_from_three_hosts_to_nine_under_load() {
     (0..3).for_each(|index| cluster.fleet.spawn(index).unwrap());
     (0..3).for_each(|index| _ = cluster.fleet.wait_ready(index).unwrap());
     run(&cluster, "pool create p --copies 3 --pgs 2");
-    cluster.wait_clean();
+    cluster.settle();
     run(&cluster, &format!("image create i --pool p --size {IMAGE_BYTES}"));
     let clients = Clients::start(&voters, 3, IMAGE_BYTES);
     clients.slow_down(2);
@@ -33,7 +33,7 @@ fn a_pool_grows_from_three_hosts_to_nine_under_load() {
     let small = number(&cluster, "capacity_bytes");
 
     (3..9).for_each(|index| cluster.start_node(index));
-    cluster.wait_clean();
+    cluster.settle();
     let stuck = number(&cluster, "capacity_bytes");
     assert!(stuck < small * 5 / 4, "two PGs use six slices at most: {small} became {stuck}");
     let output = cluster.command(&["pool", "set", "p", "--pgs", "96", "--dry-run"]).output().unwrap();
@@ -46,7 +46,7 @@ fn a_pool_grows_from_three_hosts_to_nine_under_load() {
     clients.more(100);
     println!("{plan}the longest operation took {:?} in the split, and {quiet:?} before", clients.slowest());
     wait_until("the capacity to follow the hosts", || number(&cluster, "capacity_bytes") > small * 5 / 2);
-    cluster.wait_clean();
+    cluster.settle();
     println!(
         "capacity: {small}, with nine hosts {stuck}, after the split {}",
         number(&cluster, "capacity_bytes")
@@ -109,17 +109,18 @@ fn a_split_waits_for_older_clients_can_be_called_off_and_outlives_its_command() 
     assert_eq!(number(&cluster, "pg_count"), 8);
     drop(old);
     wait_until("the split to end", || !run(&cluster, "tasks").contains("split"));
-    assert_eq!(cluster.wait_clean().pgs.total, 32);
+    assert_eq!(cluster.settle().pgs.total, 32);
     let log = run(&cluster, "log --json");
     assert!(log.contains("asked_split") && log.contains("cancelled_split"), "{log}");
 }
 
 #[test]
 fn a_file_from_before_a_split_restores_the_new_count() {
+    use_short_leases();
     let mut cluster = TestCluster::with_three_voters(4);
     cluster.fleet.start_all().unwrap();
     run(&cluster, "pool create p --ec 2+1 --pgs 1");
-    cluster.wait_clean();
+    cluster.settle();
     let mut contents = Contents::new();
     for name in ["a", "b", "c", "d", "e", "f"] {
         make(&cluster, &mut contents, name, "p", 1 << 20);
@@ -128,7 +129,7 @@ fn a_file_from_before_a_split_restores_the_new_count() {
     cluster.ok(&["meta", "backup", file.to_str().unwrap()]);
     run(&cluster, "pool set p --pgs 16 --yes");
     wait_until("the children to move", || !run(&cluster, "tasks").contains("recovery"));
-    cluster.wait_clean();
+    cluster.settle();
     fill(&cluster, &mut contents, "a", 1 << 20);
     cluster.fleet.stop_all().unwrap();
     (0..3).for_each(|index| lose_metadata(&cluster, index));
@@ -136,7 +137,7 @@ fn a_file_from_before_a_split_restores_the_new_count() {
     revive(&cluster, 0, &["restore", file.to_str().unwrap()]);
     cluster.fleet.start_all().unwrap();
     confirm(&cluster);
-    assert_eq!(cluster.wait_clean().pgs.total, 16);
+    assert_eq!(cluster.settle().pgs.total, 16);
     compare(&cluster, &contents);
 }
 

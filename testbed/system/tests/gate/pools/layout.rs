@@ -4,7 +4,7 @@ use collections::SortedSet;
 use serde_json::{Value, json};
 use testbed_system::hosts::{Host, assert_says, isolated};
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -34,12 +34,6 @@ fn column(cluster: &TestCluster, line: &str, key: &str) -> Vec<Value> {
     run(cluster, line).as_array().unwrap().iter().map(|row| row[key].clone()).collect()
 }
 
-/// Waits until every pool has been given the classes that it lies on, and is clean.
-fn settle(cluster: &TestCluster) {
-    wait_until("classes", || !column(cluster, "pool ls", "classes").contains(&json!([])));
-    cluster.wait_clean();
-}
-
 /// The disks that a pool lies on, or is moved from or to.
 fn disks_under(cluster: &TestCluster, pool: &str) -> SortedSet<String> {
     let state = admin::state::ClusterState::read(&mut cluster.admin()).unwrap();
@@ -51,6 +45,7 @@ fn disks_under(cluster: &TestCluster, pool: &str) -> SortedSet<String> {
 
 #[test]
 fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
+    use_short_leases();
     let mut cluster = TestCluster::with_three_voters(4);
     cluster.fleet.start_all().unwrap();
     run(&cluster, "node set 1 --rack null --room east");
@@ -82,7 +77,7 @@ fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
 
     let pool = run(&cluster, "pool create p --failure-domain rack --pgs 8 --yes");
     assert_eq!([&pool["failure_domain"], &pool["domain"]], ["host", "rack"]);
-    settle(&cluster);
+    cluster.settle();
     let data = pattern(1, 1 << 20);
     cluster.import("i", &data);
     assert_says(
@@ -112,7 +107,7 @@ fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
     );
     run(&cluster, "pool set p --failure-domain rack");
     wait_until("a copy in each rack", || cluster.ok(&words("explain pool")).contains("1 rack may fail"));
-    cluster.wait_clean();
+    cluster.settle();
     (2..4).for_each(|index| cluster.fleet.kill(index).unwrap());
     wait_until("the rack to be named", || {
         cluster.ok(&["status"]).contains("room west is down, with nodes 3, 4")
@@ -143,7 +138,7 @@ fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
         [&pool["failure_domain"], &pool["domain"], &pool["min_copies"]],
         [&json!("disk"), &json!("host"), &json!(4)]
     );
-    settle(&cluster);
+    cluster.settle();
     assert_says(&cluster.ok(&words("explain pool")), "1 host may fail with I/O going on, and 1 without loss");
     refuses(
         &cluster,
@@ -167,7 +162,7 @@ fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
     run(&cluster, &format!("disk set {} --class hdd", Vec::from_iter(slow.clone()).join(" ")));
     assert_eq!(run(&cluster, "pool create p --pgs 16")["classes"], json!(["ssd"]));
     wait_until("the pool", || disks_under(&cluster, "p") == fast);
-    let status = cluster.wait_clean();
+    let status = cluster.settle();
     assert_says(&status.notes.join("\n"), "no pool uses the disks of the class hdd");
     assert_says(&cluster.metrics(0), "drystone_slice_class{class=\"hdd\",paired=\"false\"");
     let data = pattern(2, 1 << 20);
@@ -193,9 +188,10 @@ fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
 
 #[test]
 fn too_few_pgs_are_a_warning_that_changes_nothing_and_older_nodes_are_named() {
+    use_short_leases();
     let mut cluster = TestCluster::start(1);
     assert_eq!(run(&cluster, "pool create usual --copies 1")["pg_count"], 128);
-    settle(&cluster);
+    cluster.settle();
     wait_until("good health", || cluster.ok(&["status"]).contains("health ok"));
     run(&cluster, "pool create few --copies 1 --pgs 1");
     let warning = "costs 50% of its capacity; if the pool is to have more than one copy, set that first, which may be \
@@ -204,7 +200,7 @@ fn too_few_pgs_are_a_warning_that_changes_nothing_and_older_nodes_are_named() {
     wait_until("its metric", || cluster.metrics(0).contains("drystone_pool_lacking_pgs{pool=\"few\"} 63"));
     cluster.fleet.stop(0).unwrap();
     cluster.start_node(0);
-    assert_eq!(Vec::from_iter(cluster.wait_clean().pools.iter().map(|pool| pool.pgs)), [128, 1]);
+    assert_eq!(Vec::from_iter(cluster.settle().pools.iter().map(|pool| pool.pgs)), [128, 1]);
 
     let old = json!({"id": 9, "host": "old", "control": "127.0.0.1:1", "cores": [], "disks": [], "version": "0.5.0"});
     cluster.ok(&["meta", "put", &placement::key::node(wire::NodeId(9)), &old.to_string()]);
@@ -271,9 +267,10 @@ fn hosts_get_their_labels_when_they_are_set_up() {
 
 #[test]
 fn a_drain_says_that_it_waits_for_restored_metadata_to_be_confirmed() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     run(&cluster, "pool create p --copies 2 --pgs 8");
-    settle(&cluster);
+    cluster.settle();
     cluster.import("i", &pattern(3, 16 << 20));
     wait_for_catalogues(&cluster);
     cluster.fleet.stop_all().unwrap();

@@ -1,12 +1,12 @@
 //! Discards free everything, and never use up the reserve of a full pool.
 
-use demo::fleet::{Fleet, FleetPlan};
+use demo::fleet::FleetPlan;
 use drystone::{IoError, OpenMode, blocking};
 use engine_control::txn::snapshots;
 use placement::gaps::GAPS_KEPT;
 use serde_json::json;
 use testbed_system::trees::{BLOCK, MIB, becomes};
-use testbed_system::{TestCluster, binary, pattern, temp_dir, wait_until};
+use testbed_system::{TestCluster, binary, pattern, temp_dir, use_short_leases, wait_until};
 
 const OBJECT: usize = wire::OBJECT_BYTES;
 
@@ -39,7 +39,7 @@ fn discards_of_clones_in_a_full_pool_are_refused_without_harm() {
     let (binary, log) = (binary(), "info".into());
     let plan =
         FleetPlan { binary, dir: dir.path().into(), nodes: 3, disk_bytes: 32 << 20, slices: 1, flags, log };
-    let mut cluster = TestCluster { fleet: Fleet::prepare(plan).unwrap(), dir };
+    let mut cluster = TestCluster::planned(plan, dir);
     cluster.fleet.start_all().unwrap();
     cluster.make_image(64 << 20);
     cluster.run(&format!("image create gold -p p -s {}", OBJECTS * OBJECT));
@@ -115,6 +115,7 @@ fn objects_go_however_they_are_emptied() {
 
 #[test]
 fn rollbacks_stop_counting_when_no_disk_has_what_they_cut_out() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, 1 << 20);
     let (mut admin, client) = (cluster.admin(), cluster.client());
     let image = client.open("i", OpenMode::ReadWrite).unwrap();
@@ -140,7 +141,7 @@ fn rollbacks_stop_counting_when_no_disk_has_what_they_cut_out() {
         assert_eq!(roll_back(), count, "a disk is away");
     }
     cluster.start_node(2);
-    cluster.wait_clean();
+    cluster.settle();
     wait_until("the gaps to go", || roll_back() < GAPS_KEPT);
     assert!(cluster.export("i") == expected);
     cluster.fleet.stop(0).unwrap();

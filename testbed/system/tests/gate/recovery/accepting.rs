@@ -8,7 +8,7 @@ use std::process::Command;
 use support_os::process::run_to_end;
 use testbed_system::disk_rig::Mount;
 use testbed_system::put_back::{IMAGE_BYTES, Part, back_up, fill, others, put_back};
-use testbed_system::{LIMIT, TestCluster, failure, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, failure, pattern, use_short_leases, wait_until};
 
 fn status_when(cluster: &TestCluster, what: &str, holds: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
     let mut found = None;
@@ -33,15 +33,16 @@ fn hinted(text: &str) -> Vec<&str> {
 
 #[test]
 fn an_accepted_older_copy_waits_for_the_newer_one_and_does_not_win_over_it() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--copies", "2", "--min-copies", "1", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "p", "--size", &IMAGE_BYTES.to_string()]);
     fill(&cluster, 1);
     let backup = back_up(&cluster, 0, Part::Disk);
     fill(&cluster, 2);
     cluster.ok(&["snap", "create", "i@s"]);
-    cluster.wait_clean();
+    cluster.settle();
     let is_alone = |record: &placement::PgRecord| record.primary.is_some() && record.in_sync.len() == 1;
     let alone = |cluster: &TestCluster| {
         let keys = cluster.admin().keys(&[placement::key::PGS.to_owned()]).unwrap();
@@ -123,12 +124,13 @@ fn write_until_stalled(cluster: &TestCluster) -> Vec<String> {
 
 #[test]
 fn a_voter_with_a_full_root_disk_serves_its_disks_and_votes_again_when_there_is_room() {
+    use_short_leases();
     let mut cluster = TestCluster::prepared(3);
     let root = Root::of(&mut cluster);
     cluster.fleet.start_all().unwrap();
     // Nothing can be written without the first node's disk.
     cluster.ok(&["pool", "create", "p", "--copies", "3", "--min-copies", "3", "--pgs", "4"]);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.ok(&["image", "create", "i", "--pool", "p", "--size", &IMAGE_BYTES.to_string()]);
     root.take_back_reserve();
     root.fill();
@@ -163,6 +165,7 @@ fn a_voter_with_a_full_root_disk_serves_its_disks_and_votes_again_when_there_is_
 
 #[test]
 fn the_only_voter_refuses_its_start_or_changes_without_room_and_loses_nothing() {
+    use_short_leases();
     let mut cluster = TestCluster::prepared(1);
     let root = Root::of(&mut cluster);
     root.fill();
@@ -182,6 +185,7 @@ fn the_only_voter_refuses_its_start_or_changes_without_room_and_loses_nothing() 
 
 #[test]
 fn a_disk_that_has_grown_is_named_and_the_advice_puts_its_space_to_use() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     cluster.make_image(IMAGE_BYTES);
     let data = pattern(1, 1 << 20);

@@ -7,7 +7,7 @@ use serde_json::json;
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
 use testbed_system::trees::{BLOCK, MIB, becomes};
-use testbed_system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 /// Pool `p` with image `i`, which is written in full, and its snapshot `i@s`.
 fn with_snapshot(nodes: u64, data: &[u8]) -> TestCluster {
@@ -26,6 +26,7 @@ fn asides(cluster: &TestCluster, line: &str) -> String {
 
 #[test]
 fn several_flattens_stop_at_backfillfull_and_go_on_or_are_cancelled() {
+    use_short_leases();
     let data = pattern(1, 32 * MIB);
     let mut cluster = with_snapshot(1, &data);
     for line in ["set nearfull 5%", "set backfillfull 6%", "set full 7%", "image create vm -p p -s 2M"] {
@@ -52,7 +53,7 @@ fn several_flattens_stop_at_backfillfull_and_go_on_or_are_cancelled() {
     // A node that has just started has not said yet how full it is.
     cluster.fleet.stop(0).unwrap();
     cluster.start_node(0);
-    cluster.wait_clean();
+    cluster.settle();
     cluster.refuses("image flatten a --wait", "full", "pool is full");
     for slice in cluster.admin().list::<NodeStats>(key::STATS).unwrap()[0].slices.values() {
         assert!(slice.used_bytes < slice.size_bytes * 6 / 100 + MIB as u64, "{slice:?}");
@@ -99,9 +100,10 @@ fn a_lost_block_ends_the_wait_after_the_rest_is_flattened_and_never_reads_as_zer
 
 #[test]
 fn a_copy_says_which_pgs_it_waits_for_and_is_removed_when_the_pool_fills() {
+    use_short_leases();
     let mut cluster = with_snapshot(3, &pattern(1, 32 * MIB));
     cluster.run("pool create q --copies 3 --min-copies 3 --pgs 2");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("image create small -p q -s 64M");
     cluster.fleet.stop(2).unwrap();
     cluster.begin_shrink("small", MIB as u64);
@@ -143,7 +145,7 @@ fn sizes_change_by_a_difference_and_an_open_image_gets_a_note() {
 fn a_clone_is_told_of_a_weaker_parent_which_is_no_image_once_it_is_removed() {
     let cluster = with_snapshot(3, &pattern(1, MIB));
     cluster.run("pool create one --copies 1 --pgs 2");
-    cluster.wait_clean();
+    cluster.settle();
     assert_eq!(asides(&cluster, "image clone i@s c --pool one"), "");
     cluster.run("snap create c@s");
     assert_has(&asides(&cluster, "image clone c@s p/d"), "stays in pool one, which keeps 1");

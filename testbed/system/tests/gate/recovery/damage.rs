@@ -6,7 +6,7 @@ use std::io::Write;
 use std::process::Stdio;
 pub use testbed_system::damage::{await_problems, flip};
 use testbed_system::trees::{BLOCK, MIB, becomes};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 pub fn read_block(cluster: &TestCluster, spec: &str, at: usize) -> Result<Vec<u8>, IoError> {
     let (client, mut block) = (cluster.client(), vec![0; BLOCK]);
@@ -31,6 +31,7 @@ fn await_metric(cluster: &TestCluster, node: usize, sample: &str) {
 
 #[test]
 fn a_block_that_a_read_found_lost_is_named_with_its_readers_until_the_last_is_gone() {
+    use_short_leases();
     let (mut cluster, data) = (TestCluster::with_image(1, 2 * MIB as u64), pattern(1, 2 * MIB));
     cluster.write("i", 0, &data);
     cluster.run("snap create i@s");
@@ -44,7 +45,7 @@ fn a_block_that_a_read_found_lost_is_named_with_its_readers_until_the_last_is_go
 
     cluster.fleet.kill(0).unwrap();
     cluster.start_node(0);
-    cluster.wait_clean();
+    cluster.settle();
     let status = cluster.run("status");
     for words in ["health ERROR", "at byte 1048576", "in the image", "i@s", "clone c", "+unfound"] {
         assert_has(&status, words);
@@ -69,6 +70,7 @@ fn a_block_that_a_read_found_lost_is_named_with_its_readers_until_the_last_is_go
 
 #[test]
 fn blocks_that_a_scrub_found_lost_outlast_their_primary_and_go_one_by_one() {
+    use_short_leases();
     let (mut cluster, data) = (TestCluster::with_image(3, MIB as u64), pattern(1, MIB));
     cluster.write("i", 0, &data);
     cluster.import("j", &pattern(2, MIB));
@@ -91,7 +93,7 @@ fn blocks_that_a_scrub_found_lost_outlast_their_primary_and_go_one_by_one() {
     for node in 0..3 {
         cluster.fleet.stop(node).unwrap();
         cluster.start_node(node);
-        cluster.wait_clean();
+        cluster.settle();
     }
     assert_has(&cluster.run("status"), "image i has 3 blocks");
     cluster.write("i", 0, &pattern(3, BLOCK));
@@ -135,6 +137,7 @@ fn the_cluster_finishes_a_shrink_that_was_cut_off_at_the_cost_of_what_is_stored(
 
 #[test]
 fn an_import_that_was_cut_off_and_the_schedule_that_it_stops_are_named_through_a_restart() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, MIB as u64);
     let import = |name: &str| {
         let mut child = cluster
@@ -171,9 +174,10 @@ fn an_import_that_was_cut_off_and_the_schedule_that_it_stops_are_named_through_a
 
 #[test]
 fn a_host_that_may_have_a_lost_block_is_not_given_up_unasked_and_brings_it_back() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     cluster.run("pool create p --copies 3 --pgs 1");
-    cluster.wait_clean();
+    cluster.settle();
     let mut data = pattern(1, MIB);
     cluster.import("i", &data);
     cluster.fleet.stop(2).unwrap();

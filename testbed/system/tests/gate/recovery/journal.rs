@@ -9,7 +9,7 @@ use placement::layers::{ImageOptions, LAYERS, OPTIONS, SNAPSHOTS, key_of};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use testbed_system::restoring::*;
-use testbed_system::{TestCluster, many_images, pattern, wait_until};
+use testbed_system::{TestCluster, many_images, pattern, use_short_leases, wait_until};
 use wire::{BLOCK_BYTES, ImageId};
 
 /// Their labels do not compress, so that these few overflow a catalogue as thousands of images would.
@@ -54,6 +54,7 @@ fn damage_journal(disk: &Path) {
 
 #[test]
 fn a_rebuild_brings_back_what_no_catalogue_has_room_for() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, 1 << 20);
     let mut contents = Contents::new();
     fill(&cluster, &mut contents, "i", 1 << 20);
@@ -90,6 +91,7 @@ fn a_rebuild_brings_back_what_no_catalogue_has_room_for() {
 
 #[test]
 fn a_change_extends_the_journal_and_a_plan_names_its_damage() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, 1 << 20);
     let disk = cluster.fleet.nodes[0].disk.clone();
     outgrow_catalogues(&cluster);
@@ -98,7 +100,7 @@ fn a_change_extends_the_journal_and_a_plan_names_its_damage() {
     cluster.fleet.stop_all().unwrap();
     let stopped_ms = support_os::deadline::wall_ms();
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     wait_until("a new base and catalogue", || {
         let journal = FoundJournal::read(&disk).unwrap().journal;
         let catalogue = read_catalogue(&disk).unwrap();

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use testbed_system::put_back::{Part, back_up, cut_power, put_back};
 use testbed_system::restoring::{confirm, lose_metadata, revive};
 use testbed_system::trees::{BLOCK, MIB, becomes};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 use wire::control::Write;
 use wire::{OBJECT_BYTES, PgId};
 
@@ -28,6 +28,7 @@ fn await_object_in(cluster: &TestCluster, kind: &str, offset: usize) {
 
 #[test]
 fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_restart_and_a_restore() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, 2 * MIB as u64);
     let [old, forgotten, since] = [1, 2, 3].map(|seed| pattern(seed, BLOCK));
     cluster.write("i", 0, &old);
@@ -96,7 +97,7 @@ fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_
 fn a_volume_must_be_stopped_for_the_late_state_and_learns_of_data_that_is_given_up() {
     let cluster = TestCluster::start(1);
     cluster.run("pool create p --copies 1 --pgs 1");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create home --pool p");
     cluster.run("fs create other --pool p");
 

@@ -4,7 +4,7 @@ use super::damage::{assert_has, read_block};
 use testbed_system::put_back::{Part, back_up, put_back};
 use testbed_system::restoring::confirm;
 use testbed_system::trees::{BLOCK, MIB};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const AWAY: usize = 0;
 const FORGETFUL: usize = 1;
@@ -14,6 +14,7 @@ const SURVIVOR: usize = 3;
 
 #[test]
 fn forgotten_changes_are_kept_and_reported_and_all_nodes_go_on() {
+    use_short_leases();
     let mut cluster = TestCluster::with_three_voters(4);
     cluster.fleet.start_all().unwrap();
     // After a start of everything, a voter that replays its log shows its node an old state, which has lost nothing.
@@ -40,7 +41,7 @@ fn forgotten_changes_are_kept_and_reported_and_all_nodes_go_on() {
     wait_until("the node that has seen more to end", || cluster.fleet.ended(SURVIVOR).is_some());
     cluster.start_node(SURVIVOR);
     cluster.start_node(LATE);
-    cluster.wait_clean();
+    cluster.settle();
     assert!(read_block(&cluster, "i", 0) == Ok(pattern(1, BLOCK)));
 
     let backups = std::fs::read_dir(cluster.fleet.nodes[LATE].dir.join("backups")).unwrap();

@@ -17,7 +17,7 @@ use testbed_system::files::user::User;
 use testbed_system::losing::*;
 use testbed_system::s3::rig::{S3Rig, bucket, get, put};
 use testbed_system::trees::BLOCK;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 use volume::lost::{LedgerHost, LedgerKeeper};
 use wire::ImageId;
 use wire::control::Write;
@@ -114,9 +114,10 @@ fn the_service_of_a_closed_cluster_ends_a_warning_and_leaves_no_snapshot() {
 
 #[test]
 fn a_check_advises_waiting_for_a_copy_that_is_down() {
+    use_short_leases();
     let cluster = TestCluster::start(3);
     cluster.run("pool create p --copies 3 --pgs 4");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create home --pool p");
     let mut rig = Rig::on(cluster, None, 1);
     let user = User::keyless(&rig, "home");
@@ -141,6 +142,7 @@ fn a_check_advises_waiting_for_a_copy_that_is_down() {
 
 #[test]
 fn replacing_a_locked_version_ends_the_warning() {
+    use_short_leases();
     for kind in ["lost_data", "lost_blocks"] {
         let is_given_up = kind == "lost_data";
         let cluster = with_one_copy(if is_given_up { 3 } else { 1 });

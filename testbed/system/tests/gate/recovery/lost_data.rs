@@ -14,7 +14,7 @@ use testbed_system::restoring::{wait_for_catalogues_of, write};
 use testbed_system::s3::rig::{S3Rig, bucket, delete, get, put};
 use testbed_system::sending::script;
 use testbed_system::trees::{BLOCK, MIB};
-use testbed_system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 fn send(cluster: &TestCluster) -> Value {
     cluster.data(&format!("image send fs/home --as fs/copy --to {}", cluster.fleet.cluster_flag()))
@@ -29,6 +29,7 @@ fn backup_keeping_one(cluster: &TestCluster) -> String {
 
 #[test]
 fn files_in_given_up_groups_fail_until_they_are_written_again() {
+    use_short_leases();
     let cluster = with_one_copy(3);
     create_exposed(&cluster, "fs", "home");
     let mut rig = Rig::on(cluster, None, 1);
@@ -54,7 +55,7 @@ fn files_in_given_up_groups_fail_until_they_are_written_again() {
     assert!(problems[0]["advice"].as_str().unwrap().contains("drystone fs check home"));
 
     rig.cluster.run(&format!("node rm {} --yes", rig.cluster.fleet.nodes[VICTIM].id));
-    rig.cluster.wait_clean();
+    rig.cluster.settle();
     let to = rig.cluster.fleet.cluster_flag();
     script(&rig.cluster, &format!("pool set p --pgs {} --yes; image clone fs/home@before fs/clone", 2 * PGS));
     script(
@@ -136,6 +137,7 @@ fn objects_fail_although_no_leader_saw_the_loss() {
 
 #[test]
 fn backups_go_on_past_a_bad_block_and_get_it_when_it_is_back() {
+    use_short_leases();
     let cluster = with_one_copy(1);
     cluster.run("fs create home --pool p");
     let rig = Rig::on(cluster, None, 1);
@@ -216,6 +218,7 @@ fn a_damaged_backup_warns_and_spares_the_whole_one_until_a_clean_one_comes() {
 
 #[test]
 fn zeroes_over_a_skipped_block_reach_the_backup() {
+    use_short_leases();
     let cluster = with_one_copy(1);
     cluster.run("fs create home --pool p");
     let rig = Rig::on(cluster, None, 1);
@@ -234,6 +237,7 @@ fn zeroes_over_a_skipped_block_reach_the_backup() {
 
 #[test]
 fn a_resumed_backup_remembers_what_was_skipped_before_the_cut() {
+    use_short_leases();
     let cluster = with_one_copy(1);
     cluster.run("fs create home --pool p");
     let rig = Rig::on(cluster, None, 1);
@@ -271,6 +275,7 @@ fn a_resumed_backup_remembers_what_was_skipped_before_the_cut() {
 
 #[test]
 fn backups_go_on_past_lost_names_and_keep_the_last_whole_one() {
+    use_short_leases();
     let cluster = with_one_copy(1);
     cluster.run("fs create home --pool p");
     let mut rig = Rig::on(cluster, None, 1);
@@ -314,9 +319,10 @@ fn backups_go_on_past_lost_names_and_keep_the_last_whole_one() {
 
 #[test]
 fn a_repair_warns_of_a_good_copy_that_is_down_or_back() {
+    use_short_leases();
     let cluster = TestCluster::start(3);
     cluster.run("pool create p --copies 3 --pgs 4");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create home --pool p");
     let mut rig = Rig::on(cluster, None, 1);
     let user = User::keyless(&rig, "home");
@@ -369,6 +375,7 @@ fn assert_only_the_file_is_lost(mut rig: Rig) {
 
 #[test]
 fn an_unreadable_ledger_does_not_count_as_empty() {
+    use_short_leases();
     for is_bad_block in [false, true] {
         let cluster = with_one_copy(1);
         cluster.run("fs create home --pool p");
@@ -409,7 +416,7 @@ fn force_checkpoint(user: &User) {
 fn lose_with_a_names_pool(stripes: &[u64]) -> (Rig, Rescued) {
     let cluster = with_one_copy(3);
     cluster.run(&format!("pool create ssd --copies 1 --pgs {PGS}"));
-    cluster.wait_clean();
+    cluster.settle();
     expose_next(&cluster, "ssd", &[VICTIM], stripes);
     cluster.run("fs create home --pool p --names-pool ssd");
     let mut rig = Rig::on(cluster, None, 1);
@@ -421,7 +428,7 @@ fn lose_with_a_names_pool(stripes: &[u64]) -> (Rig, Rescued) {
     rig.stop(0);
 
     give_up(&rig.cluster);
-    rig.cluster.wait_clean();
+    rig.cluster.settle();
     wait_for_catalogues_of(&rig.cluster, 0..VICTIM);
     rig.cluster.fleet.stop_all().unwrap();
     let rescued = Rescued::from(&rig.cluster, &[0, 1], "fs/home");
@@ -433,6 +440,7 @@ fn lose_with_a_names_pool(stripes: &[u64]) -> (Rig, Rescued) {
 
 #[test]
 fn a_loss_in_the_data_pool_spares_the_names() {
+    use_short_leases();
     let (rig, rescued) = lose_with_a_names_pool(&[DATA_AT]);
     rescued.assert_damaged("a", &pattern(1, BLOCK));
     assert_eq!(rescued.outcome["repaired"], false);
@@ -445,6 +453,7 @@ fn a_loss_in_the_data_pool_spares_the_names() {
 fn a_loss_in_the_names_pool_is_repaired() {
     const LOG_MIRROR_AT: u64 = 296 << 20;
 
+    use_short_leases();
     // The first stripe has the header and the start of the log.
     let (rig, rescued) = lose_with_a_names_pool(&[0, LOG_MIRROR_AT]);
     assert_eq!(rescued.outcome["repaired"], true);

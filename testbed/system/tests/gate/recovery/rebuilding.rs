@@ -3,17 +3,18 @@
 use drystone::{IoError, OpenMode, blocking};
 use testbed_system::nbd::{Attached, Raw, spawn};
 use testbed_system::restoring::*;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const MIB: usize = 1 << 20;
 
 #[test]
 fn a_rebuild_on_a_host_that_was_down_takes_what_the_others_know() {
+    use_short_leases();
     let (mut cluster, expected) = with_a_host_that_was_down();
     let said = revive(&cluster, 0, &["rebuild"]);
     assert!(said.contains("removed") && !said.contains("clone"), "host 1 knows the old state: {said}");
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     let status = cluster.ok(&["status"]);
     assert!(!status.contains("disks of node 1") && !status.contains("WARNING"), "{status}");
     confirm(&cluster);
@@ -23,6 +24,7 @@ fn a_rebuild_on_a_host_that_was_down_takes_what_the_others_know() {
 
 #[test]
 fn clients_of_the_former_metadata_fail_or_end_instead_of_waiting() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, MIB as u64);
     let mut attached = Attached::start(&cluster);
     let mut disk = Raw::connect(&attached.socket, "i");
@@ -53,6 +55,7 @@ fn clients_of_the_former_metadata_fail_or_end_instead_of_waiting() {
 
 #[test]
 fn an_only_voter_with_an_older_region_waits_for_a_rebuild() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, MIB as u64);
     cluster.fleet.stop_all().unwrap();
     let dir = cluster.fleet.nodes[0].dir.clone();
@@ -78,6 +81,7 @@ fn an_only_voter_with_an_older_region_waits_for_a_rebuild() {
 
 #[test]
 fn what_was_erased_since_the_backup_is_damaged_until_it_is_removed() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, MIB as u64);
     cluster.import("a", &pattern(1, MIB));
     cluster.import("gold", &pattern(2, MIB));
@@ -108,7 +112,7 @@ fn what_was_erased_since_the_backup_is_damaged_until_it_is_removed() {
     confirm(&cluster);
     cluster.fleet.stop_all().unwrap();
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
 
     assert!(cluster.export("kept") == kept, "a clone of a removed parent is whole, and keeps its size");
     assert!(cluster.export("i") == pattern(4, MIB), "an image whose record was deleted by hand is whole");

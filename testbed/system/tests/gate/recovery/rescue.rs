@@ -5,7 +5,7 @@ use node::disks::Device;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Output;
 use testbed_system::restoring::{lose_catalogues, lose_metadata, run, wait_for_catalogues_of};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -32,12 +32,13 @@ fn exported(cluster: &TestCluster, nodes: &[usize], image: &str) -> (Output, Vec
 #[test]
 fn the_disks_of_a_killed_cluster_give_back_what_was_acknowledged() {
     const ALL: [usize; 6] = [0, 1, 2, 3, 4, 5];
+    use_short_leases();
     let mut cluster = TestCluster::prepared(6);
     cluster.fleet.nodes[3..].iter_mut().for_each(|node| node.voter = false);
     cluster.fleet.start_all().unwrap();
     run(&cluster, "pool create p --ec 4+2 --pgs 4");
     run(&cluster, "pool create r --copies 3 --pgs 4");
-    cluster.wait_clean();
+    cluster.settle();
     run(&cluster, "image create a --pool p --size 32MiB");
     let client = cluster.client();
     let write = |name: &str, bytes: &mut Vec<u8>, writes: &[(usize, usize)]| {
@@ -109,10 +110,11 @@ fn the_disks_of_a_killed_cluster_give_back_what_was_acknowledged() {
 
 #[test]
 fn a_disk_without_its_first_mib_is_rescued_by_name_and_repaired() {
+    use_short_leases();
     let mut cluster = TestCluster::prepared(1);
     cluster.fleet.start_all().unwrap();
     run(&cluster, "pool create p --copies 1 --pgs 4");
-    cluster.wait_clean();
+    cluster.settle();
     run(&cluster, "image create kept --pool p --size 4MiB");
     let bytes = pattern(1, 4 * MIB);
     cluster.client().open("kept", OpenMode::ReadWrite).unwrap().write_at(0, &bytes).unwrap();
@@ -131,5 +133,5 @@ fn a_disk_without_its_first_mib_is_rescued_by_name_and_repaired() {
     run(&cluster, &format!("disk check --repair {}", path.display()));
     assert!(node::backup::read_disk(&path).unwrap().is_some());
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
 }

@@ -1,15 +1,16 @@
 //! Metadata from a backup, and from the disks.
 
 use std::os::unix::fs::{MetadataExt, chown};
-use testbed_system::TestCluster;
 use testbed_system::restoring::*;
+use testbed_system::{TestCluster, use_short_leases};
 
 #[test]
 fn when_all_metadata_is_lost_the_disks_bring_it_back() {
+    use_short_leases();
     let mut cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "three", "--copies", "3", "--pgs", "8"]);
     cluster.ok(&["pool", "create", "two", "--copies", "2", "--pgs", "8"]);
-    cluster.wait_clean();
+    cluster.settle();
     let mut contents = Contents::new();
     make(&cluster, &mut contents, "a", "three", 2 << 20);
     make(&cluster, &mut contents, "b", "two", 3 << 20);
@@ -20,7 +21,7 @@ fn when_all_metadata_is_lost_the_disks_bring_it_back() {
     let said = revive(&cluster, 0, &["rebuild"]);
     assert!(said.contains("2 images: a, b") && said.contains("meta set-aside"), "{said}");
     cluster.fleet.start_all().unwrap();
-    cluster.wait_clean();
+    cluster.settle();
     compare(&cluster, &contents);
 
     let caution = "nothing is erased until `drystone meta confirm`";
@@ -36,6 +37,7 @@ fn a_region_that_root_rebuilds_belongs_to_the_user_of_the_node() {
     const USER: u32 = 4711;
     const GROUP: u32 = 4712;
 
+    use_short_leases();
     let mut cluster = TestCluster::with_image(1, 1 << 20);
     wait_for_catalogues(&cluster);
     cluster.fleet.stop_all().unwrap();

@@ -5,14 +5,14 @@ use placement::{Live, Node, key};
 use std::os::unix::fs::FileExt;
 use testbed_system::disk_rig::wait_for_problem;
 use testbed_system::trees::{BLOCK, MIB};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 use wire::NodeId;
 
 /// A pool of one PG with the image `i`, and what that holds.
 fn with_data(nodes: u64, scheme: &str) -> (TestCluster, Vec<u8>) {
     let cluster = TestCluster::start(nodes);
     cluster.run(&format!("pool create p {scheme} --pgs 1"));
-    cluster.wait_clean();
+    cluster.settle();
     let data = pattern(1, 6 * MIB);
     cluster.import("i", &data);
     (cluster, data)
@@ -68,6 +68,7 @@ fn with_gap_and_no_witness(scheme: &str) -> (TestCluster, Vec<u8>) {
 
 #[test]
 fn a_shard_that_only_stands_in_for_a_lost_one_is_no_witness() {
+    use_short_leases();
     let (cluster, _) = with_gap_and_no_witness("--ec 2+1");
     wait_for_problem(&cluster, &["node 2", "is down"]);
     assert_has(&cluster.run("node rm 2 --accept-data-loss --dry-run"), "disk accept");
@@ -83,6 +84,7 @@ fn a_shard_that_only_stands_in_for_a_lost_one_is_no_witness() {
 
 #[test]
 fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
+    use_short_leases();
     let (mut cluster, data) = with_gap_and_no_witness("--copies 3");
     assert_has(&cluster.run("explain pg"), "is damaged");
     let accept = format!("disk accept {} --dry-run", cluster.fleet.nodes[0].disk.display());
@@ -97,6 +99,7 @@ fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
 
 #[test]
 fn only_the_objects_of_bad_pages_are_recovered() {
+    use_short_leases();
     let (mut cluster, data) = with_data(3, "--copies 3");
     let disks =
         |cluster: &TestCluster| cluster.admin().value::<Node>(&key::node(NodeId(1))).unwrap().unwrap().disks;
@@ -114,6 +117,7 @@ fn only_the_objects_of_bad_pages_are_recovered() {
 
 #[test]
 fn a_sole_copy_with_a_bad_page_loses_nothing() {
+    use_short_leases();
     let (mut cluster, data) = with_data(1, "--copies 1");
     cluster.fleet.stop(0).unwrap();
     spoil(&cluster, b"DRYO", 1..2);
@@ -126,6 +130,7 @@ fn a_sole_copy_with_a_bad_page_loses_nothing() {
 
 #[test]
 fn a_sole_copy_with_two_bad_pages_waits_for_a_person_through_restarts() {
+    use_short_leases();
     let (mut cluster, data) = with_data(1, "--copies 1");
     for is_first in [true, false] {
         cluster.fleet.stop(0).unwrap();
@@ -140,7 +145,7 @@ fn a_sole_copy_with_two_bad_pages_waits_for_a_person_through_restarts() {
     let hint = status.split('`').find_map(|part| part.strip_prefix("drystone disk accept")).unwrap();
     assert_has(&cluster.run(&format!("disk accept{hint}")), "as zeroes");
     cluster.run(&format!("disk accept{}", hint.replace("--dry-run", "--yes")));
-    cluster.wait_clean();
+    cluster.settle();
 
     let left = cluster.export("i");
     let objects = left.chunks(wire::OBJECT_BYTES).zip(data.chunks(wire::OBJECT_BYTES));
@@ -149,9 +154,7 @@ fn a_sole_copy_with_two_bad_pages_waits_for_a_person_through_restarts() {
 
 /// Waits until nothing is left to say but the advice to split the pool.
 fn await_repair(cluster: &TestCluster) {
-    wait_until("the repair", || {
-        cluster.wait_clean().problems.iter().all(|problem| problem.contains("--pgs"))
-    });
+    wait_until("the repair", || cluster.settle().problems.iter().all(|problem| problem.contains("--pgs")));
 }
 
 /// The sum of a counter over all nodes.

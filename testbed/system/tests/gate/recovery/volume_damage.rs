@@ -7,7 +7,7 @@ use std::rc::Rc;
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::s3::http_client::{S3, small_cluster, start};
-use testbed_system::{LIMIT, TestCluster, damage, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, damage, pattern, use_short_leases, wait_until};
 use volume::{Database, Io, VolumeKind};
 use volume_client::{ClientConfig, EventLoop, ImageDevice};
 
@@ -45,13 +45,14 @@ fn spoil(cluster: &mut TestCluster, blocks: &[Vec<u8>]) {
 
 /// The log of the first service's start with this number.
 fn service_log(rig: &Rig, start: u32) -> String {
-    std::fs::read_to_string(rig.cluster.dir.path().join(format!("service0-{start}"))).unwrap()
+    std::fs::read_to_string(rig.cluster.dir.path().join(format!("service0-{start}.log"))).unwrap()
 }
 
 #[test]
 fn a_file_system_fails_only_what_needs_a_lost_page_and_ignores_the_spent_log() {
+    use_short_leases();
     let cluster = small_cluster();
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create home --pool p");
     let mut rig = Rig::on(cluster, None, 1);
     let user = User::keyless(&rig, "home");
@@ -83,6 +84,7 @@ fn a_file_system_fails_only_what_needs_a_lost_page_and_ignores_the_spent_log() {
 
 #[test]
 fn a_store_serves_around_a_lost_page_and_refuses_at_once_after_lost_commits() {
+    use_short_leases();
     let (mut rig, s3) = start(1);
     let path = |index: usize| format!("/box/name-{index:03}-{}", "x".repeat(200));
     s3.put("/other").ok();
@@ -146,7 +148,7 @@ fn swap_page(cluster: &TestCluster, bytes: Vec<u8>) -> Vec<u8> {
 #[test]
 fn a_lock_that_is_released_at_a_read_only_leader_is_released_once_more_at_the_next_that_writes() {
     let cluster = small_cluster();
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create home --pool p");
     let mut rig = Rig::on(cluster, None, 1);
     let user = User::keyless(&rig, "home");

@@ -19,7 +19,7 @@ use testbed_system::files::rig::Rig;
 use testbed_system::restoring::wait_for_catalogues_of;
 use testbed_system::s3::http_client::{small_cluster, stamp, start};
 use testbed_system::s3::rig::{S3Rig, bucket};
-use testbed_system::{LIMIT, TestCluster, damage, libfaketime, pattern, said, wait_until};
+use testbed_system::{LIMIT, TestCluster, damage, libfaketime, pattern, said, use_short_leases, wait_until};
 use volume_client::{ClientConfig, EventLoop, stored_ranges};
 
 const NAMES: usize = 100;
@@ -190,8 +190,9 @@ fn finish(cluster: &TestCluster, kind: &str, volume: &str) {
 
 #[test]
 fn a_file_system_goes_from_the_warning_to_the_restored_files() {
+    use_short_leases();
     let cluster = small_cluster();
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create home --pool p");
     let mut rig = Rig::on(cluster, None, 1);
     let mount = Mounted::new(&rig.cluster, "home", "mount", &[]);
@@ -266,6 +267,7 @@ fn a_slow_clock_of_the_caller_ends_no_lost_retention() {
     const DAY_S: i64 = 86_400;
     const LAST_OVERFLOW_PAGE: [u8; 4] = [0; 4];
 
+    use_short_leases();
     let (mut rig, s3) = start(1);
     s3.put("/safe").with("x-amz-bucket-object-lock-enabled", true).ok();
     s3.put("/safe/k")
@@ -303,6 +305,7 @@ fn a_slow_clock_of_the_caller_ends_no_lost_retention() {
 
 #[test]
 fn a_store_goes_from_the_warning_to_the_restored_objects() {
+    use_short_leases();
     let (mut rig, s3) = start(1);
     let path = |index: usize| format!("/box/{}", name(index));
     let put = |index: usize| drop(s3.put(&path(index)).body(index.to_string()).ok());

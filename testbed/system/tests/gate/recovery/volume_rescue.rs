@@ -14,12 +14,12 @@ use testbed_system::files::mounted::Mounted;
 use testbed_system::files::rig::Rig;
 use testbed_system::restoring::wait_for_catalogues_of;
 use testbed_system::s3::http_client::{escape, start};
-use testbed_system::{TestCluster, damage, pattern, said, temp_dir};
+use testbed_system::{TestCluster, damage, pattern, said, temp_dir, use_short_leases};
 
 const MIB: usize = 1 << 20;
 
 pub struct Rescued {
-    _parent: tempfile::TempDir,
+    _parent: testbed_system::TestDir,
     pub tree: PathBuf,
     pub code: Option<i32>,
     pub outcome: Value,
@@ -122,9 +122,10 @@ fn make_ordinary_files(dir: &Path, outside: &Path) {
 
 #[test]
 fn a_file_system_its_snapshot_and_its_clone_come_back_from_two_of_three_shards() {
+    use_short_leases();
     let cluster = TestCluster::start(3);
     cluster.run("pool create p --ec 2+1 --pgs 2");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create home --pool p");
     cluster.run("image create disk --pool p --size 1MiB");
     let mut rig = Rig::on(cluster, None, 1);
@@ -192,6 +193,7 @@ fn a_file_system_its_snapshot_and_its_clone_come_back_from_two_of_three_shards()
 
 #[test]
 fn objects_stay_in_the_directory_whatever_their_keys_and_lost_data_is_named() {
+    use_short_leases();
     let (mut rig, s3) = start(1);
     let outside = temp_dir();
     let absolute = format!("{}/absolute", outside.path().display());

@@ -257,7 +257,7 @@ fn json_exit_codes_metrics_and_routes_stay() {
     let run = |line: &str| cluster.command(&line.split_whitespace().collect::<Vec<_>>()).output().unwrap();
     for (command, args) in SCENE.trim().lines().map(|line| line.trim().split_once(':').unwrap()) {
         if command == "status" {
-            cluster.wait_clean();
+            cluster.settle();
         }
         let output = run(&format!(
             "--json {command} {}",

@@ -7,7 +7,7 @@ use std::process::Command;
 use testbed_system::files::rig::Rig;
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
 use testbed_system::s3::rig::{S3Rig, bucket, delete, get, put};
-use testbed_system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 /// One node, with the disk `i` in pool `p`.
 fn small() -> TestCluster {
@@ -104,6 +104,7 @@ fn no_two_stores_share_a_port() {
 
 #[test]
 fn a_store_never_becomes_a_disk_or_a_file_system_and_outlives_a_rebuild() {
+    use_short_leases();
     let mut cluster = small();
     let dir = cluster.dir.path().display().to_string();
     script(

@@ -77,7 +77,7 @@ fn the_longest_idle_connections_yield_and_those_with_a_request_in_flight_do_not(
 #[test]
 fn a_store_whose_connections_are_all_busy_slows_down_is_not_healthy_and_locks_out_no_other() {
     let LimitedService { rig, s3, _dir } = &start_limited();
-    let log = std::fs::read_to_string(rig.cluster.dir.path().join("service0-1")).unwrap();
+    let log = std::fs::read_to_string(rig.cluster.dir.path().join("service0-1.log")).unwrap();
     assert!(log.contains(&format!("S3 serves {REQUESTS_MAX} connections at once instead of 10000")), "{log}");
 
     let port = support_os::ports::free_ports(1).unwrap()[0].port();

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use testbed_system::s3::http_client::*;
 use testbed_system::s3::rig::{S3Rig, begin, read};
-use testbed_system::{pattern, wait_until};
+use testbed_system::{pattern, use_short_leases, wait_until};
 
 const PART: usize = 5 << 20;
 const SERVER: [(&str, &str); 1] = [("x-amz-server-side-encryption", "AES256")];
@@ -106,6 +106,7 @@ fn every_size_and_range_comes_back_with_either_key() {
 
 #[test]
 fn no_disk_and_no_stream_has_the_contents_or_a_key_and_a_rescue_needs_the_keys() {
+    use_short_leases();
     let (mut rig, s3, master_key) = start_with_master_key(1);
     let dir = rig.cluster.dir.path().to_owned();
     let marked = |marker: &str| format!("{marker} ").repeat(20_000);

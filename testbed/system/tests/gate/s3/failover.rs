@@ -6,7 +6,7 @@ use s3_gateway::BlockingClient;
 use s3_protocol::*;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use testbed_system::s3::rig::*;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 /// Empty, small, and of several pieces.
 fn contents(number: u64) -> Vec<u8> {
@@ -79,6 +79,7 @@ fn objects_that_were_acknowledged_are_there_once_after_leaders_die_hang_and_stop
 
 #[test]
 fn a_store_in_a_coded_pool_outlives_a_host_with_its_node_and_its_leader() {
+    use_short_leases();
     let cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--ec", "2+1", "--pgs", "8"]);
     write_through(&mut S3Rig::on(cluster, 2, false), |rig, more| {

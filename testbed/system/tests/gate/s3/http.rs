@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use testbed_system::s3::http_client::*;
 use testbed_system::s3::rig::S3Rig;
-use testbed_system::{pattern, wait_until};
+use testbed_system::{pattern, run_cases, wait_until};
 
 const PART: usize = 5 << 20;
 
@@ -45,20 +45,35 @@ fn of_conditional_puts_through_two_gateways_one_wins_and_none_holds_up_a_reader(
 }
 
 #[test]
-fn an_upload_is_shown_until_it_is_complete_and_then_neither_an_abort_nor_a_repetition_harms_it() {
-    let (_rig, s3) = start(1);
-    let (data, upload) = (pattern(1, PART + 7), s3.begin_upload("/box/k", &[]));
+fn uploads_checksums_and_listings_follow_the_protocol() {
+    let rig = S3Rig::on(small_cluster(), 1, false);
+    run_cases!(
+        &rig,
+        an_upload_is_shown_until_it_is_complete_and_then_neither_an_abort_nor_a_repetition_harms_it,
+        every_framing_with_every_checksum_stores_the_data_and_nothing_else,
+        the_checksums_of_parts_give_the_objects_in_both_kinds,
+        an_empty_put_is_told_to_continue_and_an_early_error_arrives_and_closes,
+        listings_have_only_what_was_put_on_pages_of_any_size
+    );
+}
+
+fn an_upload_is_shown_until_it_is_complete_and_then_neither_an_abort_nor_a_repetition_harms_it(rig: &S3Rig) {
+    let s3 = with_bucket(rig, "uploads");
+    let (data, upload) = (pattern(1, PART + 7), s3.begin_upload("/uploads/k", &[]));
     let parts = s3.put_parts(&upload, &[&data[..PART], &data[PART..]]);
-    assert_eq!(s3.get("/box?uploads").ok().all("Key"), ["k"]);
+    assert_eq!(s3.get("/uploads?uploads").ok().all("Key"), ["k"]);
     assert_eq!(s3.get(&upload).ok().all("Size"), [PART, 7].map(|size| size.to_string()));
     let first = s3.post(&upload).body(&parts).ok().text();
     assert_eq!(s3.delete(&upload).code(), "NoSuchUpload");
     assert_eq!(s3.put(&format!("{upload}&partNumber=1")).body("late").code(), "NoSuchUpload");
     let with_namespace = parts.replacen('>', " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">", 1);
     assert_eq!(s3.post(&upload).body(with_namespace).ok().text(), first);
-    assert!(s3.get("/box?uploads").ok().all("Key").is_empty() && s3.get("/box/k").ok().body == data);
-    assert_eq!(s3.get("/box/k?partNumber=2").ok().body, data[PART..]);
-    assert_eq!(s3.get("/box/k").with("range", format!("bytes={}-", PART - 2)).ok().body, data[PART - 2..]);
+    assert!(s3.get("/uploads?uploads").ok().all("Key").is_empty() && s3.get("/uploads/k").ok().body == data);
+    assert_eq!(s3.get("/uploads/k?partNumber=2").ok().body, data[PART..]);
+    assert_eq!(
+        s3.get("/uploads/k").with("range", format!("bytes={}-", PART - 2)).ok().body,
+        data[PART - 2..]
+    );
 }
 
 #[test]
@@ -102,15 +117,14 @@ fn data_that_cannot_be_read_gives_an_error_at_first_and_later_a_cut_connection_t
     });
 }
 
-#[test]
-fn every_framing_with_every_checksum_stores_the_data_and_nothing_else() {
-    let (_rig, s3) = start(1);
+fn every_framing_with_every_checksum_stores_the_data_and_nothing_else(rig: &S3Rig) {
+    let s3 = with_bucket(rig, "framings");
     for (size, name) in
         [0, 1, 65_535, 65_536, 65_537].into_iter().flat_map(|size| CHECKSUMS.map(|name| (size, name)))
     {
         let (data, header) = (pattern(size as u64, size), format!("x-amz-checksum-{name}"));
         let framings = |value: &str| {
-            let (put, trailer) = (s3.put("/box/k").body(&data), Some((&*header, value)));
+            let (put, trailer) = (s3.put("/framings/k").body(&data), Some((&*header, value)));
             let plain = put.clone().with(&header, value);
             let unsigned = plain.clone().with("x-amz-content-sha256", UNSIGNED);
             [
@@ -125,23 +139,22 @@ fn every_framing_with_every_checksum_stores_the_data_and_nothing_else() {
         for (good, bad) in framings(&right).iter().zip(framings(&base64(checksum(name, b"other")))) {
             assert!(size > 1 || bad.code() == "BadDigest", "{name} of {size}");
             assert_eq!(good.ok().header(&header), right);
-            let found = s3.get("/box/k").with("x-amz-checksum-mode", "ENABLED").ok();
+            let found = s3.get("/framings/k").with("x-amz-checksum-mode", "ENABLED").ok();
             assert!(found.body == data && found.header(&header) == right, "{name} of {size}");
             assert_eq!(found.header("content-encoding"), "");
         }
     }
 }
 
-#[test]
-fn the_checksums_of_parts_give_the_objects_in_both_kinds() {
-    let (_rig, s3) = start(1);
+fn the_checksums_of_parts_give_the_objects_in_both_kinds(rig: &S3Rig) {
+    let s3 = with_bucket(rig, "parts");
     let data = pattern(1, PART + 65_537);
     let parts = [&data[..PART + 1], &data[PART + 1..]];
     for (name, kind) in
         CHECKSUMS.into_iter().zip(["COMPOSITE", "FULL_OBJECT", "FULL_OBJECT", "COMPOSITE", "COMPOSITE"])
     {
         let upload = s3.begin_upload(
-            "/box/k",
+            "/parts/k",
             &[("x-amz-checksum-algorithm", &name.to_uppercase()), ("x-amz-checksum-type", kind)],
         );
         let whole = match kind {
@@ -152,41 +165,39 @@ fn the_checksums_of_parts_give_the_objects_in_both_kinds() {
             (s3.post(&upload).body(s3.put_parts(&upload, &parts)), format!("x-amz-checksum-{name}"));
         assert_eq!(complete.clone().with(&header, base64(checksum(name, b""))).code(), "BadDigest");
         complete.with(&header, &whole).ok();
-        let found = s3.request("HEAD", "/box/k").with("x-amz-checksum-mode", "ENABLED").ok();
+        let found = s3.request("HEAD", "/parts/k").with("x-amz-checksum-mode", "ENABLED").ok();
         assert_eq!((found.header(&header), found.header("x-amz-checksum-type")), (&*whole, kind));
     }
 }
 
-#[test]
-fn an_empty_put_is_told_to_continue_and_an_early_error_arrives_and_closes() {
-    let (_rig, s3) = start(1);
-    let mut connection = s3.put("/box/empty").admitted();
+fn an_empty_put_is_told_to_continue_and_an_early_error_arrives_and_closes(rig: &S3Rig) {
+    let s3 = with_bucket(rig, "early");
+    let mut connection = s3.put("/early/empty").admitted();
     assert_eq!(connection.response().status, 200);
-    assert_eq!(connection.ask(&s3.get("/box/empty")).status, 200);
+    assert_eq!(connection.ask(&s3.get("/early/empty")).status, 200);
 
     // What is left of the body must not be taken for a request.
-    let body = [s3.delete("/box/empty").head().into_bytes(), vec![b'a'; 16 << 20]].concat();
+    let body = [s3.delete("/early/empty").head().into_bytes(), vec![b'a'; 16 << 20]].concat();
     let refused = connection.ask(&s3.put("/none/k").body(body));
     assert_eq!((&*refused.code(), refused.header("connection")), ("NoSuchBucket", "close"));
     assert!(connection.is_closed());
     assert_eq!(s3.put("/none/k").body("a").with("expect", "100-continue").open().head().status, 404);
-    s3.get("/box/empty").ok();
+    s3.get("/early/empty").ok();
 }
 
-#[test]
-fn listings_have_only_what_was_put_on_pages_of_any_size() {
-    let (_rig, s3) = start(1);
-    s3.put("/box?versioning")
+fn listings_have_only_what_was_put_on_pages_of_any_size(rig: &S3Rig) {
+    let s3 = with_bucket(rig, "listed");
+    s3.put("/listed?versioning")
         .body("<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
         .ok();
     let keys = ["/a", "a", "a/", "a//b", "a/b", "a/b", "b/c/d", "c/gone"];
-    keys.iter().for_each(|key| drop(s3.put(&format!("/box/{key}")).body(key).ok()));
-    s3.post("/box?delete").body("<Delete><Object><Key>c/gone</Key></Object></Delete>").ok();
-    keys[..7].iter().for_each(|key| assert_eq!(s3.get(&format!("/box/{key}")).ok().text(), *key));
+    keys.iter().for_each(|key| drop(s3.put(&format!("/listed/{key}")).body(key).ok()));
+    s3.post("/listed?delete").body("<Delete><Object><Key>c/gone</Key></Object></Delete>").ok();
+    keys[..7].iter().for_each(|key| assert_eq!(s3.get(&format!("/listed/{key}")).ok().text(), *key));
     let walk = |query: &str, markers: &[(&str, &str)]| {
         let (mut all, mut next) = (Vec::new(), String::new());
         loop {
-            let page = s3.get(&format!("/box?max-keys=1&{query}{next}")).ok();
+            let page = s3.get(&format!("/listed?max-keys=1&{query}{next}")).ok();
             all.extend(page.all("Key").into_iter().chain(page.all("Prefix").into_iter().skip(1)));
             let marker = |(name, element): &(&str, &str)| {
                 Some(format!("&{name}={}", escape(page.all(element).first()?, "")))

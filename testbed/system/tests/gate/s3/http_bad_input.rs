@@ -63,7 +63,7 @@ fn odd_keys_stay_the_bytes_that_they_are_and_stay_text() {
     let objects: String = listed.iter().map(|key| format!("<Object><Key>{key}</Key></Object>")).collect();
     assert_eq!(s3.post("/box?delete").body(format!("<Delete>{objects}</Delete>")).ok().all("Key"), listed);
     assert_empty(&s3);
-    let log = std::fs::read_to_string(rig.cluster.dir.path().join("service0-1")).unwrap();
+    let log = std::fs::read_to_string(rig.cluster.dir.path().join("service0-1.log")).unwrap();
     assert!(!log.contains('\0') && !log.contains("\nx-y"), "{log}");
 }
 

@@ -1,11 +1,11 @@
 //! What a store has deleted stops costing its pools anything.
 
-use demo::fleet::{Fleet, FleetPlan};
+use demo::fleet::FleetPlan;
 use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 use testbed_system::s3::http_client::*;
 use testbed_system::s3::rig::S3Rig;
-use testbed_system::{LIMIT, TestCluster, binary, pattern, said, temp_dir, wait_until};
+use testbed_system::{LIMIT, TestCluster, binary, pattern, said, temp_dir, use_short_leases, wait_until};
 
 const NO_SPACE: u16 = 507;
 
@@ -21,12 +21,10 @@ fn tiny_cluster() -> TestCluster {
         log: "info".into(),
     };
 
-    let mut cluster = TestCluster { fleet: Fleet::prepare(plan).unwrap(), dir };
+    let mut cluster = TestCluster::planned(plan, dir);
     cluster.fleet.start_all().unwrap();
     cluster.run("pool create p --copies 1 --pgs 2");
-    wait_until("the node's first report of its space", || {
-        cluster.wait_clean().pools[0].space.capacity_bytes > 0
-    });
+    cluster.settle();
     cluster
 }
 
@@ -63,6 +61,7 @@ fn names_that_have_filled_a_pool_can_be_deleted_and_give_their_pages_back() {
 
 #[test]
 fn a_copy_that_meets_a_limit_on_its_way_is_removed_although_a_service_leads_it() {
+    use_short_leases();
     let mut rig = S3Rig::start(1);
     let s3 = S3::new(&rig, 0, Some(&rig.key));
     s3.put("/box").ok();
@@ -72,7 +71,7 @@ fn a_copy_that_meets_a_limit_on_its_way_is_removed_although_a_service_leads_it()
     let cluster = &mut rig.cluster;
     cluster.run("snap create s3/main@a");
     cluster.run("pool create q --copies 3 --min-copies 3 --pgs 2");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.fleet.stop(2).unwrap();
     let mut copy = cluster.command(&["image", "copy", "s3/main@a", "s3/copy", "-p", "q"]);
     let copy = copy.stderr(Stdio::piped()).spawn().unwrap();
@@ -101,7 +100,7 @@ fn a_clone_keeps_no_record_of_its_own_deleted_objects_and_hides_those_of_its_par
     wait_until("the clone's port", || TcpStream::connect_timeout(&clone.address, LIMIT).is_ok());
 
     clone.delete("/box/deleted").ok();
-    let objects = || rig.cluster.wait_clean().pgs.objects;
+    let objects = || rig.cluster.settle().pgs.objects;
     let before = objects();
     for name in 0..8 {
         clone.put(&format!("/box/{name}")).body(&data).ok();

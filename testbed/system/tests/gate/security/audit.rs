@@ -2,7 +2,7 @@
 
 use drystone::OpenMode;
 use serde_json::{Value, json};
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 use wire::access::{Key, Secret};
 use wire::control::Write;
 
@@ -22,6 +22,7 @@ fn run(cluster: &TestCluster, commands: &[&str]) {
 
 #[test]
 fn the_log_tells_what_was_done_and_outlives_the_node_that_wrote_it() {
+    use_short_leases();
     let mut cluster = TestCluster::with_image(3, 1 << 20);
     run(
         &cluster,

@@ -15,7 +15,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
-use testbed_system::{LIMIT, TestCluster, pattern, said, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, said, use_short_leases, wait_until};
 use wire::access::{Key, SessionClaim};
 use wire::control::{ControlMsg, MetaRequest, Role};
 use wire::{BlockCrcs, FrameKind, Header, HoldNumber, NodeId, ObjectId, Status};
@@ -432,6 +432,7 @@ fn a_removed_key_loses_its_open_connections_and_its_operations_fail() {
 
 #[test]
 fn keys_follow_a_renamed_pool_and_not_its_old_name() {
+    use_short_leases();
     let mut closed = Closed::start(false);
     let controls = closed.cluster.fleet.controls();
     let file = closed.key("vm", &["--pool", "p", "--image", "i*", "--also-read", "p/other"]);
@@ -482,6 +483,7 @@ fn a_key_that_loses_a_right_is_warned_of_and_its_service_says_why_writes_fail() 
 
 #[test]
 fn keys_and_the_secret_change_every_second_under_verified_writes_while_nodes_are_killed() {
+    use_short_leases();
     let mut closed = Closed::start(true);
     let file = closed.key("fio", &["--image", "i"]);
     let (file, flag) = (file.to_str().unwrap(), closed.cluster.fleet.cluster_flag());

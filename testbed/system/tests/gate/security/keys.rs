@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Stdio};
 use testbed_system::hosts::{Host, assert_says, isolated};
-use testbed_system::{said, wait_until};
+use testbed_system::{said, use_short_leases, wait_until};
 use wire::access::{Key, NodeSecrets};
 
 const SECRET: &str = "var/secret";
@@ -197,6 +197,7 @@ fn keys_are_made_changed_and_removed() {
 
 #[test]
 fn a_token_brings_the_secret_and_a_node_that_was_left_out_gets_it_again() {
+    use_short_leases();
     isolated(|| {
         let (first, invitation) = closed();
         let (mut second, third, stranger) = (Host::new(2), Host::new(3), Host::new(9));
@@ -256,6 +257,7 @@ fn a_token_brings_the_secret_and_a_node_that_was_left_out_gets_it_again() {
 
 #[test]
 fn a_voter_that_boots_first_with_old_metadata_does_not_call_a_newer_key_removed() {
+    use_short_leases();
     isolated(|| {
         let ((first, invitation), client) = (closed(), Client::new());
         let mut hosts = [first, Host::new(2), Host::new(3)];
@@ -289,6 +291,7 @@ fn a_voter_that_boots_first_with_old_metadata_does_not_call_a_newer_key_removed(
 
 #[test]
 fn an_open_cluster_is_closed_while_it_serves() {
+    use_short_leases();
     isolated(|| {
         let (([first, mut second], old_token), client) = (Host::cluster([64; 2]), Client::new());
         let status = first.json("status");
@@ -343,6 +346,7 @@ fn an_open_cluster_is_closed_while_it_serves() {
 
 #[test]
 fn restored_metadata_keeps_the_cluster_closed_and_removed_keys_out() {
+    use_short_leases();
     isolated(|| {
         let ((mut host, _), client) = (closed(), Client::new());
         host.ok("cluster secure --allow-keyless");

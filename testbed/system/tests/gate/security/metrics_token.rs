@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use testbed_system::nbd::{self, Attached, run};
-use testbed_system::{LIMIT, TestCluster, failure, said, temp_dir, wait_until};
+use testbed_system::{LIMIT, TestCluster, failure, said, temp_dir, use_short_leases, wait_until};
 
 const TOKEN: &str = "6f1d0c5e9b7a42c8d3e0";
 /// More connections than a port takes at a time.
@@ -42,6 +42,7 @@ fn write(dir: &Path, name: &str, text: &str) -> String {
 
 #[test]
 fn commands_find_the_token_or_say_that_they_need_it() {
+    use_short_leases();
     let dir = temp_dir();
     let (file, other) =
         (write(dir.path(), "token", &format!("{TOKEN}\r\n")), write(dir.path(), "other", &"x".repeat(20)));

@@ -7,7 +7,7 @@ use placement::{Node, key};
 use reactor::session::Refusal;
 use std::net::SocketAddr;
 use testbed_system::hosts::{assert_says, run};
-use testbed_system::{pattern, said, wait_until};
+use testbed_system::{pattern, said, use_short_leases, wait_until};
 use wire::Status;
 
 const OPEN_FILES: usize = 256;
@@ -20,6 +20,7 @@ fn fill(crowd: &mut Crowd, at: SocketAddr) {
 
 #[test]
 fn a_node_keeps_open_files_for_peers_and_administrators_and_names_its_limit() {
+    use_short_leases();
     let mut tenants = Tenants::start(3, "--copies 3");
     tenants.ok("bob", "image create bob --size 64M");
     let node: Node = tenants.admin("root").list(key::NODES).unwrap().remove(0);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use testbed_system::files::user::User;
 use testbed_system::hosts::assert_says;
 use testbed_system::s3::rig as s3;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4096;
@@ -40,6 +40,7 @@ impl Prober {
 
 #[test]
 fn a_key_at_its_quota_reads_overwrites_and_deletes_also_after_a_node_has_died() {
+    use_short_leases();
     let mut tenants = Tenants::start(3, "--ec 2+1");
     tenants.ok("root", "key edit anna --quota 4M");
     tenants.ok("anna", "image create anna-vm --size 1T; image create anna-old --size 2M");
@@ -80,6 +81,7 @@ fn a_key_at_its_quota_reads_overwrites_and_deletes_also_after_a_node_has_died() 
 
 #[test]
 fn a_pools_quota_holds_for_everybody_and_outlives_a_restart() {
+    use_short_leases();
     let mut tenants = Tenants::single();
     tenants.ok("root", "image create vm --size 1T; pool create q --copies 1 --pgs 1 --quota 1G");
     tenants.ok("root", "image create q/other --size 1T");

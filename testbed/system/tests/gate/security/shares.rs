@@ -16,7 +16,7 @@ use placement::trouble::Job;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use testbed_system::hosts::assert_says;
-use testbed_system::{pattern, wait_until};
+use testbed_system::{pattern, use_short_leases, wait_until};
 use wire::control::{Change, MetaReply, MetaRequest};
 use wire::{ImageId, Status};
 
@@ -142,6 +142,7 @@ fn thousands_of_clones_do_not_displace_another_volumes_loss() {
 
 #[test]
 fn one_key_cannot_use_up_the_leases_or_a_nodes_requests() {
+    use_short_leases();
     let tenants = Tenants::start(3, "--copies 1");
     let mut anna = Crowd::of(&tenants, "anna", 4);
     let mut bob = Crowd::of(&tenants, "bob", 4);

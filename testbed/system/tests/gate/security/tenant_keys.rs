@@ -54,7 +54,7 @@ impl Tenants {
 
     /// An NBD service with the cluster's secret, as on a node's host.
     fn attach(&self) -> Attached {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = testbed_system::temp_dir();
         let socket = dir.path().join("nbd");
         let child = nbd::serving(&mut self.command("root", &format!("attach --socket {}", socket.display())));
         Attached { child, dir, socket }
@@ -177,7 +177,7 @@ fn a_suspension_or_removal_closes_s3_nfs_mounts_and_disks_whichever_key_they_use
         rig.ok("root", closing);
         wait_until("the disk to be fenced", || disk.read(0, 4096).is_err());
         wait_until("the snapshot to close", || nfs.contents(&old_file) == Err(Error::Status(Status::ACCESS)));
-        assert!(began.elapsed() < CLOSING_LIMIT, "{closing}: {:?}", began.elapsed());
+        testbed_system::chance::assert_in_time(closing, began.elapsed(), CLOSING_LIMIT);
 
         let info = Command::new("nbdinfo").arg(attached.uri("acme.vm")).output().unwrap();
         assert!(!info.status.success(), "the disk can be attached again");

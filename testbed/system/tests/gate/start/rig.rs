@@ -14,7 +14,7 @@ pub const PORT_FLAGS: [&str; 4] = ["--control-port", "--nfs-port", "--s3-port", 
 pub const LAST_LINE: &str = "Ctrl-C stops it";
 
 pub struct User {
-    home: tempfile::TempDir,
+    home: testbed_system::TestDir,
     _copy: tempfile::TempDir,
     pub programs: PathBuf,
     pub ports: Vec<u16>,

@@ -22,7 +22,7 @@ fn save_while_the_pool_fills(limits: &[&[&str]], len: usize) -> bool {
     // With one placement group, all writes meet the same full slice.
     let cluster = TestCluster::start(1);
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "1"]);
-    cluster.wait_clean();
+    cluster.settle();
     for name in ["home", "other"] {
         cluster.ok(&["fs", "create", name, "--pool", "p"]);
     }

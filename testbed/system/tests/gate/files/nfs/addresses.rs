@@ -52,7 +52,7 @@ fn exports_know_a_host_in_both_families_while_it_holds_the_service_address() {
 fn cluster_with_home() -> TestCluster {
     let cluster = TestCluster::start(1);
     cluster.run("pool create p --copies 1 --pgs 8");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create home --pool p");
     cluster
 }

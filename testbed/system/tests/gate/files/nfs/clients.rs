@@ -2,13 +2,12 @@
 
 use super::{ALL, connect, exported, mounted, refused, session};
 use files_protocol::{Credentials, Files, Op};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use testbed_nfs_client::procedure::*;
 use testbed_nfs_client::v4::{Open, Session};
 use testbed_nfs_client::{Connection, Error, Status, Writer, operation, v3};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
-use testbed_system::{LIMIT, wait_until};
+use testbed_system::{LIMIT, run_cases, wait_until};
 
 const DENY_WRITE: u32 = 2;
 
@@ -16,7 +15,8 @@ const DENY_WRITE: u32 = 2;
 #[test]
 fn several_clients_get_the_answers_of_one_server() {
     let mut rig = exported(2);
-    let cases: [fn(&mut Rig); 10] = [
+    run_cases!(
+        &mut rig,
         programs_with_the_same_call_numbers_each_have_their_changes_made,
         a_retransmission_waits_for_the_end_of_its_first_connection,
         a_listing_meets_each_replaced_name_once,
@@ -27,9 +27,7 @@ fn several_clients_get_the_answers_of_one_server() {
         share_reservations_hold_between_services,
         a_session_s_change_is_answered_or_cancelled_by_another_service,
         state_outlasts_a_service_and_ends_unless_it_is_reclaimed,
-    ];
-    let passed = cases.map(|case| catch_unwind(AssertUnwindSafe(|| case(&mut rig))).is_ok());
-    assert!(!passed.contains(&false), "{passed:?}");
+    );
 }
 
 fn programs_with_the_same_call_numbers_each_have_their_changes_made(rig: &mut Rig) {

@@ -2,7 +2,6 @@
 
 use super::{connect, exported, mounted, refused, session};
 use files_protocol::{AclKind, Body, Op, XATTR_BYTES_MAX, XattrMode};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use testbed_nfs_client::operation::*;
 use testbed_nfs_client::v4::{Open, Session};
 use testbed_nfs_client::v4_2::Content::{Data, Hole};
@@ -10,7 +9,7 @@ use testbed_nfs_client::v4_2::SetMode::{Create, Either, Replace};
 use testbed_nfs_client::{Call, Connection, Error, File, Status, Writer, rpc, v3};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
-use testbed_system::{pattern, wait_until};
+use testbed_system::{pattern, run_cases, wait_until};
 
 const BLOCK: u64 = 4096;
 const ANONYMOUS: [u8; 16] = [0; 16];
@@ -33,7 +32,8 @@ fn words(words: &[u32]) -> Result<Vec<u8>, Error> {
 #[test]
 fn extended_attributes_and_holes_follow_their_rfcs() {
     let mut rig = exported(2);
-    let cases: [fn(&mut Rig); 7] = [
+    run_cases!(
+        &mut rig,
         extended_attributes_are_the_user_namespace_of_mounts,
         extended_attributes_have_bounds,
         permissions_and_exports_apply,
@@ -41,9 +41,7 @@ fn extended_attributes_and_holes_follow_their_rfcs() {
         each_version_has_its_own_operations_and_attributes,
         a_default_acl_overrides_the_umask,
         changes_are_made_once,
-    ];
-    let passed = cases.map(|case| catch_unwind(AssertUnwindSafe(|| case(&mut rig))).is_ok());
-    assert!(!passed.contains(&false), "{passed:?}");
+    );
 }
 
 fn extended_attributes_are_the_user_namespace_of_mounts(rig: &mut Rig) {
@@ -258,7 +256,7 @@ fn new_clients_get_the_version_only_when_no_older_service_is_left() {
     let cluster = testbed_system::TestCluster::start(1);
     cluster.ok(&["meta", "put", "/services/1", OLDER]);
     cluster.run("pool create p --copies 1 --pgs 8");
-    cluster.wait_clean();
+    cluster.settle();
     cluster.run("fs create stopped --pool p");
     cluster.run("fs stop stopped");
     cluster.run("fs create home --pool p");
