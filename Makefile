@@ -1,13 +1,19 @@
 # The commands a person needs. Each installs what it needs and lacks, and no more, through `deploy/install-tools`
 # (Debian packages by name, in groups). docs/internals/testing.md says which tests run where.
 CARGO ?= cargo
-# One build of everything with all features: the tests, and the programs that `.ci/run` harms and simulates with.
-WORKSPACE := --workspace --all-features
+# All commands share one development build (docs/internals/building.md), so they must all ask for the same features. It has RDMA on
+# Debian 12, where its bindings are known to build. RDMA=1 or RDMA=0 decides otherwise.
+RDMA ?= $(shell grep -qs bookworm /etc/os-release && echo 1 || echo 0)
+FEATURES := $(if $(filter 0,$(RDMA)),--features cli/planted,--all-features)
+BUILD_TOOLS := $(if $(filter 0,$(RDMA)),build,rdma)
+WORKSPACE := --workspace $(FEATURES)
 EVERYTHING := $(WORKSPACE) --all-targets
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 $(if $(word 2,$(TARGET)),$(error make cannot use a CARGO_TARGET_DIR with a space in it))
 BUILT := $(TARGET)/debug
-BUILD_RELEASE = $(CARGO) build --release -p cli -p drystone_fio
+# The steps of a first run, for .cargo/estimate.
+FIRST_BUILD := $(BUILT)/drystone:16
+FIRST_TESTS := $(BUILT)/libdrystone.so:8
 .DEFAULT_GOAL := demo
 SHIPPED := --release --config .cargo/shipped.toml
 
@@ -15,10 +21,13 @@ SHIPPED := --release --config .cargo/shipped.toml
 # the summary counts them. `SKIP=` skips none.
 NEED_MOUNTS := disks_on_loop_devices a_disk_that_vanishes_goes_out_and_its_node a_disk_whose_file_system_is_full_goes_out \
 	a_disk_that_hangs_goes_out_and_its_node a_block_device_is_written_only_if a_node_goes_on_when_the_file_system_of \
-	disks_that_are_frozen_one_after all_disks_may_be_frozen_at_once the_only_copy_is_waited_for_and_named files::mount \
-	cluster::opening start::mounts a_region_that_root_rebuilds
+	disks_that_are_frozen_one_after all_disks_may_be_frozen_at_once the_only_copy_is_waited_for_and_named \
+	cluster::opening start::mounts a_region_that_root_rebuilds a_node_starts_and_stops_beside_a_hung a_voter_with_a_full_root_disk
+NEED_FUSE := files::mount permissions_work_as_on_a_local status_names_what_does_not_work a_client_gets_its_turn_among_programs \
+	writers_meet_the_locks_that_were serve_and_a_mount_skip idle_mounts_a_blocked_lock a_file_system_its_snapshot_and_its_clone \
+	a_file_system_goes_from_the_warning a_suspension_or_removal_closes and_encrypted_objects_opens_whole of_each_recent_release
 SKIP = $(addprefix --skip ,$(shell \
-	[ $$(id -u) = 0 ] && [ -e /dev/loop-control ] || echo $(NEED_MOUNTS); [ -c /dev/fuse ] || echo files::mount; \
+	[ $$(id -u) = 0 ] && [ -e /dev/loop-control ] || echo $(NEED_MOUNTS); [ $$(id -u) = 0 ] && [ -c /dev/fuse ] || echo $(NEED_FUSE); \
 	unshare $$([ $$(id -u) = 0 ] || echo --map-root-user) --time --fork true 2>/dev/null || echo time_passes_while_the_machine_sleeps))
 
 # Clippy looks at our crates while they are compiled, instead of reading all of them and their dependencies once more:
@@ -33,16 +42,30 @@ help:
 ## make run [DIR=~/drystone-data] [PROGRAMS=DIR] [FLAGS="--size 20GiB"]: build, and run a cluster of one host whose data stays in DIR.
 .PHONY: run
 DIR = $(HOME)/drystone-data
-run: $(if $(PROGRAMS),,tools-build)
-	$(if $(PROGRAMS),,$(BUILD_RELEASE))
-	@exec "$(or $(PROGRAMS),$(TARGET)/release)/drystone" start "$(DIR)" $(FLAGS)
+run:
+ifndef PROGRAMS
+	@.cargo/estimate "The first build" $(FIRST_BUILD)
+	@deploy/install-tools $(BUILD_TOOLS)
+	$(CARGO) build $(FEATURES) -p cli
+endif
+	@exec "$(or $(PROGRAMS),$(BUILT))/drystone" start "$(DIR)" $(FLAGS)
 
 ## make demo [KEEP=1] [PROGRAMS=DIR] [FLAGS="--seconds 1"]: build, start three nodes here, run fio through a node's death, print a table.
-.PHONY: demo release
+.PHONY: demo
+demo:
+ifdef PROGRAMS
+	@deploy/install-tools demo
+else
+	@.cargo/estimate "The demonstration" $(FIRST_BUILD) :1
+	@deploy/install-tools demo $(BUILD_TOOLS)
+	$(CARGO) build $(FEATURES) -p cli -p drystone_fio
+endif
+	$(or $(PROGRAMS),$(BUILT))/drystone demo $(if $(KEEP),--keep) $(FLAGS)
+
+## make release: the fully optimised program and fio engine, in target/release. Use them with PROGRAMS=target/release.
+.PHONY: release
 release: tools-demo
-	$(BUILD_RELEASE)
-demo: tools-demo $(if $(PROGRAMS),,release)
-	$(or $(PROGRAMS),$(TARGET)/release)/drystone demo $(if $(KEEP),--keep) $(FLAGS)
+	$(CARGO) build --release -p cli -p drystone_fio
 
 ## make package [PROGRAMS=DIR]: a deb, an rpm, a tar file and an OCI image in target, with RDMA, all from one build. Build on Debian 12.
 ## make package-test [PROGRAMS=DIR]: they have the same programs, within glibc 2.34, and the image runs. Needs root.
@@ -70,37 +93,42 @@ arm64-test: tools-arm64
 install-test: tools-package tools-hosts $(if $(PROGRAMS),,package-programs)
 	PROGRAMS=$(or $(PROGRAMS),$(TARGET)/release) deploy/test/run $(PARTS)
 
-# Libraries that only a process under test loads are not built by running tests, and building them apart would build most
-# crates twice, with other features: so everything is built first.
-# Property tests draw the same cases each time: a change is not to fail for what it did not do. Others are drawn without
-# the seed: `PROPTEST_CASES=20000 cargo test -p placement`.
 .PHONY: everything
 everything:
-	@deploy/install-tools test rdma
+	@deploy/install-tools test $(BUILD_TOOLS)
 	$(CARGO) build $(EVERYTHING)
 
-# run-tests TARGETS,FLAGS: by cargo-nextest when present. Several for each processor: most wait for processes and clocks.
-TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
-define run-tests
-	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
-		$(CARGO) nextest run $(WORKSPACE) $(1) --no-fail-fast --test-threads $(TEST_THREADS) -- $(SKIP) $(2); \
-	else \
-		$(CARGO) test $(WORKSPACE) $(1) --no-fail-fast -- --test-threads $(TEST_THREADS) $(SKIP) $(2); \
-	fi
-endef
+# Building the tests also builds the program. The libraries that their processes load have to be named.
+.PHONY: test-programs
+test-programs:
+	@.cargo/estimate "The tests" $(FIRST_BUILD) $(FIRST_TESTS) :$(if $(SUBJECT),2,$(if $(filter test-all,$(MAKECMDGOALS)),27,11))
+	@deploy/install-tools test $(BUILD_TOOLS)
+	$(CARGO) build $(WORKSPACE) $(if $(SUBJECT),--bin drystone --test gate,--tests)
+	$(CARGO) build $(FEATURES) -p cli -p drystone -p drystone_fio
 
-## make test [SUBJECT=s3]: the unit and process tests, or only those of one folder in testbed/system/tests/gate.
-.PHONY: test
+RUNNER = CARGO="$(CARGO)" FEATURES="$(FEATURES)" SKIP="$(SKIP)" testbed/runner
+
+## make test: all unit tests, and process tests of every subject and guarantee.
+## make test SUBJECT=s3: all process tests of one folder in testbed/system/tests/gate.
+## make test-all: the same as `make test`, and then the other process tests.
+.PHONY: test test-all
 SUBJECTS := $(patsubst testbed/system/tests/gate/%/mod.rs,%,$(wildcard testbed/system/tests/gate/*/mod.rs))
 $(if $(filter test,$(MAKECMDGOALS)),$(if $(filter-out $(SUBJECTS),$(SUBJECT)),$(error there is no subject '$(SUBJECT)', only: $(SUBJECTS))))
-test: export PROPTEST_RNG_SEED ?= 1
-test: everything
-	$(call run-tests,$(if $(SUBJECT),--test gate,--lib --bins --tests),$(SUBJECT:%=%::))
+test: test-programs
+	@$(RUNNER)/run $(if $(SUBJECT),gate $(SUBJECT:%=%::),quick)
+test-all: test
+	@$(RUNNER)/run rest
+
+## make stress [FILTER="names"] [TIMES=10]: repeat tests beside a busy loop for each processor; without FILTER, those of `make test`.
+.PHONY: stress
+TIMES ?= 10
+stress: test-programs
+	@$(RUNNER)/stress "$(TIMES)" $(FILTER)
 
 ## make nightly-tests [FLAGS="sending:: --skip clock"]: the slow variants in testbed/system/tests/nightly.
 .PHONY: nightly-tests
 nightly-tests: everything
-	$(call run-tests,--test nightly,$(FLAGS))
+	@$(RUNNER)/run nightly $(FLAGS)
 
 ## make check ROOM=engine/store: clippy and the tests of one folder's crate.
 .PHONY: check
@@ -276,8 +304,11 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest] [QUICK=1]: what takes too long for every change, or depends on the machine. QUICK runs each part in its
-## shortest form.
-.PHONY: nightly suites
+## short form.
+## make release-check [PART=guest]: the short form of every part. It leaves out those that have passed on this commit before.
+.PHONY: nightly release-check suites
+release-check:
+	@QUICK=1 .ci/nightly --resume $(PART) $(PARTS)
 nightly:
 	@.ci/nightly $(PART) $(PARTS)
 nightly-%:
@@ -285,24 +316,17 @@ nightly-%:
 suites: tools-nightly
 	command -v pjdfstest && command -v fsx || $(CARGO) install --debug pjdfstest fsx
 
-## make upgrade-test [OLD_PROGRAMS=DIR] [OLD_PROGRAMS_0_5=DIR] [OLD_PROGRAMS_0_7=DIR] [OLD_PROGRAMS_ED3046A=DIR]: earlier builds beside this one.
-## Without DIR they are built from the history, without their profiles: optimising would take longer than the tests.
+## make upgrade-test [OLD_PROGRAMS=DIR] [OLD_PROGRAMS_0_5=DIR] [OLD_PROGRAMS_0_7=DIR] [OLD_PROGRAMS_ED3046A=DIR] [OLD_PROGRAMS_0_12=DIR]:
+## earlier builds beside this one. Without DIR they are built from the history, once.
 .PHONY: upgrade-test
-COMMIT_OF_0.2.0 := 875a3d2
-COMMIT_OF_0.5.0 := 664dfa4
-COMMIT_OF_0.7.0 := 59c3a7a
-COMMIT_OF_ed3046a := ed3046ad
-$(TARGET)/%/target/debug/drystone:
-	mkdir -p $(TARGET)/$* && git archive $(COMMIT_OF_$*) | tar -x -C $(TARGET)/$*
-	sed -i '/^\[profile/,$$d' $(TARGET)/$*/Cargo.toml
-	CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 $(CARGO) build --locked -p cli -p drystone_fio --manifest-path $(TARGET)/$*/Cargo.toml --target-dir $(TARGET)/$*/target
-OLD_0_2 := $(or $(OLD_PROGRAMS),$(TARGET)/0.2.0/target/debug)
-OLD_0_5 := $(or $(OLD_PROGRAMS_0_5),$(TARGET)/0.5.0/target/debug)
-OLD_0_7 := $(or $(OLD_PROGRAMS_0_7),$(TARGET)/0.7.0/target/debug)
-OLD_ED3046A := $(or $(OLD_PROGRAMS_ED3046A),$(TARGET)/ed3046a/target/debug)
-upgrade-test: everything $(OLD_0_2)/drystone $(OLD_0_5)/drystone $(OLD_0_7)/drystone $(OLD_ED3046A)/drystone
-	OLD_PROGRAMS=$(abspath $(OLD_0_2)) OLD_PROGRAMS_0_5=$(abspath $(OLD_0_5)) OLD_PROGRAMS_0_7=$(abspath $(OLD_0_7)) \
-		OLD_PROGRAMS_ED3046A=$(abspath $(OLD_ED3046A)) \
+# old-programs VARIABLE,COMMIT: shell commands that export the directory of a release's programs.
+old-programs = $(1)=$(or $(abspath $($(1))),$$(testbed/old-programs $(2))) && export $(1)
+upgrade-test: everything
+	$(call old-programs,OLD_PROGRAMS,875a3d2) && \
+		$(call old-programs,OLD_PROGRAMS_0_5,664dfa4) && \
+		$(call old-programs,OLD_PROGRAMS_0_7,59c3a7a) && \
+		$(call old-programs,OLD_PROGRAMS_ED3046A,ed3046a) && \
+		$(call old-programs,OLD_PROGRAMS_0_12,de7768c) && \
 		$(CARGO) test $(WORKSPACE) --test nightly -- --ignored snapshots:: old_layouts:: old_volumes::
 
 ## make kubernetes-test [PARTS="lint csi host operator guest kubelets"] [STEPS=...] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.

@@ -16,9 +16,6 @@ concurrency:
   group: ${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
-env:
-  CARGO_BUILD_JOBS: 4
-
 jobs:
   gate:
     if: github.event_name != 'schedule'

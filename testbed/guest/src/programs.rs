@@ -25,7 +25,7 @@ const TEST_PACKAGES: [TestPackage; 3] = [
     },
     TestPackage { package: "drystone", dir: "client/native", run_by: &["registered_memory_is_not_copied"] },
 ];
-/// One build of everything, as `make test` and `.ci/run` make it, and this program with it: nothing is left to do.
+/// One build of everything, as `make everything` makes it, and this program with it: nothing is left to do.
 const EVERYTHING: [&str; 6] =
     ["build", "--workspace", "--all-targets", "--all-features", "--message-format", "json"];
 
