@@ -12,7 +12,7 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 $(if $(word 2,$(TARGET)),$(error make cannot use a CARGO_TARGET_DIR with a space in it))
 BUILT := $(TARGET)/debug
 # The steps of a first run, for .cargo/estimate.
-FIRST_BUILD := $(BUILT)/drystone:16
+FIRST_BUILD := $(BUILT)/drystone:14
 FIRST_TESTS := $(BUILT)/libdrystone.so:8
 .DEFAULT_GOAL := demo
 SHIPPED := --release --config .cargo/shipped.toml
