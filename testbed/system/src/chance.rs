@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::ffi::OsString;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use support_os::overrides::{LEASE_VARIABLE, SEED_FILE_VARIABLE};
@@ -52,4 +53,13 @@ pub(crate) fn variables(seed_file: PathBuf) -> Vec<(&'static str, OsString)> {
         variables.push((LEASE_VARIABLE, engine_control::LEASE_TTL_MS.to_string().into()));
     }
     variables
+}
+
+/// The same for processes that inherit no variables, and may belong to another user. The seed goes into `dir`.
+pub fn all_variables(dir: &Path) -> Vec<(&'static str, OsString)> {
+    let seed_file = write_seed(dir);
+    std::fs::set_permissions(&seed_file, PermissionsExt::from_mode(0o666)).unwrap();
+
+    let long_lease = std::env::var_os(LEASE_VARIABLE).map(|lease| (LEASE_VARIABLE, lease));
+    long_lease.into_iter().chain(variables(seed_file)).collect()
 }

@@ -1,6 +1,7 @@
 //! A user without root, with a home directory and ports of their own.
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
+use std::ffi::OsString;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -19,6 +20,7 @@ pub struct User {
     pub programs: PathBuf,
     pub ports: Vec<u16>,
     uid: Option<u32>,
+    variables: Vec<(&'static str, OsString)>,
 }
 
 impl User {
@@ -42,7 +44,9 @@ impl User {
                 tool("cp", &[program.to_str().unwrap(), programs.to_str().unwrap()]);
             }
         }
-        Self { home, _copy: copy, programs, ports, uid }
+
+        let variables = testbed_system::chance::all_variables(copy.path());
+        Self { home, _copy: copy, programs, ports, uid, variables }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -55,6 +59,7 @@ impl User {
         let mut command = support_os::child::command("/bin/bash".as_ref());
         command.args(["-eo", "pipefail", "-c", script]).current_dir(&self.home).env_clear();
         command
+            .envs(self.variables.clone())
             .env("PATH", "/usr/local/bin:/usr/bin:/bin")
             .env("HOME", self.home.path())
             .env("TMPDIR", self.home.path());
