@@ -181,7 +181,8 @@ page-test: tools-page $(if $(PROGRAMS),,everything)
 picture page-shots: tools-page $(if $(PROGRAMS),,release)
 picture page-shots: BUILT := $(TARGET)/release
 page-test:
-	$(PAGE_PYTHON) -m pytest api/tests/browser -m '$(if $(QUICK),not nightly,$(MARKED))' $(if $(FILTER),-k '$(FILTER)')
+	$(if $(QUICK),DRYSTONE_TEST_LEASE_MS=5000) $(PAGE_PYTHON) $(if $(filter 1,$(RETRY)),testbed/runner/retry.py,-m) pytest \
+		api/tests/browser -m '$(if $(QUICK),not nightly,$(MARKED))' $(if $(FILTER),-k '$(FILTER)')
 picture:
 	$(PAGE_PYTHON) api/tests/browser/pictures.py readme docs/console.png
 page-shots:

@@ -3,12 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import Browser, Page
 
 from browser import chromium, log_in, new_page
-from rig import MARKUP, Cluster
+from rig import MARKUP, Cluster, excerpts_of_logs
+
+FOLDER = pytest.StashKey[Path]()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def remember_folder(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> None:
+    pytestconfig.stash[FOLDER] = tmp_path_factory.getbasetemp()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+    """Adds the logs to the output of a test that has failed."""
+    if call.excinfo and FOLDER in item.config.stash:
+        item.add_report_section(call.when, "stderr", excerpts_of_logs(item.config.stash[FOLDER]))
 
 
 @pytest.fixture(scope="session")

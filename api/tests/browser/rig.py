@@ -18,6 +18,9 @@ from urllib.request import ProxyHandler, build_opener
 
 #: Only ends what hangs.
 PATIENCE_S = 120
+#: The lines that a failing test shows from the end of each log. Those that tell of a bug are always shown.
+LOG_LINES_MAX = 80
+WORDS_OF_BUGS = ("panicked at", "an invariant is broken")
 API_PORT = 7790
 #: A name that is dangerous in HTML, in a URL and in a shell. No name has a slash.
 MARKUP = "<img src=x onerror=alert(1)>\"'&amp;#?%`$(id)"
@@ -40,7 +43,8 @@ def until(condition: Callable[[], object]) -> None:
                 return
         except (CommandError, OSError) as failed:
             error = failed
-        assert time.monotonic() < deadline, error
+        if time.monotonic() >= deadline:
+            raise TimeoutError(error)
         time.sleep(0.1)
 
 
@@ -59,6 +63,16 @@ def fetch(url: str) -> bytes | int:
             return bytes(response.read())
     except HTTPError as refusal:
         return refusal.code
+
+
+def excerpts_of_logs(folder: Path) -> str:
+    """Of the clusters in the subfolders."""
+    shown = []
+    for path in sorted({path.resolve() for path in folder.glob("*/*.log")}):
+        lines = path.read_text(errors="replace").splitlines()
+        bugs = [line for line in lines[:-LOG_LINES_MAX] if any(words in line for words in WORDS_OF_BUGS)]
+        shown += [f"---- {path}", *(f"| {line}" for line in bugs + lines[-LOG_LINES_MAX:])]
+    return "\n".join(shown)
 
 
 class Cluster:
