@@ -24,6 +24,7 @@ use crate::rng::Stream;
 use crate::universe::{CoreIdx, HostId, Universe};
 use collections::SortedMap;
 use reactor::{CloseReason, ConnId, Framing, NetError, SEND_QUEUE_FRAMES, Token};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 /// How the network is, and how often it misbehaves by itself.
@@ -121,7 +122,8 @@ pub struct SimNet {
     impairments: SortedMap<(Fabric, HostId, HostId), Impairment>,
     ack_stalls: SortedMap<(CoreIdx, HostId), avoidance::AckStalls>,
     listeners: SortedMap<SocketAddr, Listener>,
-    conns: SortedMap<usize, Box<Conn>>,
+    /// It is searched nine times for each frame, which takes a B-tree of few entries half the instructions.
+    conns: BTreeMap<usize, Box<Conn>>,
     next_conn: usize,
     rng: Stream,
     /// What RDMA draws: where there is none, the other stream goes on as if this did not exist.
@@ -145,7 +147,7 @@ impl SimNet {
             impairments: SortedMap::new(),
             ack_stalls: SortedMap::new(),
             listeners: SortedMap::new(),
-            conns: SortedMap::new(),
+            conns: BTreeMap::new(),
             next_conn: 0,
             rng,
             rdma_rng,
