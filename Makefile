@@ -106,7 +106,7 @@ test-programs:
 	$(CARGO) build $(WORKSPACE) $(if $(SUBJECT),--bin drystone --test gate,--tests)
 	$(CARGO) build $(FEATURES) -p cli -p drystone -p drystone_fio
 
-RUNNER = CARGO="$(CARGO)" FEATURES="$(FEATURES)" SKIP="$(SKIP)" testbed/runner
+RUNNER = CARGO="$(CARGO)" CARGO_FEATURES="$(FEATURES)" SKIP="$(SKIP)" testbed/runner
 
 ## make test: all unit tests, and process tests of every subject and guarantee.
 ## make test SUBJECT=s3: all process tests of one folder in testbed/system/tests/gate.
