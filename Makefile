@@ -42,13 +42,15 @@ help:
 ## make run [DIR=~/drystone-data] [PROGRAMS=DIR] [FLAGS="--size 20GiB"]: build, and run a cluster of one host whose data stays in DIR.
 .PHONY: run
 DIR = $(HOME)/drystone-data
+# Not every shell expands the tilde of DIR=~/data.
+DATA_DIR = $(if $(filter ~/%,$(firstword $(DIR))),$(subst ^~,$(HOME),^$(DIR)),$(DIR))
 run:
 ifndef PROGRAMS
 	@.cargo/estimate "The first build" $(FIRST_BUILD)
 	@deploy/install-tools $(BUILD_TOOLS)
 	$(CARGO) build $(FEATURES) -p cli
 endif
-	@exec "$(or $(PROGRAMS),$(BUILT))/drystone" start "$(DIR)" $(FLAGS)
+	@exec "$(or $(PROGRAMS),$(BUILT))/drystone" start "$(DATA_DIR)" $(FLAGS)
 
 ## make demo [KEEP=1] [PROGRAMS=DIR] [FLAGS="--seconds 1"]: build, start three nodes here, run fio through a node's death, print a table.
 .PHONY: demo
@@ -100,13 +102,14 @@ everything:
 
 # Building the tests also builds the program. The libraries that their processes load have to be named.
 .PHONY: test-programs
+TEST_CPU_MINUTES = $(if $(SUBJECT),2,$(if $(filter test-all,$(MAKECMDGOALS)),27,11))
 test-programs:
-	@.cargo/estimate "The tests" $(FIRST_BUILD) $(FIRST_TESTS) :$(if $(SUBJECT),2,$(if $(filter test-all,$(MAKECMDGOALS)),27,11))
+	@.cargo/estimate "The tests" $(FIRST_BUILD) $(FIRST_TESTS) :$(TEST_CPU_MINUTES)
 	@deploy/install-tools test $(BUILD_TOOLS)
 	$(CARGO) build $(WORKSPACE) $(if $(SUBJECT),--bin drystone --test gate,--tests)
 	$(CARGO) build $(FEATURES) -p cli -p drystone -p drystone_fio
 
-RUNNER = CARGO="$(CARGO)" CARGO_FEATURES="$(FEATURES)" SKIP="$(SKIP)" testbed/runner
+RUNNER = exec env CARGO="$(CARGO)" CARGO_FEATURES="$(FEATURES)" SKIP="$(SKIP)" testbed/runner
 
 ## make test: all unit tests, and process tests of every subject and guarantee.
 ## make test SUBJECT=s3: all process tests of one folder in testbed/system/tests/gate.
@@ -114,6 +117,7 @@ RUNNER = CARGO="$(CARGO)" CARGO_FEATURES="$(FEATURES)" SKIP="$(SKIP)" testbed/ru
 .PHONY: test test-all
 SUBJECTS := $(patsubst testbed/system/tests/gate/%/mod.rs,%,$(wildcard testbed/system/tests/gate/*/mod.rs))
 $(if $(filter test,$(MAKECMDGOALS)),$(if $(filter-out $(SUBJECTS),$(SUBJECT)),$(error there is no subject '$(SUBJECT)', only: $(SUBJECTS))))
+$(if $(and $(FILTER),$(filter test test-all,$(MAKECMDGOALS))),$(warning FILTER is ignored here: `make stress TIMES=1 FILTER=name` runs single tests))
 test: test-programs
 	@$(RUNNER)/run $(if $(SUBJECT),gate $(SUBJECT:%=%::),quick)
 test-all: test
@@ -122,6 +126,8 @@ test-all: test
 ## make stress [FILTER="names"] [TIMES=10]: repeat tests beside a busy loop for each processor; without FILTER, those of `make test`.
 .PHONY: stress
 TIMES ?= 10
+$(if $(filter stress,$(MAKECMDGOALS)),$(if $(shell echo '$(TIMES)' | grep -xE '[1-9][0-9]*'),,$(error TIMES must be a positive integer)))
+stress: TEST_CPU_MINUTES = $(if $(FILTER),0,$$((14 * $(TIMES))))
 stress: test-programs
 	@$(RUNNER)/stress "$(TIMES)" $(FILTER)
 
@@ -306,7 +312,7 @@ guest: everything
 
 ## make nightly [PART=guest] [QUICK=1]: what takes too long for every change, or depends on the machine. QUICK runs each part in its
 ## short form.
-## make release-check [PART=guest]: the short form of every part. It leaves out those that have passed on this commit before.
+## make release-check [PART=guest]: the short form of every part. It leaves out those that have passed on the same sources.
 .PHONY: nightly release-check suites
 release-check:
 	@QUICK=1 .ci/nightly --resume $(PART) $(PARTS)
