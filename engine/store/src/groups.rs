@@ -7,6 +7,9 @@
 //! two hashes, and order does not matter. Digests are not on disk: after opening, one pass over the index in
 //! bounded steps makes them (`track_step`), and every mutation keeps them.
 //!
+//! The same pass puts the rows of each group in order (`row_order`). In an open store, objects enter and leave the index only through
+//! `add_object` and `remove_object`, which keep that order.
+//!
 //! The *history* says which slots changed last. It is a hint for finding a difference quickly, never a proof:
 //! the digests say when everything has been found.
 
@@ -15,7 +18,8 @@ use std::collections::{BTreeSet, VecDeque};
 use wire::shard::Shard;
 use wire::{Epoch, ImageId, Layer, ObjectId, PoolId};
 
-use crate::index::mix;
+use crate::index::{Index, mix};
+use crate::row_order::RowOrder;
 use crate::since::{NOTE_BYTES, Notes, Touched};
 use crate::store::SliceStore;
 use crate::types::Presence;
@@ -31,7 +35,7 @@ pub const HINTS_MAX: usize = 8_192;
 
 /// Digests of the objects of one placement group, by bucket.
 pub type Digests = [u64; DIGEST_BUCKETS];
-/// Which of `count` groups of its pool an object belongs to.
+/// Which of `count` groups of its pool an object belongs to. It must be the same for 32 aligned neighbours, in all their layers.
 pub type GroupOf = fn(ObjectId, u32) -> u32;
 
 /// What a slice holds of one placement group, mutations not yet durable included.
@@ -57,6 +61,8 @@ pub struct Group {
     pub shards: [u32; wire::shard::WIDTH_MAX],
     /// What a copy lacks that is away.
     notes: Notes,
+    /// Its rows that have an object, live or tombstone.
+    pub(crate) rows: RowOrder,
 }
 
 impl Group {
@@ -72,6 +78,7 @@ impl Group {
             tombstones: BTreeSet::new(),
             stamped: Epoch(0),
             notes: Notes::new(),
+            rows: RowOrder::new(),
         }
     }
 
@@ -168,6 +175,8 @@ pub fn digest_of(object: ObjectId, presence: Presence) -> u64 {
 
 /// The cursor of a pool whose pass over the index is done.
 const ALL_COUNTED: u32 = u32::MAX;
+/// Putting a row in order takes as long as counting this many slots.
+const SLOTS_PER_ORDERED_ROW: u32 = 4;
 
 /// The groups of one pool.
 struct TrackedPool {
@@ -178,6 +187,8 @@ struct TrackedPool {
     cursor: u32,
     /// Objects of the log that are in the history already; `None`: all are.
     seeded: Option<usize>,
+    /// Rows that the pass has put in order; `None`: all. Those that change are in order at once, wherever the pass is.
+    ordered: Option<u32>,
     groups: Vec<Option<Box<Group>>>,
 }
 
@@ -185,6 +196,17 @@ impl TrackedPool {
     fn entry(&mut self, group: u32) -> Option<&mut Group> {
         let entry = self.groups.get_mut(group as usize)?;
         Some(entry.get_or_insert_with(|| Box::new(Group::new())))
+    }
+
+    /// Has a row in the order of its group exactly if it has an object.
+    fn order_row(&mut self, index: &Index, id: u32) {
+        let Some(row) = index.row(id).filter(|row| row.object(0).pool == self.pool) else { return };
+        let Some(group) = self.entry((self.of)(row.object(0), self.count)) else { return };
+        if row.present() == 0 {
+            group.rows.remove(index, id);
+        } else {
+            group.rows.insert(index, id);
+        }
     }
 }
 
@@ -216,6 +238,7 @@ impl Groups {
         let lists = |group: &Group| {
             group.tombstones.len() * size_of::<ObjectId>()
                 + group.images.capacity() * size_of::<(ImageId, u64)>()
+                + group.rows.bytes()
         };
 
         groups.map(|group| size_of::<Group>() + lists(group)).sum::<usize>()
@@ -273,6 +296,16 @@ impl Groups {
         }
     }
 
+    /// The row of `slot` has gained or lost an object.
+    fn row_changed(&mut self, index: &Index, slot: u32) {
+        let Some(id) = index.row_of(slot) else { return };
+        if index.row(id).is_some_and(|row| row.present().count_ones() <= 1) {
+            for pool in &mut self.pools {
+                pool.order_row(index, id);
+            }
+        }
+    }
+
     /// Goes on with these pools only.
     fn retain(&mut self, wanted: impl Fn(PoolId) -> bool) {
         self.pools.retain(|tracked| wanted(tracked.pool));
@@ -282,6 +315,19 @@ impl Groups {
 }
 
 impl SliceStore {
+    /// Gives a new object a slot. `None` when there can be no more.
+    pub(crate) fn add_object(&mut self, object: ObjectId) -> Option<u32> {
+        let slot = self.index.insert(object)?;
+        self.groups.row_changed(&self.index, slot);
+        Some(slot)
+    }
+
+    /// Takes a purged object out of the index. The next checkpoint releases its slot.
+    pub(crate) fn remove_object(&mut self, slot: u32) {
+        self.index.remove(slot, self.active.purged_mut());
+        self.groups.row_changed(&self.index, slot);
+    }
+
     /// Begins to keep account of a pool's groups, from scratch unless it is being kept for the same number
     /// of groups. `true` when there is a pass over the index to be made (`track_step`).
     pub fn track(&mut self, pool: PoolId, count: u32, of: GroupOf) -> bool {
@@ -290,7 +336,15 @@ impl SliceStore {
         }
         self.groups.retain(|tracked| tracked != pool);
         let groups = (0..count).map(|_| None).collect();
-        self.groups.pools.push(TrackedPool { pool, count, of, cursor: 0, seeded: Some(0), groups });
+        self.groups.pools.push(TrackedPool {
+            pool,
+            count,
+            of,
+            cursor: 0,
+            seeded: Some(0),
+            ordered: Some(0),
+            groups,
+        });
         true
     }
 
@@ -305,7 +359,7 @@ impl SliceStore {
         let Some(at) = self.groups.pools.iter().position(|tracked| tracked.cursor != ALL_COUNTED) else {
             return true;
         };
-        if self.seed_step(at, max) {
+        if self.seed_step(at, max) && self.order_step(at, max) {
             self.count_step(at, max);
         }
         self.groups.pools.iter().all(|tracked| tracked.cursor == ALL_COUNTED)
@@ -329,6 +383,21 @@ impl SliceStore {
             }
         }
         end == from
+    }
+
+    /// Puts rows in order. `true` when that is done.
+    fn order_step(&mut self, at: usize, max: u32) -> bool {
+        let Some(pool) = self.groups.pools.get_mut(at) else { return true };
+        let Some(from) = pool.ordered else { return true };
+        let end = from.saturating_add((max / SLOTS_PER_ORDERED_ROW).max(1)).min(self.index.rows());
+        for id in from..end {
+            if self.index.row(id).is_some_and(|row| row.present() != 0) {
+                pool.order_row(&self.index, id);
+            }
+        }
+
+        pool.ordered = (end < self.index.rows()).then_some(end);
+        pool.ordered.is_none()
     }
 
     fn count_step(&mut self, at: usize, max: u32) {

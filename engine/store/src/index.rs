@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use hashbrown::HashTable;
 use reactor::invariant::OrBug;
 use wire::shard::{Marks, Stripe};
-use wire::{Epoch, ImageId, ObjectId, PoolId, Version};
+use wire::{Epoch, ImageId, Layer, ObjectId, PoolId, Version};
 
 use crate::chunked::Places;
 use crate::lists::Lists;
@@ -100,6 +100,60 @@ impl Row {
     /// How many of its objects lie before this place.
     fn rank(&self, place: u32) -> u32 {
         (self.present & ((1 << place) - 1)).count_ones()
+    }
+}
+
+/// Where a row stands in the order of its pool. The rows of all layers at one position are neighbours, the lowest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) struct RowKey {
+    image: ImageId,
+    number: u64,
+    layer: Layer,
+}
+
+impl RowKey {
+    #[inline]
+    pub(crate) fn of(object: ObjectId) -> Self {
+        Self { image: object.image.base(), number: object.index >> ROW_BITS, layer: object.layer() }
+    }
+
+    #[inline]
+    pub(crate) fn in_base_layer(self) -> Self {
+        Self { layer: Layer::BASE, ..self }
+    }
+}
+
+/// A row, for those who walk it.
+#[derive(Clone, Copy)]
+pub(crate) struct RowView<'a> {
+    index: &'a Index,
+    row: &'a Row,
+}
+
+impl RowView<'_> {
+    #[inline]
+    pub(crate) fn key(self) -> RowKey {
+        RowKey::of(self.object(0))
+    }
+
+    /// Bit i: the object at place i has a slot.
+    #[inline]
+    pub(crate) fn present(self) -> u32 {
+        self.row.present
+    }
+
+    #[inline]
+    pub(crate) fn object(self, place: u32) -> ObjectId {
+        let index = self.row.number << ROW_BITS | u64::from(place);
+        ObjectId { pool: PoolId(self.row.pool), image: ImageId(self.row.image), index }
+    }
+
+    #[inline]
+    pub(crate) fn slot(self, place: u32) -> Option<u32> {
+        if self.row.present >> place & 1 == 0 {
+            return None;
+        }
+        self.index.nth_slot(self.row, self.row.rank(place))
     }
 }
 
@@ -222,6 +276,27 @@ impl Index {
             return Some(row.slots + nth);
         }
         self.lists.get((row.slots & !LISTED) + nth, 1).first().copied()
+    }
+
+    /// Rows there are, free ones included.
+    pub(crate) fn rows(&self) -> u32 {
+        self.rows.len()
+    }
+
+    /// A free row is `None`, or has no objects.
+    #[inline]
+    pub(crate) fn row(&self, id: u32) -> Option<RowView<'_>> {
+        self.rows.get(id).map(|row| RowView { index: self, row })
+    }
+
+    #[inline]
+    pub(crate) fn row_key(&self, id: u32) -> RowKey {
+        self.row(id).or_bug().map_or_else(RowKey::default, RowView::key)
+    }
+
+    /// The row that a slot names, which must not be free.
+    pub(crate) fn row_of(&self, slot: u32) -> Option<u32> {
+        self.slots.get(slot).map(|entry| entry.row & ROW_MASK)
     }
 
     /// Begins to bring a slot into the processor's caches.

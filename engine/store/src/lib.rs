@@ -17,7 +17,7 @@
 //! | opening | `open`, `replay`, `load`, `incarnation` |
 //! | free space and order | `alloc`, `room`, `placing`, `moves`, `discard` |
 //! | hard disks | `front`, `write_back`, `pair` |
-//! | comparing copies | `groups`, `since` |
+//! | comparing copies | `groups`, `row_order`, `listing`, `since` |
 //! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `ssd`, `catalog`, `journal_map` |
 //! | the cluster's metadata | `journal` |
 //! | damage | `lanes`, `exposure`, `anchor`, `gap`, `parity`, `spare`, `spare_catalog`, `salvage`, `scrub`; offline `check`, `label` and `walk` |
@@ -53,6 +53,7 @@ mod journal_map;
 pub mod label;
 mod lanes;
 mod layout;
+mod listing;
 mod lists;
 mod load;
 mod log;
@@ -77,6 +78,7 @@ mod read;
 mod replay;
 mod residues;
 mod room;
+mod row_order;
 mod salvage;
 mod scans;
 mod scrub;

@@ -210,7 +210,7 @@ impl SliceStore {
         self.make_room(env, crcs.len())?;
 
         let stable = slot.map_or_else(ShardState::default, |slot| self.logged_stable(slot));
-        let slot = slot.or_else(|| self.index.insert(object)).ok_or(StoreError::NoSpace)?;
+        let slot = slot.or_else(|| self.add_object(object)).ok_or(StoreError::NoSpace)?;
         self.table.grow(page_of(slot) + 1);
 
         // `runs` is a scratch buffer, which has to go back on every path.
@@ -333,7 +333,7 @@ impl SliceStore {
         let mut new = part.held(version);
         self.index_shard(slot, object, new, Stability::Stable);
         if kind == RecordKind::Purge {
-            self.index.remove(slot, self.active.purged_mut());
+            self.remove_object(slot);
             new = ShardState::default();
         }
 

@@ -271,7 +271,7 @@ impl SliceStore {
         self.make_room(env, mutation.crcs.len())?;
 
         let before = slot.map_or(Presence::Absent, |slot| self.index.presence(slot));
-        let slot = slot.or_else(|| self.index.insert(object)).ok_or(StoreError::NoSpace)?;
+        let slot = slot.or_else(|| self.add_object(object)).ok_or(StoreError::NoSpace)?;
         self.table.grow(page_of(slot) + 1);
 
         // The scratch is boxed, so that one block costs no copy of half a kilobyte. After an error here the store has failed.
@@ -369,7 +369,7 @@ impl SliceStore {
         }
 
         if record.kind == RecordKind::Purge {
-            self.index.remove(slot, self.active.purged_mut());
+            self.remove_object(slot);
         } else {
             self.index.set(slot, state, record.version, mask);
         }

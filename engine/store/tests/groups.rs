@@ -7,9 +7,11 @@ use wire::*;
 
 const POOL: PoolId = PoolId(1);
 const GROUPS: u32 = 5;
+/// Neighbours that are always in one group.
+const ROW: u64 = 32;
 
 fn group_of(object: ObjectId, count: u32) -> u32 {
-    (object.index % u64::from(count)) as u32
+    (object.index / ROW % u64::from(count)) as u32
 }
 
 fn track_all(store: &mut SliceStore, count: u32, step: u32) {
@@ -56,7 +58,7 @@ fn assert_counted(store: &SliceStore) {
 
 /// A write, a deletion, a replacement or the purge of a tombstone of one of 200 objects.
 fn mutate(env: &mut TestEnv, store: &mut SliceStore, counter: u64) {
-    let object = ObjectId { pool: POOL, image: ImageId(env.below(3)), index: env.below(70) };
+    let object = ObjectId { pool: POOL, image: ImageId(env.below(3)), index: env.below(70) * 9 };
     let version = Version { epoch: Epoch(1 + counter / 100), counter };
     let ticket = counter;
     let done = match (env.below(6), store.lookup(object)) {
@@ -117,7 +119,7 @@ fn history_names_what_changed_last_first_and_each_once() {
     let options = StoreOptions { history_changes: 8, ..StoreOptions::default() };
     let (mut store, _) = try_open(&mut env, geometry, options).unwrap();
     track_all(&mut store, 2, 100);
-    let object = |index: u64| ObjectId { pool: POOL, image: ImageId(1), index };
+    let object = |row: u64| ObjectId { pool: POOL, image: ImageId(1), index: row * ROW };
     let mut write = |store: &mut SliceStore, index: u64, counter: u64| {
         let version = Version { epoch: Epoch(1), counter };
         store.zero(&mut env, counter, object(index), version, 0, 1).unwrap();
@@ -147,7 +149,7 @@ fn pools_are_apart_and_forgotten_when_not_wanted() {
     let geometry = prepare(&mut env);
     let mut store = open(&mut env, geometry);
     track_all(&mut store, GROUPS, 100);
-    let foreign = ObjectId { pool: PoolId(2), image: ImageId(1), index: 1 };
+    let foreign = ObjectId { pool: PoolId(2), image: ImageId(1), index: ROW };
     store.zero(&mut env, 1, foreign, Version { epoch: Epoch(1), counter: 1 }, 0, 1).unwrap();
     settle(&mut env, &mut store);
     assert_eq!(store.group(POOL, 1).unwrap().objects, 0);
@@ -162,7 +164,7 @@ fn what_changed_since_an_earlier_state_is_known_exactly_or_not_at_all() {
     let geometry = prepare(&mut env);
     let mut store = open(&mut env, geometry);
     track_all(&mut store, GROUPS, 100);
-    let object = |index| ObjectId { pool: POOL, image: ImageId(1), index };
+    let object = |row: u64| ObjectId { pool: POOL, image: ImageId(1), index: row * ROW };
     // States of each object since notes are taken, with the blocks changed since.
     let mut states: BTreeMap<u64, Vec<(u64, u32)>> = BTreeMap::new();
     let (mut known, mut unknown) = (0, 0);

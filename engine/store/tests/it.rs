@@ -18,6 +18,7 @@ mod full;
 mod groups;
 mod journal;
 mod large;
+mod listing;
 mod memory;
 mod order;
 mod pair;

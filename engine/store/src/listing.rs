@@ -1,0 +1,63 @@
+//! Lists the objects of one group from a key on, at a cost that does not depend on what else the slice holds.
+
+use wire::layers::blocks;
+use wire::{ObjectId, PoolId};
+
+use crate::index::{RowKey, RowView};
+use crate::store::SliceStore;
+use crate::types::{ListEntry, Presence};
+
+impl SliceStore {
+    /// Appends at most `max`, but at least one, of a group's live objects and tombstones that are not below `from`, in the order of
+    /// `ObjectId`; mutations not yet durable included. Returns the first object that was left out, or `None` at the end.
+    ///
+    /// Lists nothing while `group` returns `None`, so callers check that first.
+    pub fn list_group(
+        &self,
+        pool: PoolId,
+        group: u32,
+        from: ObjectId,
+        max: usize,
+        out: &mut Vec<ListEntry>,
+    ) -> Option<ObjectId> {
+        let order = &self.group(pool, group).filter(|_| from.pool <= pool)?.rows;
+        let from = from.max(ObjectId { pool, ..ObjectId::default() });
+        let start = RowKey::of(from).in_base_layer();
+        let mut rows = order.rows_from(&self.index, start).filter_map(|row| self.index.row(row)).peekable();
+        let full = out.len().saturating_add(max.max(1));
+
+        // The rows of all layers at one position. Their objects alternate in the order.
+        let mut layers: Vec<RowView<'_>> = Vec::new();
+        while let Some(lowest) = rows.next() {
+            let position = lowest.key().in_base_layer();
+            layers.clear();
+            layers.push(lowest);
+            layers.extend(std::iter::from_fn(|| rows.next_if(|row| row.key().in_base_layer() == position)));
+
+            let places = layers.iter().fold(0, |places, row| places | row.present());
+            for place in blocks(places) {
+                for row in &layers {
+                    let Some(slot) = row.slot(place as u32) else { continue };
+                    let object = row.object(place as u32);
+                    if position == start && object < from {
+                        continue;
+                    }
+                    if out.len() >= full {
+                        return Some(object);
+                    }
+                    out.extend(self.list_entry(object, slot));
+                }
+            }
+        }
+        None
+    }
+
+    #[inline]
+    fn list_entry(&self, object: ObjectId, slot: u32) -> Option<ListEntry> {
+        match self.index.presence(slot) {
+            Presence::Absent => None,
+            Presence::Live(version) => Some(ListEntry { object, version, tombstone: false }),
+            Presence::Tombstone(version) => Some(ListEntry { object, version, tombstone: true }),
+        }
+    }
+}
