@@ -81,6 +81,8 @@ pub struct DataCoreConfig {
     pub disk_probe_s: u32,
     /// Tombstones stay for this long, in seconds, after every copy has them.
     pub tombstones_s: u32,
+    /// Objects in a page of a PG's list, at least 1. Tests make it small, so that small PGs take many windows.
+    pub window_objects: usize,
     /// Whom it lets in until the control core says otherwise.
     pub keyring: Arc<wire::access::Keyring>,
     /// A deliberate bug, for the simulator's proof that it sees.
@@ -158,6 +160,12 @@ pub const LOSS_SAMPLE_TICKS: u32 = 30;
 
 /// Slots of a slice looked at in one step of a listing: some 10 to 20 ns each.
 pub const SCAN_SLOTS_PER_STEP: usize = 4096;
+/// Objects in a page of a PG's list: 40 KiB on the wire, and about 0.1 ms on either side.
+pub const WINDOW_OBJECTS: usize = 1024;
+/// What a window of a backfill is charged to the background's share.
+pub const WINDOW_COST_BYTES: u64 = 128 << 10;
+/// A PG waits for a member out of sync to count a slice of up to this many windows, which takes some 5 ms.
+pub const AWAITED_COUNT_WINDOWS: u64 = 64;
 /// Objects a member is asked for at once while it is compared by history: 8 KiB of question, 20 KiB of answer, and
 /// their look-up stays far below a millisecond.
 pub const LOOKUP_OBJECTS: usize = 512;

@@ -76,7 +76,9 @@ mod ticket;
 mod vote;
 
 pub use crate::core::DataCore;
-pub use config::{DISK_PROBE_S, DISK_TIMEOUT_S, DataCoreConfig, ScrubRate, SliceConfig, TOMBSTONES_S};
+pub use config::{
+    DISK_PROBE_S, DISK_TIMEOUT_S, DataCoreConfig, ScrubRate, SliceConfig, TOMBSTONES_S, WINDOW_OBJECTS,
+};
 pub use dedup::ORIGINS_PER_PG_MAX;
 pub use memory::MemoryBudget;
 pub use msg::{MeshMessage, ToControl, ToData};

@@ -42,6 +42,8 @@ pub(crate) mod request {
     pub(crate) const ROWS: u8 = 9;
     /// The hashes of blocks that a `CompactionJob` is about to move.
     pub(crate) const COMPACT: u8 = 10;
+    /// The same frames as `LIST`, for a member that catches up in the background.
+    pub(crate) const BACKFILL: u8 = 11;
 }
 
 /// A core of another node, or of this one.

@@ -35,6 +35,18 @@ pub enum Bug {
     ScrubWithoutHold,
     /// What the history does not name is taken for equal, whatever the digests say.
     TrustHistory,
+    /// A member in sync that the histories do not explain catches up behind a cursor, while the PG serves.
+    InSyncCatchesUpLater,
+    /// A member is overwritten without a look for forgotten writes.
+    BackfillWithoutSurvey,
+    /// A write goes to an object of a member that is being surveyed, whatever it has there.
+    SuspectOverwritten,
+    /// A member counts as complete after its first window.
+    JoinBeforeCursorEnds,
+    /// A member counts towards the pool's minimum for objects beyond its cursor.
+    UncomparedCountsAsCopy,
+    /// Tombstones are purged while a member's cursor has not passed them.
+    PurgeBehindBackfill,
     /// What a PG once left behind is erased although the PG has come back.
     EraseReturned,
     /// Of the blocks that a member needs of an object, the first is left out.
@@ -160,6 +172,12 @@ impl Bug {
         (Self::ScrubRepairsNothing, "engine-scrub-repairs-nothing"),
         (Self::ScrubWithoutHold, "engine-scrub-without-hold"),
         (Self::TrustHistory, "engine-trust-history"),
+        (Self::InSyncCatchesUpLater, "backfill-in-sync-catches-up-later"),
+        (Self::BackfillWithoutSurvey, "backfill-without-survey"),
+        (Self::SuspectOverwritten, "backfill-suspect-overwritten"),
+        (Self::JoinBeforeCursorEnds, "backfill-join-before-cursor-ends"),
+        (Self::UncomparedCountsAsCopy, "backfill-uncompared-counts-as-copy"),
+        (Self::PurgeBehindBackfill, "backfill-purge-behind-cursor"),
         (Self::EraseReturned, "engine-erase-returned"),
         (Self::PushTooLittle, "engine-push-too-little"),
         (Self::StoppedStoreUnnoticed, "engine-stopped-store-unnoticed"),

@@ -12,8 +12,8 @@ use std::num::NonZeroU64;
 /// PGs that wait for a turn, and what all of them have in flight.
 #[derive(Default)]
 pub(crate) struct Rounds {
-    /// PGs whose own list is being read or swept.
-    pub(crate) scans: VecDeque<Key>,
+    /// PGs with a member that is ready for its next window.
+    pub(crate) backfilling: VecDeque<Key>,
     /// PGs that await newest states.
     pub(crate) divergent: VecDeque<Key>,
     /// Changes in flight that make such a state everybody's.

@@ -41,7 +41,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use wire::frame::FLAG_BACKGROUND;
-use wire::{CONTROL_CORE, Header, ObjectId, SessionId, SliceId, Status};
+use wire::{CONTROL_CORE, Header, ObjectId, PgId, SessionId, SliceId, Status};
 
 /// The part of a data core that its primaries borrow (`primary::PgContext`).
 pub(crate) struct Shared {
@@ -212,6 +212,27 @@ impl Shared {
 
     pub(crate) fn slice_at(&self, slice: SliceId) -> Option<usize> {
         self.slices.iter().position(|state| state.id == slice)
+    }
+
+    /// Puts a page of a PG's objects into `list_scratch`, in order. Returns the key of the next page.
+    pub(crate) fn list_page(&mut self, at: usize, pg: PgId, from: ObjectId) -> Option<ObjectId> {
+        self.list_scratch.clear();
+        let store = self.slices.get(at)?.store.as_deref()?;
+        store.list_group(pg.pool, pg.index, from, self.config.window_objects, &mut self.list_scratch)
+    }
+
+    /// Puts the objects of a PG that changed last into `list_scratch`.
+    pub(crate) fn list_history(&mut self, at: usize, pg: PgId) {
+        self.list_scratch.clear();
+        let Some(store) = self.slices.get(at).and_then(|slice| slice.store.as_deref()) else { return };
+
+        for object in store.history(pg.pool, pg.index) {
+            let presence = store.lookup(object);
+            if let Some(version) = presence.version() {
+                let tombstone = matches!(presence, engine_store::Presence::Tombstone(_));
+                self.list_scratch.push(engine_store::ListEntry { object, version, tombstone });
+            }
+        }
     }
 
     /// Whether a piece of background work may begin now; if not, the loop comes back to it.

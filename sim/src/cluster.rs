@@ -383,6 +383,7 @@ impl Cluster {
                 disk_timeout_s: engine::DISK_TIMEOUT_S,
                 disk_probe_s: engine::DISK_PROBE_S,
                 tombstones_s: self.options.tombstones_s(),
+                window_objects: self.options.window_objects,
                 keyring: Keyring::of(secrets.as_ref()).into(),
                 planted: self.planted.map(Planted::engine).unwrap_or_default(),
             };

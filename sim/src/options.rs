@@ -148,6 +148,8 @@ pub struct Options {
     pub dirty_objects_max: u32,
     /// Changes each slice remembers: short histories leave members to be listed.
     pub history_changes: usize,
+    /// Objects in a page of a list: small ones keep members behind a cursor for long.
+    pub window_objects: usize,
     /// Each core's budget of memory. With 0 there is none, and most reads read their page.
     pub memory_bytes: usize,
     /// How often PGs are scrubbed.
@@ -382,7 +384,9 @@ impl Options {
             faults,
             eager_reuse: rng.coin(),
             dirty_objects_max: rng.weighted((2, 16), &[(1, 200), (1, 65_536)]),
-            history_changes: Stream::new(seed, "history").weighted((2, 65_536), &[(1, 8), (1, 60)]),
+            history_changes: Stream::new(seed, "history").weighted((1, 65_536), &[(2, 0), (2, 8), (1, 60)]),
+            window_objects: Stream::new(seed, "window")
+                .weighted((1, engine::WINDOW_OBJECTS), &[(3, 1), (2, 3)]),
             memory_bytes: rng.weighted((2, 64 << 20), &[(1, 0)]),
             scrub: draw_scrub(seed),
             move_every_ns: draw_moves(seed),

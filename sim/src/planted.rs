@@ -218,6 +218,16 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         ) => Some(
             "the write that wins was never answered, so the history is linearizable however late it lands; engine's directed test sees it",
         ),
+        Planted::Engine(
+            engine::planted::Bug::BackfillWithoutSurvey
+            | engine::planted::Bug::SuspectOverwritten
+            | engine::planted::Bug::PurgeBehindBackfill,
+        ) => Some("only a late copy with forgotten writes is harmed; engine's directed test sees it"),
+        Planted::Engine(
+            engine::planted::Bug::UncomparedCountsAsCopy | engine::planted::Bug::InSyncCatchesUpLater,
+        ) => Some(
+            "a further disk would have to be lost before the cursor comes; engine's directed test sees it",
+        ),
         Planted::Engine(engine::planted::Bug::ReuseEpochs) => {
             Some("the metadata never goes back here; engine's directed test sees it")
         }

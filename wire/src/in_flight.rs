@@ -29,6 +29,11 @@ impl InFlightBound {
         u16::try_from(changes).map_or(Self::UNKNOWN, Self)
     }
 
+    /// A number of changes whose bound is this one.
+    pub fn changes(self) -> u64 {
+        self.0.into()
+    }
+
     /// Whether some of this many changes must have been confirmed.
     pub fn is_exceeded_by(self, changes: u64) -> bool {
         self != Self::UNKNOWN && changes > u64::from(self.0)

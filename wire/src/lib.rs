@@ -37,7 +37,7 @@ pub mod subscription;
 
 pub use crc::{BlockCrcs, block_crc};
 pub use entry::{Holds, ListEntry, LookupEntry, OriginEntry, StableEntry, VerifyEntry};
-pub use frame::{FrameKind, HEADER_BYTES, Header, HeaderError};
+pub use frame::{FrameKind, HEADER_BYTES, Header, HeaderError, ListOrder};
 pub use id::*;
 pub use in_flight::InFlightBound;
 pub use status::Status;

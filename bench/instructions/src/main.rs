@@ -182,6 +182,7 @@ fn spawn(
             disk_timeout_s: engine::DISK_TIMEOUT_S,
             disk_probe_s: engine::DISK_PROBE_S,
             tombstones_s: engine::TOMBSTONES_S,
+            window_objects: engine::WINDOW_OBJECTS,
             keyring: if lanes.iter().any(|lane| lane.keys) { keyring().into() } else { Default::default() },
             planted: Planted::none(),
         };

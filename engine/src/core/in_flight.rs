@@ -35,7 +35,7 @@ pub(super) fn inherit_bound(slice: &mut SliceState) {
     slice.inherited_in_flight = store.in_flight();
 }
 
-fn records_in(store: &SliceStore) -> u64 {
+pub(super) fn records_in(store: &SliceStore) -> u64 {
     let stats = store.stats();
     stats.objects + stats.tombstones
 }

@@ -265,6 +265,7 @@ impl DataCore {
         }
 
         self.pump_scans(env);
+        self.pump_backfills(env);
         self.pump_divergences(env);
         self.pump_recovery(env);
         self.pump_purges(env);

@@ -52,7 +52,7 @@ impl DataCore {
         }
     }
 
-    /// Works off passes over slices, scans and sweeps, a bounded number of steps; goes on in the next batch.
+    /// Works off passes over slices, a bounded number of steps; goes on in the next batch.
     pub(crate) fn pump_scans(&mut self, env: &mut dyn Env) {
         if let Some(at) = self.tracking.pop_front() {
             let store = self.shared.slices.get_mut(at).and_then(|slice| slice.store.as_deref_mut());
@@ -63,13 +63,8 @@ impl DataCore {
             }
         }
 
-        for _ in 0..SCAN_STEPS_PER_EVENT {
-            let Some(key) = self.shared.rounds.scans.pop_front() else { break };
-            self.step(env, key, PgEvent::Turn(PgJob::Scan));
-        }
-
         let more = self.work.discarded.free_some();
-        if more || !self.shared.rounds.scans.is_empty() || !self.tracking.is_empty() {
+        if more || !self.tracking.is_empty() {
             self.shared.wake_in(env, 0);
         }
     }
@@ -80,6 +75,21 @@ impl DataCore {
             self.poll_activation(env, key, at);
             self.step(env, key, PgEvent::Settled);
         }
+    }
+
+    /// Asks for the next windows of members that catch up, within the background's share.
+    pub(crate) fn pump_backfills(&mut self, env: &mut dyn Env) {
+        for _ in 0..SCAN_STEPS_PER_EVENT {
+            let Some(&key) = self.shared.rounds.backfilling.front() else { return };
+            let is_hurried = self.shared.cluster_settings.prefers_recovery();
+            if !is_hurried && matches!(self.shared.background_turn(env), BackgroundTurn::Wait(_)) {
+                return;
+            }
+
+            self.shared.rounds.backfilling.pop_front();
+            self.step(env, key, PgEvent::Turn(PgJob::Backfill));
+        }
+        self.shared.wake_in(env, 0);
     }
 
     /// Begins to resolve divergences up to the bound, whether or not somebody waits for their objects.

@@ -40,12 +40,9 @@ impl DataCore {
         let Some((primary, mut cx)) = self.enter(env, pg) else { return false };
         primary.step(event, &mut cx);
 
-        let StepOutcome { activated, scans, again } = cx.outcome;
+        let StepOutcome { activated, again } = cx.outcome;
         if activated {
             self.recheck_queue(env, pg);
-        }
-        if scans {
-            self.pump_scans(env);
         }
         again
     }
@@ -91,6 +88,10 @@ impl DataCore {
             (FrameKind::SubDigestsReply, request::LIST) => (key, PgEvent::DigestsReply(&frame)),
             (FrameKind::SubLookupReply, request::LIST) => (key, PgEvent::LookupReply(&frame)),
             (FrameKind::ListReply, request::LIST) => (key, PgEvent::ListReply(&frame)),
+            (
+                FrameKind::ListReply | FrameKind::SubLookupReply | FrameKind::SubDigestsReply,
+                request::BACKFILL,
+            ) => (key, PgEvent::BackfillReply(&frame)),
             (FrameKind::ListReply, request::SCRUB_LIST) => (key, PgEvent::ScrubListReply(&frame)),
             (FrameKind::SubVerifyReply, request::PUSH) => {
                 (owner(ticket::RECOVERY_READ), PgEvent::RecoveryHashes(key, &frame))

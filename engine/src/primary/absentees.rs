@@ -94,7 +94,7 @@ impl Primary {
         }
 
         let record = &cx.update.record;
-        for member in self.members.iter() {
+        for member in self.members.iter().filter(|member| !member.awaits_judgement()) {
             let slice = member.slice;
             let has_conflicts = !member.late.kept().is_empty();
             let was_absent = record.absentee(slice).is_some_and(|absentee| absentee.absent_in.is_some());

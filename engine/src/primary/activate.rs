@@ -31,7 +31,7 @@ impl Primary {
         }
 
         if self.peering.phase() == PgPhase::Activating {
-            if !self.members.iter().all(MemberState::is_up) {
+            if !self.members.iter().all(|member| member.is_up() || member.is_counting()) {
                 return self.activate_members(cx);
             }
             self.peering.start_comparing();
@@ -121,10 +121,13 @@ impl Primary {
         if header.status == Status::Ok {
             self.on_promise(cx, index, frame);
         } else {
-            // Its store is not open, or it is stopping. It is asked again until a record goes on without it.
+            // Its store is not open or not counted, or it is stopping. It is asked again until a record goes on without it.
             tracing::debug!(pg = %header.pg, slice = %header.slice, status = %header.status, "member does not activate");
             member.link = MemberLink::Down;
             cx.wake_in(ACTIVATE_RETRY_MS);
+            if header.status == Status::Busy {
+                self.pass_over_counting(cx, index);
+            }
         }
     }
 
@@ -137,18 +140,20 @@ impl Primary {
         if cx.planted.has(Bug::BelieveRestarted) {
             has_restarted = false;
         }
+        let needs_comparison = has_restarted || member.is_counting();
 
         member.link = MemberLink::Up;
         member.process = Some(process);
         member.seals = SentSeals::at_promise(self.last_seq);
         member.knows_fence = frame.header.knows_fence();
         member.takes_lost_blocks = frame.header.takes_lost_blocks();
+        member.lists_in_order = frame.header.lists_in_order();
 
-        if was_compared && has_restarted {
+        if was_compared && needs_comparison {
             self.compare_restarted(cx, index);
         }
         self.receive_dedup_log(cx, index, frame);
-        if was_compared && !has_restarted {
+        if was_compared && !needs_comparison {
             self.resend_all(cx, index);
         }
 
@@ -158,7 +163,7 @@ impl Primary {
     }
 
     /// Compares a member again that has restarted before anybody missed it. That costs little, and does not trust its disk.
-    fn compare_restarted(&mut self, cx: &mut PgContext, restarted: usize) {
+    pub(super) fn compare_restarted(&mut self, cx: &mut PgContext, restarted: usize) {
         self.abandon_jobs(cx);
         self.peering.compare_again();
         self.purging.restart_retention();
@@ -167,13 +172,14 @@ impl Primary {
         let mut to_compare = MemberSet::of(restarted);
         if !self.peering.has_served() {
             self.divergences.clear();
-            to_compare = self.members.all();
+            to_compare |= self.members.select(|member| !member.is_counting());
         }
 
         let mut previous_indexes = Vec::new();
         for (index, member) in self.members.iter_mut().enumerate() {
             if to_compare.contains(index) {
                 member.comparison = Comparison::Needed;
+                member.backfill = None;
                 previous_indexes.push(None);
             } else {
                 previous_indexes.push(Some(index));
@@ -191,6 +197,7 @@ impl Primary {
         self.redirect_row_reads(cx, index);
         self.resend_fetches(cx, index);
         self.resend_checks(cx, index);
+        self.resend_backfill(cx, index);
     }
 
     /// Changes go out in their original order. The member confirms again those that it has.
@@ -207,7 +214,7 @@ impl Primary {
         for key in unconfirmed {
             let Some(op) = cx.shared.ops.get(key).or_bug() else { continue };
             let is_left_out = self.left_to_recovery(op.object()).contains(index) && !op.replaces();
-            if is_left_out || self.keepers(op.object()).contains(index) {
+            if is_left_out || self.withheld_from(op.object()).contains(index) {
                 to_recover.push(op.entry);
             } else {
                 cx.shared.metrics.resent.add(1);

@@ -60,7 +60,7 @@ impl Primary {
         {
             op.kind = OpKind::Delete;
             op.mask = ALL_BLOCKS;
-            recipients = self.members.all() - self.keepers(object);
+            recipients = self.members.all() - self.withheld_from(object);
         }
 
         if needs_encoding && !self.encode(cx, key, entry_key) {
@@ -126,7 +126,7 @@ impl Primary {
         match op.kind {
             // Recovery removes the object from the members that a discard may leave out.
             OpKind::Zero => is_gone() && op.object().layer() == Layer::BASE,
-            OpKind::Delete => is_gone() && self.members.lacking(op.object()).is_empty(),
+            OpKind::Delete => is_gone() && self.members.known_to_lack(op.object()).is_empty(),
             OpKind::Read | OpKind::Write | OpKind::Purge | OpKind::Decide => false,
         }
     }
@@ -158,7 +158,7 @@ impl Primary {
             // Nobody relies on these members, so a decision need not wait for them.
             self.members.lacking(op.object()) - self.members.promotable()
         } else {
-            self.keepers(op.object())
+            self.withheld_from(op.object())
         };
         self.members.all() - left_out
     }

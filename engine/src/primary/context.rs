@@ -17,8 +17,6 @@ use wire::{BLOCK_BYTES, BlockCrcs, Header, InFlightBound, Status};
 pub(crate) struct StepOutcome {
     /// The primary has begun to serve: operations in the PG's queue may start.
     pub(crate) activated: bool,
-    /// It has joined the round of scans, which need not wait for the end of the batch.
-    pub(crate) scans: bool,
     /// It wants another turn of the same job.
     pub(crate) again: bool,
 }

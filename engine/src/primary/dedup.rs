@@ -185,7 +185,7 @@ impl Primary {
         }
 
         let is_due = |member: &MemberState| {
-            member.dedup == DedupSync::Incomplete && member.is_peered() && member.missing.is_empty()
+            member.dedup == DedupSync::Incomplete && member.is_up() && member.is_level()
         };
         for index in self.members.select(is_due).iter() {
             let member = &self.members[index];

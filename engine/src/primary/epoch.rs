@@ -11,10 +11,10 @@ use reactor::invariant::OrBug;
 use wire::{Epoch, Header, SliceId, Status};
 
 /// Lets a member keep its comparison from the previous epoch. Returns its index there, or `None` if it has to be compared.
-fn inherit_comparison(member: &mut MemberState, previous: &mut Members) -> Option<usize> {
+fn inherit_comparison(member: &mut MemberState, previous: &mut Members, record: &PgRecord) -> Option<usize> {
     let index =
         previous.iter().position(|old| old.slice == member.slice && old.position == member.position)?;
-    member.inherit(&mut previous[index]).then_some(index)
+    member.inherit(&mut previous[index], record.merging.contains(&member.slice)).then_some(index)
 }
 
 fn discard_members(cx: &mut PgContext, mut members: Members) {
@@ -79,10 +79,10 @@ impl Primary {
         let mut previous = std::mem::replace(&mut self.members, Members::new(members));
         let mut previous_indexes = Vec::with_capacity(self.members.len());
         for member in self.members.iter_mut() {
-            previous_indexes.push(inherit_comparison(member, &mut previous));
+            previous_indexes.push(inherit_comparison(member, &mut previous, &cx.update.record));
         }
         discard_members(cx, previous);
-        self.divergences.remove_departed(|object| !self.members.lacking(object).is_empty());
+        self.divergences.remove_departed(|object| !self.members.known_to_lack(object).is_empty());
 
         let next_epoch = cx.update.record.epoch;
         for key in self.ops.select(&cx.shared.ops, |op| op.header.epoch == self.epoch) {

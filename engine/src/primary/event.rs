@@ -42,6 +42,7 @@ pub(crate) enum PgEvent<'a> {
     DigestsReply(&'a Frame),
     LookupReply(&'a Frame),
     ListReply(&'a Frame),
+    BackfillReply(&'a Frame),
     ScrubListReply(&'a Frame),
 
     /// The record that has made it primary.
@@ -81,7 +82,7 @@ pub(crate) enum PgEvent<'a> {
 
 /// Work that the PGs of a core do in turn.
 pub(crate) enum PgJob {
-    Scan,
+    Backfill,
     Divergence,
     Recovery(Urgency),
     /// A recovery that a busy store made wait.
@@ -121,6 +122,7 @@ impl Primary {
             PgEvent::DigestsReply(frame) => self.on_digests_reply(cx, frame),
             PgEvent::LookupReply(frame) => self.on_lookup_reply(cx, frame),
             PgEvent::ListReply(frame) => self.on_list_reply(cx, frame),
+            PgEvent::BackfillReply(frame) => self.on_backfill_reply(cx, frame),
             PgEvent::ScrubListReply(frame) => self.on_scrub_list_reply(cx, frame),
 
             PgEvent::FirstEpoch => self.on_first_epoch(cx),
@@ -140,7 +142,7 @@ impl Primary {
             PgEvent::Orphan(slice, object) => self.delete_orphan(cx, slice, object),
             PgEvent::Resume => self.resume_paused_ops(cx),
             PgEvent::Compact(job) => self.on_compaction_turn(cx, job),
-            PgEvent::Turn(PgJob::Scan) => self.on_scan_turn(cx),
+            PgEvent::Turn(PgJob::Backfill) => self.on_backfill_turn(cx),
             PgEvent::Turn(PgJob::Divergence) => self.on_divergence_turn(cx),
             PgEvent::Turn(PgJob::Recovery(urgency)) => self.on_recovery_turn(cx, urgency),
             PgEvent::Turn(PgJob::Retry(recovery)) => self.poll_recovery(cx, recovery),

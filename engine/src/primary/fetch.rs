@@ -521,7 +521,7 @@ impl Primary {
             self.use_assembly(cx, key, &assembly, AssemblyUse::Replace);
         } else if assembly.repaired() != 0 {
             self.use_assembly(cx, key, &assembly, AssemblyUse::Patch);
-        } else if gives_up_lost && !self.members.lacking(object).is_empty() {
+        } else if gives_up_lost && !self.members.known_to_lack(object).is_empty() {
             self.use_assembly(cx, key, &assembly, AssemblyUse::Push);
         } else {
             if lost == 0 {
@@ -556,7 +556,7 @@ impl Primary {
 
         self.is_contested(entry.id)
             || (has_waiting_change
-                && !self.has_enough_copies_without(cx, entry.id, self.members.lacking(entry.id)))
+                && !self.has_enough_copies_without(cx, entry.id, self.members.known_to_lack(entry.id)))
     }
 
     /// Ends a fetch with a decision, which takes over the object's lock.
@@ -585,7 +585,7 @@ impl Primary {
                 self.pause_divergences(cx, pause_ms);
             }
         }
-        self.pause_recovery(cx, self.members.lacking(object));
+        self.pause_recovery(cx, self.members.known_to_lack(object));
 
         cx.unlock(fetch.entry);
         self.fail_waiters(cx, fetch.entry, self.divergences.failure_status(object));

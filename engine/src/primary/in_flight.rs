@@ -52,9 +52,23 @@ impl Primary {
         if member.is_promotable() {
             // States with equal counters differ too, if their epochs do.
             self.members[index].add_distance(counter(own).abs_diff(counter(theirs)).saturating_add(1));
-        } else if Self::is_comparable(cx, member.slice, own, theirs) && !self.is_late_state(index, theirs) {
-            self.members[index].add_distance(surplus(theirs, own));
+        } else {
+            let ahead = self.distance_ahead(cx, index, own, theirs);
+            self.members[index].add_distance(ahead);
         }
+    }
+
+    /// What one object adds to the distance of a member that is not promotable.
+    pub(super) fn distance_ahead(
+        &self,
+        cx: &PgContext,
+        index: usize,
+        own: Presence,
+        theirs: Presence,
+    ) -> u64 {
+        let Some(member) = self.members.get(index).or_bug() else { return 0 };
+        let counts = Self::is_comparable(cx, member.slice, own, theirs) && !self.is_late_state(index, theirs);
+        if counts { surplus(theirs, own) } else { 0 }
     }
 
     pub(super) fn update_promotable_distance(&mut self) {

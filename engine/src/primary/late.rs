@@ -9,7 +9,8 @@
 //! - Any other is *kept*, as is a coded one with too few late shards. Clients go on with the current state, nothing overwrites
 //!   the member's, and so the member stays out of sync until a person chooses (`placement::late::Resolution`).
 //!
-//! The finding goes on record before the PG serves, since recovery destroys the proof. `docs/operate/late-copies.md` has the limits.
+//! The finding goes on record before the PG serves, since recovery destroys the proof. A member that catches up in the background is
+//! surveyed for that proof first (`backfill`). `docs/operate/late-copies.md` has the limits.
 
 use super::state::divergences::{Divergence, Winner, is_newer};
 use super::state::late::{Suspect, epoch_of, surplus};
@@ -31,6 +32,12 @@ enum LateVerdict {
     Keep,
     /// Recovery may overwrite it.
     Release,
+}
+
+/// The changes by which a late copy is ahead.
+pub(super) struct ForgottenWrites {
+    changes: u64,
+    epochs: SortedSet<Epoch>,
 }
 
 /// Whether a state is from before the PG was last whole. Its object may have been deleted and purged since, and perhaps made again.
@@ -103,41 +110,50 @@ impl Primary {
         own: Presence,
         theirs: Presence,
     ) {
+        let Some(member) = self.members.get(index).or_bug() else { return };
+        if !member.lacks(object) && self.is_suspect(cx, index, object, own, theirs) {
+            self.members[index].late.add_suspect(Suspect { object, theirs }, own);
+        }
+    }
+
+    /// Whether a member's state of an object may be a forgotten write.
+    pub(super) fn is_suspect(
+        &self,
+        cx: &PgContext,
+        index: usize,
+        object: ObjectId,
+        own: Presence,
+        theirs: Presence,
+    ) -> bool {
         let is_late = self.is_late_state(index, theirs);
-        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        let Some(member) = self.members.get(index).or_bug() else { return false };
         let record = &cx.update.record;
         let was_absent = predates_absence(cx, member.slice, theirs);
         let is_merged = record.merging.contains(&member.slice) && !is_late && !was_absent;
         let competes_anyway = member.is_promotable() || is_merged;
         let is_deleted_on_both = !matches!(own, Presence::Live(_)) && !matches!(theirs, Presence::Live(_));
-        if competes_anyway
-            || theirs == Presence::Absent
-            || theirs == own
-            || is_deleted_on_both
-            || member.lacks(object)
-        {
-            return;
+        if competes_anyway || theirs == Presence::Absent || theirs == own || is_deleted_on_both {
+            return false;
         }
 
         let is_comparable = is_late
             || (was_absent && is_newer(theirs, own))
             || Self::is_comparable(cx, member.slice, own, theirs);
         if !is_comparable || cx.shared.is_of_removed_image(object) {
-            return;
+            return false;
         }
 
         let changed_since =
             cx.store_ref().and_then(|store| store.changed_since(object, digest_of(object, theirs)));
-        if changed_since.is_none() {
-            member.late.add_suspect(Suspect { object, theirs }, own);
-        }
+        changed_since.is_none()
     }
 
     /// Decides on all suspects, once every member is compared. Kept objects are judged again, since further shards may have come.
     pub(super) fn review_late_copies(&mut self, cx: &mut PgContext) {
         self.retract_unfinished_restores(cx);
 
-        for index in 0..self.members.len() {
+        // A survey goes on collecting its suspects.
+        for index in self.members.select(|member| member.backfill.is_none()).iter() {
             self.detect_forgotten_writes(cx, index);
 
             let member = &mut self.members[index];
@@ -182,9 +198,22 @@ impl Primary {
         self.is_coded() && self.divergences.awaits(object)
     }
 
-    /// Records a finding if a member is further ahead than changes in flight explain.
+    /// Records a finding if a member has forgotten writes.
     fn detect_forgotten_writes(&mut self, cx: &PgContext, index: usize) {
-        let Some(member) = self.members.get(index).or_bug() else { return };
+        let Some(ForgottenWrites { changes, epochs }) = self.forgotten_writes(cx, index) else { return };
+        let slice = self.members[index].slice;
+
+        let others = Vec::from_iter(cx.update.record.in_sync.iter().map(|slice| slice.0));
+        tracing::error!(pg = %self.id, %slice, changes, ?others, "a late copy has acknowledged writes that the others have forgotten");
+        // The loss may reach further back than its proof does.
+        for epoch in epochs.into_iter().chain(first_unpurged_epoch(cx, slice)) {
+            self.late.add_epoch(slice, epoch, cx.now());
+        }
+    }
+
+    /// What a member's suspects prove, if it is further ahead than changes in flight explain.
+    pub(super) fn forgotten_writes(&self, cx: &PgContext, index: usize) -> Option<ForgottenWrites> {
+        let member = self.members.get(index).or_bug()?;
 
         let mut changes = 0u64;
         let mut epochs = SortedSet::new();
@@ -209,15 +238,13 @@ impl Primary {
             confirmed.is_some_and(|confirmed| epochs.iter().any(|epoch| confirmed.contains(epoch)));
 
         if has_confirmed || would_win_merge || member.late.bound().is_exceeded_by(changes) {
-            let others = Vec::from_iter(cx.update.record.in_sync.iter().map(|slice| slice.0));
-            tracing::error!(pg = %self.id, slice = %member.slice, changes, ?others, "a late copy has acknowledged writes that the others have forgotten");
-            // The loss may reach further back than its proof does.
-            for epoch in epochs.into_iter().chain(first_unpurged_epoch(cx, member.slice)) {
-                self.late.add_epoch(member.slice, epoch, cx.now());
-            }
-        } else if changes > 0 {
+            return Some(ForgottenWrites { changes, epochs });
+        }
+
+        if changes > 0 {
             tracing::info!(pg = %self.id, slice = %member.slice, changes, "changes that can have been in flight are undone");
         }
+        None
     }
 
     fn late_verdict(&self, cx: &PgContext, member: &MemberState, suspect: Suspect) -> LateVerdict {
@@ -323,13 +350,18 @@ impl Primary {
         }
     }
 
-    /// The members on which an object is kept. They get neither its changes nor its recovery.
+    /// The members on which an object is kept, for good or until they are judged. The pool's minimum has to do without them.
     pub(super) fn keepers(&self, object: ObjectId) -> MemberSet {
-        self.members.select(|member| member.late.keeps(object))
+        self.members.select(|member| member.keeps(object))
+    }
+
+    /// The members that get neither the changes of an object nor its recovery.
+    pub(super) fn withheld_from(&self, object: ObjectId) -> MemberSet {
+        self.members.select(|member| member.late.keeps(object) || member.is_uncompared(object))
     }
 
     pub(super) fn recovery_targets(&self, object: ObjectId) -> MemberSet {
-        self.members.lacking(object) - self.keepers(object)
+        self.members.lacking(object) - self.withheld_from(object)
     }
 
     /// Brings the findings up to date, and sends them to the control core if they differ from the record. All members must be reviewed.

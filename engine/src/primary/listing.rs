@@ -1,128 +1,146 @@
-//! Listing: where neither digests nor history say what a member lacks, the primary lists its own objects and
-//! the member's, in the buckets that differ, and compares them one by one.
+//! Listing: where neither digests nor histories say what a member lacks, both sides walk the PG in the order of its keys.
+//!
+//! The member lists a page from a key on, and the primary lists its own. The *window* ends where the shorter page does, so it takes
+//! the same time and memory however large the PG is. A member that has a say in what is served is compared window after window
+//! while the PG waits, here. All others take their windows in the background (`backfill`).
 
 use super::peering::{ComparisonReply, is_in, presence_of};
-use super::state::members::Comparison;
-use super::{PgContext, PgPhase, Primary};
-use crate::config::SCAN_SLOTS_PER_STEP;
-use engine_store::{ListCursor, Presence};
-use placement::pg_of;
+use super::state::members::{Comparison, PagePosition};
+use super::{MemberState, PgContext, Primary};
+use engine_store::Presence;
 use reactor::Frame;
 use reactor::invariant::OrBug;
-use wire::{ListEntry, ObjectId};
+use wire::{FrameKind, Header, ListEntry, ListOrder, ObjectId};
+
+/// A range of keys that both sides have listed.
+pub(super) struct Window {
+    /// The objects that may differ, in order, with the member's states of them.
+    pub(super) candidates: Vec<(ObjectId, Presence)>,
+    /// Where the next window begins, unless this is the last.
+    pub(super) next: Option<ObjectId>,
+    /// The member holds objects from there on.
+    pub(super) member_has_more: bool,
+}
+
+/// A page of one side.
+struct Page {
+    entries: Vec<(ObjectId, Presence)>,
+    next: Option<ObjectId>,
+}
+
+impl Page {
+    /// Returns `None` unless the entries are in order, and the next page lies beyond `from`.
+    fn of_member(reply: &Header, payload: &[u8], from: ObjectId) -> Option<Self> {
+        let entries = ListEntry::decode_all(payload)?.map(|entry| (entry.object, presence_of(&entry)));
+        let page = Self { entries: entries.collect(), next: reply.next_cursor().map(|_| reply.object) };
+
+        let is_ordered = page.entries.is_sorted_by(|(earlier, _), (later, _)| earlier < later);
+        (is_ordered && page.next.is_none_or(|next| next > from)).then_some(page)
+    }
+
+    fn cut_at(&mut self, end: Option<ObjectId>) {
+        if let Some(end) = end {
+            self.entries.truncate(self.entries.partition_point(|(object, _)| *object < end));
+        }
+    }
+}
+
+/// Joins two pages of the same range. Objects with equal versions are left out, unless versions prove nothing.
+fn join(own: &Page, theirs: &Page, trusts_versions: bool) -> Vec<(ObjectId, Presence)> {
+    let mut candidates = Vec::new();
+    let mut own = own.entries.iter().peekable();
+
+    for entry @ (object, _) in &theirs.entries {
+        while let Some((only_own, _)) = own.next_if(|(other, _)| other < object) {
+            candidates.push((*only_own, Presence::Absent));
+        }
+
+        let is_equal = own.next_if(|(other, _)| other == object) == Some(entry);
+        if !is_equal || !trusts_versions {
+            candidates.push(*entry);
+        }
+    }
+
+    candidates.extend(own.map(|(only_own, _)| (*only_own, Presence::Absent)));
+    candidates
+}
 
 impl Primary {
-    /// Puts a page of the PG's local objects into the core's `list_scratch`. Returns the cursor of the next page.
-    pub(super) fn list_local_page(&self, cx: &mut PgContext, cursor: u32) -> Option<u32> {
-        let pg_count = cx.update.pool.pg_count;
-        let is_in_pg = |object: &ObjectId| object.pool == self.id.pool && pg_of(*object, pg_count) == self.id;
-
-        let mut page = std::mem::take(&mut cx.shared.list_scratch);
-        page.clear();
-        let next = cx.store_ref().and_then(|store| {
-            store.list(ListCursor(cursor), SCAN_SLOTS_PER_STEP as u32, is_in_pg, &mut page)
-        });
-        cx.shared.list_scratch = page;
-
-        next.map(|ListCursor(cursor)| cursor)
+    /// Puts a page of the PG's local objects into the core's `list_scratch`. Returns the key of the next page.
+    pub(super) fn list_local_page(&self, cx: &mut PgContext, from: ObjectId) -> Option<ObjectId> {
+        cx.shared.list_page(self.at, self.id, from)
     }
 
-    pub(super) fn start_scan(&mut self, cx: &mut PgContext) {
-        let objects = self.local_group(cx).map_or(0, |group| group.objects + group.tombstones.len() as u64);
-        self.peering.start_scanning(objects);
-        self.schedule_scan(cx);
-        cx.outcome.scans = true;
+    /// The request for a page of a member's objects.
+    pub(super) fn list_request(&self, member: &MemberState, class: u8, page: PagePosition) -> Header {
+        let header = self.header_for(member, FrameKind::List, self.key.tagged(class));
+        Header { object: page.from, ..header }.with_cursor(page.cursor).with_list_order(ListOrder::Keys)
     }
 
-    fn schedule_scan(&self, cx: &mut PgContext) {
-        cx.shared.rounds.scans.push_back(self.key);
+    /// Joins a member's page with the primary's own. Returns `None` if the page is unsound, or the local slice cannot be listed.
+    pub(super) fn read_window(
+        &self,
+        cx: &mut PgContext,
+        reply: &ComparisonReply,
+        from: ObjectId,
+        buckets: u64,
+    ) -> Option<Window> {
+        let member = self.members.get(reply.index).or_bug()?;
+        let has_strays = cx.shared.has_strays(self.local_group(cx)?, self.shard);
+        let trusts_versions = !has_strays && !member.is_untrusted(&cx.update.record);
+        let mut theirs = Page::of_member(reply.header, reply.payload, from)?;
+
+        let next = self.list_local_page(cx, from);
+        let listed = cx.shared.list_scratch.iter().filter(|entry| is_in(entry.object, buckets));
+        let entries = listed.map(|entry| (entry.object, entry.presence())).collect();
+        let mut own = Page { entries, next };
+
+        let next = own.next.into_iter().chain(theirs.next).min();
+        let listed_by_member = theirs.entries.len();
+        own.cut_at(next);
+        theirs.cut_at(next);
+
+        let member_has_more = theirs.next.is_some() || theirs.entries.len() < listed_by_member;
+        Some(Window { candidates: join(&own, &theirs, trusts_versions), next, member_has_more })
     }
 
-    pub(super) fn on_scan_turn(&mut self, cx: &mut PgContext) {
-        match self.peering.phase() {
-            PgPhase::Scanning { cursor } => self.scan_page(cx, cursor),
-            PgPhase::Sorting => self.sort_part(cx),
-            PgPhase::Comparing => self.sweep_next_member(cx),
-            // The turn was scheduled for a comparison that has ended since.
-            PgPhase::Settling | PgPhase::Activating | PgPhase::Active => {}
-        }
-    }
+    /// Compares the next window of a member that the PG waits for.
+    pub(super) fn compare_window(&mut self, cx: &mut PgContext, reply: &ComparisonReply, page: PagePosition) {
+        let index = reply.index;
+        let Some(window) = self.read_window(cx, reply, page.from, self.members[index].listed_buckets) else {
+            return self.reset_link(cx, index);
+        };
 
-    fn scan_page(&mut self, cx: &mut PgContext, cursor: u32) {
-        let buckets = self.members.iter().fold(0, |buckets, member| buckets | member.listed_buckets);
-        let next = self.list_local_page(cx, cursor);
-
-        let page = cx.shared.list_scratch.iter().map(|entry| entry.object);
-        self.peering.add_scanned(page.filter(|object| is_in(*object, buckets)), next);
-        self.schedule_scan(cx);
-    }
-
-    /// Sorts a part of the local list. After the last one, the members are asked for their lists.
-    fn sort_part(&mut self, cx: &mut PgContext) {
-        self.peering.sort_next();
-        if self.peering.phase() == PgPhase::Sorting {
-            return self.schedule_scan(cx);
+        for (object, theirs) in window.candidates {
+            self.compare_object(cx, index, object, theirs);
         }
 
-        for index in self.members.select(|member| member.comparison == Comparison::NeedsListing).iter() {
-            self.members[index].comparison = Comparison::Listing { cursor: 0 };
+        if let Some(from) = window.next {
+            let cursor = page.cursor.wrapping_add(1);
+            self.members[index].comparison = Comparison::Listing(PagePosition { cursor, from });
             self.send_comparison_request(cx, index);
+        } else {
+            self.finish_listing(cx, index);
         }
     }
 
     pub(super) fn on_list_reply(&mut self, cx: &mut PgContext, frame: &Frame) {
-        // A larger cursor answers no request.
-        let Ok(cursor) = u32::try_from(frame.header.answered_cursor()) else { return };
-        let Some(ComparisonReply { index, payload }) =
-            self.accept_comparison_reply(cx, frame, Comparison::Listing { cursor })
-        else {
-            return;
-        };
-        let Some(entries) = ListEntry::decode_all(payload) else { return self.reset_link(cx, index) };
+        let Some(reply) = self.accept_comparison_reply(cx, frame) else { return };
+        let member = &self.members[reply.index];
 
-        for entry in entries {
-            self.compare_object(cx, index, entry.object, presence_of(&entry));
-            self.peering.own_list_mut().mark_seen(entry.object, index);
-        }
-
-        if let Some(cursor) = frame.header.next_cursor() {
-            self.members[index].comparison = Comparison::Listing { cursor };
-            self.send_comparison_request(cx, index);
-        } else {
-            self.members[index].comparison = Comparison::Sweeping { part: 0 };
-            self.schedule_scan(cx);
-            cx.outcome.scans = true;
+        match member.comparison {
+            Comparison::Listing(page) if member.lists_in_order => self.compare_window(cx, &reply, page),
+            Comparison::Listing(page) => self.compare_unordered_page(cx, &reply, page),
+            _ => self.compare_their_history(cx, &reply),
         }
     }
 
-    fn sweep_next_member(&mut self, cx: &mut PgContext) {
-        for index in 0..self.members.len() {
-            if let Comparison::Sweeping { part } = self.members[index].comparison {
-                return self.sweep_part(cx, index, part);
-            }
+    pub(super) fn finish_listing(&mut self, cx: &mut PgContext, index: usize) {
+        let Some(member) = self.members.get(index).or_bug() else { return };
+        if member.unexplained_buckets() != 0 {
+            tracing::error!(slice = %member.slice, "digests differ by more than the lists");
+            cx.shared.metrics.digest_mismatches.add(1);
         }
-    }
-
-    /// Finds the objects in one part of the local list that a member does not have at all.
-    fn sweep_part(&mut self, cx: &mut PgContext, index: usize, part: usize) {
-        let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        let buckets = member.listed_buckets;
-
-        if let Some(unseen) = self.peering.own_list_mut().unseen(part, index) {
-            member.comparison = Comparison::Sweeping { part: part + 1 };
-            for object in unseen.into_iter().filter(|object| is_in(*object, buckets)) {
-                self.compare_object(cx, index, object, Presence::Absent);
-            }
-        } else {
-            if member.unexplained_buckets() != 0 {
-                tracing::error!(slice = %member.slice, "digests differ by more than the lists");
-                cx.shared.metrics.digest_mismatches.add(1);
-            }
-            self.finish_comparison(cx, index);
-        }
-
-        if self.peering.phase() == PgPhase::Comparing {
-            self.schedule_scan(cx);
-        }
+        self.finish_comparison(cx, index);
     }
 }

@@ -8,16 +8,17 @@
 //! |---|---|
 //! | the data path | `objects`, `order`, `append`, `commit`, `read`, `merge`, `dedup` |
 //! | snapshots and clones | `layered`, `seal`, `compact` |
-//! | from a record to serving | `epoch`, `activate`, `peering`, `listing`, `reach`, `report` |
+//! | from a record to serving | `epoch`, `activate`, `peering`, `listing`, `compat`, `reach`, `report` |
 //! | copies that differ or are bad | `newest`, `late`, `decision`, `fetch`, `damage`, `former` |
-//! | the background | `recovery`, `push`, `priority`, `purge`, `scrub` |
+//! | the background | `backfill`, `recovery`, `push`, `priority`, `purge`, `scrub` |
 //! | what erasure codes add to all of that | `coded` |
 //!
 //! # Invariants
 //!
 //! A member is *promotable* if it is in sync, or has been reported as such.
 //!
-//! - The PG is active only while every member is compared.
+//! - The PG is active only while every member is compared, or has a backfill and no say in what is served.
+//! - Nothing of an object is sent to a member before its state there has been compared.
 //! - A change is acknowledged only when it is durable here and on every promotable member, and while the lease holds.
 //! - A read shows nothing that a failover could undo: no change in flight, and no state that a promotable member lacks.
 //! - The versions of an object rise, and a version never names two contents.
@@ -30,9 +31,11 @@
 mod absentees;
 mod activate;
 mod append;
+mod backfill;
 mod coded;
 mod commit;
 mod compact;
+mod compat;
 mod confirm;
 mod context;
 mod damage;
@@ -125,6 +128,8 @@ pub(crate) struct Primary {
     paused: Vec<Key>,
     /// It has asked for the compaction that its predecessor may have left unfinished.
     has_resumed_compaction: bool,
+    /// It is in the core's round of backfills.
+    is_backfill_scheduled: bool,
 
     // Its parts.
     pub(crate) members: Members,
@@ -220,6 +225,10 @@ impl Primary {
         }
 
         holds(!self.peering.is_active() || self.members.iter().all(MemberState::is_compared));
+        for member in self.members.iter().filter(|member| member.backfill.is_some()) {
+            holds(!member.is_promotable());
+            holds(!member.missing.keys().any(|object| member.is_uncompared(*object)));
+        }
 
         let in_flight = self.ops.select(&cx.shared.ops, Op::is_in_flight);
         let steps = in_flight.into_iter().filter_map(|key| cx.shared.ops.get(key)).map(Op::counter_step);

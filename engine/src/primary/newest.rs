@@ -52,6 +52,18 @@ impl Primary {
         let own = cx.shared.comparable(self.at, self.shard, object);
         self.collect_suspect(cx, index, object, own, theirs);
         self.count_distance(cx, index, object, own, theirs);
+        self.record_difference(cx, index, object, own, theirs);
+    }
+
+    /// Leaves an object to recovery if a member's state of it differs, or cannot be trusted.
+    pub(super) fn record_difference(
+        &mut self,
+        cx: &PgContext,
+        index: usize,
+        object: ObjectId,
+        own: Presence,
+        theirs: Presence,
+    ) {
         let tolerated_lag = self.tolerated_lag(cx, object);
         self.peering.observe_epoch(theirs.version().unwrap_or_default().epoch);
 

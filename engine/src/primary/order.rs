@@ -83,7 +83,9 @@ impl Primary {
             // Its answer promises as much as that of a change that ends now.
             place.is_next(entry) && entry.is_quiescent() && self.may_leave_out(cx, op, entry, lacking)
         } else if op.kind.is_own() {
-            place == QueuePlace::Front && entry.is_quiescent() && lacking.is_empty()
+            place == QueuePlace::Front
+                && entry.is_quiescent()
+                && self.members.known_to_lack(entry.id).is_empty()
         } else {
             place.is_next(entry) && self.has_room_in_flight(entry) && self.may_change(cx, op, entry, lacking)
         };
@@ -110,9 +112,9 @@ impl Primary {
         if entry.is_locked() {
             return false;
         }
-        // A deletion replaces whatever a member has, so it leaves out only those that keep the object.
+        // A deletion replaces whatever a member has, so it leaves out only those that must not be changed.
         if op.kind == OpKind::Delete {
-            return self.may_leave_out(cx, op, entry, self.keepers(entry.id));
+            return self.may_leave_out(cx, op, entry, self.withheld_from(entry.id));
         }
 
         let awaits_its_block = op.is_piece() && entry.inflight_mask & op.mask != 0;
@@ -148,7 +150,11 @@ impl Primary {
             needed = needed.max(COPIES_BESIDE_RECOVERY_MIN as usize);
         }
 
-        self.copies_with(cx, !left_out) >= needed
+        let mut holders = !left_out;
+        if cx.planted.has(Bug::UncomparedCountsAsCopy) {
+            holders |= self.members.uncompared(object);
+        }
+        self.copies_with(cx, holders) >= needed
     }
 
     /// Whether the planted bug starts an operation against the rule of `may_start`.

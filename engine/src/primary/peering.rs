@@ -5,19 +5,21 @@
 //!
 //! Three ways, from cheap to expensive, so that a short outage costs what changed in it and not what is stored:
 //! 1. Digests (`engine_store::Group`): equal ones end it.
-//! 2. The primary's history: objects that changed last, the latest first, are looked up on the member. Each
-//!    difference found is taken out of the digests; when nothing is left in them, everything is found.
+//! 2. Histories: the objects that changed last on the primary, the latest first, are looked up on the member. Then the member
+//!    tells its own. Each difference found is taken out of the digests; when nothing is left in them, everything is found.
 //! 3. Lists of the buckets that still differ (`listing`).
 //!
-//! The history is a hint and the digests are the proof: no bound, lost memory or bug of the history can hide a difference,
+//! The PG waits for the first two, which are bounded. It waits for lists only if the member has a say in what is served. Such a member
+//! differs by what was in flight, which the histories name, unless its disk has gone back in time. Any other is left to `backfill`.
+//!
+//! A history is a hint and the digests are the proof: no bound, lost memory or bug of the history can hide a difference,
 //! and a disk that went back in time shows as soon as it is compared.
 //!
-//! *Limits:* equal sums of different contents have one chance in 2^64; lists read a slice's whole index per PG; digests and
-//! history are kept in memory: 0.5 KiB per copy of a PG and at most 0.5 MiB per slice. The primary's own list is kept in
-//! parts of some 1000 objects, so that with a million objects no step of comparing them takes longer than 3 ms
-//! (`a_million_objects_are_compared_in_short_steps`).
+//! *Limits:* equal sums of different contents have one chance in 2^64; digests and history are kept in memory: 0.5 KiB per copy
+//! of a PG and at most 0.5 MiB per slice.
 
-use super::state::members::{Comparison, Desync};
+use super::state::backfill::first_key;
+use super::state::members::{Comparison, Desync, HISTORY_CURSOR, PagePosition};
 use super::{MemberLink, MemberState, PgContext, PgPhase, Primary};
 use crate::config::{LOOKUP_OBJECTS, RECONNECT_MAX_MS};
 use crate::member_set::MemberSet;
@@ -29,14 +31,15 @@ use collections::SortedMap;
 use engine_store::{DIGEST_BUCKETS, Digests, Presence, bucket_of};
 use reactor::Frame;
 use reactor::invariant::OrBug;
-use wire::{FrameKind, ListEntry, LookupEntry, ObjectId, Status};
+use wire::{FrameKind, Header, ListEntry, ListOrder, LookupEntry, ObjectId, Status};
 
 const DIGEST_BYTES: usize = size_of::<u64>();
-const ALL_BUCKETS: u64 = u64::MAX;
+pub(super) const ALL_BUCKETS: u64 = u64::MAX;
 
 /// A reply that a member's comparison was waiting for.
 pub(super) struct ComparisonReply<'a> {
     pub(super) index: usize,
+    pub(super) header: &'a Header,
     pub(super) payload: &'a [u8],
 }
 
@@ -47,6 +50,26 @@ pub(super) fn presence_of(entry: &ListEntry) -> Presence {
 /// Whether an object lies in a mask of digest buckets.
 pub(crate) fn is_in(object: ObjectId, buckets: u64) -> bool {
     buckets & (1 << bucket_of(object)) != 0
+}
+
+/// The mask of the buckets whose digests differ.
+pub(super) fn differing_buckets(own: &Digests, theirs: &Digests) -> u64 {
+    let differing = (0..DIGEST_BUCKETS).filter(|bucket| own[*bucket] != theirs[*bucket]);
+    differing.fold(0, |mask, bucket| mask | (1 << bucket))
+}
+
+/// The payload of `SubLookup`.
+pub(super) fn encode_lookup(objects: &[ObjectId]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(objects.len() * LookupEntry::BYTES);
+    for object in objects {
+        LookupEntry { image: object.image, index: object.index }.encode(&mut bytes);
+    }
+    bytes
+}
+
+/// What a `SubLookupReply` says. The objects that it leaves out are absent.
+pub(super) fn found_by_lookup(payload: &[u8]) -> Option<SortedMap<ObjectId, Presence>> {
+    Some(ListEntry::decode_all(payload)?.map(|entry| (entry.object, presence_of(&entry))).collect())
 }
 
 /// The payload of `SubDigestsReply`.
@@ -62,14 +85,8 @@ pub fn decode(bytes: &[u8]) -> Option<Digests> {
 }
 
 impl Primary {
-    /// Starts the comparisons that have not begun. Once only listings remain, the local objects are scanned for all of them.
+    /// Starts the comparisons that have not begun.
     pub(super) fn compare_members(&mut self, cx: &mut PgContext) {
-        let needs_no_reply =
-            |member: &MemberState| matches!(member.comparison, Comparison::Done | Comparison::NeedsListing);
-        if self.members.iter().all(needs_no_reply) {
-            return self.start_scan(cx);
-        }
-
         let unstarted = self.members.select(|member| member.comparison == Comparison::Needed);
         for index in unstarted.iter() {
             cx.work.discarded.add(self.members[index].start_comparison());
@@ -92,26 +109,24 @@ impl Primary {
         }
 
         let request = self.key.tagged(request::LIST);
+        let lookup = |number| {
+            let header = self.header_for(member, FrameKind::SubLookup, request).with_cursor(number);
+            attach(header, &encode_lookup(&member.lookups))
+        };
         let frame = match member.comparison {
             Comparison::Digests => attach(self.header_for(member, FrameKind::SubDigests, request), &[]),
-            Comparison::Lookup { next } => {
-                let mut bytes = Vec::with_capacity(member.lookups.len() * LookupEntry::BYTES);
-                for object in &member.lookups {
-                    LookupEntry { image: object.image, index: object.index }.encode(&mut bytes);
-                }
-                attach(
-                    self.header_for(member, FrameKind::SubLookup, request).with_cursor(next as u32),
-                    &bytes,
-                )
+            Comparison::Lookup { next } => lookup(next as u32),
+            Comparison::OwnLookup { number, .. } => lookup(number),
+            Comparison::History => {
+                let header = self.header_for(member, FrameKind::List, request).with_cursor(HISTORY_CURSOR);
+                let header = header.with_list_order(ListOrder::History);
+                attach(header.with_buckets(member.unexplained_buckets()), &[])
             }
-            Comparison::Listing { cursor } => {
-                let header = self.header_for(member, FrameKind::List, request).with_cursor(cursor);
-                return cx.send_peer_header(member.peer, header.with_buckets(member.listed_buckets));
-            }
-            Comparison::Needed
-            | Comparison::NeedsListing
-            | Comparison::Sweeping { .. }
-            | Comparison::Done => return,
+            Comparison::Listing(page) => attach(
+                self.list_request(member, request::LIST, page).with_buckets(member.listed_buckets),
+                &[],
+            ),
+            Comparison::Needed | Comparison::Done => return,
         };
 
         match frame {
@@ -120,12 +135,22 @@ impl Primary {
         }
     }
 
-    /// Returns a good reply from a member whose comparison is at `step`. Late and failed replies end here.
+    /// Returns the good reply that a member's comparison waits for.
     pub(super) fn accept_comparison_reply<'a>(
         &mut self,
         cx: &mut PgContext,
         frame: &'a Frame,
-        step: Comparison,
+    ) -> Option<ComparisonReply<'a>> {
+        let is_comparing = self.peering.phase() == PgPhase::Comparing;
+        self.accept_reply(cx, frame, |member| is_comparing && member.comparison.awaits(&frame.header))
+    }
+
+    /// Returns a good reply from a member that is awaited. Late and failed replies end here.
+    pub(super) fn accept_reply<'a>(
+        &mut self,
+        cx: &mut PgContext,
+        frame: &'a Frame,
+        is_awaited: impl Fn(&MemberState) -> bool,
     ) -> Option<ComparisonReply<'a>> {
         let header = &frame.header;
         let index = self.members.index_of(header.slice)?;
@@ -134,10 +159,7 @@ impl Primary {
             return None;
         }
 
-        let is_awaited = header.epoch == self.epoch
-            && self.peering.phase() == PgPhase::Comparing
-            && self.members[index].comparison == step;
-        if !is_awaited {
+        if header.epoch != self.epoch || !is_awaited(&self.members[index]) {
             return None;
         }
 
@@ -146,13 +168,11 @@ impl Primary {
             self.reset_link(cx, index);
             return None;
         };
-        Some(ComparisonReply { index, payload })
+        Some(ComparisonReply { index, header, payload })
     }
 
     pub(super) fn on_digests_reply(&mut self, cx: &mut PgContext, frame: &Frame) {
-        let Some(ComparisonReply { index, payload }) =
-            self.accept_comparison_reply(cx, frame, Comparison::Digests)
-        else {
+        let Some(ComparisonReply { index, payload, .. }) = self.accept_comparison_reply(cx, frame) else {
             return;
         };
         let Some(theirs) = decode(payload) else { return self.reset_link(cx, index) };
@@ -160,6 +180,7 @@ impl Primary {
         let Some(group) = self.local_group(cx) else { return };
 
         self.members[index].late.restart(frame.header.in_flight());
+        self.members[index].is_empty_copy = theirs.iter().all(|digest| *digest == 0);
         // Even a member with equal digests may know an epoch that the metadata has forgotten.
         self.peering.observe_epoch(frame.header.stamped_epoch());
 
@@ -173,8 +194,8 @@ impl Primary {
         if group.digests == theirs {
             cx.shared.metrics.compared_by_digest.add(1);
             self.finish_comparison(cx, index);
-        } else if theirs.iter().all(|digest| *digest == 0) {
-            // The member is empty, so its list costs less than the lookups.
+        } else if self.members[index].is_empty_copy {
+            // Its list costs less than the lookups.
             self.list_unexplained(cx, index);
         } else {
             self.peering
@@ -198,36 +219,55 @@ impl Primary {
             next += 1;
         }
 
-        if member.lookups.is_empty() {
-            self.list_unexplained(cx, index);
-        } else {
+        if !member.lookups.is_empty() {
             member.comparison = Comparison::Lookup { next };
-            self.send_comparison_request(cx, index);
+        } else if member.lists_in_order {
+            member.comparison = Comparison::History;
+        } else {
+            return self.list_unexplained(cx, index);
         }
+        self.send_comparison_request(cx, index);
     }
 
     pub(super) fn on_lookup_reply(&mut self, cx: &mut PgContext, frame: &Frame) {
-        let next = frame.header.answered_cursor() as usize;
-        let Some(ComparisonReply { index, payload }) =
-            self.accept_comparison_reply(cx, frame, Comparison::Lookup { next })
-        else {
+        let Some(ComparisonReply { index, payload, .. }) = self.accept_comparison_reply(cx, frame) else {
             return;
         };
-        let Some(entries) = ListEntry::decode_all(payload) else { return self.reset_link(cx, index) };
+        let Some(found) = found_by_lookup(payload) else { return self.reset_link(cx, index) };
 
-        let found: SortedMap<ObjectId, Presence> =
-            entries.map(|entry| (entry.object, presence_of(&entry))).collect();
         for object in std::mem::take(&mut self.members[index].lookups) {
             let theirs = found.get(&object).copied().unwrap_or(Presence::Absent);
             self.compare_object(cx, index, object, theirs);
         }
 
-        if self.members[index].unexplained_buckets() == 0 {
-            cx.shared.metrics.compared_by_history.add(1);
-            self.finish_comparison(cx, index);
-        } else {
-            self.look_up_history(cx, index, next);
+        let member = &self.members[index];
+        match member.comparison {
+            Comparison::OwnLookup { number, next } => self.look_up_own_page(cx, index, number + 1, next),
+            Comparison::Lookup { next } if member.unexplained_buckets() != 0 => {
+                self.look_up_history(cx, index, next);
+            }
+            _ => self.finish_by_history(cx, index),
         }
+    }
+
+    /// Compares the objects that changed last on a member. They include those that were in flight and never reached the primary.
+    pub(super) fn compare_their_history(&mut self, cx: &mut PgContext, reply: &ComparisonReply) {
+        let index = reply.index;
+        let Some(entries) = ListEntry::decode_all(reply.payload) else { return self.reset_link(cx, index) };
+        for entry in entries {
+            self.compare_object(cx, index, entry.object, presence_of(&entry));
+        }
+
+        if self.members[index].unexplained_buckets() == 0 {
+            self.finish_by_history(cx, index);
+        } else {
+            self.list_unexplained(cx, index);
+        }
+    }
+
+    fn finish_by_history(&mut self, cx: &mut PgContext, index: usize) {
+        cx.shared.metrics.compared_by_history.add(1);
+        self.finish_comparison(cx, index);
     }
 
     fn list_unexplained(&mut self, cx: &mut PgContext, index: usize) {
@@ -240,13 +280,18 @@ impl Primary {
     }
 
     fn request_listing(&mut self, cx: &mut PgContext, index: usize, buckets: u64) {
-        let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        member.comparison = Comparison::NeedsListing;
+        cx.shared.metrics.compared_by_list.add(1);
+
+        let Some(member) = self.members.get(index).or_bug() else { return };
+        if member.lists_in_order && self.can_serve_without(cx, member) {
+            return self.start_backfill(cx, index);
+        }
+
+        let member = &mut self.members[index];
+        member.comparison = Comparison::Listing(PagePosition { cursor: 0, from: first_key(self.id.pool) });
         member.listed_buckets = buckets;
         member.lookups = Vec::new();
-
-        cx.shared.metrics.compared_by_list.add(1);
-        self.advance_peering(cx);
+        self.send_comparison_request(cx, index);
     }
 
     pub(super) fn finish_comparison(&mut self, cx: &mut PgContext, index: usize) {
@@ -297,10 +342,7 @@ impl Primary {
     pub(super) fn reset_link(&mut self, cx: &mut PgContext, index: usize) {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.link = MemberLink::Down;
-        if matches!(
-            member.comparison,
-            Comparison::Digests | Comparison::Lookup { .. } | Comparison::Listing { .. }
-        ) {
+        if !member.is_compared() {
             member.comparison = Comparison::Needed;
         }
         cx.wake_in(RECONNECT_MAX_MS);

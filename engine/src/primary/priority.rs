@@ -55,8 +55,9 @@ impl Primary {
         Some(Urgency::Degraded { spare: spare as u8 })
     }
 
-    /// Joins the background's round if there is something to recover.
+    /// Joins the background's rounds if there is something to recover, or to compare for that.
     pub(super) fn schedule_recovery(&mut self, cx: &mut PgContext) {
+        self.schedule_backfill(cx);
         if let Some(urgency) = self.urgency(cx)
             && self.recoveries.schedule(urgency)
         {

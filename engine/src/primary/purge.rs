@@ -38,6 +38,12 @@ impl Primary {
             has_waited = true;
         }
 
+        if cx.planted.has(Bug::PurgeBehindBackfill)
+            && self.members.iter().any(|member| member.backfill.is_some())
+        {
+            return true;
+        }
+
         has_waited && self.is_whole(cx.update)
     }
 

@@ -38,16 +38,24 @@ impl Primary {
         entry_key: Key,
         priority: RecoveryPriority,
     ) -> bool {
-        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return false };
-        if entry.is_locked() || !self.serves() {
+        let Some(object) = cx.shared.entries.get(entry_key).or_bug().map(|entry| entry.id) else {
+            return false;
+        };
+        if !self.serves() {
             return false;
         }
+        let awaits_lookup = priority == RecoveryPriority::Foreground && self.compare_early(cx, object);
+
+        let Some(entry) = cx.shared.entries.get(entry_key).filter(|entry| !entry.is_locked()) else {
+            return false;
+        };
 
         if self.needs_decision(cx, entry) {
             let has_slot = priority == RecoveryPriority::Foreground || cx.may_decide();
             return has_slot && self.resolve_divergence(cx, entry_key);
         }
-        if self.recovery_targets(entry.id).is_empty() {
+        // One read then serves all members that turn out to lack the object.
+        if awaits_lookup || self.recovery_targets(entry.id).is_empty() {
             return false;
         }
 
@@ -396,14 +404,16 @@ impl Primary {
 
         // If nothing can start now, the next tick schedules the PG again.
         for _ in 0..cx.shared.piece_left(self.at).unwrap_or(1) {
-            let Some(object) = self.next_missing(cx) else { return };
+            let next = self.next_missing(cx);
+            self.schedule_backfill(cx);
+            let Some(object) = next else { return };
             let Some(entry_key) = self.ensure_entry(cx, object) else { return };
             if !self.start_recovery(cx, entry_key, RecoveryPriority::Background) {
                 return self.drop_if_idle(cx, entry_key);
             }
 
             let written = cx.store_ref().map_or(0, |store| store.written_mask(object));
-            let lacking = self.members.lacking(object);
+            let lacking = self.members.known_to_lack(object);
             let extent = self.plan_push(cx, object, lacking);
             let copies = if self.is_coded() { 1 } else { lacking.iter().count() };
             cx.charge_recovery(written & extent.blocks(), copies as u64);

@@ -176,6 +176,7 @@ impl Primary {
         // A primary that is compared and does not serve repeats its request for another epoch here.
         self.advance_peering(cx);
         self.desync_gone_back(cx);
+        self.request_judgement(cx);
         self.send_dedup_logs(cx);
         self.publish_in_sync(cx);
         self.review_damage(cx);

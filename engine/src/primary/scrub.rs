@@ -15,6 +15,7 @@
 
 use super::fetch::FetchPurpose;
 use super::state::damage::Damage;
+use super::state::members::PagePosition;
 use super::state::scrubs::{MemberFinding, MemberPage, ScrubCheck, ScrubPiece, ScrubSource, ScrubUnit};
 use super::{PgContext, Primary};
 use crate::config::{PIECE_OBJECTS, SCRUB_PARALLEL, SCRUB_PARALLEL_BUSY, SCRUBS_QUEUED_MAX};
@@ -107,7 +108,9 @@ impl Primary {
         let is_on_hard_disk = cx.shared.piece_left(self.at).is_some();
         let unit = if self.is_coded() || is_on_hard_disk { ScrubUnit::Object } else { ScrubUnit::Piece };
 
-        if cx.shared.rounds.scrubbing.len() < SCRUBS_QUEUED_MAX && self.scrubs.request(depth, unit) {
+        if cx.shared.rounds.scrubbing.len() < SCRUBS_QUEUED_MAX
+            && self.scrubs.request(self.id.pool, depth, unit)
+        {
             cx.shared.rounds.scrubbing.push_back(self.key);
         }
     }
@@ -125,7 +128,7 @@ impl Primary {
         }
 
         match run.source() {
-            ScrubSource::Own { cursor } => self.queue_local_page(cx, cursor),
+            ScrubSource::Own { from } => self.queue_local_page(cx, from),
             ScrubSource::Member(page) => self.request_member_page(cx, page),
             ScrubSource::Exhausted if cx.work.checks.len() == 0 => self.finish_scrub(cx),
             ScrubSource::Awaited(_) | ScrubSource::Exhausted => return,
@@ -165,8 +168,8 @@ impl Primary {
         true
     }
 
-    fn queue_local_page(&mut self, cx: &mut PgContext, cursor: u32) {
-        let next = self.list_local_page(cx, cursor);
+    fn queue_local_page(&mut self, cx: &mut PgContext, from: ObjectId) {
+        let next = self.list_local_page(cx, from).map(|from| PagePosition { cursor: 0, from });
         let Some(run) = self.scrubs.running().or_bug() else { return };
         run.add_page(cx.shared.list_scratch.iter().map(|entry| entry.object), next);
     }
@@ -176,8 +179,7 @@ impl Primary {
         let Some(member) = self.members.get(page.member) else { return run.end_all_lists() };
         run.await_page(page);
 
-        let header = self.header_for(member, FrameKind::List, self.key.tagged(request::SCRUB_LIST));
-        cx.send_peer_header(member.peer, header.with_cursor(page.cursor));
+        cx.send_peer_header(member.peer, self.list_request(member, request::SCRUB_LIST, page.position));
     }
 
     /// Queues those of a member's objects that the primary does not have.
@@ -187,7 +189,7 @@ impl Primary {
         let Some(run) = self.scrubs.running() else { return };
         let ScrubSource::Awaited(page) = run.source() else { return };
         if self.members.index_of(header.slice) != Some(page.member)
-            || header.answered_cursor() != u64::from(page.cursor)
+            || header.answered_cursor() != u64::from(page.position.cursor)
         {
             return;
         }
@@ -197,7 +199,8 @@ impl Primary {
             let is_absent = |object: &ObjectId| {
                 cx.store_ref().is_some_and(|store| store.lookup(*object) == Presence::Absent)
             };
-            return run.add_page(entries.map(|entry| entry.object).filter(is_absent), header.next_cursor());
+            let next = header.next_cursor().map(|cursor| PagePosition { cursor, from: header.object });
+            return run.add_page(entries.map(|entry| entry.object).filter(is_absent), next);
         }
 
         // The page was refused, or damaged in transit. What only this member has is left for the next scrub.

@@ -61,6 +61,7 @@ pub(super) struct Cluster {
     planted: Planted,
     /// Changes that a slice remembers, from its next start on.
     pub(super) history_changes: usize,
+    pub(super) window_objects: usize,
     pub(super) dirty_objects_max: u32,
     pub(super) memory_bytes: usize,
     /// What a new primary gets.
@@ -123,6 +124,7 @@ impl Cluster {
             tombstones_s: 0,
             longest: None,
             history_changes: engine_store::HISTORY_CHANGES,
+            window_objects: crate::WINDOW_OBJECTS,
             dirty_objects_max: StoreOptions::default().dirty_objects_max,
             memory_bytes: StoreOptions::default().memory_bytes,
             lease_ms: 60_000,
@@ -194,6 +196,7 @@ impl Cluster {
             disk_timeout_s: crate::config::DISK_TIMEOUT_S,
             disk_probe_s: crate::config::DISK_PROBE_S,
             tombstones_s: self.tombstones_s,
+            window_objects: self.window_objects,
             keyring: Default::default(),
             planted: self.planted,
         };
@@ -311,7 +314,7 @@ impl Cluster {
         self.announce_to(&nodes);
     }
 
-    fn announce_to(&mut self, nodes: &[usize]) {
+    pub(super) fn announce_to(&mut self, nodes: &[usize]) {
         for &node in nodes {
             let event = Event::Mesh { from: CONTROL_CORE, msg: ToData::Pg(self.update()).into_mesh() };
             let mut world = self.world.borrow_mut();

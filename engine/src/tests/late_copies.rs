@@ -21,12 +21,12 @@ const SINCE: u8 = 3;
 const REST_MS: u64 = 2_500;
 
 /// The next record, as the director completes it. The first member in sync leads.
-fn successor(c: &Cluster, acting: &[usize], in_sync: &[usize]) -> PgRecord {
+pub(super) fn successor(c: &Cluster, acting: &[usize], in_sync: &[usize]) -> PgRecord {
     let PgRecord { target, whole_at, absentees, .. } = c.record.clone();
     PgRecord { target, whole_at, absentees, ..c.next_record(in_sync[0], acting, in_sync) }.after(&c.record)
 }
 
-fn lead(c: &mut Cluster, acting: &[usize], in_sync: &[usize]) -> ConnId {
+pub(super) fn lead(c: &mut Cluster, acting: &[usize], in_sync: &[usize]) -> ConnId {
     c.record = successor(c, acting, in_sync);
     c.announce();
     c.lease(in_sync[0], 60_000);

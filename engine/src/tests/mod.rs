@@ -1,5 +1,6 @@
 //! The phases of the protocol, tested with three cores in a small world in memory and a scripted director.
 
+mod backfill;
 mod bad_copies;
 mod cluster;
 mod coded;

@@ -227,6 +227,7 @@ fn longest_steps(lacks: impl Fn(u64) -> bool) -> [Duration; 2] {
     c.longest = Some(Duration::ZERO);
     c.decide(0, &[0, 1, 2], &[0, 1]);
     c.wait_state(0, PgState::Recovering);
+    c.wait_stage(2, crate::primary::state::backfill::BackfillStage::Copying);
     let lacking = (0..MILLION).filter(|n| lacks(*n)).count();
     assert_eq!(
         c.nodes[&0]

@@ -319,6 +319,10 @@ impl Run {
 fn schedule(seed: u64, planted: Planted, decays: bool) -> u64 {
     // The world makes every seed odd.
     let mut c = Cluster::with(7001 + 2 * seed, planted);
+    // Two schedules of three have members catch up behind a cursor.
+    if !seed.is_multiple_of(3) {
+        c.restart_with(0, seed as usize % 3);
+    }
     c.lease_ms = LEASE_MS;
     c.news_ns = 3_000_000;
     let mut run = Run {
@@ -374,10 +378,11 @@ fn planted_bugs_are_noticed() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     // A member's read has to wait for a page while a change overtakes it, a checkpoint has to meet a bad page: the
-    // simulator meets these, and those of layers, full pools and splits. Coded pools have their own cases.
+    // simulator meets these, and those of layers, full pools and splits. Coded pools and backfills have their own cases.
     let elsewhere = [Bug::ScrubWithoutHold, Bug::StoppedStoreUnnoticed];
-    let has_scenario =
-        |bug: &Bug| ["layers-", "full-", "coded-", "split-"].iter().any(|kind| bug.name().starts_with(kind));
+    let has_scenario = |bug: &Bug| {
+        ["layers-", "full-", "coded-", "split-", "backfill-"].iter().any(|kind| bug.name().starts_with(kind))
+    };
     for bug in
         Bug::ALL.iter().map(|(bug, _)| bug).filter(|bug| !elsewhere.contains(bug) && !has_scenario(bug))
     {

@@ -67,6 +67,7 @@ fn all_open_and_close(later: usize) {
         disk_timeout_s: crate::config::DISK_TIMEOUT_S,
         disk_probe_s: crate::config::DISK_PROBE_S,
         tombstones_s: crate::config::TOMBSTONES_S,
+        window_objects: crate::WINDOW_OBJECTS,
         keyring: Default::default(),
         planted: Planted::none(),
     };

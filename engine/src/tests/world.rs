@@ -63,6 +63,8 @@ pub(super) struct World {
     held_conns: SortedMap<ConnId, Vec<Frame>>,
     /// Directions in which a frame of a block or more never arrives, nor what follows it on its connection.
     pub(super) black_holes: Vec<(usize, usize)>,
+    /// Nodes that compare their copies as releases before 0.13.0 do.
+    pub(super) lists_in_no_order: Vec<usize>,
     pub(super) told: Vec<(usize, ToControl)>,
     /// Disk operations a node may have in flight.
     pub(super) disk_room: usize,
@@ -87,6 +89,7 @@ impl World {
             held: SortedMap::new(),
             held_conns: SortedMap::new(),
             black_holes: Vec::new(),
+            lists_in_no_order: Vec::new(),
             told: Vec::new(),
             disk_room: usize::MAX,
             sent: Vec::new(),
@@ -133,7 +136,7 @@ impl World {
         here
     }
 
-    fn send(&mut self, conn: ConnId, frame: Frame) {
+    fn send(&mut self, conn: ConnId, mut frame: Frame) {
         let Some(end) = self.ends.get(&conn) else { return };
         let (from, peer, open) = (end.node, end.peer, end.open);
         let Some(to) = self.ends.get(&peer).map(|end| end.node) else { return };
@@ -141,6 +144,15 @@ impl World {
             return;
         }
         self.sent.push((from, frame.header.kind));
+        match frame.header.kind {
+            wire::FrameKind::ActivateReply if self.lists_in_no_order.contains(&from) => {
+                frame.header.flags = 0
+            }
+            wire::FrameKind::List if self.lists_in_no_order.contains(&to) => {
+                frame.header = frame.header.with_list_order(wire::ListOrder::Slots);
+            }
+            _ => {}
+        }
         if frame.header.payload_len as usize >= wire::BLOCK_BYTES && self.black_holes.contains(&(from, to)) {
             self.held_conns.entry(conn).or_default();
         }

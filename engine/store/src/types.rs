@@ -360,6 +360,13 @@ pub struct ListEntry {
     pub tombstone: bool,
 }
 
+impl ListEntry {
+    /// What the slice holds of the object.
+    pub fn presence(&self) -> Presence {
+        if self.tombstone { Presence::Tombstone(self.version) } else { Presence::Live(self.version) }
+    }
+}
+
 /// Where a listing goes on. Starts at `ListCursor::default()`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ListCursor(pub u32);

@@ -241,6 +241,7 @@ fn data_config(
         disk_timeout_s: config.disk_timeout,
         disk_probe_s: config.disk_probe,
         tombstones_s: engine::TOMBSTONES_S,
+        window_objects: engine::WINDOW_OBJECTS,
         keyring,
         planted: Planted::default(),
     }

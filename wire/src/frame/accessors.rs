@@ -13,11 +13,12 @@
 //! | `SubWrite`, `SubZero`, `SubDelete` | `origin` | `block_mask` with `FLAG_PART` | | |
 //! | `SubPush`, `SubShard` | `origin`; in recovery `base_digest` | `block_mask` | its population | |
 //! | `Activate` | | | `wants_origins` | |
-//! | `ActivateReply` | `member_process` | `knows_fence` | `has_all_origins` | `takes_lost_blocks` |
-//! | `List` | `buckets` | `cursor` | `question` | |
+//! | `ActivateReply` | `member_process` | `knows_fence` | `has_all_origins` | `takes_lost_blocks`, `lists_in_order` |
+//! | `List` | `buckets` | `cursor` | `question`, `list_order` | |
 //! | `ListReply` | | `next_cursor` | `next_cursor` | `answered_cursor` |
 //! | `SubLookup`, its reply | | `cursor` | | `answered_cursor` |
-//! | `SubDigestsReply` | | `in_flight` | `has_strays` | |
+//! | `SubDigests` | | `cursor` | | |
+//! | `SubDigestsReply` | | `in_flight` | `has_strays` | `answered_cursor` |
 //! | `SubRead` | | `selected_blocks` | `selected_blocks` | |
 //! | `SubReadReply` | `noted_crc` | `returned_blocks` | its population | |
 //! | `SubVerify` | `scrub_seed` | `scrub_blocks` | `is_deep_scrub` | |
@@ -389,13 +390,20 @@ impl Header {
         self.version.counter >= 1
     }
 
-    /// Announces what this release can do as a member: `knows_fence` and `takes_lost_blocks`.
+    /// Whether the sender of an `ActivateReply` follows the `list_order` of a `List`.
+    #[inline]
+    pub fn lists_in_order(&self) -> bool {
+        self.flags & super::FLAG_ORDERED_LISTS != 0
+    }
+
+    /// Announces what this release can do as a member: `knows_fence`, `takes_lost_blocks` and `lists_in_order`.
     #[inline]
     #[must_use]
     pub fn with_member_capabilities(mut self) -> Self {
         expect_kind!(self, ActivateReply);
         self.block = 1;
         self.version.counter = 1;
+        self.flags |= super::FLAG_ORDERED_LISTS;
         self
     }
 
@@ -432,8 +440,36 @@ impl Header {
     }
 }
 
+/// What a primary's `List` asks of a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ListOrder {
+    /// The objects of the PG in a page of the slice's slots. Releases before 0.13.0 know no other.
+    Slots = 0,
+    /// A page in the order of keys, from the request's `object` on. The reply's `object` begins the next page.
+    Keys = 1,
+    /// The objects that changed last.
+    History = 2,
+}
+
 /// Listings, and the comparison of copies.
 impl Header {
+    /// What a primary's `List` asks for.
+    #[inline]
+    pub fn list_order(&self) -> ListOrder {
+        expect_kind!(self, List);
+        let known = [ListOrder::Keys, ListOrder::History];
+        known.into_iter().find(|order| *order as u16 == self.blocks).unwrap_or(ListOrder::Slots)
+    }
+
+    /// Sets `list_order`.
+    #[inline]
+    #[must_use]
+    pub fn with_list_order(mut self, order: ListOrder) -> Self {
+        expect_kind!(self, List);
+        self.blocks = order as u16;
+        self
+    }
+
     /// Where the requested page begins. The first page has the cursor zero.
     #[inline]
     pub fn cursor(&self) -> u32 {
@@ -476,7 +512,7 @@ impl Header {
     #[inline]
     #[must_use]
     pub fn with_answered_cursor(mut self, cursor: u32) -> Self {
-        expect_kind!(self, ListReply | SubLookupReply);
+        expect_kind!(self, ListReply | SubLookupReply | SubDigestsReply);
         self.version.counter = cursor.into();
         self
     }

@@ -5,14 +5,18 @@
 //! - The record of its epoch. Believing the sender would let one bad frame lock the PG out for as long as its epoch is ahead. And a
 //!   restarted process does not remember its promises, but its first record is newer than all of them.
 //! - The end of the member's earlier changes, since only then does a listing show what is durable.
-//! - The store's count of the PG, which the primary asks for next.
+//! - The store's count of the PG, which the primary asks for next. A large slice that is out of sync answers `Busy` instead, so that
+//!   the PG serves without it meanwhile.
 
 use super::EpochRefusal;
+use crate::config::AWAITED_COUNT_WINDOWS;
 use crate::core::DataCore;
+use crate::core::in_flight::records_in;
 use crate::core::pg::Pg;
 use crate::dedup::DedupLog;
 use crate::payload::attach;
 use crate::planted::{Bug, Planted};
+use crate::shared::Shared;
 use crate::slab::Key;
 use crate::slices::SliceState;
 use reactor::invariant::OrBug;
@@ -29,6 +33,11 @@ fn check_epoch(pg: &Pg, request: &Header, planted: Planted) -> Result<(), EpochR
         return Err(EpochRefusal { status: Status::StaleEpoch, promised: pg.promised });
     }
     Ok(())
+}
+
+fn takes_long_to_count(shared: &Shared, at: usize) -> bool {
+    let awaited_max = AWAITED_COUNT_WINDOWS * shared.config.window_objects as u64;
+    shared.store_ref(at).is_some_and(|store| records_in(store) > awaited_max)
 }
 
 impl DataCore {
@@ -88,8 +97,15 @@ impl DataCore {
         }
 
         let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
+        let is_in_sync =
+            pg.update.as_ref().is_some_and(|update| update.record.in_sync.contains(&request.slice));
         let Some(local) = pg.local_at(at).or_bug() else { return };
-        if local.inflight > 0 || self.shared.group(at, request.pg).is_none() {
+        let is_counted = self.shared.group(at, request.pg).is_some();
+        if !is_counted && !is_in_sync && takes_long_to_count(&self.shared, at) {
+            local.activating = None;
+            return self.shared.answer_status(env, conn, &request, Status::Busy);
+        }
+        if local.inflight > 0 || !is_counted {
             return;
         }
         local.activating = None;

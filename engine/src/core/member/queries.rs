@@ -14,7 +14,7 @@ use placement::pg_of;
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame, IoBuf, frames};
 use wire::shard::Shard;
-use wire::{FrameKind, Header, ListEntry, LookupEntry, ObjectId, Status, VerifyEntry, Version};
+use wire::{FrameKind, Header, ListEntry, ListOrder, LookupEntry, ObjectId, Status, VerifyEntry, Version};
 
 impl DataCore {
     /// The shard that the addressee of a frame holds, in a coded pool.
@@ -30,6 +30,7 @@ impl DataCore {
         let bytes = encode(&group.digests);
         let reply = request
             .reply(FrameKind::SubDigestsReply, Status::Ok)
+            .with_answered_cursor(request.cursor())
             .with_in_flight(self.in_flight_bound_for(at, request))
             .with_stamped_epoch(group.stamped)
             .with_strays(self.shared.has_strays(group, self.shard_for(request)));
@@ -61,41 +62,56 @@ impl DataCore {
         self.shared.answer_entries(env, conn, reply, &bytes);
     }
 
-    /// Answers with one page of the PG's objects.
+    /// Answers with one page of the PG's objects, or with its history.
     pub(super) fn answer_list(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, request: &Header) {
         let started = env.now();
-        let mut found = std::mem::take(&mut self.shared.list_scratch);
-        found.clear();
-        let update = self.pg_by_id(request.pg).and_then(|pg| pg.update.as_ref());
-        let Some((update, store)) = update.zip(self.shared.store_ref(at)) else {
+        let shard = self.shard_for(request);
+        let Some(group) = self.shared.group(at, request.pg) else {
             return self.shared.answer_status(env, conn, request, Status::NotActive);
         };
+        let has_strays = self.shared.has_strays(group, shard);
 
-        let buckets = request.buckets();
-        let is_wanted = |object: &ObjectId| {
-            object.pool == request.pg.pool
-                && is_in(*object, buckets)
-                && pg_of(*object, update.pool.pg_count) == request.pg
+        let mut reply =
+            request.reply(FrameKind::ListReply, Status::Ok).with_answered_cursor(request.cursor());
+        let next_cursor = match request.list_order() {
+            ListOrder::Keys => {
+                let next = self.shared.list_page(at, request.pg, request.object);
+                reply.object = next.unwrap_or_default();
+                next.map(|_| request.cursor().wrapping_add(1))
+            }
+            ListOrder::History => {
+                self.shared.list_history(at, request.pg);
+                None
+            }
+            ListOrder::Slots => self.list_slots(at, request),
         };
-        let next =
-            store.list(ListCursor(request.cursor()), SCAN_SLOTS_PER_STEP as u32, is_wanted, &mut found);
 
-        let shard = self.shard_for(request);
-        let mut bytes = Vec::with_capacity(found.len() * ListEntry::BYTES);
-        for &engine_store::ListEntry { object, mut version, tombstone } in &found {
-            if shard.is_some() {
+        let listed = self.shared.list_scratch.iter().filter(|entry| is_in(entry.object, request.buckets()));
+        let mut bytes = Vec::with_capacity(self.shared.list_scratch.len() * ListEntry::BYTES);
+        for &engine_store::ListEntry { object, mut version, tombstone } in listed {
+            if has_strays {
                 version = self.shared.comparable(at, shard, object).version().unwrap_or(version);
             }
             ListEntry { object, version, tombstone }.encode(&mut bytes);
         }
-        self.shared.list_scratch = found;
 
-        let reply = request
-            .reply(FrameKind::ListReply, Status::Ok)
-            .with_answered_cursor(request.cursor())
-            .with_next_cursor(next.map(|cursor| cursor.0));
         self.shared.metrics.op(OpClass::List).done(Status::Ok, bytes.len() as u64, started, env.now());
-        self.shared.answer_entries(env, conn, reply, &bytes);
+        self.shared.answer_entries(env, conn, reply.with_next_cursor(next_cursor), &bytes);
+    }
+
+    /// Lists a page of the slice's slots for a primary before 0.13.0, which knows no keys. Returns the next cursor.
+    fn list_slots(&mut self, at: usize, request: &Header) -> Option<u32> {
+        let mut found = std::mem::take(&mut self.shared.list_scratch);
+        found.clear();
+
+        let update = self.pg_by_id(request.pg).and_then(|pg| pg.update.as_ref());
+        let next = update.zip(self.shared.store_ref(at)).and_then(|(update, store)| {
+            let is_in_pg = |object: &ObjectId| pg_of(*object, update.pool.pg_count) == request.pg;
+            store.list(ListCursor(request.cursor()), SCAN_SLOTS_PER_STEP as u32, is_in_pg, &mut found)
+        });
+
+        self.shared.list_scratch = found;
+        next.map(|ListCursor(cursor)| cursor)
     }
 
     /// Answers with both states of a shard and their origins, so that the primary can resolve a divergence.

@@ -468,7 +468,7 @@ impl Primary {
         for (index, member) in self.members.iter_mut().enumerate() {
             if recipients.contains(index) {
                 member.missing.remove(&object);
-            } else {
+            } else if !member.is_uncompared(object) {
                 member.mark_wholly_missing(object);
             }
         }

@@ -105,7 +105,7 @@ impl Primary {
         }
 
         let gives_up_unfound = if self.damage.is_overdue(object, cx.now()) {
-            blocks_write || !self.members.lacking(object).is_empty()
+            blocks_write || !self.members.known_to_lack(object).is_empty()
         } else {
             let is_certain = self.has_all_positions(cx) && !found.had_io_error;
             is_certain && (blocks_write || self.blocks_clients(cx, entry_key))
@@ -129,7 +129,7 @@ impl Primary {
 
     /// Whether recovery can go on without marking blocks as lost that a former member may yet supply.
     fn may_leave_unmarked(&self, cx: &PgContext, object: ObjectId) -> bool {
-        let lacking = self.members.lacking(object);
+        let lacking = self.members.known_to_lack(object);
         let mut targets = self.members.among(lacking);
         Self::misses_former(cx) && !lacking.is_empty() && targets.all(|member| member.takes_lost_blocks)
     }

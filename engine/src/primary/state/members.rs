@@ -3,9 +3,12 @@
 //! # Invariants
 //!
 //! - A member keeps its index for the whole epoch, and there are at most `MEMBERS_MAX`.
-//! - Once a member is compared, it equals the primary except in `missing` and in the changes in flight.
+//! - Once a member is compared, it equals the primary except in `missing`, in the changes in flight, and in the objects that its
+//!   `backfill` has not compared. None of those is in `missing`.
+//! - A member with a `backfill` is not promotable.
 //! - `desync` only gets worse within an epoch, and `was_ever_announced` is never cleared.
 
+use super::backfill::{Backfill, BackfillStage};
 use super::late::LateMember;
 use crate::member_set::{MEMBERS_MAX, MemberSet};
 use crate::msg::Member;
@@ -16,7 +19,7 @@ use reactor::invariant::holds;
 use std::ops::{Bound, Deref, DerefMut};
 use wire::layers::Ended;
 use wire::shard::Position;
-use wire::{NodeId, ObjectId, OriginEntry, Revision, SessionId, SliceId};
+use wire::{FrameKind, Header, NodeId, ObjectId, OriginEntry, Revision, SessionId, SliceId, Status};
 
 /// Whether a member takes sub-operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -38,20 +41,43 @@ pub(crate) enum Comparison {
     /// The member is asked for its digests.
     Digests,
     /// It is asked for objects of the primary's history, which continues at `next`.
-    Lookup {
-        next: usize,
-    },
-    /// Some buckets have to be listed, once the primary has listed its own objects.
-    NeedsListing,
-    /// The member is asked for the page at this cursor.
-    Listing {
-        cursor: u32,
-    },
-    /// All that it has is compared. What it lacks altogether is being collected from the primary's list.
-    Sweeping {
-        part: usize,
-    },
+    Lookup { next: usize },
+    /// It is asked for its own history.
+    History,
+    /// It is asked for a page of its objects.
+    Listing(PagePosition),
+    /// It lists in no order, and is asked for a page of the primary's objects (`compat`). Those continue at `next`.
+    OwnLookup { number: u32, next: Option<ObjectId> },
+    /// The PG need not wait for it. Its `backfill` may have objects left to compare.
     Done,
+}
+
+/// The cursor of the request for a member's history. No page has it.
+pub(crate) const HISTORY_CURSOR: u32 = u32::MAX;
+
+impl Comparison {
+    /// Whether this is the reply to its request.
+    pub(crate) fn awaits(self, reply: &Header) -> bool {
+        let (kind, cursor) = match self {
+            Self::Needed | Self::Done => return false,
+            Self::Digests => return reply.kind == FrameKind::SubDigestsReply,
+            Self::Lookup { next } => (FrameKind::SubLookupReply, next as u32),
+            Self::History => (FrameKind::ListReply, HISTORY_CURSOR),
+            Self::Listing(page) => (FrameKind::ListReply, page.cursor),
+            Self::OwnLookup { number, .. } => (FrameKind::SubLookupReply, number),
+        };
+
+        // A refusal does not repeat the cursor.
+        reply.kind == kind && (reply.answered_cursor() == u64::from(cursor) || reply.status != Status::Ok)
+    }
+}
+
+/// Where a page of a member's objects begins.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct PagePosition {
+    /// The number of the request. A member that lists in no order takes it for a slot.
+    pub(crate) cursor: u32,
+    pub(crate) from: ObjectId,
 }
 
 /// Whether a member has the primary's dedup log.
@@ -150,6 +176,8 @@ pub(crate) struct MemberState {
     pub(crate) knows_fence: bool,
     /// It takes a shard with blocks that fail their checksums.
     pub(crate) takes_lost_blocks: bool,
+    /// It lists in the order of keys, and tells its history.
+    pub(crate) lists_in_order: bool,
     pub(crate) seals: SentSeals,
     pub(crate) dedup: DedupSync,
     /// In a coded pool, its dedup log, until it has been compared.
@@ -159,9 +187,13 @@ pub(crate) struct MemberState {
 
     // From comparing.
     pub(crate) comparison: Comparison,
+    /// Its digests, unless they prove nothing.
+    digests: Option<Box<Digests>>,
+    /// It holds nothing of the PG.
+    pub(crate) is_empty_copy: bool,
     /// Its digests XOR the primary's, without what is known to be missing.
     digest_diff: Vec<u64>,
-    /// The objects of `Comparison::Lookup`.
+    /// The objects of `Comparison::Lookup` or `Comparison::OwnLookup`.
     pub(crate) lookups: Vec<ObjectId>,
     /// The mask of digest buckets for `Comparison::Listing`.
     pub(crate) listed_buckets: u64,
@@ -175,6 +207,9 @@ pub(crate) struct MemberState {
     /// It lagged when the primary began to serve, although the record calls it in sync.
     pub(crate) lagged_at_start: bool,
     pub(crate) late: LateMember,
+    pub(crate) backfill: Option<Box<Backfill>>,
+    /// A survey has found forgotten writes on it, so the PG waits for its next comparison.
+    pub(crate) is_suspected: bool,
 
     // For recovery.
     /// The object that the background has recovered last.
@@ -219,7 +254,21 @@ impl MemberState {
     /// Whether it differs from the primary only by changes in flight.
     #[inline]
     pub(crate) fn is_level(&self) -> bool {
-        self.is_compared() && self.missing.is_empty()
+        self.is_compared() && self.missing.is_empty() && self.backfill.is_none()
+    }
+
+    pub(crate) fn backfill_stage(&self) -> Option<BackfillStage> {
+        self.backfill.as_deref().map(Backfill::stage)
+    }
+
+    /// Whether the PG goes on without its promise.
+    pub(crate) fn is_counting(&self) -> bool {
+        self.backfill_stage() == Some(BackfillStage::Counting)
+    }
+
+    /// Whether it is still open if it has writes that the others have forgotten.
+    pub(crate) fn awaits_judgement(&self) -> bool {
+        self.backfill.as_deref().is_some_and(|backfill| !backfill.is_judged())
     }
 
     /// Whether it has promised the epoch and is compared.
@@ -243,9 +292,32 @@ impl MemberState {
         self.is_level() && self.desync.is_none() && self.dedup == DedupSync::Complete
     }
 
+    /// Whether it lacks an object, or may do so.
     #[inline]
     pub(crate) fn lacks(&self, object: ObjectId) -> bool {
+        self.is_known_to_lack(object) || self.is_uncompared(object)
+    }
+
+    #[inline]
+    fn is_known_to_lack(&self, object: ObjectId) -> bool {
         !self.missing.is_empty() && self.missing.contains_key(&object)
+    }
+
+    #[inline]
+    pub(crate) fn is_uncompared(&self, object: ObjectId) -> bool {
+        self.backfill.as_deref().is_some_and(|backfill| backfill.is_uncompared(object))
+    }
+
+    /// Whether its state of an object is, or may turn out to be, a forgotten write.
+    pub(crate) fn keeps(&self, object: ObjectId) -> bool {
+        self.late.keeps(object)
+            || self.backfill.as_deref().is_some_and(|backfill| backfill.awaits_judgement(object))
+    }
+
+    /// How many objects it lacks. During a backfill that is an estimate, and never zero.
+    fn missing_objects(&self) -> u64 {
+        let known = self.missing.len() as u64;
+        self.backfill.as_deref().map_or(known, |backfill| (known + backfill.differences).max(1))
     }
 
     /// The state in which it has an object that it lacks.
@@ -267,12 +339,19 @@ impl MemberState {
         self.lacks_confirmed = false;
         self.lags = false;
         self.distance = 0;
+        self.digests = None;
         self.digest_diff.clear();
+        self.backfill = None;
         std::mem::take(&mut self.missing)
     }
 
     pub(crate) fn compare_digests(&mut self, own: &Digests, theirs: &Digests) {
         self.digest_diff = own.iter().zip(theirs).map(|(own, theirs)| own ^ theirs).collect();
+        self.digests = Some(Box::new(*theirs));
+    }
+
+    pub(crate) fn take_digests(&mut self) -> Option<Box<Digests>> {
+        self.digests.take()
     }
 
     /// Moves a difference from the digests into `missing`. `in_flight` counts the object's changes that the member may lack.
@@ -306,6 +385,7 @@ impl MemberState {
 
     pub(crate) fn finish_comparison(&mut self) {
         self.comparison = Comparison::Done;
+        self.digests = None;
         self.digest_diff = Vec::new();
         self.lookups = Vec::new();
     }
@@ -326,9 +406,17 @@ impl MemberState {
 
         let start = self.recovery_cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let candidates = self.missing.range((start, Bound::Unbounded)).chain(&self.missing);
-        self.recovery_cursor =
+        let next =
             candidates.map(|(object, _)| *object).find(|object| !self.late.keeps(*object) && is_due(object));
-        self.recovery_cursor
+
+        // Objects that fail again and again must not hold up the windows after them.
+        let has_wrapped = next.is_none() || next <= self.recovery_cursor;
+        if has_wrapped && let Some(backfill) = self.backfill.as_deref_mut() {
+            backfill.has_tried_all = true;
+        }
+
+        self.recovery_cursor = next;
+        next
     }
 
     pub(crate) fn desync(&self) -> Option<Desync> {
@@ -361,14 +449,20 @@ impl MemberState {
     }
 
     /// Takes over the comparison from the same member's state in the previous epoch. Returns false if that cannot be trusted.
-    pub(crate) fn inherit(&mut self, previous: &mut Self) -> bool {
-        if !previous.is_compared() || previous.desync.is_some() {
+    pub(crate) fn inherit(&mut self, previous: &mut Self, is_merged: bool) -> bool {
+        self.is_suspected = previous.is_suspected && !previous.is_level();
+        let must_be_complete = self.in_sync || is_merged || self.is_suspected;
+        if !previous.is_compared()
+            || previous.desync.is_some()
+            || (previous.backfill.is_some() && must_be_complete)
+        {
             return false;
         }
 
         self.comparison = Comparison::Done;
         self.missing = std::mem::take(&mut previous.missing);
         self.late = std::mem::take(&mut previous.late);
+        self.backfill = previous.backfill.take();
         self.distance = previous.distance;
         self.process = previous.process;
         self.lagged_at_start = previous.lagged_at_start;
@@ -417,6 +511,14 @@ impl Members {
         self.select(|member| member.lacks(object))
     }
 
+    pub(crate) fn known_to_lack(&self, object: ObjectId) -> MemberSet {
+        self.select(|member| member.is_known_to_lack(object))
+    }
+
+    pub(crate) fn uncompared(&self, object: ObjectId) -> MemberSet {
+        self.select(|member| member.is_uncompared(object))
+    }
+
     pub(crate) fn promotable(&self) -> MemberSet {
         self.select(MemberState::is_promotable)
     }
@@ -428,7 +530,7 @@ impl Members {
 
     /// The copies of objects that are still to be recovered.
     pub(crate) fn missing_copies(&self) -> u64 {
-        self.0.iter().map(|member| member.missing.len() as u64).sum()
+        self.0.iter().map(MemberState::missing_objects).sum()
     }
 }
 

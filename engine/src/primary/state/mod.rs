@@ -1,11 +1,11 @@
 //! The parts of a primary's state. Each keeps its own invariants, causes no effect, and knows neither `Primary` nor its context.
 
 pub(crate) mod assembly;
+pub(crate) mod backfill;
 pub(crate) mod damage;
 pub(crate) mod divergences;
 pub(crate) mod late;
 pub(crate) mod members;
-pub(crate) mod own_list;
 pub(crate) mod peering;
 pub(crate) mod purging;
 pub(crate) mod rebuilds;

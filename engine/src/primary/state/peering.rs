@@ -4,9 +4,9 @@
 //!            own changes durable,      all members        every member
 //!            own slice counted         have promised      is compared
 //!  Settling ───────────────► Activating ───────► Comparing ───────► Active
-//!                               ▲                 │     ▲  ◄───────
-//!                the next epoch,│                 ▼     │   a member has restarted
-//!                or dedup logs are needed   Scanning ─► Sorting
+//!                               ▲                 │      ◄───────
+//!                               └─────────────────┘   a member has restarted
+//!                the next epoch, or dedup logs are needed
 //! ```
 //!
 //! # Invariants
@@ -15,7 +15,6 @@
 //! - Only a primary that has served goes on into the next epoch.
 //! - `highest_epoch` never falls.
 
-use super::own_list::OwnList;
 use crate::config::SUPERSEDED_TICKS_MAX;
 use reactor::invariant::holds;
 use wire::{Epoch, ObjectId};
@@ -27,12 +26,6 @@ pub(crate) enum PgPhase {
     Settling,
     /// Members are asked to promise the epoch.
     Activating,
-    /// The local objects are listed, because a member differs by more than the history explains.
-    Scanning {
-        cursor: u32,
-    },
-    /// That list is sorted.
-    Sorting,
     Comparing,
     Active,
 }
@@ -46,7 +39,6 @@ pub(crate) struct Peering {
     superseded_ticks: u32,
     /// The highest epoch in any version on any member.
     highest_epoch: Epoch,
-    own_list: OwnList,
     /// The local objects that changed last, once a comparison has needed them.
     history: Option<Vec<ObjectId>>,
 }
@@ -98,31 +90,9 @@ impl Peering {
         }
     }
 
-    pub(crate) fn start_scanning(&mut self, objects: u64) {
-        self.transition(PgPhase::Comparing, PgPhase::Scanning { cursor: 0 });
-        self.own_list = OwnList::for_objects(objects);
-    }
-
-    /// Adds a page of local objects. The last page has no `next` cursor.
-    pub(crate) fn add_scanned(&mut self, objects: impl Iterator<Item = ObjectId>, next: Option<u32>) {
-        holds(matches!(self.phase, PgPhase::Scanning { .. }));
-        for object in objects {
-            self.own_list.push(object);
-        }
-        self.phase = next.map_or(PgPhase::Sorting, |cursor| PgPhase::Scanning { cursor });
-    }
-
-    /// Sorts a part of the list, or returns to comparing if none is left.
-    pub(crate) fn sort_next(&mut self) {
-        if !self.own_list.sort_next() {
-            self.transition(PgPhase::Sorting, PgPhase::Comparing);
-        }
-    }
-
     pub(crate) fn become_active(&mut self) {
         self.transition(PgPhase::Comparing, PgPhase::Active);
         self.has_served = true;
-        self.own_list = OwnList::default();
         self.history = None;
     }
 
@@ -130,11 +100,6 @@ impl Peering {
         holds(self.has_served);
         self.phase = PgPhase::Activating;
         self.is_superseded = false;
-        self.own_list = OwnList::default();
-    }
-
-    pub(crate) fn own_list_mut(&mut self) -> &mut OwnList {
-        &mut self.own_list
     }
 
     pub(crate) fn history(&self) -> &[ObjectId] {

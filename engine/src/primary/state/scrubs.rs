@@ -6,6 +6,8 @@
 //! - A run ends only after all lists, with an empty queue.
 //! - A check asks once, and takes at most one answer from each copy.
 
+use super::backfill::first_key;
+use super::members::PagePosition;
 use crate::config::SCRUB_PIECE_BLOCKS;
 use crate::member_set::{MemberSet, OWN};
 use crate::msg::ScrubReport;
@@ -15,7 +17,7 @@ use crate::stripe::ALL_BLOCKS;
 use placement::ScrubDepth;
 use reactor::invariant::{holds, impossible};
 use std::collections::VecDeque;
-use wire::{Holds, OBJECT_BLOCKS, ObjectId, PgId, Status, VerifyEntry};
+use wire::{Holds, OBJECT_BLOCKS, ObjectId, PgId, PoolId, Status, VerifyEntry};
 
 /// How much of an object one check reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,14 +45,14 @@ impl ScrubPiece {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MemberPage {
     pub(crate) member: usize,
-    pub(crate) cursor: u32,
+    pub(crate) position: PagePosition,
 }
 
 /// Where a run finds further objects: first on the primary, then on each member those that the primary lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScrubSource {
     Own {
-        cursor: u32,
+        from: ObjectId,
     },
     Member(MemberPage),
     /// The page has been requested.
@@ -60,6 +62,7 @@ pub(crate) enum ScrubSource {
 
 /// One scrub of the whole PG.
 pub(crate) struct ScrubRun {
+    pool: PoolId,
     depth: ScrubDepth,
     unit: ScrubUnit,
     source: ScrubSource,
@@ -84,16 +87,16 @@ impl ScrubRun {
         self.queue.push_back(piece);
     }
 
-    /// Queues the objects of the source's page. The last page of a list has no `next` cursor.
-    pub(crate) fn add_page(&mut self, objects: impl Iterator<Item = ObjectId>, next: Option<u32>) {
+    /// Queues the objects of the source's page. The last page of a list has no `next` one.
+    pub(crate) fn add_page(&mut self, objects: impl Iterator<Item = ObjectId>, next: Option<PagePosition>) {
         self.queue.extend(objects.map(|object| ScrubPiece { object, first_block: 0 }));
 
-        let Some(cursor) = next else { return self.end_list() };
+        let Some(position) = next else { return self.end_list() };
         self.source = match self.source {
-            ScrubSource::Awaited(page) => ScrubSource::Member(MemberPage { cursor, ..page }),
+            ScrubSource::Awaited(page) => ScrubSource::Member(MemberPage { position, ..page }),
             source => {
                 holds(matches!(source, ScrubSource::Own { .. }));
-                ScrubSource::Own { cursor }
+                ScrubSource::Own { from: position.from }
             }
         };
     }
@@ -105,7 +108,8 @@ impl ScrubRun {
             ScrubSource::Member(page) | ScrubSource::Awaited(page) => page.member + 1,
             ScrubSource::Exhausted => return impossible(),
         };
-        self.source = ScrubSource::Member(MemberPage { member, cursor: 0 });
+        let position = PagePosition { cursor: 0, from: first_key(self.pool) };
+        self.source = ScrubSource::Member(MemberPage { member, position });
     }
 
     pub(crate) fn end_all_lists(&mut self) {
@@ -311,15 +315,16 @@ impl Scrubs {
     }
 
     /// Adds a run. Returns false if there is one of this depth already.
-    pub(crate) fn request(&mut self, depth: ScrubDepth, unit: ScrubUnit) -> bool {
+    pub(crate) fn request(&mut self, pool: PoolId, depth: ScrubDepth, unit: ScrubUnit) -> bool {
         if self.runs.iter().any(|run| run.depth == depth) {
             return false;
         }
 
         self.runs.push_back(ScrubRun {
+            pool,
             depth,
             unit,
-            source: ScrubSource::Own { cursor: 0 },
+            source: ScrubSource::Own { from: first_key(pool) },
             queue: VecDeque::new(),
             objects: 0,
             errors: 0,

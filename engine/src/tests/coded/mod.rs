@@ -1,5 +1,6 @@
 //! Erasure-coded pools: node n holds position n, unless a test says otherwise.
 
+mod backfill;
 mod changes;
 mod divergences;
 mod shards;
