@@ -1,6 +1,6 @@
 //! The ordered listing of a group, against a walk of all slots.
 use crate::common::*;
-use engine_store::*;
+use engine_store::{ListEntry, *};
 use wire::*;
 
 const POOL: PoolId = PoolId(1);
