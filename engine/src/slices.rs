@@ -188,6 +188,7 @@ impl SliceState {
         metrics.front_used_bytes.set(store.front_used_bytes);
         metrics.front_objects.set(store.front_objects);
         metrics.moved_bytes.set(store.moved_bytes);
+        metrics.visited_slots.set(store.visited_slots);
 
         metrics.discarded_bytes.set(store.discarded_bytes);
         metrics.device_read_bytes.set(store.read_bytes);

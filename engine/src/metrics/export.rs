@@ -184,6 +184,9 @@ const SLICE_COUNTERS: &[(&str, &str, SliceNumber)] = &[
         |m| m.ordered_pieces.get(),
     ),
     ("slice_moved_bytes_total", "Data moved within the slice to bring order back.", |m| m.moved_bytes.get()),
+    ("slice_visited_slots_total", "Entries of the index that listings and counts have looked at.", |m| {
+        m.visited_slots.get()
+    }),
 ];
 
 /// In nanoseconds.

@@ -191,6 +191,8 @@ pub struct SliceMetrics {
     pub front_objects: Cell64,
     /// Bytes of data moved within the slice.
     pub moved_bytes: Cell64,
+    /// Entries of the index that listings and counts have looked at.
+    pub visited_slots: Cell64,
     /// Bytes asked from the device.
     pub device_read_bytes: Cell64,
     /// Bytes given to it.

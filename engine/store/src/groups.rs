@@ -13,12 +13,14 @@
 //! The *history* says which slots changed last. It is a hint for finding a difference quickly, never a proof:
 //! the digests say when everything has been found.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use wire::shard::Shard;
 use wire::{Epoch, ImageId, Layer, ObjectId, PoolId};
 
 use crate::index::{Index, mix};
+use crate::planted::Bug;
 use crate::row_order::RowOrder;
 use crate::since::{NOTE_BYTES, Notes, Touched};
 use crate::store::SliceStore;
@@ -80,6 +82,16 @@ impl Group {
             notes: Notes::new(),
             rows: RowOrder::new(),
         }
+    }
+
+    /// Whether it has a live object of an image, in any layer.
+    pub fn has_image(&self, image: ImageId) -> bool {
+        self.images.binary_search_by_key(&image, |(image, _)| *image).is_ok()
+    }
+
+    /// Its live objects and tombstones.
+    fn records(&self) -> u64 {
+        self.objects + self.tombstones.len() as u64
     }
 
     fn change_shard(&mut self, [before, after]: [Option<Shard>; 2]) {
@@ -173,6 +185,8 @@ pub fn digest_of(object: ObjectId, presence: Presence) -> u64 {
     mix(epoch.wrapping_add(version.counter << 1 | kind))
 }
 
+/// What an image takes in the list of its pool, with its share of the map.
+const IMAGE_BYTES: usize = 24;
 /// The cursor of a pool whose pass over the index is done.
 const ALL_COUNTED: u32 = u32::MAX;
 /// Putting a row in order takes as long as counting this many slots.
@@ -190,9 +204,56 @@ struct TrackedPool {
     /// Rows that the pass has put in order; `None`: all. Those that change are in order at once, wherever the pass is.
     ordered: Option<u32>,
     groups: Vec<Option<Box<Group>>>,
+    /// In how many groups each image has a live object, if in any.
+    images: BTreeMap<ImageId, u32>,
+}
+
+/// Follows a group whose list of images was `before` entries long, and has gained or lost at most this image.
+#[inline]
+fn count_image(images: &mut BTreeMap<ImageId, u32>, image: ImageId, before: usize, group: &Group) {
+    match group.images.len().cmp(&before) {
+        Ordering::Equal => {}
+        Ordering::Greater => *images.entry(image).or_default() += 1,
+        Ordering::Less => {
+            if let Some(groups) = images.remove(&image).filter(|groups| *groups > 1) {
+                images.insert(image, groups - 1);
+            }
+        }
+    }
 }
 
 impl TrackedPool {
+    fn new(pool: PoolId, count: u32, of: GroupOf) -> Self {
+        let groups = (0..count).map(|_| None).collect();
+        Self {
+            pool,
+            count,
+            of,
+            cursor: 0,
+            seeded: Some(0),
+            ordered: Some(0),
+            groups,
+            images: BTreeMap::new(),
+        }
+    }
+
+    /// Counts a change of an object in its group, which it returns.
+    #[inline]
+    fn count_change(
+        &mut self,
+        group: u32,
+        object: ObjectId,
+        before: Presence,
+        after: Presence,
+        masks: [u32; 2],
+    ) -> Option<&mut Group> {
+        let entry = self.groups.get_mut(group as usize)?.get_or_insert_with(|| Box::new(Group::new()));
+        let images = entry.images.len();
+        entry.change(object, before, after, masks);
+        count_image(&mut self.images, object.image.base(), images, entry);
+        Some(entry)
+    }
+
     fn entry(&mut self, group: u32) -> Option<&mut Group> {
         let entry = self.groups.get_mut(group as usize)?;
         Some(entry.get_or_insert_with(|| Box::new(Group::new())))
@@ -248,6 +309,7 @@ impl Groups {
                 .iter()
                 .map(|pool| pool.groups.capacity() * size_of::<Option<Box<Group>>>())
                 .sum::<usize>()
+            + self.pools.iter().map(|pool| pool.images.len() * IMAGE_BYTES).sum::<usize>()
             + self.history.capacity() * size_of::<HistoryEntry>()
     }
 
@@ -278,11 +340,13 @@ impl Groups {
     ) {
         let Some(pool) = self.pools.iter_mut().find(|tracked| tracked.pool == object.pool) else { return };
         let group = (pool.of)(object, pool.count);
-        let counted = slot < pool.cursor;
-        if let Some(entry) = pool.entry(group) {
-            if counted {
-                entry.change(object, before, after, masks);
-            }
+        let is_counted = slot < pool.cursor;
+        let entry = if is_counted {
+            pool.count_change(group, object, before, after, masks)
+        } else {
+            pool.entry(group)
+        };
+        if let Some(entry) = entry {
             entry.notes.note(&mut self.noted, object, before, after, touched);
         }
         self.remember(slot, group);
@@ -318,7 +382,9 @@ impl SliceStore {
     /// Gives a new object a slot. `None` when there can be no more.
     pub(crate) fn add_object(&mut self, object: ObjectId) -> Option<u32> {
         let slot = self.index.insert(object)?;
-        self.groups.row_changed(&self.index, slot);
+        if object.layer() == Layer::BASE || !self.options.planted.has(Bug::RowLeftOutOfOrder) {
+            self.groups.row_changed(&self.index, slot);
+        }
         Some(slot)
     }
 
@@ -335,16 +401,7 @@ impl SliceStore {
             return false;
         }
         self.groups.retain(|tracked| tracked != pool);
-        let groups = (0..count).map(|_| None).collect();
-        self.groups.pools.push(TrackedPool {
-            pool,
-            count,
-            of,
-            cursor: 0,
-            seeded: Some(0),
-            ordered: Some(0),
-            groups,
-        });
+        self.groups.pools.push(TrackedPool::new(pool, count, of));
         true
     }
 
@@ -407,17 +464,15 @@ impl SliceStore {
             let presence = self.index.presence(slot);
             if presence != Presence::Absent
                 && let Some(object) = self.index.object(slot).filter(|object| object.pool == pool.pool)
-                && let Some(entry) = pool.entry((pool.of)(object, pool.count))
             {
-                entry.change(
-                    object,
-                    Presence::Absent,
-                    presence,
-                    [0, self.stacks.data_of(&self.index, object, slot)],
-                );
-                entry.change_shard([None, self.index.tags().shard(slot)]);
+                let masks = [0, self.stacks.data_of(&self.index, object, slot)];
+                let group = (pool.of)(object, pool.count);
+                if let Some(entry) = pool.count_change(group, object, Presence::Absent, presence, masks) {
+                    entry.change_shard([None, self.index.tags().shard(slot)]);
+                }
             }
         }
+        self.counters.visit(end.saturating_sub(pool.cursor).into());
         pool.cursor = if end < self.index.slots() { end } else { ALL_COUNTED };
     }
 
@@ -425,6 +480,30 @@ impl SliceStore {
     pub fn group(&self, pool: PoolId, group: u32) -> Option<&Group> {
         let tracked = self.groups.pool(pool).filter(|tracked| tracked.cursor == ALL_COUNTED)?;
         Some(tracked.groups.get(group as usize)?.as_deref().unwrap_or(&EMPTY))
+    }
+
+    /// The pools for which `group` answers.
+    pub fn tracked_pools(&self) -> impl Iterator<Item = PoolId> + '_ {
+        self.groups.pools.iter().filter(|tracked| tracked.cursor == ALL_COUNTED).map(|tracked| tracked.pool)
+    }
+
+    /// The groups of such a pool that have a live object or a tombstone.
+    pub fn groups_with_objects(&self, pool: PoolId) -> impl Iterator<Item = (u32, &Group)> {
+        let groups = self.groups.pool(pool).into_iter().flat_map(|tracked| (0..).zip(&tracked.groups));
+        groups
+            .filter_map(|(index, group)| Some((index, group.as_deref().filter(|group| group.records() > 0)?)))
+    }
+
+    /// Whether every live object and tombstone of the slice is in one of those groups.
+    pub fn is_all_in_groups(&self) -> bool {
+        let groups = self.tracked_pools().flat_map(|pool| self.groups_with_objects(pool));
+        groups.map(|(_, group)| group.records()).sum::<u64>() == self.index.objects()
+    }
+
+    /// The first image of such a pool, from this one on, that has a live object here.
+    pub fn next_image(&self, pool: PoolId, from: ImageId) -> Option<ImageId> {
+        self.counters.visit(1);
+        self.groups.pool(pool)?.images.range(from..).next().map(|(image, _)| *image)
     }
 
     /// Says whether a copy of a group is away or being made equal: from then on it is noted what changes.

@@ -1,7 +1,7 @@
-//! Lists the objects of one group from a key on, at a cost that does not depend on what else the slice holds.
+//! Lists the objects of one group, or of one image in it, from a key on, at a cost that does not depend on what else the slice holds.
 
 use wire::layers::blocks;
-use wire::{ObjectId, PoolId};
+use wire::{ImageId, ObjectId, PoolId};
 
 use crate::index::{RowKey, RowView};
 use crate::store::SliceStore;
@@ -20,10 +20,36 @@ impl SliceStore {
         max: usize,
         out: &mut Vec<ListEntry>,
     ) -> Option<ObjectId> {
-        let order = &self.group(pool, group).filter(|_| from.pool <= pool)?.rows;
-        let from = from.max(ObjectId { pool, ..ObjectId::default() });
+        if from.pool > pool {
+            return None;
+        }
+        self.list_rows(group, from.max(ObjectId { pool, ..ObjectId::default() }), None, max, out)
+    }
+
+    /// As `list_group`, up to the end of the image of `from`, with all its layers.
+    pub fn list_image(
+        &self,
+        group: u32,
+        from: ObjectId,
+        max: usize,
+        out: &mut Vec<ListEntry>,
+    ) -> Option<ObjectId> {
+        self.list_rows(group, from, Some(from.image.base()), max, out)
+    }
+
+    fn list_rows(
+        &self,
+        group: u32,
+        from: ObjectId,
+        only: Option<ImageId>,
+        max: usize,
+        out: &mut Vec<ListEntry>,
+    ) -> Option<ObjectId> {
+        let order = &self.group(from.pool, group)?.rows;
         let start = RowKey::of(from).in_base_layer();
-        let mut rows = order.rows_from(&self.index, start).filter_map(|row| self.index.row(row)).peekable();
+        let is_wanted = |row: &RowView<'_>| only.is_none_or(|image| row.object(0).image.base() == image);
+        let rows = order.rows_from(&self.index, start).filter_map(|row| self.index.row(row));
+        let mut rows = rows.take_while(is_wanted).fuse().peekable();
         let full = out.len().saturating_add(max.max(1));
 
         // The rows of all layers at one position. Their objects alternate in the order.
@@ -54,6 +80,7 @@ impl SliceStore {
 
     #[inline]
     fn list_entry(&self, object: ObjectId, slot: u32) -> Option<ListEntry> {
+        self.counters.visit(1);
         match self.index.presence(slot) {
             Presence::Absent => None,
             Presence::Live(version) => Some(ListEntry { object, version, tombstone: false }),

@@ -49,6 +49,8 @@ pub enum Bug {
     PairTrustsDevices,
     /// What lies on the hard disk of a pair is logged before the hard disk has counted it.
     CountComesLate,
+    /// A new row above the base layer is not put into the order of its group.
+    RowLeftOutOfOrder,
 }
 
 impl Bug {
@@ -60,6 +62,11 @@ impl Bug {
             Self::FreeWhenStableInMemory,
             Self::TentativeIsSoonFree,
         ]
+    }
+
+    /// Those that only the listings of groups show.
+    pub fn of_groups() -> &'static [Bug] {
+        &[Self::RowLeftOutOfOrder]
     }
 
     /// Those that every slice shows.
@@ -107,6 +114,7 @@ impl Bug {
             Self::TentativeIsSoonFree => "coded-tentative-is-soon-free",
             Self::PairTrustsDevices => "pair-trusts-devices",
             Self::CountComesLate => "pair-count-comes-late",
+            Self::RowLeftOutOfOrder => "layers-row-left-out-of-order",
         }
     }
 }

@@ -132,6 +132,7 @@ impl SliceStore {
 
     /// The first index of an image, from this object's on, at which it has an object above the base layer.
     pub fn next_stack(&self, from: ObjectId) -> Option<u64> {
+        self.counters.visit(1);
         let last = ObjectId { index: u64::MAX, ..from.in_layer(Layer::MAX) };
         self.stacks.objects.range(from..=last).next().map(|(object, _)| object.index)
     }

@@ -7,6 +7,7 @@
 //! - No block is written while anything that a power cut can leave behind refers to it, but for the superblock's copies.
 //! - A store that has failed stays so.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 
 use reactor::invariant::{OrBug, impossible};
@@ -77,6 +78,15 @@ pub(crate) struct Counters {
     pub(crate) discarded_bytes: u64,
     /// Probes that have failed since the last one that did not.
     pub(crate) probes_failed: u32,
+    /// Listings count in it, although they change nothing else.
+    visited_slots: Cell<u64>,
+}
+
+impl Counters {
+    #[inline]
+    pub(crate) fn visit(&self, slots: u64) {
+        self.visited_slots.set(self.visited_slots.get() + slots);
+    }
 }
 
 /// A slice, open or opening.
@@ -442,6 +452,7 @@ impl SliceStore {
     }
 
     /// Lists objects that `filter` accepts, in no particular order, looking at no more than `max` slots.
+    /// This is for jobs that concern the whole slice: see `list_group` and `list_image`.
     /// Appends to `out`; returns where to go on, `None` at the end. Objects made or removed meanwhile may or
     /// may not be listed; all others are, once.
     pub fn list(
@@ -452,6 +463,7 @@ impl SliceStore {
         out: &mut Vec<ListEntry>,
     ) -> Option<ListCursor> {
         let end = cursor.0.saturating_add(max.max(1)).min(self.index.slots());
+        self.counters.visit(end.saturating_sub(cursor.0).into());
         for slot in cursor.0..end {
             let (version, tombstone) = match self.index.presence(slot) {
                 Presence::Absent => continue,
@@ -527,6 +539,7 @@ impl SliceStore {
             front_bytes: self.front_room() * block,
             front_used_bytes: self.front_room().saturating_sub(self.front_free()) * block,
             moved_bytes: self.moves.moved_blocks() * block,
+            visited_slots: self.counters.visited_slots.get(),
             log_blocks: (self.active.log_blocks().len()
                 + self.frozen.log_blocks().len()
                 + self.undecided.log_blocks().len()) as u64,

@@ -443,6 +443,8 @@ pub struct StoreStats {
     pub front_used_bytes: u64,
     /// Bytes of data that were moved within the slice.
     pub moved_bytes: u64,
+    /// Slots, and entries of the stacks and of the images, that listings and the counting of groups have looked at.
+    pub visited_slots: u64,
     /// Log blocks a replay would read.
     pub log_blocks: u64,
 }

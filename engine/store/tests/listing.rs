@@ -59,8 +59,23 @@ fn assert_listed(env: &mut TestEnv, store: &SliceStore) {
                 assert_eq!(next, expected.get(listed.len()).map(|entry| entry.object));
             }
             assert_eq!(listed, expected);
+
+            let start = ObjectId { pool: POOL, ..start };
+            let is_wanted =
+                |entry: &&ListEntry| entry.object >= start && entry.object.image.base() == start.image.base();
+            listed.clear();
+            assert_eq!(store.list_image(group, start, usize::MAX, &mut listed), None);
+            assert_eq!(listed, Vec::from_iter(all.iter().filter(is_wanted).copied()));
         }
     }
+
+    let all = walk(store, |_| true);
+    let live = all.iter().filter(|entry| entry.object.pool == POOL && !entry.tombstone);
+    for from in (0..4).map(ImageId) {
+        let expected = live.clone().map(|entry| entry.object.image.base()).find(|image| *image >= from);
+        assert_eq!(store.next_image(POOL, from), expected);
+    }
+    assert_eq!(store.is_all_in_groups(), all.iter().all(|entry| entry.object.pool == POOL));
 }
 
 #[test]
