@@ -8,8 +8,7 @@
 //! erased. Those deletions name the record's revision. A primary carries them out only when it knows that revision, and never
 //! inside the image, so neither a late write nor a late deletion lands.
 //!
-//! *Limits:* an unacknowledged write that arrives after the image has grown again is made; each removal costs every slice a
-//! pass.
+//! *Limit:* an unacknowledged write that arrives after the image has grown again is made.
 
 use crate::hash::Table;
 use crate::op::OpKind;

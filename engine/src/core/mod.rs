@@ -23,6 +23,7 @@ mod inventory;
 mod layers;
 mod member;
 mod moves;
+mod orphan_listing;
 mod orphans;
 mod peer;
 mod pg;

@@ -11,8 +11,8 @@
 //! The same pass finds the objects of removed images. Their PG is in use, so its primary deletes them on all copies.
 //! It does the same with the objects without any block that releases before 0.4.0 leave behind a discard.
 //!
-//! Erasing goes through the log like any change, a few at a time within the background's share. *Limits:* a pass looks at
-//! every slot of the slice; what cannot go yet is looked for again after 10 to 60 s.
+//! Erasing goes through the log like any change, a few at a time within the background's share. `orphan_listing` says
+//! which objects a pass looks at. *Limit:* what cannot go yet is looked for again after 10 to 60 s.
 //!
 //! # Invariants
 //!
@@ -21,9 +21,8 @@
 //! - At most `ERASE_PARALLEL` erasures and deletions are in flight.
 
 use super::DataCore;
-use crate::config::{
-    ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, ORPHANS_FIRST_MS, ORPHANS_RETRY, SCAN_SLOTS_PER_STEP,
-};
+use super::orphan_listing::SweepListing;
+use crate::config::{ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, ORPHANS_FIRST_MS, ORPHANS_RETRY};
 use crate::msg::{OrphanScope, ToControl};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
@@ -32,12 +31,12 @@ use crate::share::BackgroundTurn;
 use crate::slab::Key;
 use crate::ticket;
 use collections::SortedMap;
-use engine_store::{ListCursor, ListEntry, Presence, StoreError};
+use engine_store::{ListEntry, Presence, StoreError};
 use placement::pg_of;
 use reactor::invariant::OrBug;
 use reactor::{Env, Mono, Retry};
 use std::ops::ControlFlow;
-use wire::{ObjectId, PgId, PoolId, SliceId};
+use wire::{ImageId, ObjectId, PgId, PoolId, SliceId};
 
 /// Where the passes over the core's slices stand.
 pub(crate) struct OrphanSweep {
@@ -50,11 +49,11 @@ pub(crate) struct OrphanSweep {
     erasing: usize,
 }
 
-/// A walk over all objects of the core, slice by slice.
+/// A search for orphans, slice by slice.
 #[derive(Default)]
 struct SweepPass {
     at: usize,
-    cursor: ListCursor,
+    listing: SweepListing,
     /// The control core's answers for the pools met on this slice.
     scopes: SortedMap<PoolId, OrphanScope>,
     /// When the control core was asked, while the pass waits for its answer.
@@ -92,6 +91,7 @@ impl OrphanSweep {
             |scope: &OrphanScope| matches!(scope, OrphanScope::Of { pg_count, .. } if *pg_count != count);
         if let Some(pass) = &mut self.pass {
             pass.scopes.retain(|own, scope| *own != pool || !is_old(scope));
+            pass.listing.forget_groups();
         }
     }
 
@@ -152,7 +152,7 @@ impl DataCore {
         } else if env.now() < pass.paused_until {
             self.shared.wake_at(env, pass.paused_until);
         } else if pass.at < self.shared.slices.len() {
-            self.sweep_slots(env, &mut pass);
+            self.sweep_page(env, &mut pass);
             if pass.asked_at.is_none() && !self.orphans.is_busy(&self.shared.rounds) {
                 self.shared.wake_in(env, 0);
             }
@@ -179,36 +179,35 @@ impl DataCore {
         }
     }
 
-    /// Examines some slots of the pass's slice, up to the first object that has to wait.
-    fn sweep_slots(&mut self, env: &mut dyn Env, pass: &mut SweepPass) {
-        let Some(slice) = self.shared.slices.get(pass.at).or_bug() else { return };
-        let id = slice.id;
+    /// Examines some objects of the pass's slice, up to the first one that has to wait.
+    fn sweep_page(&mut self, env: &mut dyn Env, pass: &mut SweepPass) {
+        let Some(id) = self.shared.slices.get(pass.at).or_bug().map(|slice| slice.id) else { return };
         let mut found = std::mem::take(&mut self.shared.list_scratch);
         found.clear();
-        let store = slice.store.as_deref().filter(|_| slice.is_open());
-        let next =
-            store.and_then(|store| store.list(pass.cursor, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found));
+        let next = self.list_for_sweep(pass.at, &mut pass.listing, &mut found);
 
-        let flow = found.iter().try_for_each(|entry| self.sweep_object(env, pass, id, entry));
+        let waiting = found.iter().find(|entry| self.sweep_object(env, pass, id, entry).is_break());
+        pass.listing.advance(next, waiting.map(|entry| entry.object));
         self.shared.list_scratch = found;
+
+        let is_over = matches!(pass.listing, SweepListing::Done);
         if let Some(slice) = self.shared.slices.get_mut(pass.at).or_bug() {
-            let is_over = flow.is_continue() && next.is_none();
             slice.erasing = pass.has_met_orphans || slice.erasing && !is_over;
         }
-
-        // The same slots are listed again later, without what has been erased by then.
-        if flow.is_break() {
-            return;
-        }
-        match next {
-            Some(cursor) => pass.cursor = cursor,
-            None => {
-                *pass = SweepPass {
-                    erased: pass.erased,
-                    is_incomplete: pass.is_incomplete,
-                    ..SweepPass::over(pass.at + 1)
-                }
+        if is_over {
+            *pass = SweepPass {
+                erased: pass.erased,
+                is_incomplete: pass.is_incomplete,
+                ..SweepPass::over(pass.at + 1)
             }
+        }
+    }
+
+    /// The pass has met an object of this image above the base layer.
+    pub(super) fn expect_layers(&mut self, image: ImageId) {
+        let settings = &mut self.shared.cluster_settings;
+        if settings.images.size_of(image) > 0 {
+            settings.layers.expect(image);
         }
     }
 
@@ -220,10 +219,9 @@ impl DataCore {
         slice: SliceId,
         entry: &ListEntry,
     ) -> ControlFlow<()> {
-        let settings = &mut self.shared.cluster_settings;
         let image = entry.object.image;
-        if image != image.base() && !entry.tombstone && settings.images.size_of(image.base()) > 0 {
-            settings.layers.expect(image);
+        if image != image.base() && !entry.tombstone {
+            self.expect_layers(image.base());
         }
         if !entry.tombstone {
             self.record_if_forgotten(image.base());
@@ -300,18 +298,23 @@ impl DataCore {
 
     /// Whether an object has no block, and the slice `at` is its primary.
     fn leads_empty(&self, at: usize, pg: PgId, object: ObjectId) -> bool {
+        self.leads_empty_objects(at, pg)
+            && self.shared.store_ref(at).is_some_and(|store| store.written_mask(object) == 0)
+    }
+
+    /// Whether some object of a PG has no block, and the slice `at` is its primary.
+    pub(super) fn leads_empty_objects(&self, at: usize, pg: PgId) -> bool {
         if self.shared.bug(Bug::EmptyObjectsStay) {
             return false;
         }
 
         self.shared.group(at, pg).is_some_and(|group| group.empty > 0)
             && self.shared.cluster_settings.images.are_confirmed()
-            && self.shared.store_ref(at).is_some_and(|store| store.written_mask(object) == 0)
             && self.pg_key(pg).and_then(|key| self.slice_of(key)) == Some(at)
     }
 
     /// Whether a slice of this core is, may be or has just been a member of a PG.
-    fn membership(&self, pg: PgId, slice: SliceId) -> Membership {
+    pub(super) fn membership(&self, pg: PgId, slice: SliceId) -> Membership {
         let Some(pg) = self.pg_by_id(pg) else { return Membership::None };
         let Some(update) = &pg.update else { return Membership::Leaving };
         if update.record.names(slice) {
@@ -370,7 +373,7 @@ impl SweepPass {
 
 /// What a slice of this core is to a PG.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Membership {
+pub(super) enum Membership {
     Member,
     /// It is none any more, or not yet, and something is in flight all the same.
     Leaving,
