@@ -1,4 +1,5 @@
 //! Passes over the stacks of images that may have garbage: after a removal, a rollback, flattening, and for each new primary.
+//! A new primary goes over its own PG only.
 //!
 //! What is left to do follows from the stacks themselves, so nothing is recorded and any primary can go on. One image after the
 //! other, within the background's share; `primary::compact` makes the changes. Nothing is compacted while restored metadata is not
@@ -17,8 +18,9 @@ use crate::ticket;
 use crate::vote::Confirmation;
 use collections::{SortedMap, SortedSet};
 use engine_store::{ObjectData, StoreError};
+use reactor::invariant::OrBug;
 use reactor::{Env, Mono};
-use wire::{ImageId, OBJECT_BYTES, ObjectId, PoolId};
+use wire::{ImageId, OBJECT_BYTES, ObjectId, PgId, PoolId};
 
 /// Stacks that one core compacts at once while no client is waiting.
 pub(crate) const COMPACTION_PARALLEL: usize = 16;
@@ -64,15 +66,30 @@ pub(crate) struct CompactionPass {
     /// The next stack on the slice `at`.
     pub(crate) next: ObjectId,
     pub(crate) pg_count: u32,
+    /// The pass is over this PG alone.
+    pub(crate) only: Option<PgId>,
     pub(crate) began: Mono,
     /// Some stack was left, so the pass has to be repeated.
     pub(crate) is_incomplete: bool,
 }
 
+/// The passes that an image waits for.
+struct WantedPasses {
+    /// When they may begin.
+    due: Mono,
+    /// One over each of these PGs, or, without any, one over all.
+    pgs: Vec<PgId>,
+}
+
+/// A pass that may begin.
+pub(crate) struct DuePass {
+    pub(crate) image: ImageId,
+    pub(crate) only: Option<PgId>,
+}
+
 pub(crate) struct Compactor {
-    /// When each image's next pass may begin.
-    due: SortedMap<ImageId, Mono>,
-    /// The same in the order of time.
+    due: SortedMap<ImageId, WantedPasses>,
+    /// The same images in the order of time.
     queue: SortedSet<(Mono, ImageId)>,
     /// No pass begins earlier; `None` with nothing to do.
     next: Option<Mono>,
@@ -93,15 +110,27 @@ impl Compactor {
 
     /// Asks for a pass over an image, to begin by `deadline`.
     pub(crate) fn want(&mut self, image: ImageId, deadline: Mono) {
-        if self.due.get(&image).is_some_and(|due| *due <= deadline) {
-            return;
-        }
+        self.schedule(image, deadline).pgs = Vec::new();
+    }
 
-        if let Some(later) = self.due.insert(image, deadline) {
-            self.queue.remove(&(later, image));
+    /// Asks for a pass over an image's stacks in one PG.
+    pub(crate) fn want_in(&mut self, pg: PgId, image: ImageId, deadline: Mono) {
+        let is_covered =
+            self.due.get(&image).is_some_and(|wanted| wanted.pgs.is_empty() || wanted.pgs.contains(&pg));
+        let wanted = self.schedule(image, deadline);
+        if !is_covered {
+            wanted.pgs.push(pg);
         }
-        self.queue.insert((deadline, image));
+    }
+
+    fn schedule(&mut self, image: ImageId, deadline: Mono) -> &mut WantedPasses {
+        let wanted = self.due.entry(image).or_insert(WantedPasses { due: deadline, pgs: Vec::new() });
+        self.queue.remove(&(wanted.due, image));
+        wanted.due = wanted.due.min(deadline);
+        self.queue.insert((wanted.due, image));
+
         self.next = Some(self.next.map_or(deadline, |next| next.min(deadline)));
+        wanted
     }
 
     #[inline]
@@ -109,8 +138,8 @@ impl Compactor {
         self.next.is_some()
     }
 
-    /// Takes the image whose pass has been due for longest. No timer is set for later ones: the core's tick polls.
-    pub(crate) fn take_due(&mut self, now: Mono) -> Option<ImageId> {
+    /// Takes the pass that has been due for longest. No timer is set for later ones: the core's tick polls.
+    pub(crate) fn take_due(&mut self, now: Mono) -> Option<DuePass> {
         if now < self.next? {
             return None;
         }
@@ -119,9 +148,13 @@ impl Compactor {
         self.next = first.map(|(due, _)| due);
 
         let (_, image) = first.filter(|(due, _)| *due <= now)?;
-        self.queue.pop_first();
-        self.due.remove(&image);
-        Some(image)
+        let pgs = &mut self.due.get_mut(&image).or_bug()?.pgs;
+        let only = pgs.pop();
+        if pgs.is_empty() {
+            self.queue.pop_first();
+            self.due.remove(&image);
+        }
+        Some(DuePass { image, only })
     }
 
     /// Follows the split of a pool. Jobs name PGs of the old count, so their stacks are left to the next pass.

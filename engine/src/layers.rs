@@ -277,9 +277,4 @@ impl LayerTable {
     pub(crate) fn ids(&self) -> impl Iterator<Item = ImageId> {
         self.images.keys().copied()
     }
-
-    /// The records of all, in no order.
-    pub(crate) fn records(&self) -> impl Iterator<Item = &Layers> {
-        self.images.values().filter_map(Layered::record)
-    }
 }

@@ -2,7 +2,7 @@
 
 use super::DataCore;
 use crate::compaction::{
-    COMPACTION_PARALLEL, COMPACTION_PARALLEL_BUSY, CompactionJob, CompactionPass, CompactionStage,
+    COMPACTION_PARALLEL, COMPACTION_PARALLEL_BUSY, CompactionJob, CompactionPass, CompactionStage, DuePass,
     PAUSE_MAX_MS,
 };
 use crate::config::{ERASE_COST_BYTES, NS_PER_MS};
@@ -12,7 +12,7 @@ use crate::slab::Key;
 use placement::pg_of;
 use reactor::invariant::OrBug;
 use reactor::{Env, Mono};
-use wire::{ImageId, Layer, ObjectId, PoolId};
+use wire::{ImageId, Layer, ObjectId, PgId, PoolId};
 
 /// Stacks looked at in one turn: some tens of microseconds.
 const STACKS_PER_TURN: usize = 32;
@@ -83,7 +83,7 @@ impl DataCore {
 
     fn begin_compaction_pass(&mut self, env: &mut dyn Env) -> Option<CompactionPass> {
         let now = env.now();
-        let image = self.shared.compactor.take_due(now)?;
+        let DuePass { image, only } = self.shared.compactor.take_due(now)?;
         // If this image needs no pass, the next one must not wait for an event.
         self.shared.wake_in(env, 0);
 
@@ -93,7 +93,11 @@ impl DataCore {
         }
 
         let pools = self.shared.cluster_settings.layers.of(image)?.record()?.pools();
-        pools.iter().find_map(|pool| self.pass_over(image, pool, now))
+        let Some(pg) = only else { return pools.iter().find_map(|pool| self.pass_over(image, pool, now)) };
+
+        // If the PG has another primary by now, that one goes over it.
+        let at = self.primary(self.pg_key(pg)?)?.at;
+        Some(CompactionPass { at, only, ..self.pass_over(image, pg.pool, now)? })
     }
 
     fn end_compaction_pass(&mut self, pass: &CompactionPass, now: Mono) {
@@ -108,7 +112,10 @@ impl DataCore {
 
     /// What follows a pass over the data of a volume that has a names pool.
     fn pass_over_names(&self, ended: &CompactionPass) -> Option<CompactionPass> {
-        let pool = self.shared.names_pool_of(ended.next.image).filter(|pool| *pool != ended.next.pool)?;
+        let pool = self
+            .shared
+            .names_pool_of(ended.next.image)
+            .filter(|pool| *pool != ended.next.pool && ended.only.is_none())?;
         self.pass_over(ended.next.image, pool, ended.began)
     }
 
@@ -119,6 +126,7 @@ impl DataCore {
             at: 0,
             next: ObjectId { pool, image, index: 0 },
             pg_count,
+            only: None,
             began,
             is_incomplete: false,
         })
@@ -126,17 +134,18 @@ impl DataCore {
 
     fn next_stack(&mut self, env: &mut dyn Env, pass: &mut CompactionPass) {
         let found = self.shared.store_ref(pass.at).and_then(|store| store.next_stack(pass.next));
-        let Some(index) = found.filter(|index| *index < u64::MAX) else {
-            pass.at += 1;
-            pass.next.index = 0;
-            return;
-        };
+        let Some(index) = found.filter(|index| *index < u64::MAX) else { return self.end_slice(pass) };
 
         let object = ObjectId { index, ..pass.next }.in_layer(Layer::BASE);
         self.shared.spend(pass.at, env.now(), STACK_COST_BYTES);
 
+        let id = pg_of(object, pass.pg_count);
+        if let Some(only) = pass.only.filter(|only| *only != id) {
+            return self.skip_to_pg(pass, only, object);
+        }
+
         let leads = |pg: &Key| self.primary(*pg).is_some_and(|primary| primary.at == pass.at);
-        let Some(pg) = self.pg_key(pg_of(object, pass.pg_count)).filter(leads) else {
+        let Some(pg) = self.pg_key(id).filter(leads) else {
             // The rest of this stripe belongs to the same PG.
             pass.next.index = (index | (placement::PG_STRIPE_OBJECTS - 1)).saturating_add(1);
             return;
@@ -151,6 +160,27 @@ impl DataCore {
             untouched: None,
         });
         self.step_job(env, pass, job);
+    }
+
+    /// Goes on at the image's next object in a PG, past the stacks of all others.
+    fn skip_to_pg(&self, pass: &mut CompactionPass, pg: PgId, from: ObjectId) {
+        // The slice is closing, or is being counted for a split. A new primary follows both.
+        let Some(store) = self.shared.store_ref(pass.at).filter(|_| self.shared.group(pass.at, pg).is_some())
+        else {
+            return self.end_slice(pass);
+        };
+
+        let mut found = Vec::new();
+        store.list_image(pg.index, from, 1, &mut found);
+        match found.first() {
+            Some(entry) => pass.next.index = entry.object.index.max(from.index + 1),
+            None => self.end_slice(pass),
+        }
+    }
+
+    fn end_slice(&self, pass: &mut CompactionPass) {
+        pass.at = if pass.only.is_some() { self.shared.slices.len() } else { pass.at + 1 };
+        pass.next.index = 0;
     }
 
     fn step_job(&mut self, env: &mut dyn Env, pass: &mut CompactionPass, key: Key) {

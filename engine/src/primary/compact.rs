@@ -21,7 +21,7 @@ use placement::tree::{Compaction, needless_whiteouts};
 use reactor::Frame;
 use reactor::invariant::OrBug;
 use wire::layers::Level;
-use wire::{BLOCK_BYTES, Layer, ObjectId};
+use wire::{BLOCK_BYTES, ImageId, Layer, ObjectId};
 
 /// How long a job waits for a stack that clients keep busy.
 const TIMEOUT_MS: u64 = 200;
@@ -129,18 +129,24 @@ fn is_needless(cx: &PgContext, object: ObjectId) -> bool {
 }
 
 impl Primary {
-    /// Asks once for passes over the garbage that the previous primary may have left.
+    /// Asks once for passes over the garbage that the previous primary may have left in this PG.
     pub(super) fn resume_compaction(&mut self, cx: &mut PgContext) {
         if self.has_resumed_compaction {
             return;
         }
+        let Some((store, group)) = cx.store_ref().zip(self.local_group(cx)) else { return };
         self.has_resumed_compaction = true;
 
-        cx.shared.rounds.orphan_returned |= self.local_group(cx).is_some_and(|group| group.empty > 0);
-        for record in cx.shared.cluster_settings.layers.records() {
-            if record.pools().contains(self.id.pool) {
-                cx.shared.compactor.want(record.image, cx.env.now());
-            }
+        let has_empty_objects = group.empty > 0;
+        let has_stacks = |image: &ImageId| {
+            cx.shared.cluster_settings.layers.of(*image).is_some_and(|layered| layered.record().is_some())
+                && store.next_stack(ObjectId { pool: self.id.pool, image: *image, index: 0 }).is_some()
+        };
+        let images = Vec::from_iter(group.images.iter().map(|(image, _)| *image).filter(has_stacks));
+
+        cx.shared.rounds.orphan_returned |= has_empty_objects;
+        for image in images {
+            cx.shared.compactor.want_in(self.id, image, cx.env.now());
         }
     }
 
