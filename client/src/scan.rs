@@ -1,5 +1,5 @@
-//! Questions about a whole image: its space, and which blocks differ between two snapshots. Every primary of the pool goes over
-//! its index, so the cost follows what is stored, not the image's size.
+//! Questions about a whole image: its space, and which blocks differ between two snapshots. Every primary of the pool lists
+//! the image's objects, so the cost follows what the image stores, not its size.
 
 use crate::error::IoError;
 use collections::SortedMap;
@@ -31,7 +31,7 @@ pub struct ScanResult {
     next_object: Option<u64>,
 }
 
-/// The part of a list of blocks that one scan returns. Primaries answer in no order, so each window costs a whole scan.
+/// The part of a list of blocks that one scan returns. Nodes before 0.13.0 answer in no order, so each window costs them a whole scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ScanWindow {
@@ -212,7 +212,8 @@ impl Scanning {
             };
         }
 
-        let object = ObjectId { pool: header.pg.pool, ..header.object };
+        let index = self.window.map_or(0, |window| window.first_object);
+        let object = ObjectId { pool: header.pg.pool, index, ..header.object };
         Header { object, ..header }.with_question(self.question).with_cursor(lane.cursor)
     }
 
@@ -236,7 +237,8 @@ impl Scanning {
             return Err(IoError::TOO_MANY_FINDINGS);
         }
 
-        if let Some(cursor) = reply.next_cursor() {
+        let is_past_window = self.result.next_object.is_some_and(|end| reply.scanned_to() >= end);
+        if let Some(cursor) = reply.next_cursor().filter(|_| !is_past_window) {
             lane.cursor = cursor;
             self.lanes.insert(pg.index, lane);
             return Ok(ScanStep::NextPage);

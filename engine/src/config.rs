@@ -166,6 +166,8 @@ pub const WINDOW_OBJECTS: usize = 1024;
 pub const WINDOW_COST_BYTES: u64 = 128 << 10;
 /// A PG waits for a member out of sync to count a slice of up to this many windows, which takes some 5 ms.
 pub const AWAITED_COUNT_WINDOWS: u64 = 64;
+/// What an object that is examined or counted in the index costs the background's share.
+pub const LISTED_OBJECT_COST_BYTES: u64 = CLIENT_OP_COST_BYTES / 64;
 /// Objects a member is asked for at once while it is compared by history: 8 KiB of question, 20 KiB of answer, and
 /// their look-up stays far below a millisecond.
 pub const LOOKUP_OBJECTS: usize = 512;

@@ -55,6 +55,11 @@ impl Holds {
         }
     }
 
+    /// Whether an image is a single client's.
+    pub(crate) fn is_held(&self, image: ImageId) -> bool {
+        self.by_image.get(&image).is_some_and(|hold| !hold.is_free)
+    }
+
     /// Applies a `ToData::Hold`.
     pub(crate) fn update(&mut self, image: ImageId, record: Option<(HoldNumber, bool)>) {
         let Some((number, is_free)) = record else {

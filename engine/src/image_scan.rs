@@ -1,31 +1,47 @@
 //! Answers a client's `wire::layers::Question`, a page at a time, from the index. No sum is kept that could drift.
 //!
-//! Compaction keeps one of the objects that it merges, so every stack is met. *Limit:* a stack that changes between two pages may
-//! be counted twice for space, or not at all.
+//! A page lists the image's objects in one PG in their order, so it costs nothing of what other images and PGs hold. It ends between two
+//! stacks, so every stack is met once, whatever compaction does between two pages.
+//!
+//! Scans are background work. A page is as large as the background's share allows, and is charged to it. When nothing is left of the
+//! share, a page costs no more than a client's read. So no scan waits, and none can starve.
 
+use crate::config::{CLIENT_OP_COST_BYTES, LISTED_OBJECT_COST_BYTES};
 use crate::layers::Layered;
 use crate::planted::Bug;
+use crate::scan_cursors::FIRST_PAGE;
+use crate::share::BackgroundTurn;
 use crate::shared::Shared;
 use crate::stripe::ALL_BLOCKS;
 use collections::SortedMap;
-use engine_store::{ListCursor, SliceStore};
+use engine_store::SliceStore;
 use placement::layers::{ALL_IMAGES, space_key};
-use placement::pg_of;
 use placement::tree::{difference, flattened};
+use reactor::Mono;
 use wire::layers::{Level, Question, SpaceKey, blocks};
 use wire::{FrameKind, Header, Layer, ObjectId, Status};
 
-/// Slots listed between two checks of the budget.
-const STEP_SLOTS: u32 = 64;
-/// The work for one page, about half a millisecond. Each object of a stack counts 1, and each step `STEP_COST`.
-const PAGE_BUDGET: usize = 2048;
-const STEP_COST: usize = 4;
+/// The objects of a page while no client is served: about half a millisecond.
+const PAGE_OBJECTS_ALONE: usize = 2048;
+/// The same beside clients.
+const PAGE_OBJECTS_BESIDE: usize = 256;
+/// The same when the background's share is used up.
+const PAGE_OBJECTS_MIN: usize = 16;
 
 /// The pairs of one reply: blocks by `SpaceKey`, or masks by object index.
 struct ScanPage {
     pairs: SortedMap<u64, u64>,
     /// The scan is of all images, so keys name the image, too.
     is_of_all: bool,
+    /// The objects examined.
+    work: usize,
+    /// Where the next page begins.
+    next: Option<ObjectId>,
+}
+
+/// Whether a scan is of all images of its pool.
+fn is_of_all(request: &Header) -> bool {
+    request.object.image == ALL_IMAGES && request.question() == Question::Space
 }
 
 impl ScanPage {
@@ -64,39 +80,104 @@ impl ScanPage {
 impl Shared {
     /// The reply and its payload, from the primary's slice.
     pub(crate) fn image_scan_page(
-        &self,
+        &mut self,
+        now: Mono,
         at: usize,
-        pg_count: u32,
         request: &Header,
     ) -> Result<(Header, Vec<u8>), Status> {
-        let store = self.store_ref(at).ok_or(Status::NotActive)?;
         self.check_image_scan(request)?;
+        let from = self.page_start(request)?;
 
-        let image = request.object.image;
-        let is_of_all = image == ALL_IMAGES && request.question() == Question::Space;
-        let belongs = |object: &ObjectId| {
-            (is_of_all || object.image.base() == image) && pg_of(*object, pg_count) == request.pg
+        let turn = self.share.turn(now);
+        let budget = match turn {
+            BackgroundTurn::Alone => PAGE_OBJECTS_ALONE,
+            BackgroundTurn::Beside => PAGE_OBJECTS_BESIDE,
+            BackgroundTurn::Wait(_) => PAGE_OBJECTS_MIN,
         };
+        let page = self.fill_page(at, request, from, budget)?;
+        // A debt without a bound would starve recovery.
+        if !matches!(turn, BackgroundTurn::Wait(_)) {
+            self.share.spend(now, CLIENT_OP_COST_BYTES + page.work as u64 * LISTED_OBJECT_COST_BYTES);
+        }
 
-        let mut page = ScanPage { pairs: SortedMap::new(), is_of_all };
-        let mut cursor = Some(ListCursor(request.cursor()));
-        let mut found = Vec::new();
-        let mut work = 0;
-        while let Some(from) = cursor
-            && work.max(page.pairs.len()) < PAGE_BUDGET
-        {
-            cursor = store.list(from, STEP_SLOTS, belongs, &mut found);
-            work += STEP_COST;
-            for entry in found.drain(..).filter(|entry| !entry.tombstone) {
-                work += self.scan_stack(store, entry.object, request.question(), &mut page)?.max(1);
-            }
+        let cursor = page.next.map(|next| self.scan_cursors.issue(request, next));
+        if cursor.is_none() {
+            self.scan_cursors.end(request);
         }
 
         let reply = request
             .reply(FrameKind::ListReply, Status::Ok)
-            .with_names_pool(self.names_pool_of(image))
-            .with_next_cursor(cursor.map(|cursor| cursor.0));
+            .with_names_pool(self.names_pool_of(request.object.image))
+            .with_next_cursor(cursor)
+            .with_scanned_to(page.next.filter(|_| !page.is_of_all).map_or(0, |next| next.index));
         Ok((reply, wire::entry::encode_pairs(page.pairs.into_iter().filter(|(_, value)| *value != 0))))
+    }
+
+    /// The first object that the requested page may have.
+    fn page_start(&mut self, request: &Header) -> Result<ObjectId, Status> {
+        if request.cursor() == FIRST_PAGE {
+            let index = if request.question() == Question::Space { 0 } else { request.object.index };
+            return Ok(ObjectId { pool: request.pg.pool, image: request.object.image, index });
+        }
+
+        // After a split, the pages before held objects that a child would report again.
+        let position = self.scan_cursors.resume(request).ok_or(Status::Invalid)?;
+        if position.epoch != request.epoch && !self.bug(Bug::CursorOutlivesEpoch) {
+            return Err(Status::Invalid);
+        }
+        Ok(position.next)
+    }
+
+    /// Examines whole stacks, until `budget` objects have been.
+    fn fill_page(
+        &self,
+        at: usize,
+        request: &Header,
+        from: ObjectId,
+        budget: usize,
+    ) -> Result<ScanPage, Status> {
+        let pg = request.pg;
+        let store = self.store_ref(at).filter(|_| self.group(at, pg).is_some()).ok_or(Status::NotActive)?;
+        let mut page =
+            ScanPage { pairs: SortedMap::new(), is_of_all: is_of_all(request), work: 0, next: Some(from) };
+
+        // Layers are no images. And only the objects can show that nothing has changed, since shared writers take no hold.
+        let mut is_empty = request.object.layer() != Layer::BASE;
+        if self.bug(Bug::UnheldImageIsUnchanged) && request.since().is_some() {
+            is_empty = !self.cluster_settings.holds.is_held(request.object.image);
+        }
+        if is_empty {
+            return Ok(ScanPage { next: None, ..page });
+        }
+
+        let mut found = Vec::new();
+        let mut last_stack = None;
+        while let Some(from) = page.next {
+            let max = budget.saturating_sub(page.work).max(PAGE_OBJECTS_MIN);
+            page.next = if page.is_of_all {
+                store.list_group(pg.pool, pg.index, from, max, &mut found)
+            } else {
+                store.list_image(pg.index, from, max, &mut found)
+            };
+
+            for entry in found.drain(..) {
+                let mut stack = entry.object.in_layer(Layer::BASE);
+                if self.bug(Bug::PageEndsInStack) {
+                    stack = entry.object;
+                }
+                if last_stack.replace(stack) != Some(stack) && page.work >= budget {
+                    return Ok(ScanPage { next: Some(stack), ..page });
+                }
+
+                let examined = if entry.tombstone {
+                    0
+                } else {
+                    self.scan_stack(store, entry.object, request.question(), &mut page)?
+                };
+                page.work += examined.max(1);
+            }
+        }
+        Ok(page)
     }
 
     /// Fails unless this core knows the image and every view that a scan names.

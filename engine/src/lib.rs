@@ -18,6 +18,7 @@
 //! | changes that are sent again | `dedup`, `horizon` |
 //! | the step from one record to the next | `core::config_change` |
 //! | background work beside clients | `rounds`, `share` |
+//! | questions about an image, and what removals leave | `image_scan`, `scan_cursors`, `core::orphans` |
 //! | disks, and their failures | `slices`, `disk_health`, `stalls`, `reopen` |
 //! | erasure-coded pools | `primary::coded`, `shards`, `stable`, `stripe` |
 //!
@@ -60,6 +61,7 @@ mod read_quota;
 mod reopen;
 mod rights;
 mod rounds;
+mod scan_cursors;
 mod sealed;
 mod session;
 mod shards;

@@ -101,6 +101,12 @@ pub enum Bug {
     RemovalFreesNothing,
     /// An image scan of a snapshot shows changes that a failover can still undo.
     ScanShowsUnconfirmed,
+    /// A page of an image scan ends in the middle of a stack.
+    PageEndsInStack,
+    /// An image scan goes on from a cursor of an earlier epoch.
+    CursorOutlivesEpoch,
+    /// An image that nobody holds is taken for unchanged.
+    UnheldImageIsUnchanged,
     /// A discard makes a new object of whiteouts although a copy lies on a full slice.
     WhiteoutsIgnoreFull,
     /// An object stays when its last block is discarded.
@@ -205,6 +211,9 @@ impl Bug {
         (Self::DiffMissesDiscards, "layers-diff-misses-discards"),
         (Self::RemovalFreesNothing, "layers-removal-frees-nothing"),
         (Self::ScanShowsUnconfirmed, "layers-scan-shows-unconfirmed"),
+        (Self::PageEndsInStack, "layers-page-ends-in-stack"),
+        (Self::CursorOutlivesEpoch, "layers-cursor-outlives-epoch"),
+        (Self::UnheldImageIsUnchanged, "layers-unheld-image-is-unchanged"),
         (Self::WhiteoutsIgnoreFull, "full-whiteouts-admitted"),
         (Self::EmptyObjectsStay, "full-empty-objects-stay"),
         (Self::NearReadUnfenced, "near-read-unfenced"),

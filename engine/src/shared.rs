@@ -27,6 +27,7 @@ use crate::reach::NetworkState;
 use crate::read_quota::ReadQuota;
 use crate::rights::ImageNames;
 use crate::rounds::Rounds;
+use crate::scan_cursors::ScanCursors;
 use crate::session::{Conn, Sessions};
 use crate::share::{BackgroundShare, BackgroundTurn};
 use crate::slab::{Key, Slab};
@@ -71,6 +72,7 @@ pub(crate) struct Shared {
     pub(crate) gathers: Slab<Gather>,
     pub(crate) coders: Coders,
     pub(crate) compactor: Compactor,
+    pub(crate) scan_cursors: ScanCursors,
     pub(crate) share: BackgroundShare,
     /// Some slice lies on a hard disk.
     pub(crate) has_spindles: bool,
@@ -158,6 +160,7 @@ impl Shared {
             gathers: Slab::with_capacity(0),
             coders: Coders::default(),
             compactor: Compactor::new(),
+            scan_cursors: ScanCursors::default(),
             share: BackgroundShare::new(config.shares_cpu),
             has_spindles: false,
             rounds: Rounds::default(),

@@ -194,6 +194,12 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         Planted::Engine(engine::planted::Bug::ScanShowsUnconfirmed) => Some(
             "a change would have to outlast a snapshot and its scan, and then be undone; engine's directed test sees it",
         ),
+        Planted::Engine(engine::planted::Bug::PageEndsInStack) => Some(
+            "a stack would have to be compacted between two pages that divide it; engine's directed test sees it",
+        ),
+        Planted::Engine(engine::planted::Bug::CursorOutlivesEpoch) => Some(
+            "clients begin a PG again in each epoch, so none sends such a cursor; engine's directed test sees it",
+        ),
         Planted::Engine(engine::planted::Bug::CompletingDropsBase) => Some(
             "a second failover has to meet the completing of a winner, with too few holders left; engine's directed test sees it",
         ),
@@ -343,7 +349,7 @@ pub fn cases() -> Vec<Case> {
     ] {
         cases.push(cluster(name, Planted::Consensus(bug)));
     }
-    for &bug in engine_store::Bug::of_shards() {
+    for &bug in engine_store::Bug::of_shards().iter().chain(engine_store::Bug::of_groups()) {
         cases.push(cluster(bug.name(), Planted::Store(bug)));
     }
     for (bug, name) in client::planted::Bug::ALL {

@@ -162,9 +162,10 @@ impl DataCore {
     fn scan_image(&mut self, env: &mut dyn Env, conn: ConnId, request: &Header) {
         let pg = self.pg_by_id(request.pg);
         let serving = pg.filter(|pg| self.admission(env, pg, request.epoch) == Admission::Start);
-        let page = match serving.and_then(|pg| pg.primary.as_deref().zip(pg.update.as_ref())) {
-            Some((primary, update)) if primary.may_scan_image(&self.shared, request) => {
-                self.shared.image_scan_page(primary.at, update.pool.pg_count, request)
+        let page = match serving.and_then(|pg| pg.primary.as_deref()) {
+            Some(primary) if primary.may_scan_image(&self.shared, request) => {
+                let at = primary.at;
+                self.shared.image_scan_page(env.now(), at, request)
             }
             _ => Err(Status::NotActive),
         };

@@ -46,6 +46,7 @@ use crate::hash::Table;
 use crate::load::LoadMeter;
 use crate::msg::{ForgottenObjects, MeshMessage, PgUpdate, ToControl, ToData};
 use crate::primary::{BackgroundWork, PgEvent, Primary};
+use crate::scan_cursors::ScanCursors;
 use crate::shared::{Shared, ShutdownStage};
 use crate::slab::{Key, Slab};
 use inventory::Inventories;
@@ -309,6 +310,7 @@ impl DataCore {
 impl Service for DataCore {
     fn start(&mut self, env: &mut dyn Env) {
         self.shared.session = SessionId(env.random());
+        self.shared.scan_cursors = ScanCursors::starting_at(self.shared.session.0 as u32);
         self.listen(env);
         self.shared.open_slices(env);
         self.housekeeping_at = env.now().plus_ms(TICK_MS);

@@ -29,6 +29,7 @@ mod random;
 mod reach;
 mod refusals;
 mod returning;
+mod scans;
 mod scrub;
 mod slices;
 mod slow_readers;

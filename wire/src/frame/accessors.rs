@@ -15,7 +15,7 @@
 //! | `Activate` | | | `wants_origins` | |
 //! | `ActivateReply` | `member_process` | `knows_fence` | `has_all_origins` | `takes_lost_blocks`, `lists_in_order` |
 //! | `List` | `buckets` | `cursor` | `question`, `list_order` | |
-//! | `ListReply` | | `next_cursor` | `next_cursor` | `answered_cursor` |
+//! | `ListReply` | `scanned_to` | `next_cursor` | `next_cursor` | `answered_cursor` |
 //! | `SubLookup`, its reply | | `cursor` | | `answered_cursor` |
 //! | `SubDigests` | | `cursor` | | |
 //! | `SubDigestsReply` | | `in_flight` | `has_strays` | `answered_cursor` |
@@ -530,6 +530,21 @@ impl Header {
         expect_kind!(self, ListReply);
         self.block = cursor.unwrap_or(0);
         self.blocks = cursor.is_some().into();
+        self
+    }
+
+    /// In the reply to a client's scan of one image: later pages have no object with a lower index. Nodes before 0.13.0 say zero.
+    #[inline]
+    pub fn scanned_to(&self) -> u64 {
+        self.argument
+    }
+
+    /// Sets `scanned_to`.
+    #[inline]
+    #[must_use]
+    pub fn with_scanned_to(mut self, index: u64) -> Self {
+        expect_kind!(self, ListReply);
+        self.argument = index;
         self
     }
 
