@@ -10,6 +10,9 @@
 //! The same pass puts the rows of each group in order (`row_order`). In an open store, objects enter and leave the index only through
 //! `add_object` and `remove_object`, which keep that order.
 //!
+//! Before a split, a pool's groups are *prepared* for the new count beside those in use, by the same pass. Mutations keep both, so the
+//! new count needs no pass when it comes.
+//!
 //! The *history* says which slots changed last. It is a hint for finding a difference quickly, never a proof:
 //! the digests say when everything has been found.
 
@@ -197,6 +200,8 @@ struct TrackedPool {
     pool: PoolId,
     count: u32,
     of: GroupOf,
+    /// The groups are for a count that the pool is yet to get. Nothing is answered from them.
+    is_prepared: bool,
     /// Slots before it are counted.
     cursor: u32,
     /// Objects of the log that are in the history already; `None`: all are.
@@ -229,6 +234,7 @@ impl TrackedPool {
             pool,
             count,
             of,
+            is_prepared: false,
             cursor: 0,
             seeded: Some(0),
             ordered: Some(0),
@@ -314,7 +320,7 @@ impl Groups {
     }
 
     fn pool(&self, pool: PoolId) -> Option<&TrackedPool> {
-        self.pools.iter().find(|tracked| tracked.pool == pool)
+        self.pools.iter().find(|tracked| tracked.pool == pool && !tracked.is_prepared)
     }
 
     fn remember(&mut self, slot: u32, group: u32) {
@@ -338,26 +344,45 @@ impl Groups {
         masks: [u32; 2],
         touched: Touched,
     ) {
-        let Some(pool) = self.pools.iter_mut().find(|tracked| tracked.pool == object.pool) else { return };
-        let group = (pool.of)(object, pool.count);
-        let is_counted = slot < pool.cursor;
-        let entry = if is_counted {
-            pool.count_change(group, object, before, after, masks)
-        } else {
-            pool.entry(group)
-        };
-        if let Some(entry) = entry {
-            entry.notes.note(&mut self.noted, object, before, after, touched);
+        let mut group_in_use = None;
+        for pool in self.pools.iter_mut().filter(|tracked| tracked.pool == object.pool) {
+            let group = (pool.of)(object, pool.count);
+            if !pool.is_prepared {
+                group_in_use = Some(group);
+            }
+
+            let is_counted = slot < pool.cursor;
+            let entry = if is_counted {
+                pool.count_change(group, object, before, after, masks)
+            } else {
+                pool.entry(group)
+            };
+            if let Some(entry) = entry {
+                entry.notes.note(&mut self.noted, object, before, after, touched);
+            }
         }
-        self.remember(slot, group);
+
+        if let Some(group) = group_in_use {
+            self.remember(slot, group);
+        }
     }
 
     /// An object in `slot` was one shard, or none, and is another.
     pub(crate) fn shard_changed(&mut self, slot: u32, object: ObjectId, shards: [Option<Shard>; 2]) {
-        let pool = self.pools.iter_mut().find(|tracked| tracked.pool == object.pool && slot < tracked.cursor);
-        if let Some(entry) = pool.and_then(|pool| pool.entry((pool.of)(object, pool.count))) {
-            entry.change_shard(shards);
+        for pool in
+            self.pools.iter_mut().filter(|tracked| tracked.pool == object.pool && slot < tracked.cursor)
+        {
+            if let Some(entry) = pool.entry((pool.of)(object, pool.count)) {
+                entry.change_shard(shards);
+            }
         }
+    }
+
+    /// The first pool whose pass is not over, among the prepared ones or the others.
+    fn uncounted(&self, is_prepared: bool) -> Option<usize> {
+        self.pools
+            .iter()
+            .position(|tracked| tracked.cursor != ALL_COUNTED && tracked.is_prepared == is_prepared)
     }
 
     /// The row of `slot` has gained or lost an object.
@@ -371,8 +396,8 @@ impl Groups {
     }
 
     /// Goes on with these pools only.
-    fn retain(&mut self, wanted: impl Fn(PoolId) -> bool) {
-        self.pools.retain(|tracked| wanted(tracked.pool));
+    fn retain(&mut self, wanted: impl Fn(&TrackedPool) -> bool) {
+        self.pools.retain(wanted);
         let groups = self.pools.iter().flat_map(|pool| pool.groups.iter().flatten());
         self.noted = groups.map(|group| group.notes.len()).sum();
     }
@@ -394,32 +419,82 @@ impl SliceStore {
         self.groups.row_changed(&self.index, slot);
     }
 
-    /// Begins to keep account of a pool's groups, from scratch unless it is being kept for the same number
-    /// of groups. `true` when there is a pass over the index to be made (`track_step`).
+    /// Begins to keep account of a pool's groups, unless that is being done for the same number of groups: from scratch, or with
+    /// those that were prepared. `true` when it has begun, and `track_step` is to be called.
     pub fn track(&mut self, pool: PoolId, count: u32, of: GroupOf) -> bool {
         if self.groups.pool(pool).is_some_and(|tracked| tracked.count == count) {
             return false;
         }
-        self.groups.retain(|tracked| tracked != pool);
-        self.groups.pools.push(TrackedPool::new(pool, count, of));
+
+        self.groups.retain(|tracked| tracked.pool != pool || tracked.count == count);
+        let Some(prepared) = self.groups.pools.iter_mut().find(|tracked| tracked.pool == pool) else {
+            self.groups.pools.push(TrackedPool::new(pool, count, of));
+            return true;
+        };
+
+        prepared.is_prepared = false;
+        for entry in &mut self.groups.history {
+            if let Some(object) = self.index.object(entry.slot).filter(|object| object.pool == pool) {
+                entry.group = of(object, count);
+            }
+        }
         true
+    }
+
+    /// Forgets the groups that a pool has in use, and keeps those that are prepared.
+    pub fn untrack(&mut self, pool: PoolId) {
+        self.groups.retain(|tracked| tracked.pool != pool || tracked.is_prepared);
+    }
+
+    /// Prepares the groups of each tracked pool for the higher count that `next_count` names, and drops other prepared ones.
+    pub fn prepare_groups(&mut self, next_count: impl Fn(PoolId) -> Option<u32>) {
+        self.groups.retain(|tracked| !tracked.is_prepared || next_count(tracked.pool) == Some(tracked.count));
+
+        let mut added = Vec::new();
+        for tracked in &self.groups.pools {
+            if let Some(count) = next_count(tracked.pool).filter(|count| *count > tracked.count)
+                && !self.groups.pools.iter().any(|other| other.pool == tracked.pool && other.is_prepared)
+            {
+                added.push(TrackedPool {
+                    is_prepared: true,
+                    seeded: None,
+                    ..TrackedPool::new(tracked.pool, count, tracked.of)
+                });
+            }
+        }
+        self.groups.pools.append(&mut added);
+    }
+
+    /// Whether `prepare_step` has work.
+    pub fn is_preparing(&self) -> bool {
+        self.groups.uncounted(true).is_some()
+    }
+
+    /// Goes on with the pass for prepared groups, looking at no more than `max` slots.
+    pub fn prepare_step(&mut self, max: u32) {
+        if let Some(at) = self.groups.uncounted(true) {
+            self.pass_step(at, max);
+        }
     }
 
     /// Forgets pools that are not wanted any more.
     pub fn track_only(&mut self, wanted: impl Fn(PoolId) -> bool) {
-        self.groups.retain(wanted);
+        self.groups.retain(|tracked| wanted(tracked.pool));
     }
 
     /// Goes on with the pass over the index, looking at no more than `max` slots; `true` when it is done for
     /// all pools.
     pub fn track_step(&mut self, max: u32) -> bool {
-        let Some(at) = self.groups.pools.iter().position(|tracked| tracked.cursor != ALL_COUNTED) else {
-            return true;
-        };
+        if let Some(at) = self.groups.uncounted(false) {
+            self.pass_step(at, max);
+        }
+        self.groups.uncounted(false).is_none()
+    }
+
+    fn pass_step(&mut self, at: usize, max: u32) {
         if self.seed_step(at, max) && self.order_step(at, max) {
             self.count_step(at, max);
         }
-        self.groups.pools.iter().all(|tracked| tracked.cursor == ALL_COUNTED)
     }
 
     /// Puts into the history what the log says: a process that has just opened the slice has no other. `true`
@@ -484,7 +559,11 @@ impl SliceStore {
 
     /// The pools for which `group` answers.
     pub fn tracked_pools(&self) -> impl Iterator<Item = PoolId> + '_ {
-        self.groups.pools.iter().filter(|tracked| tracked.cursor == ALL_COUNTED).map(|tracked| tracked.pool)
+        self.groups
+            .pools
+            .iter()
+            .filter(|tracked| tracked.cursor == ALL_COUNTED && !tracked.is_prepared)
+            .map(|tracked| tracked.pool)
     }
 
     /// The groups of such a pool that have a live object or a tombstone.
@@ -509,7 +588,7 @@ impl SliceStore {
     /// Says whether a copy of a group is away or being made equal: from then on it is noted what changes.
     pub fn note_changes(&mut self, pool: PoolId, group: u32, wanted: bool) {
         let Groups { pools, noted, .. } = &mut self.groups;
-        let tracked = pools.iter_mut().find(|tracked| tracked.pool == pool);
+        let tracked = pools.iter_mut().find(|tracked| tracked.pool == pool && !tracked.is_prepared);
         if let Some(entry) = tracked.and_then(|tracked| tracked.entry(group)) {
             if wanted {
                 entry.notes.start();

@@ -113,6 +113,46 @@ fn mutations_beside_the_pass_are_counted_once() {
 }
 
 #[test]
+fn groups_that_are_prepared_beside_mutations_need_no_pass_and_keep_the_history() {
+    let mut env = TestEnv::new(64 << 20, DiskKind::default(), 11);
+    let geometry = prepare(&mut env);
+    let mut store = open(&mut env, geometry);
+    track_all(&mut store, 1, 100);
+    (1..300).for_each(|counter| mutate(&mut env, &mut store, counter));
+
+    store.prepare_groups(|_| Some(3));
+    store.prepare_step(10);
+    store.prepare_groups(|_| None);
+    assert!(!store.is_preparing(), "the split was called off");
+
+    store.prepare_groups(|_| Some(GROUPS));
+    for counter in 300..900 {
+        assert!(counter > 400 || store.is_preparing());
+        store.prepare_step(1);
+        mutate(&mut env, &mut store, counter);
+        assert!(store.track_step(1) && store.group(POOL, 0).is_some() && store.group(POOL, 1).is_none());
+    }
+    assert!(!store.is_preparing());
+
+    let history = store.history(POOL, 0);
+    let visited = store.stats().visited_slots;
+    store.untrack(POOL);
+    assert!(store.group(POOL, 0).is_none());
+    assert!(store.track(POOL, GROUPS, group_of) && store.track_step(1));
+    assert_eq!(store.stats().visited_slots, visited);
+
+    assert_counted(&store);
+    for (group, (_, objects, tombstones)) in counted(&store) {
+        let own = history.iter().copied().filter(|object| group_of(*object, GROUPS) == group);
+        assert_eq!(store.history(POOL, group), Vec::from_iter(own));
+
+        let mut listed = Vec::new();
+        store.list_group(POOL, group, ObjectId::default(), usize::MAX, &mut listed);
+        assert_eq!(listed.len(), objects as usize + tombstones.len());
+    }
+}
+
+#[test]
 fn history_names_what_changed_last_first_and_each_once() {
     let mut env = TestEnv::new(64 << 20, DiskKind::default(), 9);
     let geometry = prepare(&mut env);
