@@ -284,6 +284,8 @@ pub enum ToData {
         /// The pools whose placement groups wait for that, and how many groups each has.
         pools: SortedMap<PoolId, u32>,
     },
+    /// The pools that are being split, with their new numbers of PGs. Answered with `SplitsPrepared`, again and again.
+    Splits(SortedMap<PoolId, u32>),
     /// Whether this node's traffic may be saturating its link, which explains some loss and delay.
     Loaded(bool),
     /// A peer that the core has reported as silent is down, or has another session.
@@ -353,6 +355,8 @@ pub enum ToControl {
         /// What it has failed for: the other slices of its disk may have to go, too.
         fault: Fault,
     },
+    /// Every open slice of this core has counted its objects for these `ToData::Splits`.
+    SplitsPrepared(SortedMap<PoolId, u32>),
     /// Callers that were refused since the last such message.
     Denied(Denials),
     /// Where this core listens; sent once after start.

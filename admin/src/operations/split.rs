@@ -11,7 +11,7 @@ use clap::Args;
 use collections::SortedMap;
 use meta::split::{self, SplitOutcome};
 use meta::txn::reads_map;
-use placement::{PgWord, Pool};
+use placement::{PgWord, Pool, Release};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -24,6 +24,8 @@ pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Split>("pool/spl
 const PGS_PER_SECOND: u64 = 2_000;
 /// For the same forecast: the objects that a core counts in a second.
 const OBJECTS_PER_SECOND: u64 = 10_000_000;
+/// Nodes of earlier releases count their objects during the pause.
+const PREPARES_SINCE: Release = Release(0, 13);
 /// Longer than anybody watches.
 const WATCH_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -54,10 +56,11 @@ pub struct Grown {
     pub changed: bool,
 }
 
-/// A core counts the objects of all its slices, one slice after the other.
+/// The objects that each core counts during the pause: those of all its slices, one slice after the other.
 fn objects_on_cores(state: &ClusterState) -> SortedMap<(NodeId, u16), u64> {
     let mut sums = SortedMap::new();
-    for node in state.view.nodes().values() {
+    let counts_in_pause = |version| Release::parse(version).is_none_or(|release| release < PREPARES_SINCE);
+    for node in state.view.nodes().values().filter(|node| counts_in_pause(&node.version)) {
         for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
             let objects = state.reports.slice(node.id, slice.id).map_or(0, |stat| stat.objects);
             *sums.entry((node.id, slice.core)).or_default() += objects;

@@ -568,6 +568,7 @@ impl ControlCore {
             ToControl::Committed { slice, log } => self.on_committed(slice, log),
             ToControl::SliceStat { slice, stat, generation } => self.on_slice_stat(slice, stat, generation),
             ToControl::SliceInventory { slice, inventory } => self.inventories.on_counted(slice, inventory),
+            ToControl::SplitsPrepared(counts) => self.split_reporter.on_prepared(from, &counts),
             ToControl::AskOrphanScope { slice, pool } => {
                 let session = self.registrar.session();
                 let scope = orphans::orphan_scope(&self.view, self.config.node, session, slice, pool);

@@ -239,6 +239,10 @@ impl Feed {
         }
     }
 
+    pub(crate) fn core_count(&self) -> usize {
+        self.cores.len()
+    }
+
     /// Whether something waits for a later step.
     pub fn has_work(&self) -> bool {
         !self.dirty.is_empty() || self.cores.iter().any(|core| !core.backlog.is_empty())

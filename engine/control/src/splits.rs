@@ -1,4 +1,5 @@
-//! A node's part in a split (`director::split`): it names its clients of earlier releases, and says when its disks know the count.
+//! A node's part in a split (`director::split`): it has its cores count their objects for the new PGs before the pause, names its clients
+//! of earlier releases, and says when its disks know the count.
 //!
 //! Such a client keeps the PG of a request for good. So the split waits while one follows the pool's PGs, and one that asks for them
 //! during the pause gets its answer afterwards (`Server::queue_snapshot`).
@@ -7,11 +8,12 @@ use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::records::{put_leased, while_live};
 
-use collections::SortedMap;
+use collections::{SortedMap, SortedSet};
+use engine::ToData;
 use placement::split::{NAMED_MAX, OldClient, Report, Split, Stage, report_key, split_key};
 use reactor::{Env, Mono, Retry};
-use wire::PoolId;
 use wire::control::{Compare, MetaRequest};
+use wire::{CoreId, PoolId, Revision};
 
 /// Time between two reports while all splits wait, in milliseconds.
 const WAITING_POLL_MS: u64 = 200;
@@ -31,12 +33,23 @@ struct RecentClients {
 pub(crate) struct SplitReporter {
     retry: Retry,
     recent: SortedMap<PoolId, RecentClients>,
+    /// The content of the last `ToData::Splits`.
+    counts: SortedMap<PoolId, u32>,
+    /// The cores that are prepared for those.
+    prepared: SortedSet<CoreId>,
 }
 
 impl SplitReporter {
     /// To be called when a split has come further.
     pub(crate) fn expedite(&mut self) {
         self.retry.schedule(Mono(0));
+    }
+
+    /// Applies a `ToControl::SplitsPrepared`.
+    pub(crate) fn on_prepared(&mut self, core: CoreId, counts: &SortedMap<PoolId, u32>) {
+        if *counts == self.counts && self.prepared.insert(core) {
+            self.expedite();
+        }
     }
 
     pub(crate) fn on_reply(&mut self) {
@@ -70,6 +83,13 @@ impl ControlCore {
         }));
         self.split_reporter.recent.retain(|_, recent| now < recent.until);
 
+        let counts = SortedMap::from_iter(splits.iter().map(|(pool, split, _)| (*pool, split.to)));
+        if counts != self.split_reporter.counts {
+            self.feed.replace(|| ToData::Splits(counts.clone()));
+            self.split_reporter.counts = counts;
+            self.split_reporter.prepared.clear();
+        }
+
         for (pool, split, of) in splits {
             let mut report = Report { of, ..Report::default() };
             if split.stage == Stage::Dividing {
@@ -79,6 +99,12 @@ impl ControlCore {
                     self.server.old_clients(&self.mirror, pool).take(NAMED_MAX).collect();
                 report.old_clients = self.split_reporter.update_clients(pool, clients, now);
                 report.lacks_room = self.lacks_room(pool, split);
+            }
+
+            if split.stage == Stage::Waiting && self.split_reporter.prepared.len() < self.feed.core_count() {
+                report.is_counting = true;
+                // Directors before 0.13.0 know no such field, but wait for a report that is up to date.
+                report.of = Revision(0);
             }
 
             if self.view.splits.report(pool, node) == Some(&report) {

@@ -184,6 +184,7 @@ impl DataCore {
         self.recheck_queues(env);
         self.fail_unrecorded_activations(env);
         self.forget_pgs();
+        self.prepare_splits();
 
         self.report_layers(env);
         self.update_gauges(env);
@@ -244,6 +245,7 @@ impl DataCore {
             ToData::GiveUp { slice, why, fault } => self.on_give_up(env, slice, why, fault),
             ToData::Salvage { slice } => self.salvage_slice(env, slice),
             ToData::Forget { slice } => self.shared.metrics.forget(slice),
+            ToData::Splits(counts) => self.expect_splits(counts),
             ToData::Loaded(is_loaded) => self.shared.network.is_loaded = is_loaded,
             ToData::PeerSession { node, session } => self.shared.on_peer_session(node, session),
             ToData::GiveAway { pg, epoch } => self.on_cut_off(env, pg, epoch),
@@ -269,6 +271,7 @@ impl DataCore {
         self.pump_scans(env);
         self.pump_backfills(env);
         self.pump_divergences(env);
+        self.pump_splits(env);
         self.pump_recovery(env);
         self.pump_purges(env);
         self.pump_scrubs(env);

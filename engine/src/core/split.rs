@@ -1,16 +1,21 @@
 //! A pool's PGs were split. The first record that comes with the new count makes the whole core go by it.
 //!
+//! Before that, while the PGs serve, the slices count their objects for the new count as background work. The split waits for them
+//! (`control::splits`), so its pause does not depend on what they hold. A slice that was not asked in time counts during the pause.
+//!
 //! - Every epoch that the core knows of the pool is over: nothing is served, obeyed or read from a seal under it.
 //! - Each dedup log is divided. Each part waits for the next record of its PG.
-//! - Stores count their digests again, once the changes from before are durable. Parents and children wait for that count, so
+//! - Stores go by the new count once the changes from before are durable. Parents and children wait for that, so
 //!   no child vouches for what its parent still has in flight.
 //! - Passes for orphans and for compaction drop what they knew of the old count.
 
 use super::DataCore;
 use super::in_flight::bequeath_bounds;
+use crate::config::LISTED_OBJECT_COST_BYTES;
 use crate::dedup::DedupLog;
-use crate::msg::PgUpdate;
+use crate::msg::{PgUpdate, ToControl};
 use crate::planted::Bug;
+use crate::share::BackgroundTurn;
 use crate::slab::Key;
 use collections::{SortedMap, SortedSet};
 use placement::pg_of;
@@ -18,11 +23,18 @@ use reactor::Env;
 use reactor::invariant::OrBug;
 use wire::{Epoch, ObjectId, PgId, PoolId, SliceId, Status};
 
+/// Slots that are counted in one turn before a split: about 0.1 ms.
+const PREPARED_SLOTS_PER_STEP: u32 = 1024;
+
 /// What a core keeps for splits.
 #[derive(Default)]
 pub(crate) struct Splits {
     /// The count of each pool that has PGs here.
     counts: SortedMap<PoolId, u32>,
+    /// See `ToData::Splits`.
+    expected: SortedMap<PoolId, u32>,
+    /// Some slice may still have to count for those.
+    is_preparing: bool,
     /// Dedup logs of parents and children whose next records have not come yet. Together no larger than those of their parents were.
     heirs: SortedMap<(PgId, SliceId), DedupLog>,
     /// Pools that have changes from before their split in flight on a slice.
@@ -64,6 +76,44 @@ impl Splits {
 }
 
 impl DataCore {
+    /// Applies a `ToData::Splits`.
+    pub(super) fn expect_splits(&mut self, counts: SortedMap<PoolId, u32>) {
+        self.splits.expected = counts;
+        self.prepare_splits();
+    }
+
+    /// Tells the slices which counts to prepare: after each change, and once per tick for those that have opened or got a PG since.
+    pub(super) fn prepare_splits(&mut self) {
+        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
+            store.prepare_groups(|pool| self.splits.expected.get(&pool).copied());
+        }
+        self.splits.is_preparing = !self.splits.expected.is_empty();
+    }
+
+    #[inline]
+    pub(super) fn pump_splits(&mut self, env: &mut dyn Env) {
+        if self.splits.is_preparing && self.shared.is_running() {
+            self.preparation_turn(env);
+        }
+    }
+
+    #[cold]
+    fn preparation_turn(&mut self, env: &mut dyn Env) {
+        if matches!(self.shared.background_turn(env), BackgroundTurn::Wait(_)) {
+            return;
+        }
+
+        let mut stores = self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok());
+        let Some(store) = stores.find(|store| store.is_preparing()) else {
+            self.splits.is_preparing = false;
+            return self.shared.send_control(ToControl::SplitsPrepared(self.splits.expected.clone()));
+        };
+
+        store.prepare_step(PREPARED_SLOTS_PER_STEP);
+        self.shared.share.spend(env.now(), u64::from(PREPARED_SLOTS_PER_STEP) * LISTED_OBJECT_COST_BYTES);
+        self.shared.wake_in(env, 0);
+    }
+
     /// Notices a split by the count in a record. Called before the record is applied.
     pub(crate) fn follow_count(&mut self, env: &mut dyn Env, update: &mut PgUpdate) {
         let pool = update.pg.pool;
@@ -100,7 +150,7 @@ impl DataCore {
         }
 
         for store in self.shared.slices.iter_mut().filter_map(|slice| slice.store.as_deref_mut()) {
-            store.track_only(|tracked| tracked != pool);
+            store.untrack(pool);
         }
         self.shared.compactor.on_split(pool, to);
     }

@@ -127,3 +127,36 @@ fn what_was_said_of_orphans_under_the_old_count_does_not_hold_for_a_child() {
     c.pass(3_000);
     assert!(matches!(c.presence(2, moved()), Presence::Live(_)));
 }
+
+/// The slots that each node visits between hearing of a split and serving its child.
+fn visited_in_the_pause(is_prepared: bool) -> [u64; 3] {
+    let mut c = Cluster::new(5);
+    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
+    let conn = c.dial(0, 1);
+    c.put(conn, moved(), 0, 1);
+    (0..3).for_each(|node| c.fill(node, 1_000..4_000));
+
+    if is_prepared {
+        (0..3).for_each(|node| c.tell(node, ToData::Splits([(PG.pool, 2)].into())));
+        let is_ready = |c: &Cluster, node| {
+            c.told().iter().any(|(from, msg)| *from == node && matches!(msg, ToControl::SplitsPrepared(_)))
+        };
+        while !(0..3).all(|node| is_ready(&c, node)) {
+            c.put(conn, moved(), 0, 1);
+        }
+    }
+    c.put(conn, moved(), 0, 2);
+
+    let visited = |c: &Cluster, node| c.nodes[&node].core.shared.store_ref(0).unwrap().stats().visited_slots;
+    let before = [0, 1, 2].map(|node| visited(&c, node));
+    split(&mut c, 0);
+    let request = read(&mut c, conn, CHILD, Epoch(0));
+    assert_eq!((c.status(request), c.byte_of(request)), (Status::Ok, 2));
+    [0, 1, 2].map(|node| visited(&c, node) - before[node])
+}
+
+#[test]
+fn a_split_that_was_prepared_counts_nothing_in_its_pause() {
+    assert_eq!(visited_in_the_pause(true), [0; 3]);
+    assert!(visited_in_the_pause(false).iter().all(|slots| *slots >= 3_000), "it works without preparation");
+}

@@ -76,7 +76,7 @@ impl Split {
 /// What a node says to a split.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// The revision of the [`Split`] that it has seen.
+    /// The revision of the [`Split`] that it has seen; zero while it `is_counting`.
     pub of: Revision,
     /// Some of its clients that use the pool and cannot follow a split.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -84,6 +84,9 @@ pub struct Report {
     /// Its metadata region has no room for the new records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_room: bool,
+    /// Its slices still count their objects for the new PGs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_counting: bool,
     /// The catalogues on its disks have the new count.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_count: bool,

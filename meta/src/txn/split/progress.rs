@@ -19,6 +19,8 @@ pub enum SplitBlocker {
     Room(Vec<NodeId>),
     /// These PGs lack copies.
     Degraded(Vec<PgId>),
+    /// These nodes count their objects for the new PGs.
+    Counting(Vec<NodeId>),
     /// These nodes have yet to report.
     Reports(Vec<NodeId>),
     /// The primaries of these PGs may still serve.
@@ -30,9 +32,16 @@ pub enum SplitBlocker {
 }
 
 impl SplitBlocker {
-    /// Whether it is over in moments, without anybody's help.
+    /// Whether it is over soon, without anybody's help.
     pub fn is_brief(&self) -> bool {
-        matches!(self, Self::Reports(_) | Self::Primaries(_) | Self::Children(_) | Self::Catalogues(_))
+        matches!(
+            self,
+            Self::Counting(_)
+                | Self::Reports(_)
+                | Self::Primaries(_)
+                | Self::Children(_)
+                | Self::Catalogues(_)
+        )
     }
 }
 
@@ -52,6 +61,9 @@ impl fmt::Display for SplitBlocker {
                 listed(pgs, "PG", "PGs"),
                 plural(pgs.len(), "its", "their")
             ),
+            Self::Counting(nodes) => {
+                write!(f, "{} to count the objects of the new PGs", listed(nodes, "node", "nodes"))
+            }
             Self::Reports(nodes) => write!(f, "the list of clients from {}", listed(nodes, "node", "nodes")),
             Self::Primaries(pgs) => {
                 write!(f, "the {} to stop", listed(pgs, "primary of PG", "primaries of PGs"))
@@ -101,6 +113,10 @@ pub fn wait_of(view: &View, pool: &Pool) -> Option<SplitBlocker> {
     if split.stage == Stage::Waiting {
         if let Some(pgs) = parents_where(view, pool, split, |record| is_degraded(view, pool, record)) {
             return Some(SplitBlocker::Degraded(pgs));
+        }
+        if let Some(nodes) = nodes_where(view, pool, |report| report.is_some_and(|report| report.is_counting))
+        {
+            return Some(SplitBlocker::Counting(nodes));
         }
     } else if let Some(pgs) = parents_where(view, pool, split, |record| may_still_serve(view, record)) {
         return Some(SplitBlocker::Primaries(pgs));
