@@ -25,7 +25,7 @@ use wire::{Epoch, ImageId, Layer, ObjectId, PoolId};
 use crate::index::{Index, mix};
 use crate::planted::Bug;
 use crate::row_order::RowOrder;
-use crate::since::{NOTE_BYTES, Notes, Touched};
+use crate::since::{NoteBudget, Notes, Touched};
 use crate::store::SliceStore;
 use crate::types::Presence;
 
@@ -290,13 +290,12 @@ pub(crate) struct Groups {
     /// The oldest first.
     history: VecDeque<HistoryEntry>,
     history_max: usize,
-    /// Objects in the notes of all groups.
-    noted: usize,
+    pub(crate) note_budget: NoteBudget,
 }
 
 impl Groups {
     pub(crate) fn new(history_max: usize) -> Self {
-        Self { pools: Vec::new(), history: VecDeque::new(), history_max, noted: 0 }
+        Self { pools: Vec::new(), history: VecDeque::new(), history_max, note_budget: NoteBudget::new() }
     }
 
     /// Bytes allocated.
@@ -309,7 +308,7 @@ impl Groups {
         };
 
         groups.map(|group| size_of::<Group>() + lists(group)).sum::<usize>()
-            + self.noted * NOTE_BYTES
+            + self.note_budget.used_bytes()
             + self
                 .pools
                 .iter()
@@ -358,7 +357,7 @@ impl Groups {
                 pool.entry(group)
             };
             if let Some(entry) = entry {
-                entry.notes.note(&mut self.noted, object, before, after, touched);
+                entry.notes.note(&mut self.note_budget, slot, object, before, after, touched);
             }
         }
 
@@ -399,7 +398,7 @@ impl Groups {
     fn retain(&mut self, wanted: impl Fn(&TrackedPool) -> bool) {
         self.pools.retain(wanted);
         let groups = self.pools.iter().flat_map(|pool| pool.groups.iter().flatten());
-        self.noted = groups.map(|group| group.notes.len()).sum();
+        self.note_budget.recount(groups.map(|group| &group.notes));
     }
 }
 
@@ -587,13 +586,13 @@ impl SliceStore {
 
     /// Says whether a copy of a group is away or being made equal: from then on it is noted what changes.
     pub fn note_changes(&mut self, pool: PoolId, group: u32, wanted: bool) {
-        let Groups { pools, noted, .. } = &mut self.groups;
+        let Groups { pools, note_budget, .. } = &mut self.groups;
         let tracked = pools.iter_mut().find(|tracked| tracked.pool == pool && !tracked.is_prepared);
         if let Some(entry) = tracked.and_then(|tracked| tracked.entry(group)) {
             if wanted {
                 entry.notes.start();
             } else {
-                *noted -= entry.notes.stop();
+                entry.notes.stop(note_budget);
             }
         }
     }
@@ -602,7 +601,7 @@ impl SliceStore {
     pub fn changed_since(&self, object: ObjectId, state: u64) -> Option<u32> {
         let tracked = self.groups.pool(object.pool)?;
         let group = (tracked.of)(object, tracked.count);
-        tracked.groups.get(group as usize)?.as_deref()?.notes.since(object, state)
+        tracked.groups.get(group as usize)?.as_deref()?.notes.since(self.index.find(object)?, state)
     }
 
     /// Objects of a group that changed last, each once, the latest first, as far as remembered and up to

@@ -392,6 +392,7 @@ impl SliceStore {
         self.page_retry.resume();
         self.active.tick();
         self.exposure.tick(self.active.log_blocks());
+        self.groups.note_budget.resize(self.index.slots(), self.options.memory_bytes);
         self.moves.tick();
         self.catalog_copier.tick();
         self.tick_defrag();

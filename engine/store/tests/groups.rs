@@ -247,3 +247,34 @@ fn what_changed_since_an_earlier_state_is_known_exactly_or_not_at_all() {
     assert!(known > 1_000 && unknown > 0, "{known} known, {unknown} not");
     assert_eq!(store.changed_since(object(1), 0), None, "whoever has nothing needs everything");
 }
+
+#[test]
+fn changes_of_seventy_thousand_objects_are_all_noted_in_under_eighteen_bytes_each() {
+    const OBJECTS: u64 = 70_000;
+    let mut env = TestEnv::new(256 << 20, DiskKind::default(), 11);
+    let geometry = prepare(&mut env);
+    let mut store = open(&mut env, geometry);
+    track_all(&mut store, GROUPS, 100);
+    let mut change_all = |store: &mut SliceStore, counter: u64| {
+        for index in 0..OBJECTS {
+            store.trim(&mut env, 0, object(1, index), version(counter), 1 << (index % 32)).unwrap();
+            if index % 500 == 499 {
+                settle(&mut env, store);
+            }
+        }
+    };
+
+    change_all(&mut store, 1);
+    (0..GROUPS).for_each(|group| store.note_changes(POOL, group, true));
+    change_all(&mut store, 2);
+    let is_noted = |index: &u64| {
+        let left_at = digest_of(object(1, *index), Presence::Live(version(1)));
+        store.changed_since(object(1, *index), left_at) == Some(1 << (index % 32))
+    };
+    assert_eq!((0..OBJECTS).filter(is_noted).count() as u64, OBJECTS);
+
+    let with_notes = store.stats().index_bytes;
+    (0..GROUPS).for_each(|group| store.note_changes(POOL, group, false));
+    let freed = with_notes - store.stats().index_bytes;
+    assert!((16 * OBJECTS..18 * OBJECTS).contains(&freed), "{freed} bytes");
+}
