@@ -14,7 +14,8 @@
 //! new count needs no pass when it comes.
 //!
 //! The *history* says which slots changed last. It is a hint for finding a difference quickly, never a proof:
-//! the digests say when everything has been found.
+//! the digests say when everything has been found. After an opening it has the last changes of the log, and so none
+//! from before the last checkpoint.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -204,8 +205,8 @@ struct TrackedPool {
     is_prepared: bool,
     /// Slots before it are counted.
     cursor: u32,
-    /// Objects of the log that are in the history already; `None`: all are.
-    seeded: Option<usize>,
+    /// The oldest entries of the history that `seed_step` has yet to visit. The history never gets shorter.
+    unseeded: usize,
     /// Rows that the pass has put in order; `None`: all. Those that change are in order at once, wherever the pass is.
     ordered: Option<u32>,
     groups: Vec<Option<Box<Group>>>,
@@ -236,7 +237,7 @@ impl TrackedPool {
             of,
             is_prepared: false,
             cursor: 0,
-            seeded: Some(0),
+            unseeded: 0,
             ordered: Some(0),
             groups,
             images: BTreeMap::new(),
@@ -276,6 +277,9 @@ impl TrackedPool {
         }
     }
 }
+
+/// The group of a change from the log, until its pool is tracked.
+const UNKNOWN_GROUP: u32 = u32::MAX;
 
 /// A slot that has changed, and the group of its object.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -330,6 +334,11 @@ impl Groups {
             self.history.pop_front();
         }
         self.history.push_back(HistoryEntry { slot, group });
+    }
+
+    /// An opening has replayed a change of the object in `slot`.
+    pub(crate) fn replayed(&mut self, slot: u32) {
+        self.remember(slot, UNKNOWN_GROUP);
     }
 
     /// An object in `slot` has changed. `masks` are its blocks of data before and after.
@@ -427,7 +436,8 @@ impl SliceStore {
 
         self.groups.retain(|tracked| tracked.pool != pool || tracked.count == count);
         let Some(prepared) = self.groups.pools.iter_mut().find(|tracked| tracked.pool == pool) else {
-            self.groups.pools.push(TrackedPool::new(pool, count, of));
+            let unseeded = self.groups.history.len();
+            self.groups.pools.push(TrackedPool { unseeded, ..TrackedPool::new(pool, count, of) });
             return true;
         };
 
@@ -456,7 +466,6 @@ impl SliceStore {
             {
                 added.push(TrackedPool {
                     is_prepared: true,
-                    seeded: None,
                     ..TrackedPool::new(tracked.pool, count, tracked.of)
                 });
             }
@@ -496,24 +505,19 @@ impl SliceStore {
         }
     }
 
-    /// Puts into the history what the log says: a process that has just opened the slice has no other. `true`
-    /// when that is done.
+    /// Gives the history's entries of a pool their groups: those from the log have none, and a split changes them. It goes from the
+    /// newest to the oldest, so it misses none when old ones are forgotten meanwhile. `true` when that is done.
     fn seed_step(&mut self, at: usize, max: u32) -> bool {
         let Some(pool) = self.groups.pools.get_mut(at) else { return true };
-        let Some(from) = pool.seeded else { return true };
-        let id = pool.pool;
-        let count = pool.count;
-        let of = pool.of;
-        let end = from.saturating_add(max as usize).min(self.active.objects());
-        pool.seeded = (end < self.active.objects()).then_some(end);
-        for head in from..end {
-            if let Some(slot) = self.active.slot_at(head)
-                && let Some(object) = self.index.object(slot).filter(|object| object.pool == id)
-            {
-                self.groups.remember(slot, of(object, count));
+        let end = pool.unseeded;
+        pool.unseeded = end.saturating_sub(max.max(1) as usize);
+
+        for entry in self.groups.history.range_mut(pool.unseeded..end) {
+            if let Some(object) = self.index.object(entry.slot).filter(|object| object.pool == pool.pool) {
+                entry.group = (pool.of)(object, pool.count);
             }
         }
-        end == from
+        end == 0
     }
 
     /// Puts rows in order. `true` when that is done.

@@ -27,7 +27,6 @@ const TABLES: usize = 64;
 /// A changed object: the *head* of its list of changed blocks.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ChangedObject {
-    slot: u32,
     /// Where its list of changed blocks begins.
     list: u32,
     /// Changed blocks.
@@ -78,7 +77,7 @@ pub(crate) struct BlockChange {
     pub(crate) settled: bool,
 }
 
-/// Where a slot's head is. The slot is here, too, so that a look-up touches no head but the right one, and that one
+/// Where a slot's head is. The slot is here, so that a look-up touches no head but the right one, and that one
 /// only when it is wanted.
 #[derive(Clone, Copy)]
 struct Bucket {
@@ -145,11 +144,6 @@ impl Overlay {
     /// Changed objects.
     pub(crate) fn objects(&self) -> usize {
         self.heads.len()
-    }
-
-    /// The slot of the n-th changed object.
-    pub(crate) fn slot_at(&self, n: usize) -> Option<u32> {
-        self.heads.get(n).map(|head| head.slot)
     }
 
     /// Changed blocks.
@@ -324,7 +318,7 @@ impl Overlay {
         let at = match self.find(slot) {
             Some(at) => at,
             None => {
-                let mut head = ChangedObject { slot, ..ChangedObject::default() };
+                let mut head = ChangedObject::default();
                 head.set_before(before);
                 let at = self.heads.push(head) as u32;
                 let hash = hash_slot(slot);

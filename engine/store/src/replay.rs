@@ -481,6 +481,11 @@ impl SliceStore {
             return Err(damaged);
         }
 
+        // A state that becomes stable is no change, and no longer in flight.
+        if record.kind != RecordKind::Stable {
+            self.groups.replayed(slot);
+        }
+
         self.table.grow(page_of(slot) + 1);
         self.replay_change(&record.as_ref(), commit).map_err(|Damaged| damaged)
     }

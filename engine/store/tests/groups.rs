@@ -184,6 +184,46 @@ fn history_names_what_changed_last_first_and_each_once() {
 }
 
 #[test]
+fn after_a_power_cut_the_history_has_the_last_changes_of_the_log_in_their_order() {
+    const OTHER: PoolId = PoolId(2);
+    let mut env = TestEnv::new(64 << 20, DiskKind::default(), 9);
+    let geometry = prepare(&mut env);
+    let mut store = open(&mut env, geometry);
+    let own = |image: u64| ObjectId { pool: POOL, image: ImageId(image), index: 0 };
+    let other = |image: u64| ObjectId { pool: OTHER, ..own(image) };
+    let track_by_image = |store: &mut SliceStore, count: u32| {
+        assert!(store.track(POOL, count, |object, count| object.image.0 as u32 % count));
+        while !store.track_step(3) {}
+    };
+    // The objects that changed last had been the first to change, too.
+    let last = [own(4), other(1), own(0), own(1), other(0), own(2)];
+    for (counter, object) in (1..).zip((0..40).flat_map(|image| [own(image), other(image)]).chain(last)) {
+        store.zero(&mut env, counter, object, version(counter), 0, 1).unwrap();
+        settle(&mut env, &mut store);
+    }
+
+    env.power_cut();
+    let options = StoreOptions { history_changes: 8, ..StoreOptions::default() };
+    let (mut store, _) = try_open(&mut env, geometry, options).unwrap();
+    track_by_image(&mut store, 2);
+    assert_eq!(store.history(POOL, 0), [own(2), own(0), own(4)]);
+    assert_eq!(store.history(POOL, 1), [own(1), own(39)]);
+
+    // A pool that is tracked later, beside changes, finds its part of the log and displaces nothing.
+    assert!(store.track(OTHER, 1, group_of));
+    store.track_step(3);
+    store.zero(&mut env, 100, own(6), version(100), 0, 1).unwrap();
+    while !store.track_step(3) {}
+    assert_eq!(store.history(OTHER, 0), [other(0), other(1), other(39)]);
+    assert_eq!(store.history(POOL, 0), [own(6), own(2), own(0), own(4)]);
+
+    // A split keeps the order.
+    track_by_image(&mut store, 4);
+    assert_eq!(store.history(POOL, 0), [own(0), own(4)]);
+    assert_eq!(store.history(POOL, 2), [own(6), own(2)]);
+}
+
+#[test]
 fn pools_are_apart_and_forgotten_when_not_wanted() {
     let mut env = TestEnv::new(64 << 20, DiskKind::default(), 10);
     let geometry = prepare(&mut env);
