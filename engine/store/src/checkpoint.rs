@@ -541,6 +541,13 @@ impl SliceStore {
         self.enable(env, FEATURE_NAMES_POOLS)
     }
 
+    /// Raises the generation without writing any page, for the removals that are durable.
+    pub(crate) fn raise_generation(&mut self, env: &mut dyn Env) {
+        self.active.removals_mut().generation_raised(self.log.durable());
+        let generation = generation::advanced(self.superblock.generation);
+        self.update_superblock(env, SliceSuper { generation, ..self.superblock });
+    }
+
     /// Begins a checkpoint that consists of nothing but its superblock.
     pub(crate) fn update_superblock(&mut self, env: &mut dyn Env, next: SliceSuper) {
         holds(self.checkpoint.is_idle());

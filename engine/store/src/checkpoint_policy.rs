@@ -33,9 +33,9 @@ const WAIT_S_MAX: u32 = 600;
 const OVERRUN: u64 = 2;
 /// Pages that a store writes at most when it closes: a quarter of a gigabyte. With more it leaves them to the log.
 const CLOSING_PAGES_MAX: u32 = 65_536;
-/// How long a deletion or a purge waits for a checkpoint at most. Only a checkpoint frees slots and pages. It also raises the
-/// generation, so that a copy of the slice from before a deletion is known to be older by the time that the tombstone is purged.
-const REMOVAL_WAIT_S_MAX: u32 = 30;
+/// Removals get an early checkpoint if it writes no more than a page for each of them, and one for this many blocks of the log. So a
+/// guest's discards add a sixteenth at most to what its random writes write. Otherwise they wait for `WAIT_S_MAX` at most.
+const LOGGED_PER_EARLY_PAGE: u64 = 16;
 /// Where space is short, a checkpoint is made once it gives back this part of the reserve.
 const RECLAIM_SHARE: u64 = 8;
 /// The part of `checkpoint_need` that is there even with nothing to write, beside the parity.
@@ -103,7 +103,8 @@ impl SliceStore {
 
     /// Whether mutations must wait for a checkpoint that is in progress: memory and log are bounded.
     pub fn overlay_is_full(&self) -> bool {
-        !self.checkpoint.is_idle()
+        // A checkpoint of nothing but a superblock has no frozen overlay, and its end would make no room.
+        !self.frozen.is_empty()
             && self.has_grown(OVERRUN)
             && !self.may_grow(OVERRUN, self.frozen.page_count())
     }
@@ -141,16 +142,28 @@ impl SliceStore {
             || self.state == StoreState::Closing
         {
             self.start_checkpoint(env);
+        } else if self.active.removals().is_generation_due() {
+            self.raise_generation(env);
         }
     }
 
     fn checkpoint_is_due(&self) -> bool {
         let waits = self.may_grow(1, self.active.page_count()) && self.active.age_s() < WAIT_S_MAX;
         self.has_grown(1) && !waits
-            || self.active.removal_age_s() >= REMOVAL_WAIT_S_MAX
+            || self.removals_need_checkpoint()
             || self.active.has_bad_page()
             || self.exposure.needs_checkpoint()
             || self.log_fills_front()
+    }
+
+    fn removals_need_checkpoint(&self) -> bool {
+        let removals = self.active.removals();
+        if !removals.have_waited() {
+            return false;
+        }
+
+        let affordable_pages = removals.count() + self.active.logged() / LOGGED_PER_EARLY_PAGE;
+        u64::from(self.active.page_count()) <= affordable_pages || removals.age_s() >= WAIT_S_MAX
     }
 
     fn checkpoint_frees_needed_space(&self) -> bool {

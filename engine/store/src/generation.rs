@@ -1,7 +1,7 @@
 //! How far a slice has come, as a number by which an older copy of it is known for one.
 //!
 //! It lies in the superblock and is remembered by the cluster. The upper half counts: one more with every checkpoint
-//! of new changes, and with every opening that finds some. A copy that is opened again and again gets no further by
+//! of new changes, soon after `removals`, and with every opening that finds some. A copy that is opened again and again gets no further by
 //! that: it may not serve, so nothing changes in it. But it can get as far as its original was when somebody began to use
 //! that again. So openings leave random digits in the lower half, the first one where the count rises, the others
 //! after it: the original still has all digits that the cluster remembers, and a copy has others.
@@ -44,7 +44,7 @@ pub(crate) fn opened(generation: u64, has_changed: bool, random: u64) -> u64 {
     free.map_or(generation, |place| generation | place.draw(random))
 }
 
-/// The generation of a slice whose changes since its opening are in a checkpoint.
+/// The generation of a slice whose changes since its opening are in a checkpoint, or that has removed objects since.
 pub(crate) fn advanced(generation: u64) -> u64 {
     let [first, ..] = DIGITS;
     ((generation >> COUNT_SHIFT) + 1) << COUNT_SHIFT | generation & first.mask()

@@ -13,7 +13,7 @@
 //! | writing | `write`, `tentative` (shards), `append`, `log` |
 //! | reading | `read`, `parked`, `fetch` |
 //! | where blocks are | `index`, `overlay`, `maps`, `table`, `memory` |
-//! | checkpoints | `checkpoint_policy`, `checkpoint`, `parity_writer`, `super_writer` |
+//! | checkpoints | `checkpoint_policy`, `removals`, `checkpoint`, `parity_writer`, `super_writer` |
 //! | opening | `open`, `replay`, `load`, `incarnation` |
 //! | free space and order | `alloc`, `room`, `placing`, `moves`, `discard` |
 //! | hard disks | `front`, `write_back`, `pair` |
@@ -75,6 +75,7 @@ mod prefetch;
 mod progress;
 mod queue;
 mod read;
+mod removals;
 mod replay;
 mod residues;
 mod room;

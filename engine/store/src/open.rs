@@ -357,6 +357,9 @@ impl SliceStore {
         env: &mut dyn Env,
         opening: &mut Opening,
     ) -> Result<(), OpenError> {
+        // The opening raises the generation for the removals in the log, unless an earlier one has.
+        self.active.removals_mut().generation_raised(opening.replay.last());
+
         self.allow_maps();
         self.resume_log(&opening.replay)?;
         opening.report.objects = self.index.objects();

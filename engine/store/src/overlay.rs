@@ -19,6 +19,7 @@ use crate::commit::{RecordKind, RecordRef};
 use crate::index::SlotList;
 use crate::lists::{Lists, PackedChange};
 use crate::page::{BlockRef, PagedState, SlotState, page_of};
+use crate::removals::Removals;
 
 /// Hash tables of an overlay. Growing one moves its entries: at 130,000 changed objects some 2000, and not all of
 /// them, which takes milliseconds.
@@ -101,10 +102,7 @@ pub(crate) struct Overlay {
     purged: SlotList,
     /// Blocks that only the merge can release.
     unsettled: u64,
-    /// It holds a deletion or a purge.
-    has_removals: bool,
-    /// Seconds since the first removal.
-    removal_age_s: u32,
+    removals: Removals,
     /// Seconds since this generation began.
     age_s: u32,
     /// One of its pages is bad on the disk.
@@ -133,8 +131,7 @@ impl Overlay {
             log_blocks: Vec::new(),
             purged: SlotList::default(),
             unsettled: 0,
-            has_removals: false,
-            removal_age_s: 0,
+            removals: Removals::default(),
             age_s: 0,
             data_blocks: 0,
             has_bad_page: false,
@@ -203,23 +200,23 @@ impl Overlay {
         self.unsettled = self.unsettled.checked_sub(blocks).or_bug().unwrap_or(0);
     }
 
-    /// A shard has become a tombstone.
-    pub(crate) fn note_removal(&mut self) {
-        self.has_removals = true;
+    #[inline]
+    pub(crate) fn removals(&self) -> &Removals {
+        &self.removals
+    }
+
+    pub(crate) fn removals_mut(&mut self) -> &mut Removals {
+        &mut self.removals
     }
 
     /// A second has passed.
     pub(crate) fn tick(&mut self) {
-        self.removal_age_s += u32::from(self.has_removals);
+        self.removals.tick();
         self.age_s = self.age_s.saturating_add(1);
     }
 
     pub(crate) fn age_s(&self) -> u32 {
         self.age_s
-    }
-
-    pub(crate) fn removal_age_s(&self) -> u32 {
-        self.removal_age_s
     }
 
     /// Asks for a checkpoint that writes this page, the nodes above it and the superblocks, and that frees the log.
@@ -253,8 +250,7 @@ impl Overlay {
         self.unsettled = 0;
         self.data_blocks = 0;
         self.age_s = 0;
-        self.has_removals = false;
-        self.removal_age_s = 0;
+        self.removals = Removals::default();
         self.has_bad_page = false;
     }
 
@@ -313,7 +309,9 @@ impl Overlay {
         pending: u32,
     ) -> u32 {
         let slot = record.slot;
-        self.has_removals |= matches!(record.kind, RecordKind::Delete | RecordKind::Purge);
+        if matches!(record.kind, RecordKind::Delete | RecordKind::Purge) {
+            self.removals.add(commit);
+        }
         self.data_blocks += record.crcs.len().max(1) as u64;
         let at = match self.find(slot) {
             Some(at) => at,

@@ -567,7 +567,7 @@ impl SliceStore {
         }
 
         if state.part.live.is_none() {
-            self.active.note_removal();
+            self.active.removals_mut().add(commit);
         }
 
         self.index.set_held(record.slot, state.held(), Stability::Stable);

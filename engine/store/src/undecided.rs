@@ -285,7 +285,7 @@ impl SliceStore {
     /// A state enters the overlay, by a record of the commit being built.
     fn enter_overlay(&mut self, head: u32, state: &Tentative) {
         if state.part.live.is_none() {
-            self.active.note_removal();
+            self.active.removals_mut().add(self.log.last_begun());
         }
 
         if state.mask | state.part.gone == 0 {

@@ -23,6 +23,7 @@ mod memory;
 mod order;
 mod pair;
 mod planted;
+mod removals;
 mod shards;
 mod spindle;
 mod stretches;

@@ -147,7 +147,8 @@ fn changes_keep_to_a_small_budget_and_give_their_memory_back() {
     large.overwrite(150_000);
     assert!(large.store.stats().overlay_bytes < BUDGET as u64 / 2, "{:?}", large.store.stats());
     large.store.delete(&mut large.env, 0, object(1, 0), version(2)).unwrap();
-    for _ in 0..60 {
+    // Among so many writes the deletion gets its checkpoint after ten minutes.
+    for _ in 0..630 {
         large.store.tick();
         large.store.set_memory(BUDGET);
         settle(&mut large.env, &mut large.store);
