@@ -401,3 +401,35 @@ fn a_store_closed_while_a_checkpoint_gives_back_space_does_not_wait_for_another_
     assert!(env.in_flight() > 0, "nobody would come back to it");
     assert!(settle(&mut env, &mut store).iter().any(|e| matches!(e, StoreEvent::Closed(Ok(())))));
 }
+
+#[test]
+fn an_opening_says_how_far_it_is_in_the_log_and_in_the_index() {
+    let (mut env, geometry, mut store) = fresh(512);
+    for index in 0..24_000 {
+        store.trim(&mut env, 0, object(1, index), version(1), 1).unwrap();
+        if index % 500 == 0 {
+            settle(&mut env, &mut store);
+        }
+    }
+    close(&mut env, &mut store);
+    let mut store = open(&mut env, geometry);
+    for counter in 2..1_000 {
+        write_now(&mut env, &mut store, object(1, 0), counter, 0, &[counter]).unwrap();
+    }
+    store.tick();
+    settle(&mut env, &mut store);
+
+    let mut store =
+        SliceStore::open(&mut env, reactor::DiskIndex(0), geometry, StoreOptions::default(), TOKENS);
+    let mut said = Vec::new();
+    while let Some(percent) = store.opening_percent() {
+        said.push(percent);
+        let (token, result, op) = env.complete().expect("the opening goes on");
+        store.on_event(&mut env, token, result, op);
+    }
+
+    said.dedup();
+    let in_log = said.iter().filter(|percent| **percent <= 10).count();
+    assert!(said.is_sorted() && said.last() == Some(&99), "{said:?}");
+    assert!(in_log >= 5 && said.len() - in_log >= 5, "{said:?}");
+}
