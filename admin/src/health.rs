@@ -85,6 +85,9 @@ pub struct NodeStatus {
     pub slices: usize,
     /// The number of slices that are open and can serve.
     pub slices_open: usize,
+    /// The progress of opening the node's disks, in percent. Absent unless some are being opened.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub opening_percent: Option<u8>,
     /// The total capacity of the slices, in bytes.
     pub size_bytes: u64,
     /// The used space of the slices, in bytes.
@@ -114,11 +117,23 @@ impl NodeStatus {
             cores: node.cores.len(),
             slices: node.slices().count(),
             slices_open: slice_stats.iter().filter(|stat| stat.is_open()).count(),
+            opening_percent: opening_percent(state, node),
             size_bytes: node.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.size_bytes).sum(),
             used_bytes: slice_stats.iter().map(|stat| stat.used_bytes).sum(),
             memory: if memory.budget_bytes > 0 { Some(memory) } else { None },
         }
     }
+}
+
+/// The mean progress of a node's disks, while any is being opened.
+fn opening_percent(state: &ClusterState, node: &Node) -> Option<u8> {
+    if state.view.live().get(&node.id)?.opening.is_empty() {
+        return None;
+    }
+
+    let disks = disk_status::disks([node], state.view.live(), &state.reports.0, &state.view.layout);
+    let sum: usize = disks.iter().map(|disk| usize::from(disk.opening_percent.unwrap_or(100))).sum();
+    Some((sum / disks.len().max(1)) as u8)
 }
 
 /// The status of a pool and its placement groups (PGs).

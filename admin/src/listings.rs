@@ -25,6 +25,9 @@ pub struct ListedNode {
     pub location: Location,
     /// Whether the node is up.
     pub up: bool,
+    /// The progress of opening the node's disks, in percent. Absent unless some are being opened.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub opening_percent: Option<u8>,
     /// Whether the node has been down for so long that data is placed without it.
     out: bool,
     /// Whether the cluster goes on without the node, because its links are faulty.
@@ -48,6 +51,7 @@ impl ListedNode {
             node: node.clone(),
             location: state.view.layout.nodes.get(&node.id).cloned().unwrap_or_default(),
             up: status.up,
+            opening_percent: status.opening_percent,
             out: status.out,
             excluded: status.excluded,
             voter: state.roster.voters.contains(&node.id),

@@ -88,6 +88,14 @@ pub fn run(global: &Global, command: NodeCommand) -> Result<(), Error> {
     }
 }
 
+/// A node's state in a table, with its progress while it opens disks.
+pub(super) fn with_opening(state: &str, percent: Option<u8>) -> String {
+    match percent {
+        Some(percent) => format!("{state}, opening {percent}%"),
+        None => state.to_owned(),
+    }
+}
+
 fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
     let lines = admin::listings::nodes(current);
     let mut table = Table::of(&lines).with("NODE", |line| line.node.id).with("HOST", |line| &line.node.host);
@@ -98,11 +106,14 @@ fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
 
     let table = table
         .with("ADDRESS", |line| line.node.control)
-        .with("STATE", |line| match line.up {
-            true if line.excluded => "up, EXCLUDED",
-            true => "up",
-            false if line.excluded => "DOWN, EXCLUDED",
-            false => "DOWN",
+        .with("STATE", |line| {
+            let state = match line.up {
+                true if line.excluded => "up, EXCLUDED",
+                true => "up",
+                false if line.excluded => "DOWN, EXCLUDED",
+                false => "DOWN",
+            };
+            with_opening(state, line.opening_percent)
         })
         .with("DRAINED", |line| match line.drain.as_ref().map(|drain| drain.scope) {
             None => "-",

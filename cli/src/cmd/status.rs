@@ -82,12 +82,15 @@ fn text(status: &ClusterStatus) -> String {
         .with("NODE", |node| node.id)
         .with("HOST", |node| &node.host)
         .with("ADDRESS", |node| node.control)
-        .with("STATE", |node| match (node.up, node.drain) {
-            (true, _) if node.excluded => "up, EXCLUDED",
-            (true, None) => "up",
-            (true, Some(_)) => "up, drained",
-            (false, _) if node.excluded => "DOWN, EXCLUDED",
-            (false, _) => "DOWN",
+        .with("STATE", |node| {
+            let state = match (node.up, node.drain) {
+                (true, _) if node.excluded => "up, EXCLUDED",
+                (true, None) => "up",
+                (true, Some(_)) => "up, drained",
+                (false, _) if node.excluded => "DOWN, EXCLUDED",
+                (false, _) => "DOWN",
+            };
+            super::nodes::with_opening(state, node.opening_percent)
         })
         .with(">CORES", |node| node.cores)
         .with(">SLICES", |node| format!("{}/{}", node.slices_open, node.slices))

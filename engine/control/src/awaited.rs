@@ -29,6 +29,19 @@ impl ControlCore {
         (!self.is_ready() || self.authority_until <= now).then(|| self.obstacle())
     }
 
+    /// The mean progress of the node's slices. The cores open all at once, so the number of open ones says little until the end.
+    fn opening_percent(&self) -> u8 {
+        let percent_of = |slice| {
+            if self.opened.contains_key(&slice) {
+                return 100;
+            }
+            self.stats.slice(slice).and_then(|stat| stat.opening_percent).unwrap_or(0)
+        };
+
+        let sum: usize = self.config.slices().map(|slice| usize::from(percent_of(slice.id))).sum();
+        (sum / self.config.slices().count().max(1)) as u8
+    }
+
     fn obstacle(&self) -> Awaited {
         if self.listening.len() < usize::from(self.config.data_cores) {
             return Awaited::Cores;
@@ -38,7 +51,7 @@ impl ControlCore {
         let open = self.config.slices().filter(|slice| self.opened.contains_key(&slice.id)).count();
         let awaits_claims = self.registrar.is_registered() && !self.is_ready();
         if open < all || awaits_claims {
-            return Awaited::Slices { open, all };
+            return Awaited::Slices { open, all, percent: self.opening_percent() };
         }
         if let MetaRoute::Voter(node) = &self.meta
             && let Some(error) = node.fault()

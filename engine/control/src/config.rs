@@ -284,6 +284,8 @@ pub enum Awaited {
         open: usize,
         /// All of the node's slices.
         all: usize,
+        /// How far they have come together.
+        percent: u8,
     },
     /// Voters out of reach, while those in reach have no leader.
     Voters(Vec<Voter>),
@@ -297,7 +299,10 @@ impl Display for Awaited {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cores => f.write_str("starting"),
-            Self::Slices { open, all } => write!(f, "opening slices: {open} of {all} are open"),
+            // The Ansible role and `cluster join` go on waiting while this changes.
+            Self::Slices { open, all, percent } => {
+                write!(f, "opening slices: {open} of {all} are open, {percent}% done")
+            }
             Self::Voters(voters) => {
                 let voters: Vec<String> =
                     voters.iter().map(|voter| format!("{} at {}", voter.node, voter.addr)).collect();

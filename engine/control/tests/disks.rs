@@ -452,3 +452,32 @@ fn the_records_distrust_a_pair_from_before_its_salvage_and_through_a_restart() {
         }
     }
 }
+
+#[test]
+fn a_node_that_opens_for_longer_than_out_after_says_how_far_it_is_and_is_not_marked_out() {
+    const OUT_AFTER_S: u64 = 10;
+    let (mut rig, nodes, mut client) = cluster(&[]);
+    let keys = client.read(&mut rig, &[key::SETTINGS.to_owned()]);
+    let (_, change) = txn::change_settings(&keys, |settings| settings.out_after_s = OUT_AFTER_S).unwrap();
+    assert!(matches!(client.ask(&mut rig, change), MetaReply::Applied { .. }));
+    let is_any_out = |rig: &Rig| !rig.core(nodes[0]).view().out().is_empty();
+
+    rig.kill(nodes[2]);
+    let slow = rig.start_opening(rig.config(3), Some(nodes[2]));
+    for percent in [20, 50, 80] {
+        // The other slice has not reported anything.
+        let stat =
+            SliceStat { state: "opening".into(), opening_percent: Some(percent), ..SliceStat::default() };
+        rig.tell(slow, 0, ToControl::SliceStat { slice: slice(3, 0), stat, generation: 0 });
+        rig.run(OUT_AFTER_S * 1000);
+
+        let said = rig.status(slow).awaited.unwrap().to_string();
+        assert_eq!(said, format!("opening slices: 0 of 2 are open, {}% done", percent / 2));
+        assert!(!is_any_out(&rig));
+    }
+
+    rig.finish_opening(slow, 3);
+    rig.until(5000, "the node to serve", |rig| rig.status(slow).awaited.is_none());
+    rig.kill(slow);
+    rig.until(3 * OUT_AFTER_S * 1000, "a node that is down for as long to be out", is_any_out);
+}

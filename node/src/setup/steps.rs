@@ -33,7 +33,7 @@ use support_os::paths::{absolute, directory_of};
 use wire::ClusterId;
 use wire::access::NodeSecrets;
 
-/// How long the node may take to serve.
+/// How long the node may take to serve, or to get further with opening its slices.
 const SERVE_LIMIT: Duration = Duration::from_secs(120);
 /// Pause between two polls of the unit.
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
@@ -512,13 +512,18 @@ impl<'a> Setup<'a> {
     }
 
     fn wait_until_it_serves(&self) -> Result<(), Error> {
-        let (deadline, restarts) =
-            (Deadline::after(SERVE_LIMIT), || systemd::property("NRestarts")?.parse::<u64>().ok());
+        let restarts = || systemd::property("NRestarts")?.parse::<u64>().ok();
         let at_first = restarts();
+        let mut deadline = Deadline::after(SERVE_LIMIT);
+        let mut last_progress = String::new();
         loop {
             let status = systemd::property("StatusText").unwrap_or_default();
             if systemd::property("ActiveState").as_deref() == Some("active") && is_serving(&status) {
                 return Ok(());
+            }
+            if status.starts_with("opening slices") && status != last_progress {
+                deadline = Deadline::after(SERVE_LIMIT);
+                last_progress.clone_from(&status);
             }
             if deadline.passed() || restarts() > at_first.map(|count| count + 1) {
                 let why = format!(

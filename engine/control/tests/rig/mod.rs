@@ -347,6 +347,14 @@ impl Rig {
     /// Starts a node; its data cores report at once. `disk_of` is an earlier run whose disk it takes over.
     pub fn start(&mut self, config: ControlConfig, disk_of: Option<usize>) -> usize {
         let id = config.node.0;
+        let me = self.start_opening(config, disk_of);
+        self.finish_opening(me, id);
+        me
+    }
+
+    /// Starts a node whose data cores listen, and have not opened their slices.
+    pub fn start_opening(&mut self, config: ControlConfig, disk_of: Option<usize>) -> usize {
+        let id = config.node.0;
         let me = self.party(Some(ControlCore::new(config.clone())), config.status.clone());
         if let Some(disk) = disk_of.and_then(|old| self.shared.borrow_mut().disks.remove(&old)) {
             self.shared.borrow_mut().disks.insert(me, disk);
@@ -355,12 +363,18 @@ impl Rig {
         let service = party.service.as_mut().unwrap();
         service.start(&mut party.env);
         service.flush(&mut party.env);
+        for core in 0..2 {
+            let addr = SocketAddr::from(([127, 0, 0, 1], 8000 + id as u16 * 10 + core));
+            self.tell(me, core, ToControl::Listening { addr, cluster_addr: None });
+        }
+        me
+    }
+
+    pub fn finish_opening(&mut self, me: usize, id: u64) {
         // The first start finds new disks, every other one finds its slices further than the one before left them.
         let is_new = self.started.insert(id);
         let generation = if is_new { 1 << 32 } else { (self.shared.borrow().seq + 2) << 32 };
         for core in 0..2 {
-            let addr = SocketAddr::from(([127, 0, 0, 1], 8000 + id as u16 * 10 + core));
-            self.tell(me, core, ToControl::Listening { addr, cluster_addr: None });
             self.tell(
                 me,
                 core,
@@ -370,7 +384,6 @@ impl Rig {
                 },
             );
         }
-        me
     }
 
     pub fn start_node(&mut self, id: u64) -> usize {

@@ -83,6 +83,11 @@ fn the_other_disks_serve_while_one_opens_and_it_joins_without_a_move() {
         "{opening:?}"
     );
     assert!(status.has(meta::problems::ProblemKind::DiskOpening));
+    assert!(status.nodes[0].opening_percent.is_some_and(|percent| percent < 100), "{:?}", status.nodes);
+    for command in ["status", "node ls"] {
+        let said = run(&rig.cluster, command);
+        assert!(said.contains("up, opening "), "{said}");
+    }
     assert!(!run(&rig.cluster, "explain pg").contains("disk replace"));
 
     let live = rig.live();
@@ -96,6 +101,7 @@ fn the_other_disks_serve_while_one_opens_and_it_joins_without_a_move() {
     rig.thaw();
     assert_eq!(rig.live().session, live.session, "the other disks went on serving");
     assert_eq!(rig.targets(), targets);
+    assert!(!run(&rig.cluster, "node ls").contains("opening"));
     let processes = Vec::from_iter(rig.state().view.disks().map(|disk| disk.process));
     assert_eq!(processes, [processes[0]; 3], "it is claimed like the others");
     assert!(rig.cluster.export("i") == pattern(2, IMAGE_BYTES));
