@@ -1,11 +1,8 @@
-# This only reads two properties of the unit; the systemd module is for changing it.
-- name: Wait until the node serves # noqa: command-instead-of-module
-  ansible.builtin.command: systemctl show --property ActiveState,StatusText drystone
+- name: Wait until the node serves
+  ansible.builtin.command:
+    argv: [sh, -c, "{{ drystone_await_script }}", await, "{{ drystone_wait_seconds | int | string }}"]
   delegate_to: "{{ item }}"
   loop: "{{ drystone_awaited | default([inventory_hostname]) }}"
   register: drystone_now
-  until: drystone_now.stdout_lines | sort | join(' ') is match('ActiveState=active StatusText=serving')
-  retries: "{{ drystone_wait_seconds }}"
-  delay: 1
   changed_when: false
   when: not ansible_check_mode

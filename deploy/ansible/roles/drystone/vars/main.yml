@@ -1,3 +1,4 @@
+drystone_await_script: "{{ lookup('file', 'await') }}"
 drystone_look_script: "{{ lookup('file', 'look') }}"
 drystone_state: "{{ drystone_looked.stdout | from_json }}"
 # A node's own secret is named: a client's key on that host must not take its place.

@@ -1,5 +1,6 @@
 //! Nodes: how they found a cluster, join it, vote, die and leave.
 
+mod ansible_wait;
 mod bad_input;
 mod cluster_network;
 mod drain;
