@@ -176,6 +176,8 @@ pub struct Member {
     pub host: String,
     pub control: SocketAddr,
     pub up: bool,
+    /// Nodes are up before their disks are open.
+    pub opening_percent: Option<u8>,
 }
 
 #[derive(Deserialize)]

@@ -29,6 +29,8 @@ const TOKEN_RENEWAL_S: i64 = 12 * 3600;
 const NAMED_MAX: usize = 5;
 /// How long a running pod must have been unready before it counts as stuck. All pods are unready during a short loss of the quorum.
 const STUCK_S: i64 = 120;
+/// The same for a node that is opening its disks. It serves from those that are open, and a new pod would begin again.
+const OPENING_STUCK_S: i64 = 3600;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -195,6 +197,11 @@ fn is_unchanged_for(pod: &Pod, seconds: i64) -> bool {
 /// Whether a pod does not run, or has been unready for long.
 fn is_stuck(pod: &Pod) -> bool {
     phase(pod) != Some("Running") || !is_ready(pod) && is_unchanged_for(pod, STUCK_S)
+}
+
+/// Whether a pod runs, and has not been unready for longer than opening disks may take.
+fn may_go_on_opening(pod: &Pod) -> bool {
+    phase(pod) == Some("Running") && !is_unchanged_for(pod, OPENING_STUCK_S)
 }
 
 /// Why a pod is not ready: what a failed container has said, what a container waits for, or what the scheduler says.
@@ -370,6 +377,11 @@ impl Round<'_> {
                 && self.pod(node).is_some_and(|pod| self.is_outdated(node, pod))
             {
                 return self.stop(node).await;
+            }
+            if let Some(percent) = member.and_then(|member| member.opening_percent)
+                && self.pod(node).is_some_and(may_go_on_opening)
+            {
+                return waiting(format!("it is opening its disks, {percent}% done"));
             }
             self.keep_running(node).await?;
             let Some(member) = member.filter(|member| member.up) else { return waiting("it does not serve") };
