@@ -300,6 +300,13 @@ background: tools-chaos
 	$(CARGO) build --release -p cli -p drystone_fio -p testbed-chaos
 	$(TARGET)/release/chaos background $(if $(ROUNDS),--rounds $(ROUNDS))
 
+## make bench-full [PROGRAMS=DIR] [FLAGS="--objects 1000000 --only return,split"]: the pauses of a guest, the CPU time of commands and
+## the memory of nodes, with one and ten million objects on each core. Needs 8 GB of memory and 25 GB of disk, and over an hour.
+.PHONY: bench-full
+bench-full: tools-chaos
+	$(if $(PROGRAMS),,$(CARGO) build --release -p cli -p drystone_fio -p testbed-chaos)
+	$(or $(PROGRAMS),$(TARGET)/release)/chaos full $(FLAGS)
+
 ## make guest-test [FILTER=name]: boot a virtual machine with NVMe drives and RDMA, and run the tests in it.
 .PHONY: guest-test
 guest-test: everything

@@ -12,9 +12,7 @@ use crate::rig::{POOL, Programs, Rig, RigPlan};
 use crate::rng::Rng;
 use crate::trials::{Kind, Trial, Trials};
 use crate::writer::{BLOCK, Writer};
-use std::time::Duration;
 use support_os::Stop;
-use support_os::deadline::Stopwatch;
 
 /// The writer's image: all placement groups of the pool.
 const IMAGE: &str = "failover";
@@ -22,8 +20,6 @@ const BLOCKS: u64 = 16_384;
 const PGS: u32 = 16;
 /// Writes after the change that have to complete, so that every placement group is written to.
 const WRITES_AFTER: u64 = 200;
-/// How long primaries may take to come back to where placement wants them before a trial begins without that.
-const SETTLE: Duration = Duration::from_secs(20);
 
 /// What is measured.
 #[derive(Clone, Debug)]
@@ -50,7 +46,7 @@ pub fn measure(
     programs: &Programs,
     stop: &Stop,
 ) -> Result<Trials, ChaosError> {
-    let setting = RigPlan { disk_bytes: 4 << 30, pgs: PGS, ..RigPlan::default() };
+    let setting = RigPlan { disk_bytes: 4 << 30, pgs: Some(PGS), ..RigPlan::default() };
     let mut rig = Rig::start(&setting, isolation, programs, 0, stop)?;
     rig.admin.create_image(IMAGE, POOL, BLOCKS * BLOCK)?;
     let rng = Rng::new(plan.seed, "failover");
@@ -105,7 +101,8 @@ impl Bench {
     }
 
     fn trial(&mut self, kind: Kind) -> Result<Trial, ChaosError> {
-        self.settle()?;
+        // Handing primaries back is another event.
+        self.rig.settle()?;
         let victim = self.rig.some_primary(&mut self.rng)?;
         let errors = self.writer.errors();
         self.go_on(WRITES_AFTER)?;
@@ -117,17 +114,6 @@ impl Bench {
         self.rig.wait_clean()?;
         self.go_on(WRITES_AFTER)?;
         Ok(Trial { gap, back: self.writer.gap(), errors: self.writer.errors() - errors })
-    }
-
-    /// Waits for a clean cluster with primaries where placement wants them: handing them over is another event.
-    fn settle(&mut self) -> Result<(), ChaosError> {
-        self.rig.wait_clean()?;
-        let watch = Stopwatch::start();
-        self.rig.wait_until("primaries to be where placement wants them", |rig| {
-            let records = rig.records()?;
-            let settled = records.values().all(|record| record.primary == record.target.first().copied());
-            Ok(settled || watch.elapsed() > SETTLE)
-        })
     }
 
     /// Does the harm and waits until the writer is past it.

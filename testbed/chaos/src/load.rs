@@ -43,6 +43,25 @@ pub enum Sharing {
     AtMostOnce,
 }
 
+/// Where the blocks lie in the image.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Layout {
+    /// One after the other. Some are hot, and some operations are long.
+    Contiguous,
+    /// One in each stripe, so that few blocks reach many placement groups. All are used equally, one at a time.
+    Striped,
+}
+
+impl Layout {
+    /// Where a block begins, in bytes.
+    pub fn offset(self, block: u64) -> u64 {
+        match self {
+            Self::Contiguous => block * BLOCK,
+            Self::Striped => block * placement::PG_STRIPE_OBJECTS * wire::OBJECT_BYTES as u64,
+        }
+    }
+}
+
 /// Which errors a client may see.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tolerance {
@@ -59,6 +78,8 @@ pub struct LoadPlan {
     pub image: &'static str,
     /// Blocks of it in use: a multiple of the clients.
     pub blocks: u64,
+    /// Where they lie.
+    pub layout: Layout,
     /// Clients.
     pub clients: u64,
     /// Operations of each at once.
@@ -123,6 +144,11 @@ impl Timeline {
     /// The longest operation so far.
     pub fn slowest(&self) -> Duration {
         Duration::from_micros(self.slowest_us.load(Ordering::Relaxed))
+    }
+
+    /// The same, which is then forgotten.
+    pub fn take_slowest(&self) -> Duration {
+        Duration::from_micros(self.slowest_us.swap(0, Ordering::Relaxed))
     }
 }
 
@@ -241,11 +267,13 @@ struct Worker {
     events: Vec<Event>,
 }
 
-fn options() -> Options {
+/// The options of a client whose operations fail when they hang.
+pub fn options() -> Options {
     Options { io_timeout_ms: Some(OP_LIMIT_MS), ..Options::default() }
 }
 
-fn buffer(bytes: u64) -> Result<IoBuf, ChaosError> {
+/// A buffer of zeroes.
+pub fn buffer(bytes: u64) -> Result<IoBuf, ChaosError> {
     IoBuf::heap(bytes as usize).map_err(|error| Error::Client(error.to_string()).into())
 }
 
@@ -297,12 +325,17 @@ impl Worker {
 
     /// Where the next operation goes: often to the hot blocks, sometimes long.
     fn choose(&mut self, access: Access) -> (u64, u64) {
-        let span = if self.rng.percent(50) { HOT_BLOCKS.min(self.plan.blocks) } else { self.plan.blocks };
+        let is_contiguous = self.plan.layout == Layout::Contiguous;
+        let span = if is_contiguous && self.rng.percent(50) {
+            HOT_BLOCKS.min(self.plan.blocks)
+        } else {
+            self.plan.blocks
+        };
         let first = self.rng.below(span);
         if access == Access::Write && self.plan.sharing == Sharing::OwnBlocks {
             return (first - first % self.plan.clients + self.number, 1);
         }
-        let blocks = if self.rng.percent(10) { self.rng.between(2, BLOCKS_MAX) } else { 1 };
+        let blocks = if is_contiguous && self.rng.percent(10) { self.rng.between(2, BLOCKS_MAX) } else { 1 };
         (first, blocks.min(self.plan.blocks - first))
     }
 
@@ -318,7 +351,7 @@ impl Worker {
                 fill(block, stamp, number);
             }
         }
-        let offset = first * BLOCK;
+        let offset = self.plan.layout.offset(first);
         let op = match access {
             Access::Write => Op::Write { offset, buf },
             Access::Read => Op::Read { offset, buf },
@@ -394,14 +427,15 @@ pub fn read_back(
     addresses: &[SocketAddr],
 ) -> Result<Vec<Event>, ChaosError> {
     const CHUNK_BLOCKS: u64 = 256;
+    let chunk_blocks = if plan.layout == Layout::Contiguous { CHUNK_BLOCKS } else { 1 };
     let mut cluster = Cluster::with_options(addresses, options())?;
     let image = cluster.open(plan.image, OpenMode::ReadOnly)?;
     let mut events = Vec::new();
-    for first in (0..plan.blocks).step_by(CHUNK_BLOCKS as usize) {
-        let blocks = CHUNK_BLOCKS.min(plan.blocks - first);
+    for first in (0..plan.blocks).step_by(chunk_blocks as usize) {
+        let blocks = chunk_blocks.min(plan.blocks - first);
         let (since, start) = (Stopwatch::start(), timeline.tick());
         let op = Pending { access: Access::Read, first, blocks, stamp: BLANK, start, since };
-        let read = Op::Read { offset: first * BLOCK, buf: buffer(blocks * BLOCK)? };
+        let read = Op::Read { offset: plan.layout.offset(first), buf: buffer(blocks * BLOCK)? };
         cluster
             .submit(image, read, first)
             .map_err(|(error, _)| ChaosError::Demand(format!("read back: {error}")))?;

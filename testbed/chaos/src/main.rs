@@ -4,7 +4,8 @@
 //! `isolate` puts this program into namespaces of its own, `net` makes a link per node that can be cut, `rig` is
 //! a cluster of processes, `load` are clients whose operations `history` checks, `verify` is stock fio beside
 //! them. `scenario/` has what is done to the cluster, `stage` what surrounds every scenario, `failover` the
-//! trials with their `writer`, `background` what recovery and scrub cost clients, `verdict` whether that is too much.
+//! trials with their `writer`, `background` what recovery and scrub cost clients, `verdict` whether that is too much,
+//! `full` what millions of objects cost.
 //! docs/internals/chaos.md explains what is demanded.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `stage`.
@@ -16,6 +17,7 @@ mod congestion;
 mod error;
 mod failover;
 mod faulty;
+mod full;
 mod harm;
 mod history;
 mod isolate;
@@ -37,6 +39,7 @@ use clap::{Args, Parser, Subcommand};
 use cli_output::{self as output, Table};
 use error::ChaosError;
 use failover::FailoverPlan;
+use full::FullPlan;
 use harm::Harm;
 use isolate::Isolation;
 use rig::Programs;
@@ -73,6 +76,8 @@ enum Command {
     Failover(FailoverArgs),
     /// Measure what recovery and scrub cost clients
     Background(BackgroundArgs),
+    /// Measure pauses, CPU time and memory in a cluster that holds millions of objects
+    Full(FullArgs),
     /// Show that lost writes are seen: all disks are put back to an older state, and the check must fail
     Prove(Common),
     /// List scenarios
@@ -146,11 +151,23 @@ struct BackgroundArgs {
     no_limits: bool,
 }
 
+#[derive(Args, Debug)]
+struct FullArgs {
+    #[command(flatten)]
+    common: Common,
+    #[command(flatten)]
+    plan: FullPlan,
+    /// Report only: a figure beyond its limit is no failure
+    #[arg(long)]
+    no_limits: bool,
+}
+
 fn main() -> ExitCode {
     let outcome = match Cli::parse().command {
         Command::Run(args) => run(&args),
         Command::Failover(args) => failover(&args),
         Command::Background(args) => background(&args),
+        Command::Full(args) => full(&args),
         Command::Prove(common) => prove(&common),
         Command::Ls => list(),
     };
@@ -330,4 +347,22 @@ fn background(args: &BackgroundArgs) -> Result<bool, ChaosError> {
         (false, false) => "background: FAILED: the limit is not shown to be kept everywhere",
     })?;
     Ok(kept || args.no_limits)
+}
+
+fn full(args: &FullArgs) -> Result<bool, ChaosError> {
+    let (isolation, programs, stop, out) = args.common.prepare()?;
+    let seed = args.common.seed()?;
+    eprintln!("full: seed {seed}");
+
+    let figures = full::measure(&args.plan, seed, &out, &isolation, &programs, &stop)?;
+    figures.print()?;
+    output::line(&format!("written to {}", figures.path().display()))?;
+
+    let reached = figures.reached();
+    output::line(match (reached, args.no_limits) {
+        (true, _) => "full: ok",
+        (false, true) => "full: reported; not every limit was kept",
+        (false, false) => "full: FAILED: not every limit was kept",
+    })?;
+    Ok(reached || args.no_limits)
 }

@@ -2,11 +2,12 @@
 
 mod cpu;
 mod disks;
+mod usage;
 
 use crate::error::ChaosError;
 use crate::faulty::{Fault, FaultyDisk};
 use crate::harm::Harm;
-use crate::isolate::{self, Isolation};
+use crate::isolate::Isolation;
 use crate::net::Net;
 use crate::rng::Rng;
 use admin::Error;
@@ -16,7 +17,7 @@ use admin::scrape::scrape;
 use collections::{SortedMap, SortedSet};
 use demo::fio::Target;
 use demo::fleet::{Fleet, FleetPlan};
-use disks::{Mount, add_faulty};
+use disks::{Storage, add_faulty};
 use engine_control::txn::PoolSpec;
 use placement::{FailureDomain, Node, PgRecord, key};
 use rustix::process::Signal;
@@ -36,8 +37,8 @@ pub const POOL: &str = "p";
 pub const LIMIT: Duration = Duration::from_secs(120);
 /// How often a condition that nobody announces is looked at.
 const LOOK: Duration = Duration::from_millis(40);
-/// Slices of a disk.
-const SLICES: u32 = 2;
+/// How long primaries may take to come back to where placement wants them.
+const SETTLE: Duration = Duration::from_secs(20);
 
 /// What a cluster looks like.
 #[derive(Clone, Debug)]
@@ -48,18 +49,24 @@ pub struct RigPlan {
     pub voters: usize,
     /// Bytes of a disk.
     pub disk_bytes: u64,
+    /// Slices of a disk.
+    pub slices: u32,
+    /// The directory in which the disks are made; by default they are in memory.
+    pub disk_dir: Option<PathBuf>,
     /// Copies.
     pub copies: u8,
     /// Fewest live copies that serve; by default a majority.
     pub min_copies: Option<u8>,
     /// An erasure code in place of copies.
     pub code: Option<Code>,
-    /// Placement groups.
-    pub pgs: u32,
+    /// Placement groups; `None` leaves their number to the cluster.
+    pub pgs: Option<u32>,
     /// Whether every node has a second disk that can be made to fail.
     pub faulty_disks: bool,
     /// Further flags of the nodes.
     pub flags: &'static [&'static str],
+    /// Longest wait for any state of the cluster.
+    pub timeout: Duration,
 }
 
 impl Default for RigPlan {
@@ -69,12 +76,15 @@ impl Default for RigPlan {
             nodes: 3,
             voters: 3,
             disk_bytes: 2 << 30,
+            slices: 2,
+            disk_dir: None,
             copies: 3,
             min_copies: None,
             code: None,
-            pgs: 16,
+            pgs: Some(16),
             faulty_disks: false,
             flags: &[],
+            timeout: LIMIT,
         }
     }
 }
@@ -126,8 +136,10 @@ pub struct Rig {
     pub root_disks: SortedMap<usize, FaultyDisk>,
     /// What was done to it so far.
     pub harm: Harm,
-    mounts: Vec<Mount>,
+    storage: Storage,
     dir: tempfile::TempDir,
+    /// Longest wait for any state of the cluster.
+    pub timeout: Duration,
     stop: Stop,
 }
 
@@ -147,21 +159,23 @@ impl Rig {
         generation: u32,
         stop: &Stop,
     ) -> Result<Self, ChaosError> {
-        let base = isolation.base();
-        let dir = tempfile::Builder::new().prefix("drystone-chaos-").tempdir_in(&base);
-        let dir = dir.map_err(ChaosError::io(format!("make a directory in {}", base.display())))?;
+        let dir = temporary_dir(&isolation.base())?;
         let mut fleet = Fleet::empty(FleetPlan {
             binary: programs.drystone.clone(),
             dir: dir.path().to_path_buf(),
             nodes: 0,
             disk_bytes: plan.disk_bytes,
-            slices: SLICES,
+            slices: plan.slices,
             flags: ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"].map(String::from).to_vec(),
             log: "info".into(),
         })?;
-        let (mut net, mut mounts) = (Net::new(isolation, generation)?, Vec::new());
+        let mut net = Net::new(isolation, generation)?;
+        let mut storage = match &plan.disk_dir {
+            Some(base) => Storage::Directory(temporary_dir(base)?),
+            None => Storage::Memory(Vec::new()),
+        };
         for index in 0..plan.nodes {
-            add(&mut fleet, &mut net, &mut mounts, index < plan.voters)?;
+            add(&mut fleet, &mut net, &mut storage, index < plan.voters)?;
         }
         fleet.add_flags(plan.flags);
         let mut faulty = Vec::new();
@@ -172,15 +186,28 @@ impl Rig {
         let (programs, stop, running) = (programs.clone(), stop.clone(), SortedSet::new());
         let harm = Harm::default();
         let root_disks = SortedMap::new();
-        let mut rig =
-            Self { fleet, net, admin, programs, running, faulty, root_disks, harm, mounts, dir, stop };
+        let timeout = plan.timeout;
+        let mut rig = Self {
+            fleet,
+            net,
+            admin,
+            programs,
+            running,
+            faulty,
+            root_disks,
+            harm,
+            storage,
+            dir,
+            timeout,
+            stop,
+        };
         rig.start_nodes(&(0..plan.nodes).collect::<Vec<_>>())?;
         rig.admin.create_pool(&PoolSpec {
             name: POOL.into(),
             copies: plan.copies,
             min_copies: plan.min_copies,
             code: plan.code,
-            pg_count: Some(plan.pgs),
+            pg_count: plan.pgs,
             failure_domain: FailureDomain::Host,
             scrub: Default::default(),
         })?;
@@ -239,10 +266,21 @@ impl Rig {
             self.spawn(index)?;
         }
         for &index in indices {
-            self.fleet.wait_ready(index)?;
-            self.stop.check()?;
+            self.wait_ready(index)?;
         }
         Ok(())
+    }
+
+    /// Waits until a node has opened its slices. A full one takes longer for that than the fleet waits at a time.
+    fn wait_ready(&mut self, index: usize) -> Result<(), ChaosError> {
+        let deadline = Deadline::after(self.timeout);
+        loop {
+            let outcome = self.fleet.wait_ready(index).map(|_| ());
+            self.stop.check()?;
+            if !matches!(outcome, Err(Error::TimedOut { .. })) || deadline.passed() {
+                return Ok(outcome?);
+            }
+        }
     }
 
     /// Starts a node's process.
@@ -255,7 +293,7 @@ impl Rig {
 
     /// One more node, without metadata, not started.
     pub fn add(&mut self) -> Result<usize, ChaosError> {
-        add(&mut self.fleet, &mut self.net, &mut self.mounts, false)
+        add(&mut self.fleet, &mut self.net, &mut self.storage, false)
     }
 
     /// SIGKILL.
@@ -315,14 +353,14 @@ impl Rig {
         what: &str,
         mut holds: impl FnMut(&mut Self) -> Result<bool, ChaosError>,
     ) -> Result<(), ChaosError> {
-        let deadline = Deadline::after(LIMIT);
+        let deadline = Deadline::after(self.timeout);
         while !holds(self)? {
             self.check()?;
             if deadline.passed() {
                 let now = ClusterStatus::read(&mut self.admin).map(|status| status.summary());
                 return Err(ChaosError::Demand(format!(
                     "gave up after {} s waiting for {what}; the cluster: {}",
-                    LIMIT.as_secs(),
+                    self.timeout.as_secs(),
                     now.unwrap_or_else(|error| error.to_string())
                 )));
             }
@@ -343,7 +381,7 @@ impl Rig {
 
     /// Waits until every node that ought to run is up and every placement group is clean.
     pub fn wait_clean(&mut self) -> Result<ClusterStatus, ChaosError> {
-        let deadline = Deadline::after(LIMIT);
+        let deadline = Deadline::after(self.timeout);
         loop {
             self.check()?;
             let status = ClusterStatus::read(&mut self.admin)?;
@@ -352,10 +390,21 @@ impl Rig {
             }
             if deadline.passed() {
                 let what = format!("every placement group to be clean ({})", status.summary());
-                return Err(Error::TimedOut { what, seconds: LIMIT.as_secs() }.into());
+                return Err(Error::TimedOut { what, seconds: self.timeout.as_secs() }.into());
             }
             self.admin.wait_for_change()?;
         }
+    }
+
+    /// Waits for a clean cluster, and for a while for the primaries to be where placement wants them.
+    pub fn settle(&mut self) -> Result<(), ChaosError> {
+        self.wait_clean()?;
+        let deadline = Deadline::after(SETTLE);
+        self.wait_until("primaries to be where placement wants them", |rig| {
+            let records = rig.records()?;
+            let settled = records.values().all(|record| record.primary == record.target.first().copied());
+            Ok(settled || deadline.passed())
+        })
     }
 
     /// All placement groups' records.
@@ -461,7 +510,7 @@ impl Rig {
     }
 
     /// An error if a node's log tells of a panic.
-    fn no_panics(&self) -> Result<(), ChaosError> {
+    pub fn no_panics(&self) -> Result<(), ChaosError> {
         for log in self.logs() {
             let text = std::fs::read_to_string(&log).unwrap_or_default();
             if let Some(line) = text.lines().find(|line| line.contains("panicked at")) {
@@ -472,13 +521,13 @@ impl Rig {
     }
 }
 
-fn add(fleet: &mut Fleet, net: &mut Net, mounts: &mut Vec<Mount>, voter: bool) -> Result<usize, ChaosError> {
+fn temporary_dir(base: &Path) -> Result<tempfile::TempDir, ChaosError> {
+    let dir = tempfile::Builder::new().prefix("drystone-chaos-").tempdir_in(base);
+    dir.map_err(ChaosError::io(format!("make a directory in {}", base.display())))
+}
+
+fn add(fleet: &mut Fleet, net: &mut Net, storage: &mut Storage, voter: bool) -> Result<usize, ChaosError> {
     let control = net.add()?;
-    let place = fleet.next_dir().join("disks");
-    std::fs::create_dir_all(&place).map_err(ChaosError::io(format!("make {}", place.display())))?;
-    if net.has_links() {
-        isolate::mount_tmpfs(&place, None)?;
-        mounts.push(Mount(place.clone()));
-    }
-    Ok(fleet.add(control, place.join("disk"), voter)?)
+    let disk = storage.place_next_disk(fleet, net)?;
+    Ok(fleet.add(control, disk, voter)?)
 }

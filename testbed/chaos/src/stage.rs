@@ -4,7 +4,7 @@ use crate::error::ChaosError;
 use crate::harm::Harm;
 use crate::history::{self, Event};
 use crate::isolate::Isolation;
-use crate::load::{BLOCK, Load, LoadPlan, Sharing, Timeline, Tolerance, read_back};
+use crate::load::{BLOCK, Layout, Load, LoadPlan, Sharing, Timeline, Tolerance, read_back};
 use crate::rig::{LIMIT, POOL, Programs, Rig, RigPlan};
 use crate::rng::Rng;
 use crate::scenario::Scenario;
@@ -65,6 +65,7 @@ impl Default for Setting {
             load: LoadPlan {
                 image: IMAGE,
                 blocks: BLOCKS,
+                layout: Layout::Contiguous,
                 clients: 4,
                 depth: 6,
                 rate: 200,

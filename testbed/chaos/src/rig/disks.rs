@@ -5,6 +5,7 @@ use super::Rig;
 use crate::error::ChaosError;
 use crate::faulty::FaultyDisk;
 use crate::isolate;
+use crate::net::Net;
 use admin::Error;
 use collections::SortedSet;
 use demo::fleet::Fleet;
@@ -17,11 +18,44 @@ use wire::{NodeId, SliceId};
 const FILL_TRIES: u32 = 7;
 
 /// A disk's own tmpfs. It is unmounted when dropped.
-pub(super) struct Mount(pub(super) PathBuf);
+pub(super) struct Mount(PathBuf);
 
 impl Drop for Mount {
     fn drop(&mut self) {
         isolate::unmount(&self.0);
+    }
+}
+
+/// Where the nodes' disks are.
+pub(super) enum Storage {
+    /// In the nodes' directories, and where the rig may mount, each on a file system of its own.
+    Memory(Vec<Mount>),
+    /// In one directory, which is removed with the rig.
+    Directory(tempfile::TempDir),
+}
+
+impl Storage {
+    /// Makes the place for the disk of the node that the fleet adds next, and returns the disk's path.
+    pub(super) fn place_next_disk(&mut self, fleet: &Fleet, net: &Net) -> Result<PathBuf, ChaosError> {
+        let mounts = match self {
+            Self::Directory(dir) => return Ok(dir.path().join(format!("disk{}", fleet.nodes.len() + 1))),
+            Self::Memory(mounts) => mounts,
+        };
+
+        let place = fleet.next_dir().join("disks");
+        std::fs::create_dir_all(&place).map_err(ChaosError::io(format!("make {}", place.display())))?;
+        if net.has_links() {
+            isolate::mount_tmpfs(&place, None)?;
+            mounts.push(Mount(place.clone()));
+        }
+        Ok(place.join("disk"))
+    }
+
+    fn mount(&self, index: usize) -> Option<&Mount> {
+        match self {
+            Self::Memory(mounts) => mounts.get(index),
+            Self::Directory(_) => None,
+        }
     }
 }
 
@@ -96,7 +130,7 @@ impl Rig {
 
     /// Changes how much a node's disk may hold; it was made sparse.
     pub fn limit_disk(&self, index: usize, bytes: u64) -> Result<(), ChaosError> {
-        match self.mounts.get(index) {
+        match self.storage.mount(index) {
             Some(mount) => isolate::resize_tmpfs(&mount.0, bytes),
             None => Err(ChaosError::Impossible("disks have no file system of their own".into())),
         }

@@ -88,7 +88,7 @@ fn five_hosts(_: &Form) -> Setting {
     let mut setting = Setting { fio: false, ..Setting::default() };
     setting.rig.nodes = NODES;
     setting.rig.voters = VOTERS;
-    setting.rig.pgs = 32;
+    setting.rig.pgs = Some(32);
     setting.load.clients = 2;
     setting.load.depth = 1;
     setting.load.rate = 50;

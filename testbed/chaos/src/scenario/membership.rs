@@ -50,7 +50,7 @@ pub(super) fn wait_member(stage: &mut Stage, index: usize) -> Result<(), ChaosEr
 
 fn many_pgs(form: &Form) -> Setting {
     let mut setting = Setting::default();
-    setting.rig.pgs = if form.short { 128 } else { 256 };
+    setting.rig.pgs = Some(if form.short { 128 } else { 256 });
     setting
 }
 
