@@ -130,6 +130,7 @@ impl Contact {
             mirror_source: None,
             cancelled: Arc::default(),
             tracking: None,
+            scan_count: 0,
             window_objects: WINDOW_OBJECTS,
         })
     }
@@ -151,9 +152,18 @@ pub struct Cluster {
     mirror_source: Option<mirror::MirrorSource>,
     cancelled: Arc<AtomicBool>,
     tracking: Option<resolved_names::NameTracking>,
+    scan_count: u64,
 }
 
 impl Cluster {
+    /// Creates a further client for the same work: it is cancelled together with this one.
+    pub(crate) fn connect_again(&self) -> Result<Self, Error> {
+        let mut other = self.contact.connect()?;
+        other.cancelled = self.cancelled.clone();
+        other.window_objects = self.window_objects;
+        Ok(other)
+    }
+
     /// Creates a client of the cluster at these control addresses.
     pub fn at(addresses: &[SocketAddr]) -> Result<Self, Error> {
         Self::with_options(addresses, Options::default())

@@ -64,6 +64,7 @@ impl Cluster {
             SubmitError::ImageRemoved => Error::Scan(IoError::ImageRemoved),
             error => Error::Client(error.to_string()),
         })?;
+        self.scan_count += 1;
 
         while !should_abort() {
             if let Some(done) = self.next_io_until(Deadline::after(POLL_INTERVAL))? {
@@ -74,6 +75,11 @@ impl Cluster {
             }
         }
         Err(Error::Scan(IoError::TimedOut))
+    }
+
+    /// How many scans this client has begun.
+    pub fn scan_count(&self) -> u64 {
+        self.scan_count
     }
 
     /// Opens an image or snapshot. One in the trash can only be read.

@@ -1,18 +1,21 @@
 //! Which blocks an image stores or inherits, from the primaries' indexes. The cost follows what is stored, not the image's size.
+//!
+//! A list is made a window at a time, with one scan of the image and one of each ancestor.
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use client::{ImageScan, IoError, ScanResult};
+use crate::data::stream::changes::{ChangedBlocks, scans_of_ancestors};
+use client::{ImageScan, ScanResult, ScanWindow};
 use collections::SortedMap;
 use placement::Image;
 use std::time::Duration;
 use support_os::Stop;
-use support_os::deadline::{Deadline, Stopwatch};
+use support_os::deadline::Stopwatch;
 use wire::layers::Question;
-use wire::{BLOCK_BYTES, ImageId, Layer, PoolId};
+use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
 
-/// An image that stores more, together with its ancestors, is not listed. The list takes 1/4096 of the stored bytes as memory.
-const LISTED_BYTES_MAX: u64 = 512 << 30;
+/// The most objects in one window: 512 GiB of an image. That is less than a stream lists, as nodes make several of these lists at once.
+const WINDOW_OBJECTS_MAX: usize = 1 << 22;
 
 /// Maps an object's index to the mask of its blocks that hold data. An object stays listed when higher layers hide all its data.
 pub type BlockMasks = SortedMap<u64, u32>;
@@ -22,98 +25,111 @@ pub fn bytes_of(mask: u32) -> u64 {
     u64::from(mask.count_ones()) * BLOCK_BYTES as u64
 }
 
-pub fn sum_bytes(masks: BlockMasks) -> u64 {
-    masks.into_values().map(bytes_of).sum()
-}
-
-/// Queries an image's blocks. Each method returns `None` if there are too many to list.
+/// Queries an image's blocks.
 pub struct FootprintScan<'a> {
     /// Nothing else may be in flight on this connection.
     pub cluster: &'a mut Cluster,
     /// Any open image.
     pub via: OpenImage,
-    /// Longest wait for one answer; `None` waits until the cluster serves again.
-    pub timeout: Option<Duration>,
+    /// Is told from time to time how long one answer has been awaited, and says whether to give up.
+    pub is_overdue: &'a dyn Fn(Duration) -> bool,
     pub stop: &'a Stop,
     /// Nodes answer at full speed. After each answer the scan rests this many times as long as that took.
     pub rest_factor: u32,
 }
 
 impl FootprintScan<'_> {
-    /// The blocks that an image or one of its snapshots reads, including inherited ones.
-    pub fn readable(&mut self, image: &Image, snapshot: Option<Layer>) -> Result<Option<BlockMasks>, Error> {
-        let mut budget = LISTED_BYTES_MAX;
-        let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
-        let Some(own) = self.blocks(image.pool, image.id, snapshot, u64::MAX, &mut budget)? else {
-            return Ok(None);
-        };
+    /// The window from byte `from` on of the blocks that an image or one of its snapshots reads, including inherited ones.
+    pub fn readable(
+        &mut self,
+        image: &Image,
+        snapshot: Option<Layer>,
+        from: u64,
+    ) -> Result<ChangedBlocks, Error> {
+        let mut blocks = self.inherited(image, from)?;
+        let own = self.own_blocks(image, snapshot, from)?;
 
-        overlay(&mut masks, &own);
-        Ok(Some(masks))
+        blocks.overlay(&own, self.window_objects());
+        Ok(blocks)
     }
 
-    /// What flattening a clone has to copy: the inherited blocks that its oldest snapshot, or else the clone itself, lacks.
-    pub fn left_to_flatten(&mut self, image: &Image) -> Result<Option<BlockMasks>, Error> {
-        let mut budget = LISTED_BYTES_MAX;
-        let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
+    /// A window of what flattening a clone has to copy: the inherited blocks that its oldest snapshot, or else the clone itself, lacks.
+    pub fn left_to_flatten(&mut self, image: &Image, from: u64) -> Result<ChangedBlocks, Error> {
+        let mut blocks = self.inherited(image, from)?;
+        if blocks.objects().next().is_none() {
+            return Ok(blocks);
+        }
 
         let oldest = self.cluster.snapshots(image.id)?.first().map(|snapshot| snapshot.lineage.layer);
-        if let Some(own) = self.blocks(image.pool, image.id, oldest, u64::MAX, &mut budget)? {
-            for (index, present, _) in own.blocks() {
-                masks.entry(index).and_modify(|mask| *mask &= !present);
-            }
+        blocks.hide(&self.own_blocks(image, oldest, from)?);
+        Ok(blocks)
+    }
+
+    /// The size of all that `readable` lists.
+    pub fn readable_bytes(&mut self, image: &Image, snapshot: Option<Layer>) -> Result<u64, Error> {
+        // An image without layers reads exactly what it stores, which the primaries sum up without a list.
+        if self.cluster.layers(image.id)?.is_none() {
+            return self.stored_bytes(image);
         }
-        Ok(Some(masks))
+        self.sum_below(u64::MAX, |scan, from| scan.readable(image, snapshot, from))
     }
 
     /// The bytes that an image and its snapshots store, and those that it inherits.
-    pub fn total_bytes(&mut self, image: &Image) -> Result<Option<u64>, Error> {
-        let mut budget = LISTED_BYTES_MAX;
-        let Some(inherited) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
-        let space =
-            self.query(ImageScan { pool: image.pool, image: image.id, question: Question::Space })?.space();
-
-        Ok(Some(space.used_bytes() - space.garbage_bytes + sum_bytes(inherited)))
+    pub fn total_bytes(&mut self, image: &Image) -> Result<u64, Error> {
+        let inherited_bytes = self.sum_below(u64::MAX, |scan, from| scan.inherited(image, from))?;
+        Ok(inherited_bytes + self.stored_bytes(image)?)
     }
 
-    fn inherited(&mut self, image: ImageId, budget: &mut u64) -> Result<Option<BlockMasks>, Error> {
-        let mut masks = BlockMasks::new();
-        // The oldest ancestor comes first: if one is flattened meanwhile, its data moves to an image that is yet to be scanned.
-        for parent in self.cluster.ancestors(image)?.iter().rev() {
-            match self.blocks(parent.pool, parent.image, Some(parent.layer), parent.size_bytes, budget)? {
-                Some(found) => overlay(&mut masks, &found),
-                None => return Ok(None),
-            }
-        }
-        Ok(Some(masks))
-    }
-
-    /// Lists the blocks of an image or snapshot of at most `size_bytes`, and charges them to `budget`. Returns `None` if they exceed it.
-    fn blocks(
+    /// The size of the data in all windows of a list, as far as it lies in objects before the one with the index `end`.
+    pub fn sum_below(
         &mut self,
-        pool: PoolId,
-        image: ImageId,
-        snapshot: Option<Layer>,
-        size_bytes: u64,
-        budget: &mut u64,
-    ) -> Result<Option<ScanResult>, Error> {
-        let stored_bytes =
-            self.query(ImageScan { pool, image, question: Question::Space })?.space().used_bytes();
-        let Some(left) = budget.checked_sub(stored_bytes.min(size_bytes)) else { return Ok(None) };
-        *budget = left;
-
-        match self.query(ImageScan { pool, image, question: Question::Blocks { snapshot, since: None } }) {
-            Err(Error::Scan(IoError::TOO_MANY_FINDINGS)) => Ok(None),
-            found => found.map(Some),
+        end: u64,
+        list: impl Fn(&mut Self, u64) -> Result<ChangedBlocks, Error>,
+    ) -> Result<u64, Error> {
+        let mut bytes = 0;
+        let mut next = Some(0);
+        while let Some(from) = next.filter(|from| from / (OBJECT_BYTES as u64) < end) {
+            let window = list(self, from)?;
+            let objects = window.objects().filter(|(index, _)| *index < end);
+            bytes += objects.map(|(_, mask)| bytes_of(mask)).sum::<u64>();
+            next = window.next;
         }
+        Ok(bytes)
     }
 
-    fn query(&mut self, scan: ImageScan) -> Result<ScanResult, Error> {
-        let deadline = self.timeout.map(Deadline::after);
-        let stopwatch = Stopwatch::start();
-        let should_abort = || self.stop.is_requested() || deadline.is_some_and(|deadline| deadline.passed());
+    fn stored_bytes(&mut self, image: &Image) -> Result<u64, Error> {
+        let scan = ImageScan { pool: image.pool, image: image.id, question: Question::Space };
+        let space = self.query(scan, None)?.space();
+        Ok(space.used_bytes() - space.garbage_bytes)
+    }
 
-        let result = self.cluster.scan(self.via, scan, None, should_abort);
+    fn inherited(&mut self, image: &Image, from: u64) -> Result<ChangedBlocks, Error> {
+        let mut blocks = ChangedBlocks::default();
+        for scan in scans_of_ancestors(self.cluster, image.id)? {
+            let found = self.query(scan, Some(self.window(from)))?;
+            blocks.overlay(&found, self.window_objects());
+        }
+        Ok(blocks)
+    }
+
+    fn own_blocks(&mut self, image: &Image, snapshot: Option<Layer>, from: u64) -> Result<ScanResult, Error> {
+        let question = Question::Blocks { snapshot, since: None };
+        self.query(ImageScan { pool: image.pool, image: image.id, question }, Some(self.window(from)))
+    }
+
+    fn window_objects(&self) -> usize {
+        self.cluster.window_objects.min(WINDOW_OBJECTS_MAX)
+    }
+
+    fn window(&self, from: u64) -> ScanWindow {
+        ScanWindow::new(from / OBJECT_BYTES as u64, self.window_objects())
+    }
+
+    fn query(&mut self, scan: ImageScan, window: Option<ScanWindow>) -> Result<ScanResult, Error> {
+        let stopwatch = Stopwatch::start();
+        let should_abort = || self.stop.is_requested() || (self.is_overdue)(stopwatch.elapsed());
+
+        let result = self.cluster.scan(self.via, scan, window, should_abort);
         // A cancelled scan fails as timed out, so the cancellation is reported first.
         self.stop.check()?;
         let result = result?;

@@ -73,16 +73,20 @@ fn erase(
     let pg_count = cluster.value::<Pool>(&key::pool(image.pool))?.map_or(1, |pool| pool.pg_count);
     delete(cluster, open, one_in_each_pg(image, whole_objects.clone(), pg_count), pace)?;
 
-    let mut scan =
-        FootprintScan { cluster, via: open, timeout: pace.timeout, stop: pace.stop, rest_factor: 0 };
-    let Some(stored) = scan.readable(image, None)? else {
-        // There are too many blocks to list.
-        return transfer::wipe(cluster, open, end, former_end, pace);
-    };
-
-    let objects = stored.range(whole_objects).map(|(index, _)| *index);
+    let is_overdue = |waited| pace.timeout.is_some_and(|timeout| waited >= timeout);
     let report_progress = |index: &u64| pace.bar.report(ProgressEvent::Position(index * OBJECT - end));
-    delete(cluster, open, objects.inspect(report_progress), pace)
+
+    let mut next = Some(whole_objects.start * OBJECT);
+    while let Some(from) = next.filter(|from| *from < former_end) {
+        let mut scan =
+            FootprintScan { cluster, via: open, is_overdue: &is_overdue, stop: pace.stop, rest_factor: 0 };
+        let window = scan.readable(image, None, from)?;
+
+        let objects = window.objects().map(|(index, _)| index).filter(|index| whole_objects.contains(index));
+        delete(cluster, open, objects.inspect(report_progress), pace)?;
+        next = window.next;
+    }
+    Ok(())
 }
 
 /// Picks one of `objects` from each placement group that has any.

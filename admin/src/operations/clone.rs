@@ -1,6 +1,7 @@
 //! Clones, flattening and copies. A copy is a clone that is flattened: it is consistent, usable at once, and finished by the
 //! cluster if its caller is cut off.
 
+use super::cost::{Count, Purpose};
 use super::{
     ApplyResult, Definition, Operation, PlanResult, Planned, RequiredRole, cost, fields, image_outcome,
     validate_in_dry_run,
@@ -8,7 +9,6 @@ use super::{
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Context, ProgressEvent};
-use crate::data::footprint::sum_bytes;
 use crate::data::stream::source::{has_writer, take_temporary};
 use crate::family::{ImageDetails, Progress};
 use crate::files::{self, display_name};
@@ -270,9 +270,12 @@ impl Operation for Duplicate {
         let destination = JobTarget::data_of(&name, &target);
 
         let layer = named.as_ref().map(|named| named.lineage.layer);
-        let plan = cost::plan(cluster, self.what(), &source, destination, |scan| {
-            Ok(scan.readable(&source, layer)?.map(sum_bytes))
-        })?;
+
+        // Whoever waits for all data is spared a copy that cannot finish.
+        let purpose = if self.no_wait || context.is_dry_run() { Purpose::Advice } else { Purpose::Admission };
+        let count = Count { context, source: &source, purpose };
+        let plan =
+            cost::plan(cluster, self.what(), count, destination, |scan| scan.readable_bytes(&source, layer))?;
         if named.is_none() && has_writer(cluster, source.id)? {
             context.note(&format!(
                 "note: {} is open for writing: the copy gets what it holds now, and later writes are not copied",
@@ -280,15 +283,14 @@ impl Operation for Duplicate {
             ));
         }
 
-        // Whoever waits for all data is spared a copy that cannot finish.
-        if !self.no_wait && !context.is_dry_run() {
+        if purpose == Purpose::Admission {
             cost::require_room(cluster, &plan, destination)?;
 
             let names_pool = match &self.to.names_pool {
                 Some(name) => Some(cluster.pool(name)?.id),
                 None => source.names_pool,
             };
-            cost::require_room_for_names(cluster, &plan.what, (&source, layer), destination, names_pool)?;
+            cost::require_room_for_names(cluster, &plan.what, (count, layer), destination, names_pool)?;
         }
         Ok(Planned::Confirm(PlannedCopy { source, named, pool }, plan))
     }
@@ -373,8 +375,9 @@ impl Operation for Flatten {
         }
 
         let pool = cluster.pool_of(&image)?;
-        let plan = cost::plan(cluster, what, &image, JobTarget::data_of(&image.name, &pool), |scan| {
-            Ok(scan.left_to_flatten(&image)?.map(sum_bytes))
+        let count = Count { context, source: &image, purpose: Purpose::Advice };
+        let plan = cost::plan(cluster, what, count, JobTarget::data_of(&image.name, &pool), |scan| {
+            scan.sum_below(u64::MAX, |scan, from| scan.left_to_flatten(&image, from))
         })?;
         Ok(Planned::Confirm(image, plan))
     }

@@ -2,7 +2,8 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::data::footprint::{FootprintScan, bytes_of};
+use crate::context::Context;
+use crate::data::footprint::FootprintScan;
 use crate::headroom::{Headroom, JobTarget};
 use crate::plan::{Cost, Plan};
 use crate::state::ClusterState;
@@ -10,22 +11,45 @@ use crate::units::{ByteSize, disk_size};
 use client::{IoError, OpenMode};
 use meta::txn::counted;
 use placement::{FIRST_DATA_OBJECT, Image, Pool, key};
+use std::cell::Cell;
 use std::time::Duration;
 use support_os::Stop;
 use wire::{Layer, PoolId};
 
-/// How long the nodes may take over one question. A plan does without the number rather than wait for a PG that is down.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A count that takes longer tells its caller what it waits for.
+const QUIET_WAIT: Duration = Duration::from_secs(3);
+/// How long the nodes may take over one question, if the count only informs.
+const ADVICE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a count begins, if ancestors go meanwhile because the image is being flattened.
+const TRIES_MAX: usize = 3;
 
-/// The plan of copying to a target the bytes of `source` that `count` finds.
+/// What depends on a count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The job is refused if it does not fit, so the count is awaited for as long as it takes.
+    Admission,
+    /// The job pauses when it runs out of room, or is not carried out at all. Its plan warns if there is no count.
+    Advice,
+}
+
+/// The image whose bytes are counted, for whom and why.
+#[derive(Clone, Copy)]
+pub(super) struct Count<'a> {
+    pub context: &'a dyn Context,
+    pub source: &'a Image,
+    pub purpose: Purpose,
+}
+
+/// The plan of copying to a target the bytes that `find` finds.
 pub(super) fn plan(
     cluster: &mut Cluster,
     what: String,
-    source: &Image,
+    count: Count<'_>,
     target: JobTarget<'_>,
-    count: impl FnOnce(&mut FootprintScan<'_>) -> Result<Option<u64>, Error>,
+    find: impl Fn(&mut FootprintScan<'_>) -> Result<u64, Error>,
 ) -> Result<Plan, Error> {
-    let copy_bytes = count_bytes(cluster, source, count)?;
+    let source = count.source;
+    let copy_bytes = count.run(cluster, find)?;
     let view = ClusterState::read_visible(cluster, source.id)?.view;
     let headroom = Headroom::at(cluster, target)?;
     let fits_bytes = headroom.pool_bytes;
@@ -59,22 +83,43 @@ pub(super) fn plan(
     if let Some(why) = copy_bytes.and_then(|bytes| headroom.shortfall(bytes)) {
         plan.warn(format!("it does not fit, and copying stops at the limit: {why}"));
     }
+    if copy_bytes.is_none() {
+        plan.warn("whether it fits has not been checked, and copying stops at the limit");
+    }
     Ok(plan)
 }
 
-/// Runs `count` on the source. Returns `None` if the nodes cannot answer now.
-fn count_bytes(
-    cluster: &mut Cluster,
-    source: &Image,
-    count: impl FnOnce(&mut FootprintScan<'_>) -> Result<Option<u64>, Error>,
-) -> Result<Option<u64>, Error> {
-    let via = cluster.open_exactly(source, OpenMode::Maintenance)?;
-    let stop = Stop::never();
-    let mut scan = FootprintScan { cluster, via, timeout: Some(COUNT_TIMEOUT), stop: &stop, rest_factor: 0 };
+impl Count<'_> {
+    /// Returns `None` if the nodes are too old to count, or if advice takes too long.
+    fn run(
+        self,
+        cluster: &Cluster,
+        find: impl Fn(&mut FootprintScan<'_>) -> Result<u64, Error>,
+    ) -> Result<Option<u64>, Error> {
+        let has_told = Cell::new(false);
+        let is_overdue = |waited| {
+            if waited >= QUIET_WAIT && !has_told.replace(true) {
+                self.context.note(
+                    "waiting: the nodes count what is to be copied, for which all placement groups have to serve",
+                );
+            }
+            self.purpose == Purpose::Advice && waited >= ADVICE_TIMEOUT
+        };
 
-    match count(&mut scan) {
-        Err(Error::Scan(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => Ok(None),
-        result => result,
+        // A scan that is given up stays in flight, so the count has a client of its own.
+        let cluster = &mut cluster.connect_again()?;
+        let via = cluster.open_exactly(self.source, OpenMode::Maintenance)?;
+        let stop = Stop::never();
+        let mut scan = FootprintScan { cluster, via, is_overdue: &is_overdue, stop: &stop, rest_factor: 0 };
+
+        for _ in 0..TRIES_MAX {
+            match find(&mut scan) {
+                Err(Error::Scan(IoError::NotFound)) => {}
+                Err(Error::Scan(IoError::TimedOut | IoError::Invalid)) => break,
+                result => return result.map(Some),
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -90,17 +135,15 @@ pub(super) fn require_room(cluster: &mut Cluster, plan: &Plan, target: JobTarget
 pub(super) fn require_room_for_names(
     cluster: &mut Cluster,
     what: &str,
-    (source, snapshot): (&Image, Option<Layer>),
+    (count, snapshot): (Count<'_>, Option<Layer>),
     target: JobTarget<'_>,
     names_pool: Option<PoolId>,
 ) -> Result<(), Error> {
     let Some(names_pool) = names_pool.filter(|pool| *pool != target.pool.id) else { return Ok(()) };
     let Some(written_pool) = cluster.value::<Pool>(&key::pool(names_pool))? else { return Ok(()) };
 
-    // A count that is given up stays in flight, so it gets a client of its own.
-    let names_bytes = count_bytes(&mut cluster.contact.connect()?, source, |scan| {
-        let masks = scan.readable(source, snapshot)?;
-        Ok(masks.map(|masks| masks.range(..FIRST_DATA_OBJECT).map(|(_, mask)| bytes_of(*mask)).sum()))
+    let names_bytes = count.run(cluster, |scan| {
+        scan.sum_below(FIRST_DATA_OBJECT, |scan, from| scan.readable(count.source, snapshot, from))
     })?;
 
     let Some(bytes) = names_bytes else { return Ok(()) };

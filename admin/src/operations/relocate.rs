@@ -1,5 +1,6 @@
 //! An image moves to another pool with all that belongs to it.
 
+use super::cost::{Count, Purpose};
 use super::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, cost, done, image_outcome,
     names_pool, require,
@@ -72,23 +73,16 @@ impl MoveImage {
         }
     }
 
-    fn describe(&self, cluster: &mut Cluster, images: &MoveImages) -> Result<Plan, Error> {
+    fn describe(&self, cluster: &mut Cluster, images: &MoveImages, count: Count<'_>) -> Result<Plan, Error> {
         let MoveImages { source, staging, pool } = images;
-        // This uses a separate client: a count that is given up stays in flight, and must not be taken for a write of the move.
-        let mut plan = cost::plan(
-            &mut cluster.contact.connect()?,
-            self.what(),
-            source,
-            JobTarget::data_of(&source.name, pool),
-            |scan| {
-                let copied = match staging {
-                    Some(staging) => scan.total_bytes(staging)?,
-                    None => Some(0),
-                };
-                let total = scan.total_bytes(source)?;
-                Ok(total.zip(copied).map(|(total, copied)| total.saturating_sub(copied)))
-            },
-        )?;
+        let target = JobTarget::data_of(&source.name, pool);
+        let mut plan = cost::plan(cluster, self.what(), count, target, |scan| {
+            let copied_bytes = match staging {
+                Some(staging) => scan.total_bytes(staging)?,
+                None => 0,
+            };
+            Ok(scan.total_bytes(source)?.saturating_sub(copied_bytes))
+        })?;
 
         plan.extend(["it keeps its name, snapshots, schedule, limits and labels, and gets a new number"]);
         if source.pool == pool.id {
@@ -175,14 +169,16 @@ impl Operation for MoveImage {
         }
 
         let images = MoveImages { source, staging, pool };
-        let plan = self.describe(cluster, &images)?;
-        if !context.is_dry_run() {
+        let purpose = if context.is_dry_run() { Purpose::Advice } else { Purpose::Admission };
+        let count = Count { context, source: &images.source, purpose };
+        let plan = self.describe(cluster, &images, count)?;
+        if purpose == Purpose::Admission {
             let target = JobTarget::data_of(&images.source.name, &images.pool);
             cost::require_room(cluster, &plan, target)?;
 
             // A move that is resumed may have copied the names already.
             let names = names.filter(|_| images.staging.is_none());
-            cost::require_room_for_names(cluster, &plan.what, (&images.source, None), target, names)?;
+            cost::require_room_for_names(cluster, &plan.what, (count, None), target, names)?;
         }
         Ok(Planned::Confirm(images, plan))
     }

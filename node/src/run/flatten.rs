@@ -12,6 +12,7 @@ use collections::SortedMap;
 use meta::txn::clones;
 use placement::Image;
 use placement::trouble::Stall;
+use std::ops::Range;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::OBJECT_BYTES;
@@ -49,19 +50,7 @@ pub(super) fn run(work: &Work, cluster: &mut Cluster, image: &Image) -> Result<O
         work.record(cluster, None)?;
     }
     tracing::info!(image = %image.id, done_bytes, total_bytes, "flattening");
-    let left = done_bytes / OBJECT..total_bytes.div_ceil(OBJECT);
-    let mut scan = FootprintScan {
-        cluster,
-        via: open,
-        timeout: Some(work.timeout()),
-        stop: &work.stop,
-        rest_factor: SCAN_REST_FACTOR,
-    };
-    let from = Some(left.start);
-    let stall = match scan.left_to_flatten(image)? {
-        Some(masks) => pass.copy(cluster, masks.into_iter().filter(|(index, _)| left.contains(index)), from),
-        None => pass.copy(cluster, left.map(|index| (index, u32::MAX)), from),
-    }?;
+    let stall = pass.copy_range(cluster, done_bytes / OBJECT..total_bytes.div_ceil(OBJECT))?;
     if stall.is_none() {
         cluster.flatten(image.id, total_bytes)?;
     }
@@ -84,6 +73,31 @@ fn failed(index: u64, cause: IoError) -> Error {
 }
 
 impl Pass<'_> {
+    /// Copies what the objects with these indexes inherit, a window at a time.
+    fn copy_range(&mut self, cluster: &mut Cluster, left: Range<u64>) -> Result<Option<Stall>, Error> {
+        let work = self.work;
+        let is_overdue = |waited| waited >= work.timeout();
+
+        let mut stall = None;
+        let mut next = Some(left.start);
+        while let Some(first) = next.filter(|first| *first < left.end && !self.is_full) {
+            let mut scan = FootprintScan {
+                cluster,
+                via: self.open,
+                is_overdue: &is_overdue,
+                stop: &work.stop,
+                rest_factor: SCAN_REST_FACTOR,
+            };
+            let window = scan.left_to_flatten(self.image, first * OBJECT)?;
+
+            // A lost block of an earlier window is remembered, and so is part of each later result.
+            stall =
+                self.copy(cluster, window.objects().filter(|(index, _)| left.contains(index)), Some(first))?;
+            next = window.next.map(|from| from / OBJECT);
+        }
+        Ok(stall)
+    }
+
     /// Copies objects, each given with the blocks that will take room. Progress beyond the object `recorded` is recorded, if
     /// that is given.
     fn copy(

@@ -11,7 +11,7 @@ use placement::layers::Snapshot;
 use serde::Serialize;
 use std::ops::Range;
 use support_os::Stop;
-use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
+use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES};
 
 /// A run of adjacent blocks that either all hold data or all read as zeroes. Offset and length are in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -68,6 +68,16 @@ impl ImageView<'_> {
     }
 }
 
+/// The scans for what an image inherits. The oldest ancestor comes first: a concurrent flatten moves blocks to images that are scanned
+/// later.
+pub(crate) fn scans_of_ancestors(cluster: &mut Cluster, image: ImageId) -> Result<Vec<ImageScan>, Error> {
+    let scans = cluster.ancestors(image)?.into_iter().rev().map(|parent| {
+        let question = Question::Blocks { snapshot: Some(parent.layer), since: None };
+        ImageScan { pool: parent.pool, image: parent.image, question }
+    });
+    Ok(scans.collect())
+}
+
 impl ChangedBlocks {
     /// Lists the window from byte `from` on of the blocks that may differ from the snapshot `since`. Without `since`, lists all
     /// blocks of the image and its ancestors. Nothing may be in flight.
@@ -81,14 +91,7 @@ impl ChangedBlocks {
         let ImageView { image, snapshot, open } = view;
         let window = ScanWindow::new(from / OBJECT_BYTES as u64, cluster.window_objects);
 
-        let mut scans = Vec::new();
-        if since.is_none() {
-            // The oldest ancestor comes first: a concurrent flatten moves blocks to images that are scanned later.
-            for parent in cluster.ancestors(image.id)?.iter().rev() {
-                let question = Question::Blocks { snapshot: Some(parent.layer), since };
-                scans.push(ImageScan { pool: parent.pool, image: parent.image, question });
-            }
-        }
+        let mut scans = if since.is_none() { scans_of_ancestors(cluster, image.id)? } else { Vec::new() };
         scans.push(ImageScan {
             pool: image.pool,
             image: image.id,
@@ -106,7 +109,7 @@ impl ChangedBlocks {
     }
 
     /// Adds the scan of a higher layer, and keeps the window within `objects_max`.
-    fn overlay(&mut self, above: &ScanResult, objects_max: usize) {
+    pub(crate) fn overlay(&mut self, above: &ScanResult, objects_max: usize) {
         for (index, changed, data) in above.blocks() {
             let masks = self.masks.entry(index).or_default();
             masks.changed |= changed;
@@ -123,6 +126,24 @@ impl ChangedBlocks {
         if let Some(end) = self.next {
             self.truncate(end);
         }
+    }
+
+    /// Takes the data away that a higher layer hides. Its objects stay listed.
+    pub(crate) fn hide(&mut self, above: &ScanResult) {
+        for (index, changed, _) in above.blocks() {
+            if let Some(masks) = self.masks.get_mut(&index) {
+                masks.data &= !changed;
+            }
+        }
+
+        if let Some(unscanned) = above.next_object() {
+            self.truncate(unscanned * OBJECT_BYTES as u64);
+        }
+    }
+
+    /// The index of each listed object, in order, with the mask of its blocks that hold data.
+    pub fn objects(&self) -> impl Iterator<Item = (u64, u32)> {
+        self.masks.iter().map(|(index, masks)| (*index, masks.data))
     }
 
     /// Like `find`, but counts inherited blocks as data. A difference has such blocks where `since` had overwritten data of the

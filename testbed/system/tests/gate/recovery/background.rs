@@ -1,11 +1,14 @@
 //! Background work leaves clients their room, says why it waits, and can be cancelled.
 
 use super::damage::{assert_has, await_health, await_problems, flip, read_block};
+use admin::data::footprint::FootprintScan;
 use drystone::{IoError, OpenMode};
 use placement::{NodeStats, key};
 use serde_json::json;
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
+use support_os::Stop;
+use testbed_system::sending::script;
 use testbed_system::trees::{BLOCK, MIB, becomes};
 use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
@@ -126,6 +129,54 @@ fn a_copy_says_which_pgs_it_waits_for_and_is_removed_when_the_pool_fills() {
     assert_eq!(cluster.names("image ls"), ["i", "small"]);
     becomes("the tasks", &json!([]), || cluster.data("tasks"));
     becomes("the snapshots", &json!(["s"]), || json!(cluster.names("snap ls")));
+}
+
+#[test]
+fn a_copy_waits_for_its_count_and_is_refused_if_it_does_not_fit() {
+    use_short_leases();
+    let mut cluster = TestCluster::start(3);
+    script(&cluster, "pool create p --copies 3 --min-copies 3 --pgs 2; pool create q --copies 3 --pgs 2");
+    cluster.settle();
+    cluster.import("i", &pattern(1, 4 * MIB));
+    script(&cluster, "snap create i@s; pool set q --quota 1M");
+    cluster.fleet.stop(2).unwrap();
+
+    let mut copy =
+        cluster.command(&["image", "copy", "i@s", "x", "-p", "q"]).stderr(Stdio::piped()).spawn().unwrap();
+    let mut errors = BufReader::new(copy.stderr.take().unwrap());
+    let mut said = String::new();
+    errors.read_line(&mut said).unwrap();
+    assert_has(&said, "waiting: the nodes count what is to be copied");
+
+    cluster.start_node(2);
+    errors.read_to_string(&mut said).unwrap();
+    assert_eq!(copy.wait().unwrap().code(), Some(1));
+    assert_has(&said, "it needs 4MiB");
+    assert_eq!(cluster.names("image ls"), ["i"]);
+}
+
+#[test]
+fn what_is_left_to_flatten_takes_one_scan_of_each_image_and_any_number_of_windows() {
+    let cluster = with_snapshot(1, &pattern(1, 2 * MIB));
+    cluster.run("image clone i@s c");
+    cluster.write("c", MIB / 2, &pattern(2, MIB));
+
+    let mut admin = cluster.admin();
+    let clone = admin.image("c").unwrap();
+    let via = admin.open_exactly(&clone, OpenMode::Maintenance).unwrap();
+    let stop = Stop::never();
+    let mut scan =
+        FootprintScan { cluster: &mut admin, via, is_overdue: &|_| false, stop: &stop, rest_factor: 0 };
+    let left_bytes = |scan: &mut FootprintScan<'_>| {
+        scan.sum_below(u64::MAX, |scan, from| scan.left_to_flatten(&clone, from)).unwrap()
+    };
+
+    assert_eq!((left_bytes(&mut scan), scan.cluster.scan_count()), (MIB as u64, 2));
+
+    scan.cluster.window_objects = 3;
+    assert_eq!(left_bytes(&mut scan), MIB as u64);
+    assert_eq!(scan.readable_bytes(&clone, None).unwrap(), 2 * MIB as u64);
+    assert_eq!(scan.total_bytes(&clone).unwrap(), 3 * MIB as u64);
 }
 
 #[test]
