@@ -1,8 +1,10 @@
 //! Bulk movement of image data: from a file or pipe into an image, out of an image into a file or pipe,
 //! and wiping. Many requests are kept in flight; zeroes are neither sent nor written.
 
+mod export;
 mod read;
 
+pub use export::{Sink, export};
 pub use meta::problems::LostRange;
 pub use read::OnLost;
 
@@ -17,7 +19,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use schemars::JsonSchema;
 use std::fs::File;
-use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::time::Duration;
 use support_os::Stop;
@@ -389,65 +391,6 @@ fn submit_chunk(
     Ok(data_bytes)
 }
 
-/// Where exported bytes go.
-pub enum Sink {
-    /// A regular file: zeroes become holes.
-    Sparse(File),
-    /// Anything that is written from front to end.
-    Stream(Box<dyn Write>),
-}
-
-impl Sink {
-    fn finish(&mut self, total_bytes: u64) -> std::io::Result<()> {
-        match self {
-            Self::Sparse(file) => {
-                // The file may end with a hole, which no write has created.
-                file.set_len(total_bytes)?;
-                file.sync_all()
-            }
-            Self::Stream(stream) => stream.flush(),
-        }
-    }
-}
-
-/// Copies a whole image to a sink.
-pub fn export(
-    cluster: &mut Cluster,
-    image: OpenImage,
-    sink: Sink,
-    on_lost: &mut OnLost,
-    pace: TransferOptions<'_>,
-) -> Result<TransferStats, Error> {
-    Pipeline::new(cluster, image, "read the image", pace).run(|pipeline| run_export(pipeline, sink, on_lost))
-}
-
-fn run_export(
-    pipeline: &mut Pipeline<'_>,
-    mut sink: Sink,
-    on_lost: &mut OnLost,
-) -> Result<TransferStats, Error> {
-    let image = pipeline.image;
-    let mut moved = TransferStats { total_bytes: image.size_bytes, data_bytes: 0 };
-    let disk_bytes = pipeline.cluster.disk_bytes(image);
-    let chunks = (0..image.size_bytes)
-        .step_by(CHUNK_BYTES as usize)
-        .map(|offset| offset..image.size_bytes.min(offset + CHUNK_BYTES));
-
-    pipeline.read_in_order(chunks, on_lost, |offset, bytes| {
-        // The library and older clients can write to the rest of the last block: it is left out only if nobody has.
-        let bytes = match bytes.split_at_checked(disk_bytes.saturating_sub(offset) as usize) {
-            Some((disk, padding)) if is_zero(padding) => disk,
-            _ => bytes,
-        };
-        moved.total_bytes = offset + bytes.len() as u64;
-        moved.data_bytes += write_chunk(&mut sink, offset, bytes)?;
-        Ok(())
-    })?;
-
-    sink.finish(moved.total_bytes).map_err(write_failed)?;
-    Ok(moved)
-}
-
 /// Makes `from..to` of an image read as zeroes and frees its objects.
 pub fn wipe(
     cluster: &mut Cluster,
@@ -513,24 +456,6 @@ pub fn read_full(source: &mut dyn Read, buf: &mut [u8], stop: &Stop) -> Result<u
     Ok(filled)
 }
 
-/// Writes a chunk at its place, leaving out zeroes where the sink can have holes. Returns the bytes that
-/// were not zero.
-fn write_chunk(sink: &mut Sink, offset: u64, bytes: &[u8]) -> std::io::Result<u64> {
-    let mut data_bytes = 0;
-    for run in data_runs(bytes) {
-        data_bytes += run.len() as u64;
-        if let Sink::Sparse(file) = sink {
-            file.seek(SeekFrom::Start(offset + run.start as u64))?;
-            file.write_all(&bytes[run])?;
-        }
-    }
-
-    if let Sink::Stream(stream) = sink {
-        stream.write_all(bytes)?;
-    }
-    Ok(data_bytes)
-}
-
 /// The byte ranges of the runs of blocks that are not all zero.
 pub(crate) fn data_runs(bytes: &[u8]) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
@@ -551,6 +476,7 @@ pub(crate) fn data_runs(bytes: &[u8]) -> Vec<Range<usize>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Write;
 
     #[test]
     fn zero_blocks_are_left_out_and_neighbours_joined() {

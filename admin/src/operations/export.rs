@@ -169,7 +169,7 @@ impl Export {
                 device.check_room(cluster.disk_bytes(source.open))?;
             }
 
-            let moved = transfer::export(cluster, source.open, sink, &mut on_lost, options)?;
+            let moved = transfer::export(cluster, source, sink, &mut on_lost, options)?;
             return Ok((moved, on_lost.into_ranges()));
         }
 

@@ -40,6 +40,11 @@ pub fn damaged_objects(keys: &Keys, image: ImageId) -> Result<Option<SortedSet<u
     Ok(is_complete.then_some(indexes))
 }
 
+/// Whether any placement group has objects whose newest state cannot be decoded. The records do not say which, so it may be any image's.
+pub fn has_undecided_objects(keys: &Keys) -> Result<bool, AdminError> {
+    Ok(keys.all::<LostBlocks>(trouble::LOST)?.iter().any(|record| record.undecided))
+}
+
 /// Frees a name for an imported snapshot. One that the image's own schedule has taken becomes `NAME-local`, and an earlier backup by
 /// `image send` gets its number appended. Needs the name's key as a prefix, and the record that it leads to.
 pub fn make_room(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest, AdminError> {

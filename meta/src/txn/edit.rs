@@ -140,6 +140,8 @@ pub enum Edit {
     ForgetSends { image: ImageId },
     /// Changes nothing: see `backups::damaged_objects`. A restricted key may not see those records, which name other images, too.
     FindDamage { image: ImageId },
+    /// Changes nothing either: see `backups::has_undecided_objects`.
+    FindUndecided { image: ImageId },
     /// Notes that a volume records losses of its own, so that nodes refuse the programs which would overlook them.
     MarkLosses { image: ImageId },
     /// Records what is known of the damage in such a volume.
@@ -299,7 +301,7 @@ impl Edit {
             Self::RecordSend { image, .. } | Self::ForgetSends { image } => send_history::reads(*image),
             Self::MarkLosses { .. } => super::losses::READS.map(str::to_owned).to_vec(),
             Self::ReportLosses { .. } => vec![VOLUME_LOSSES.to_owned()],
-            Self::FindDamage { image } => backups::reads_damaged(*image),
+            Self::FindDamage { image } | Self::FindUndecided { image } => backups::reads_damaged(*image),
             Self::BeginMove { image, name, .. } => moves::reads_begin(*image, name),
             Self::FinishMove { image, staging, .. } => moves::reads_finish(*image, *staging),
             Self::CreateClaimed { name, .. } => {
@@ -430,6 +432,7 @@ impl Edit {
             Self::ReportLosses { image, verdict } => {
                 no_result(super::losses::report(keys, *image, *verdict)?)
             }
+            Self::FindUndecided { .. } => with_result((backups::has_undecided_objects(keys)?, empty_txn())),
             Self::FindDamage { image } => with_result((backups::damaged_objects(keys, *image)?, empty_txn())),
             Self::BeginMove { image, pool, names_pool, name } => {
                 with_result(moves::begin(keys, *image, pool, names_pool.as_deref(), name)?)

@@ -204,7 +204,9 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             Edit::Nothing { image }
             | Edit::Admit { image, .. }
             | Edit::FileSystem { image, change: FsChange::Note(_) } => self.require(*image, Right::Write),
-            Edit::FindDamage { image } | Edit::RequestFlush { image } => self.require(*image, Right::Read),
+            Edit::FindDamage { image } | Edit::FindUndecided { image } | Edit::RequestFlush { image } => {
+                self.require(*image, Right::Read)
+            }
             Edit::SnapshotFor { image, name, purpose: SnapshotPurpose::Temporary, .. }
                 if name.starts_with("export-") =>
             {
@@ -298,7 +300,9 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 self.read_only_image = Some(*image);
                 self.require_send(*image)
             }
-            Edit::FindDamage { image } | Edit::RequestFlush { image } => self.require(*image, Right::Read),
+            Edit::FindDamage { image } | Edit::FindUndecided { image } | Edit::RequestFlush { image } => {
+                self.require(*image, Right::Read)
+            }
             Edit::BeginMove { image, pool, name, .. } => {
                 self.require(*image, Right::Write)?;
                 self.require_ancestors(*image)?;

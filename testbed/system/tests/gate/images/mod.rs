@@ -3,6 +3,7 @@
 mod backup_tools;
 mod backups;
 mod expiry;
+mod holes;
 mod in_use;
 mod lost_blocks;
 mod many;
