@@ -190,6 +190,7 @@ impl OpenImage {
             IoKind::Flatten => self.mode == OpenMode::Maintenance && self.snapshot.is_none(),
             IoKind::Write | IoKind::Zero => self.mode.writes(),
             IoKind::Delete => self.mode == OpenMode::Removal,
+            IoKind::ProbeZero | IoKind::ProbeWritten => false,
         }
     }
 

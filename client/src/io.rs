@@ -23,6 +23,7 @@ mod admission;
 mod complete;
 mod jobs;
 mod map_changes;
+mod probes;
 mod referrals;
 mod reply;
 mod resend;
@@ -32,7 +33,7 @@ mod stalled;
 mod step;
 mod waits;
 
-use crate::bounds::{IN_FLIGHT_MAX, OPS_MAX, PARTS_MAX};
+use crate::bounds::{IN_FLIGHT_MAX, OPS_MAX, PARTS_MAX, PROBES_MAX};
 use crate::error::IoError;
 use crate::image::OpenImages;
 use crate::index::{ImageIndex, PartIndex, PeerIndex};
@@ -96,6 +97,8 @@ pub(crate) struct Io {
     spreads: Slab<Spread>,
     /// Scans stay until their results are taken.
     scans: SortedMap<Ticket, Scanning>,
+    /// The parts that wait for each probe.
+    probes: SortedMap<PartIndex, Vec<PartIndex>>,
     order: OrderTable,
     /// Set if each image has a share.
     contention: Option<Contention>,
@@ -137,9 +140,10 @@ impl Io {
             images: OpenImages::new(),
             peers: Peers::default(),
             ops: Slab::new(OPS_MAX),
-            parts: Slab::new(PARTS_MAX),
+            parts: Slab::new(PARTS_MAX + PROBES_MAX),
             spreads: Slab::new(IN_FLIGHT_MAX),
             scans: SortedMap::new(),
+            probes: SortedMap::new(),
             order: OrderTable::new(),
             contention: None,
             copy_pauses: CopyPauses::new(),
@@ -169,7 +173,7 @@ impl Io {
         holds(!self.is_busy());
         self.contention = Some(Contention::default());
         self.ops = Slab::new(OPS_MAX + RESERVES_MAX);
-        self.parts = Slab::new(PARTS_MAX + RESERVES_MAX);
+        self.parts = Slab::new(PARTS_MAX + PROBES_MAX + RESERVES_MAX);
     }
 
     /// Whether the images have different users, each with a share.
@@ -304,7 +308,7 @@ impl Io {
         if reactor::invariant::IS_TESTED {
             holds(self.in_flight == self.peers.sent_count());
             holds(self.ops.len() == self.images.values().map(|image| image.op_count as usize).sum::<usize>());
-            holds(self.is_busy() || self.parts.len() + self.spreads.len() == 0);
+            holds(self.is_busy() || self.parts.len() + self.spreads.len() + self.probes.len() == 0);
         }
     }
 

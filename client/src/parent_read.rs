@@ -76,9 +76,14 @@ impl ParentRead {
     pub(crate) fn follow(&mut self, referral: &Referral) {
         self.left &= referral.blocks;
         if self.left != 0 {
-            self.leg = Leg::Snapshot(referral.parent);
-            self.hops += 1;
+            self.go_to(referral.parent);
         }
+    }
+
+    /// Goes on to an ancestor's snapshot, which is this object's layer.
+    pub(crate) fn go_to(&mut self, parent: ObjectId) {
+        self.leg = Leg::Snapshot(parent);
+        self.hops += 1;
     }
 
     /// Whether the referrals go on for longer than any chain of clones is.

@@ -1,7 +1,7 @@
 //! Operations in flight and the parts they are split into: one part per object touched.
 
 use crate::error::IoError;
-use crate::index::{ImageIndex, NIL, OpIndex, PeerIndex, SpreadIndex};
+use crate::index::{ImageIndex, NIL, OpIndex, PartIndex, PeerIndex, SpreadIndex};
 use crate::list::Links;
 use crate::parent_read::{Leg, ParentRead};
 use reactor::{IoBuf, Mono};
@@ -25,6 +25,10 @@ pub(crate) enum IoKind {
     Flatten,
     Scan,
     Flush,
+    /// The kind of a part that asks on behalf of parts of the kind `Zero` (`io::probes`).
+    ProbeZero,
+    /// The same for the kind `Written`.
+    ProbeWritten,
 }
 
 /// The frame that asks for something, and the one that answers it.
@@ -45,6 +49,11 @@ impl IoKind {
         !matches!(self, Self::Written | Self::Announce | Self::Flatten)
     }
 
+    #[inline]
+    pub(crate) fn is_probe(self) -> bool {
+        matches!(self, Self::ProbeZero | Self::ProbeWritten)
+    }
+
     /// Whether later flushes wait for it.
     pub(crate) fn is_flushed(self) -> bool {
         self.changes() || self == Self::Flush
@@ -54,11 +63,13 @@ impl IoKind {
     pub(crate) fn frames(self) -> Option<FrameKinds> {
         match self {
             Self::Scan => Some(FrameKinds { request: FrameKind::List, reply: FrameKind::ListReply }),
-            Self::Read | Self::Written | Self::Announce | Self::Flatten => {
+            Self::Read | Self::Written | Self::Announce | Self::Flatten | Self::ProbeWritten => {
                 Some(FrameKinds { request: FrameKind::Read, reply: FrameKind::ReadReply })
             }
             Self::Write => Some(FrameKinds { request: FrameKind::Write, reply: FrameKind::WriteReply }),
-            Self::Zero => Some(FrameKinds { request: FrameKind::Zero, reply: FrameKind::ZeroReply }),
+            Self::Zero | Self::ProbeZero => {
+                Some(FrameKinds { request: FrameKind::Zero, reply: FrameKind::ZeroReply })
+            }
             Self::Delete => Some(FrameKinds { request: FrameKind::Delete, reply: FrameKind::DeleteReply }),
             Self::Flush => None,
         }
@@ -132,6 +143,8 @@ pub(crate) enum PartState {
     InFlight { request: u64 },
     /// Its helpers are in flight (`spread`).
     Spread,
+    /// Waits for the answer to this probe (`io::probes`).
+    Probed { probe: PartIndex },
     /// Another thread carries it out (`offload`).
     Offloaded { worker: usize },
 }

@@ -47,6 +47,8 @@ pub(crate) struct Peer {
     session: Option<SessionId>,
     /// That process takes changes that name their generation.
     checks_generations: bool,
+    /// That process answers stripe queries.
+    answers_probes: bool,
     /// Its failures count from the last answer to an operation.
     pub link: Link,
     /// Parts that wait for the connection, or for room in it.
@@ -75,6 +77,7 @@ impl Peer {
             node,
             session: None,
             checks_generations: false,
+            answers_probes: false,
             link: Link::default(),
             waiting: Vec::new(),
             sent: List::EMPTY,
@@ -101,11 +104,16 @@ impl Peer {
         self.checks_generations
     }
 
+    pub(crate) fn answers_probes(&self) -> bool {
+        self.answers_probes
+    }
+
     /// Starts a connection to the node's process that the map shows.
     pub(crate) fn connect(&mut self, env: &mut dyn Env, map: &ClusterMap) {
         holds(self.link.conn().is_none());
         self.session = map.session_of(self.node);
         self.checks_generations = map.announces(self.node, Feature::GenerationFences);
+        self.answers_probes = map.announces(self.node, Feature::StripeQueries);
         self.last_used = env.now();
         self.link.connect(env, self.addr);
     }

@@ -53,7 +53,12 @@ impl Share {
     pub(crate) fn lane(&mut self, kind: IoKind) -> Option<&mut Lane> {
         match kind {
             IoKind::Read | IoKind::Write | IoKind::Flush => Some(&mut self.data),
-            IoKind::Zero | IoKind::Written | IoKind::Delete | IoKind::Flatten => Some(&mut self.ranges),
+            IoKind::Zero
+            | IoKind::Written
+            | IoKind::Delete
+            | IoKind::Flatten
+            | IoKind::ProbeZero
+            | IoKind::ProbeWritten => Some(&mut self.ranges),
             IoKind::Scan | IoKind::Announce => None,
         }
     }

@@ -97,6 +97,8 @@ impl Usage {
             | IoKind::Announce
             | IoKind::Flatten
             | IoKind::Scan
+            | IoKind::ProbeZero
+            | IoKind::ProbeWritten
             | IoKind::Flush => return,
         };
         work.count(bytes, took_ns, is_ok);

@@ -33,6 +33,7 @@ pub mod prelude;
 pub mod resend;
 pub mod shard;
 pub mod status;
+pub mod stripe_query;
 pub mod subscription;
 
 pub use crc::{BlockCrcs, block_crc};

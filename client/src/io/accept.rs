@@ -160,7 +160,8 @@ impl Io {
         }
 
         let parts = piece_count(plan.offset, plan.len);
-        let is_full = self.ops.len() + self.done.len() >= OPS_MAX || self.parts.len() + parts > PARTS_MAX;
+        let is_full = self.ops.len() + self.done.len() >= OPS_MAX
+            || self.parts.len() + parts > PARTS_MAX + self.probes.len();
         if is_full && (self.done.len() >= OPS_MAX || !self.fits_reserve(index, plan.kind, parts)) {
             return Err(SubmitError::Busy);
         }
@@ -214,8 +215,10 @@ impl Io {
             self.add_across_pools(index, kind, plan.image, split(offset, len));
         }
 
-        if kind == IoKind::Flush {
-            self.complete_flushes(plan.image);
+        match kind {
+            IoKind::Flush => self.complete_flushes(plan.image),
+            IoKind::Zero | IoKind::Written => self.start_probes(index),
+            _ => {}
         }
         ticket
     }

@@ -1,5 +1,6 @@
 //! The end of parts and operations, by their answers or by cancellation.
 
+use super::probes::release_waiters;
 use super::step::Cancellation;
 use super::{Announced, Io};
 use crate::error::IoError;
@@ -22,6 +23,9 @@ impl Io {
             // A job has an origin of its owner, who notes the failure.
             if kind.changes() && op.owner.is_none() {
                 self.own_changes.note_failed(part.origin);
+            }
+            if kind.is_probe() {
+                release_waiters(&mut self.probes, index, &mut self.parts, &mut self.ready);
             }
         }
         op.parts_left -= 1;
@@ -144,9 +148,11 @@ impl Io {
                     }
                 }
                 PartState::InFlight { .. } | PartState::Spread | PartState::Offloaded { .. } => {}
-                PartState::Blocked | PartState::Ready | PartState::Waiting | PartState::Parked { .. } => {
-                    recalled.push(index)
-                }
+                PartState::Blocked
+                | PartState::Probed { .. }
+                | PartState::Ready
+                | PartState::Waiting
+                | PartState::Parked { .. } => recalled.push(index),
             }
         }
 

@@ -112,6 +112,9 @@ impl Io {
 
         let kind = part.kind;
         if part.parent_read.is_some() || header.status == Status::Inherited {
+            if kind.is_probe() {
+                return self.apply_probe_reply(index, header);
+            }
             if kind != IoKind::Scan {
                 if let Some(step) = self.apply_parent_reply(index, frame) {
                     return step;

@@ -1,5 +1,6 @@
 //! From ready to sent: finding the connection, building the frame, and waiting when there is no way.
 
+use super::probes::reframe_probe;
 use super::referrals::reframe;
 use super::resend::reframe_in_doubt;
 use super::step::Detour;
@@ -11,6 +12,7 @@ use crate::index::{ImageIndex, NIL, PartIndex};
 use crate::map::ClusterMap;
 use crate::op::Ticket;
 use crate::part::{IoKind, OpState, Part, PartState};
+use crate::peer::Peer;
 use crate::planted::Bug;
 use reactor::invariant::OrBug;
 use reactor::session::{Identity, LinkStage};
@@ -192,7 +194,11 @@ impl Io {
         if let Some(parent_read) = &part.parent_read {
             match self.scans.get_mut(&Ticket(self.ops.key(part.op))) {
                 Some(scan) => frame.header = scan.prepare_request(frame.header),
-                None => reframe(&mut frame, part, parent_read),
+                None if !part.kind.is_probe() => reframe(&mut frame, part, parent_read),
+                None if self.peers.get(part.peer).is_some_and(Peer::answers_probes) => {
+                    reframe_probe(&mut frame, part, parent_read);
+                }
+                None => return self.give_up_probe(index),
             }
         }
 

@@ -1,12 +1,13 @@
 //! A cluster as its clients see it: what it answers to which frame. No time, no network.
 
 use collections::{SortedMap, SortedSet};
-use placement::{Image, Live, Node, PgRecord, Pool, Slice, key, pg_of};
+use placement::{Announcement, Image, Live, Node, PgRecord, Pool, Slice, key, pg_of};
 use std::net::SocketAddr;
 use wire::control::{Change, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::layers::Referral;
 use wire::resend::{Coverage, FLAG_INQUIRY, UNRECOGNISED};
 use wire::shard::{Code, Position};
+use wire::stripe_query::encode_vacant;
 use wire::*;
 
 /// A frame with its payload, free of any buffer.
@@ -113,6 +114,8 @@ pub struct FakeCluster {
     pub versions: SortedMap<u64, u64>,
     /// What `disk` has not written, it inherits from this image's snapshot.
     pub parent: Option<ImageId>,
+    /// The nodes announce the features of this build. Otherwise they announce none.
+    is_upgraded: bool,
 }
 
 pub const POOL: PoolId = PoolId(1);
@@ -183,6 +186,7 @@ impl FakeCluster {
             code: None,
             versions: SortedMap::new(),
             parent: None,
+            is_upgraded: false,
         };
         cluster.put(&key::pool(POOL), &pool);
         cluster.put(&key::image(IMAGE), &image);
@@ -293,6 +297,11 @@ impl FakeCluster {
             failed: Vec::new(),
             failing: Vec::new(),
             full: Vec::new(),
+            announcement: if self.is_upgraded {
+                Announcement::of_this_build()
+            } else {
+                Announcement::default()
+            },
             ..Live::default()
         };
         let id = node.id;
@@ -333,6 +342,11 @@ impl FakeCluster {
         self.nodes[i].up = true;
         self.nodes[i].session.0 += 100;
         self.register(i);
+    }
+
+    pub fn upgrade(&mut self) {
+        self.is_upgraded = true;
+        (0..self.nodes.len()).for_each(|i| self.register(i));
     }
 
     pub fn resize(&mut self, size_bytes: u64) {
@@ -508,6 +522,13 @@ impl FakeCluster {
         }
     }
 
+    fn vacant_in_stripe(&self, member: ObjectId) -> u32 {
+        let first = member.index - member.index % placement::PG_STRIPE_OBJECTS;
+        let start_of = |nth: u64| (member.image, (first + nth) * OBJECT_BLOCKS as u64);
+        let is_vacant = |nth: &u64| self.blocks.range(start_of(*nth)..start_of(nth + 1)).next().is_none();
+        (0..placement::PG_STRIPE_OBJECTS).filter(is_vacant).fold(0, |mask, nth| mask | 1 << nth)
+    }
+
     fn data(&mut self, at: SocketAddr, packet: &Packet) -> Packet {
         let header = &packet.header;
         let kind = FrameKind::from_u8(header.kind as u8 + 1).expect("requests have replies");
@@ -520,7 +541,7 @@ impl FakeCluster {
         let record = self.record(header.pg.index);
         let node = self.nodes.iter().find(|node| node.core == at).expect("a core's address");
         let range = ((1u64 << header.blocks) - 1) << header.block;
-        if header.slice != SliceId(0) {
+        if header.slice != SliceId(0) && header.generation().is_none() {
             assert_eq!((header.slice.0 - node.slice.0) % self.nodes.len() as u64, 0, "a slice of this node");
             let shard = self.code.unwrap().shard(record.positions[&header.slice]).unwrap();
             assert!(
@@ -544,6 +565,11 @@ impl FakeCluster {
             return reply;
         }
         let mut reply = refuse(Status::Ok);
+        if header.is_stripe_query() {
+            assert!(self.is_upgraded && header.blocks == 0, "{header:?}");
+            reply.header.version = encode_vacant(self.vacant_in_stripe(header.object));
+            return reply;
+        }
         let first = header.object.index * OBJECT_BLOCKS as u64 + u64::from(header.block);
         let all = (first..first + u64::from(header.blocks)).map(|b| (header.object.image, b));
         let version = self.versions.entry(header.object.index).or_default();

@@ -11,6 +11,7 @@ mod failover;
 mod groups;
 mod half_faults;
 mod holds;
+mod probes;
 mod property;
 mod reach;
 mod resend;

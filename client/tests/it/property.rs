@@ -33,7 +33,11 @@ struct Run {
 
 impl Run {
     fn new(seed: u64, options: Options) -> Self {
-        let (world, image) = World::opened(seed, options, BLOCKS * BLOCK_BYTES as u64);
+        let (mut world, image) = World::opened(seed, options, BLOCKS * BLOCK_BYTES as u64);
+        // Half of the runs have nodes that answer probes.
+        if seed % 2 == 1 {
+            world.cluster.upgrade();
+        }
         Self {
             world,
             image,

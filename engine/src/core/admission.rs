@@ -53,8 +53,9 @@ fn check_shape(
     }
 
     let blocks = usize::from(header.blocks);
-    if kind == OpKind::Read && header.is_block_query() && payload.is_none() {
-        return Ok(());
+    if blocks == 0 && payload.is_none() {
+        let is_query = kind == OpKind::Read || (kind == OpKind::Zero && header.is_stripe_query());
+        return if is_query { Ok(()) } else { Err(Status::Invalid) };
     }
     if blocks == 0 || blocks > OBJECT_BLOCKS || header.block as usize > OBJECT_BLOCKS - blocks {
         return Err(Status::Invalid);

@@ -6,7 +6,7 @@
 //!
 //! | subject | modules, in the order of reading |
 //! |---|---|
-//! | the data path | `objects`, `order`, `append`, `commit`, `read`, `merge`, `dedup` |
+//! | the data path | `objects`, `order`, `append`, `commit`, `read`, `merge`, `dedup`, `stripe_query` |
 //! | snapshots and clones | `layered`, `seal`, `compact` |
 //! | from a record to serving | `epoch`, `activate`, `peering`, `listing`, `compat`, `reach`, `report` |
 //! | copies that differ or are bad | `newest`, `late`, `decision`, `fetch`, `damage`, `former` |
@@ -64,6 +64,7 @@ mod report;
 mod scrub;
 mod seal;
 pub(crate) mod state;
+mod stripe_query;
 mod work;
 
 pub(crate) use context::{PgContext, StepOutcome};

@@ -35,6 +35,9 @@ impl Primary {
         let Some(op) = self.ops.adopt(&mut cx.shared.ops, key).or_bug() else { return };
         op.at = self.at;
         cx.shared.cluster_settings.holds.learn(&op.header);
+        if op.header.is_stripe_query() {
+            return self.answer_stripe_query(cx, key);
+        }
 
         let kind = op.kind;
         let object = op.object();

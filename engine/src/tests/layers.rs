@@ -29,7 +29,7 @@ pub(super) fn settle(c: &mut Cluster, revision: u64) {
     tell_all(c, || ToData::Settled(Revision(revision)));
 }
 
-fn head(parent: Option<Parent>) -> LayerChange {
+pub(super) fn head(parent: Option<Parent>) -> LayerChange {
     let head = Lineage { layer: Layer(1), gaps: Vec::new() };
     LayerChange::Head(Record::Is((
         Layers { image: IMAGE, pool: object(0).pool, head, parent, ..Layers::default() },

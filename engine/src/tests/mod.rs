@@ -35,4 +35,5 @@ mod slices;
 mod slow_readers;
 mod splits;
 mod stalls;
+mod stripe_queries;
 mod world;

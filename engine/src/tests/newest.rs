@@ -25,7 +25,7 @@ pub(super) fn contents(c: &mut Cluster, node: usize) -> DiskMem {
 }
 
 /// Every node loses its power; these disks are what they were when they were copied.
-fn power_cut(c: &mut Cluster, back: Vec<(usize, DiskMem)>) {
+pub(super) fn power_cut(c: &mut Cluster, back: Vec<(usize, DiskMem)>) {
     ALL.iter().for_each(|node| c.crash(*node));
     for (node, copy) in back {
         c.disk(node, |disk| *disk = copy);

@@ -84,6 +84,8 @@ features! {
     ManyKeys = Row::announced("many_keys", "clusters with more than 1,024 keys", Release(0, 12), WhenDown::AsRegistered),
     /// An older node would let other keys use the images of a suspended tenant.
     Suspensions = Row::announced("suspensions", "suspensions of tenants", Release(0, 12), WhenDown::AsRegistered),
+    /// An older primary has to be asked for each object whether it is empty.
+    StripeQueries = Row::announced("stripe_queries", "queries for empty stripes", Release(0, 13), WhenDown::Ignored),
 }
 
 /// The major and minor number of a version.

@@ -32,6 +32,7 @@
 //! `version.epoch` is a client's `hold`, or the `stamped_epoch` of a `SubDigestsReply`. The `object` of a `Hello` is its `group`.
 //! The `slice` of a `Write` or `Zero` is its `generation`.
 //! The top three flags of a primary's change are its `in_flight`.
+//! The `version` that answers a stripe query has its `vacant_objects`.
 //! `crate::layers` has the accessors for snapshots and clones, which also reuse `slice` and `primary`.
 //!
 //! Debug builds check the kind wherever a wrong one is this program's own mistake: in every setter, and in the getters of

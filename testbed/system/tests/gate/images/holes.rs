@@ -6,14 +6,15 @@ use admin::data::transfer::{self, OnLost, Sink, TransferOptions};
 use admin::operations::Operation;
 use admin::operations::export::Export;
 use drystone::OpenMode;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use support_os::Stop;
 use testbed_system::damage::spoil;
+use testbed_system::nbd::{Attached, run};
 use testbed_system::sending::script;
 use testbed_system::trees::{BLOCK, MIB};
-use testbed_system::{TestCluster, pattern};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 /// The requests of one class that the only node has answered while `work` ran.
 fn requests(cluster: &TestCluster, class: &str, work: impl FnOnce()) -> usize {
@@ -132,4 +133,40 @@ fn a_raw_export_of_terabytes_finds_their_few_blocks_and_the_lost_one() {
     raw.read_exact_at(&mut found, 3 * TIB as u64).unwrap();
     assert!(found == [&data[..BLOCK], &[0; BLOCK]].concat());
     assert_eq!(raw.metadata().unwrap().len(), 4 * TIB as u64 + 512);
+}
+
+#[test]
+fn discards_and_block_status_cost_a_request_for_each_empty_stripe() {
+    const SIZE: usize = 64 * MIB;
+    const STRIPES: usize = 16;
+    let cluster = &TestCluster::with_image(1, SIZE as u64);
+    let attached = Attached::start(cluster);
+    let written_in = |name: &str| {
+        let map: Value = run("nbdinfo", &["--map", "--json", &attached.uri(name)]).parse().unwrap();
+        let data = map.as_array().unwrap().iter().filter(|extent| extent["type"] == 0);
+        Vec::from_iter(data.map(|extent| extent["offset"].as_u64().unwrap() as usize))
+    };
+
+    let mut model = vec![0; SIZE];
+    scatter(cluster, "i", &mut model, &[MIB, 50 * MIB]);
+    script(cluster, "snap create i@s; image clone i@s clone");
+    cluster.write("clone", 30 * MIB, &pattern(1, BLOCK));
+
+    let reads = requests(cluster, "read", || assert_eq!(written_in("i@s"), [MIB, 50 * MIB]));
+    assert_eq!(reads, STRIPES + 2);
+    assert_eq!(written_in("clone"), [MIB, 30 * MIB, 50 * MIB]);
+
+    // The clone is asked about each stripe and then its parent. An inherited block takes a second discard, which hides it.
+    wait_until("the clone to be closed", || {
+        cluster.data("image info clone --no-space")["users"] == json!([])
+    });
+    let clone = cluster.client().open("clone", OpenMode::ReadWrite).unwrap();
+    let mut discards = 0;
+    let reads = requests(cluster, "read", || {
+        discards = requests(cluster, "zero", || clone.discard(0, SIZE as u64).unwrap());
+    });
+    assert_eq!((discards, reads), (STRIPES + 1 + 2 * 2, STRIPES + 2));
+
+    assert!(cluster.export("clone") == vec![0; SIZE]);
+    assert!(cluster.export("i@s") == model);
 }
