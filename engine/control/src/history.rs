@@ -64,10 +64,10 @@ impl History {
         self.digest = self.digest.wrapping_sub(digest_of(old)).wrapping_add(digest_of(new));
         self.total += 1;
 
-        self.changes.push_back(KeyChange { key: key.into(), existed: old.is_some() });
-        if self.changes.len() > CHANGES_MAX {
+        if self.changes.len() >= CHANGES_MAX {
             self.changes.pop_front();
         }
+        self.changes.push_back(KeyChange { key: key.into(), existed: old.is_some() });
 
         let forgotten = self.total - self.changes.len() as u64;
         while self.checkpoints.front().is_some_and(|oldest| oldest.changes < forgotten) {
@@ -78,10 +78,10 @@ impl History {
     /// All changes of a revision have been recorded.
     pub(crate) fn finish(&mut self, revision: Revision) {
         let position = Position { revision, digest: self.digest };
-        self.checkpoints.push_back(Checkpoint { position, changes: self.total });
-        if self.checkpoints.len() > CHANGES_MAX {
+        if self.checkpoints.len() >= CHANGES_MAX {
             self.checkpoints.pop_front();
         }
+        self.checkpoints.push_back(Checkpoint { position, changes: self.total });
     }
 
     /// The last complete state.
@@ -146,5 +146,18 @@ mod tests {
 
         history.record("/c", None, None);
         assert_eq!(history.changed_since(position), None);
+    }
+
+    /// A ring moves through all of its allocation, so one that has doubled makes the node grow for twice as long.
+    #[test]
+    fn the_rings_allocate_no_more_than_their_bound() {
+        let mut history = History::default();
+        for revision in 0..=CHANGES_MAX as u64 {
+            history.record("/a", None, None);
+            history.finish(Revision(revision));
+        }
+
+        assert_eq!((history.changes.len(), history.checkpoints.len()), (CHANGES_MAX, CHANGES_MAX));
+        assert_eq!((history.changes.capacity(), history.checkpoints.capacity()), (CHANGES_MAX, CHANGES_MAX));
     }
 }
