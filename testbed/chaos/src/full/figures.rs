@@ -7,7 +7,8 @@ use cli_output::Table;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-const MIB: f64 = (1 << 20) as f64;
+const KIB: f64 = 1024.0;
+const MIB: f64 = KIB * KIB;
 
 /// What a figure counts.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +30,7 @@ impl Unit {
     fn show(self, value: f64) -> String {
         match self {
             Self::Seconds => format!("{value:.3} s"),
-            Self::Bytes if value < MIB => format!("{value:.1} B"),
+            Self::Bytes if value < KIB => format!("{value:.1} B"),
             Self::Bytes => format!("{:.1} MiB", value / MIB),
             Self::Ratio => format!("{value:.2}"),
         }

@@ -32,8 +32,11 @@ const MEASURED_NODE: usize = 2;
 /// Nodes report their index only together with the changes since the last checkpoint. So it is measured after a clean restart, with
 /// at most this many objects: a node that stops leaves more changes to its log.
 const INDEX_OBJECTS_MAX: u64 = 500_000;
-/// What the index of release 0.12.0 takes for one of these objects. Sixty bytes of that are for being above the base layer.
-const INDEX_REFERENCE_BYTES: f64 = 77.0;
+/// What the index of release 0.12.0 takes for one of these objects: 17 bytes for its slot and row, one for its page, and 60 for
+/// being above the base layer.
+const INDEX_REFERENCE_BYTES: f64 = 78.0;
+/// What it takes for the first chunks of its tables.
+const INDEX_REFERENCE_FIXED_BYTES: f64 = (256 << 10) as f64;
 const INDEX_RATIO_MAX: f64 = 1.1;
 /// The time after which a node has certainly reported a change of its memory.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
@@ -70,9 +73,11 @@ impl Bench<'_> {
         self.make_objects(0..objects)?;
         let filled = self.restart_for_index_bytes()?;
 
-        let bytes = filled.saturating_sub(empty) as f64 / objects as f64;
+        let grown = filled.saturating_sub(empty) as f64;
+        let bytes = grown / objects as f64;
         self.record(Row::Index, &format!("index for each of {objects} objects"), bytes, Unit::Bytes, None)?;
-        let ratio = bytes / INDEX_REFERENCE_BYTES;
+
+        let ratio = grown / (INDEX_REFERENCE_FIXED_BYTES + INDEX_REFERENCE_BYTES * objects as f64);
         self.record(Row::Index, "index, to that of 0.12.0", ratio, Unit::Ratio, Some(INDEX_RATIO_MAX))?;
         Ok(objects)
     }
