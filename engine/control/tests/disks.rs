@@ -458,7 +458,8 @@ fn a_node_that_opens_for_longer_than_out_after_says_how_far_it_is_and_is_not_mar
     const OUT_AFTER_S: u64 = 10;
     let (mut rig, nodes, mut client) = cluster(&[]);
     let keys = client.read(&mut rig, &[key::SETTINGS.to_owned()]);
-    let (_, change) = txn::change_settings(&keys, |settings| settings.out_after_s = OUT_AFTER_S).unwrap();
+    let (_, change) =
+        txn::change::change_settings(&keys, |settings| settings.out_after_s = OUT_AFTER_S).unwrap();
     assert!(matches!(client.ask(&mut rig, change), MetaReply::Applied { .. }));
     let is_any_out = |rig: &Rig| !rig.core(nodes[0]).view().out().is_empty();
 
