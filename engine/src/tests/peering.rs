@@ -138,8 +138,9 @@ fn a_history_that_is_too_short_is_no_harm() {
 
 #[test]
 fn a_change_that_only_the_former_primary_has_is_found() {
-    for seed in 0..10 {
-        let mut c = filled(600 + seed, 4);
+    // Only the former primary's own history names the changes. Without one, it is listed.
+    for (seed, (history, lists)) in (0..20).zip([(4, 0), (0, 1)].into_iter().cycle()) {
+        let mut c = filled(600 + seed, history);
         let conn = c.dial(0, 2);
         // Nothing of it reaches the others, nobody hears that it happened.
         c.world.borrow_mut().hold(0, 1);
@@ -158,7 +159,7 @@ fn a_change_that_only_the_former_primary_has_is_found() {
         recovered(&mut c, 1);
         assert_eq!((c.get(conn, 100, 3), c.get(conn, 101, 0)), (0, 1), "seed {seed}");
         let (_, _, listed) = ways(&c, 1);
-        assert_eq!(listed, 1, "no history but the former primary's own names them");
+        assert_eq!(listed, lists, "history of {history}");
     }
 }
 
