@@ -93,9 +93,11 @@ const CORE_COUNTERS: &[(&str, &str, CoreNumber)] = &[
     ("compared_by_digest_total", "Members found equal to their primary by their digests.", |m| {
         m.compared_by_digest.get()
     }),
-    ("compared_by_history_total", "Members whose differences all stood in the histories of recent changes.", |m| {
-        m.compared_by_history.get()
-    }),
+    (
+        "compared_by_history_total",
+        "Members whose differences all stood in the histories of recent changes.",
+        |m| m.compared_by_history.get(),
+    ),
     ("compared_by_list_total", "Members whose objects had to be listed for comparing.", |m| {
         m.compared_by_list.get()
     }),

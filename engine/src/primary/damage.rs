@@ -104,7 +104,7 @@ impl Primary {
             return;
         }
 
-        let is_idle = |object: &ObjectId| self.is_at_rest(cx, *object) && !self.divergences.awaits(*object);
+        let is_idle = |object: &ObjectId| self.is_at_rest(cx, *object);
         let Some(object) = self.damage.unchecked().iter().copied().find(is_idle) else { return };
         self.damage.mark_checked(object);
 

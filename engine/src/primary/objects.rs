@@ -61,10 +61,12 @@ impl Primary {
         self.find_entry(cx, object).map(|(key, _)| key)
     }
 
-    /// Whether an object has no entry, and no member lacks it.
+    /// Whether an object has no entry, and no copy differs. The holder of its winner may have left, and is then no member that lacks it.
     #[inline]
     pub(super) fn is_at_rest(&self, cx: &PgContext, object: ObjectId) -> bool {
-        self.entry(cx, object).is_none() && self.members.lacking(object).is_empty()
+        self.entry(cx, object).is_none()
+            && self.members.lacking(object).is_empty()
+            && !self.divergences.awaits(object)
     }
 
     /// Finds or makes an object's entry. The caller ends with `drop_if_idle`.

@@ -75,6 +75,30 @@ fn an_older_copy_that_leads_takes_over_what_the_others_have() {
     }
 }
 
+/// The only member that has an acknowledged write leaves before the primary has fetched it.
+#[test]
+fn an_object_is_not_read_while_the_holder_of_its_newest_state_is_away() {
+    let (mut c, conn) = written(1, Planted::none());
+    let back = [0, 1].map(|node| (node, contents(&mut c, node)));
+    c.put(conn, 1, 0, 2);
+    power_cut(&mut c, back.into());
+
+    c.decide(0, &ALL, &ALL);
+    c.wait("the fetch", |c| c.world.borrow().sent.contains(&(0, FrameKind::SubRead)));
+    c.crash(2);
+    c.decide(0, &[0, 1], &[0, 1]);
+    c.pass(100);
+
+    let conn = c.dial(0, 2);
+    let read = c.read(conn, 1, 0);
+    assert!(c.status(read).is_retryable());
+
+    c.start(2);
+    c.decide(0, &ALL, &[0, 1]);
+    c.recover(0);
+    assert_eq!(c.get(conn, 1, 0), 2);
+}
+
 /// What a dead primary had counted is more than what its successor has acknowledged.
 #[test]
 fn the_epoch_counts_before_the_counter() {
