@@ -89,6 +89,8 @@ mod tests {
             (options.drift_ppm, options.eager_reuse, options.discard_bytes, options.net.rdma_ppm) =
                 (0, false, 0, 0);
             options.arena_bytes = 32 << 20;
+            // The figures are those of the product, whose windows are long enough for a hard disk's pieces.
+            options.window_objects = engine::WINDOW_OBJECTS;
             let mut bench = Self {
                 world: World::new(options, None, None),
                 jobs: Rc::default(),
