@@ -97,8 +97,17 @@ impl ScanResult {
     }
 
     /// The answer to `Question::Blocks`, in order: an object's index, the mask of its blocks, and of those among them that hold data.
+    /// An object that cannot be decoded has all its blocks in both, so whoever reads them gets the error.
     pub fn blocks(&self) -> impl Iterator<Item = (u64, u32, u32)> + '_ {
-        self.found.iter().map(|(index, masks)| (*index, (masks >> u32::BITS) as u32, *masks as u32))
+        self.found.iter().map(|(index, masks)| {
+            let data = *masks as u32;
+            (*index, (masks >> u32::BITS) as u32 | data, data)
+        })
+    }
+
+    /// Each object's index, and those of its `blocks` that are known to be there. Only these are sure to hide a parent's.
+    pub fn known_blocks(&self) -> impl Iterator<Item = (u64, u32)> + '_ {
+        self.found.iter().map(|(index, masks)| (*index, (masks >> u32::BITS) as u32))
     }
 
     /// The object at which the next [`ScanWindow`] begins, unless this one has reached the image's end.
@@ -272,5 +281,20 @@ impl Scanning {
         let pg = self.pending.pop()?;
         self.lanes.insert(pg.index, ScanLane::under(pg.pg_count));
         Some(pg.index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_blocks_of_an_undecodable_object_are_to_be_read_and_only_the_known_ones_hide_a_parent() {
+        let mut result = ScanResult::default();
+        let pairs = [(1, 0b11 << 32 | 0b01), (2, 0b10 << 32 | u64::from(u32::MAX))];
+        result.add(Question::Blocks { snapshot: None, since: None }, pairs);
+
+        assert_eq!(Vec::from_iter(result.blocks()), [(1, 0b11, 0b01), (2, u32::MAX, u32::MAX)]);
+        assert_eq!(Vec::from_iter(result.known_blocks()), [(1, 0b11), (2, 0b10)]);
     }
 }

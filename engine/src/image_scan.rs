@@ -5,10 +5,14 @@
 //!
 //! Scans are background work. A page is as large as the background's share allows, and is charged to it. When nothing is left of the
 //! share, a page costs no more than a client's read. So no scan waits, and none can starve.
+//!
+//! The index may know nothing of a coded object that cannot be decoded. All its blocks are listed as possible data, so that a reader
+//! meets the error, and does not take them for zeroes.
 
 use crate::config::{CLIENT_OP_COST_BYTES, LISTED_OBJECT_COST_BYTES};
 use crate::layers::Layered;
 use crate::planted::Bug;
+use crate::primary::Primary;
 use crate::scan_cursors::FIRST_PAGE;
 use crate::share::BackgroundTurn;
 use crate::shared::Shared;
@@ -27,6 +31,8 @@ const PAGE_OBJECTS_ALONE: usize = 2048;
 const PAGE_OBJECTS_BESIDE: usize = 256;
 /// The same when the background's share is used up.
 const PAGE_OBJECTS_MIN: usize = 16;
+/// The undecodable objects that a page has beside those.
+pub(crate) const PAGE_UNDECODABLE_MAX: usize = 256;
 
 /// The pairs of one reply: blocks by `SpaceKey`, or masks by object index.
 struct ScanPage {
@@ -42,6 +48,18 @@ struct ScanPage {
 /// Whether a scan is of all images of its pool.
 fn is_of_all(request: &Header) -> bool {
     request.object.image == ALL_IMAGES && request.question() == Question::Space
+}
+
+/// Whether a layer can make a difference between a view and the snapshot `since`, or between a view and zeroes.
+fn is_in_one_view(
+    layered: &Layered,
+    snapshot: Option<Layer>,
+    since: Option<Layer>,
+    layer: Layer,
+) -> Result<bool, Status> {
+    let view = layered.view(snapshot)?;
+    let earlier = since.map(|since| layered.view(Some(since))).transpose()?;
+    Ok(view.has(layer) != earlier.is_some_and(|earlier| earlier.has(layer)))
 }
 
 impl ScanPage {
@@ -82,7 +100,7 @@ impl Shared {
     pub(crate) fn image_scan_page(
         &mut self,
         now: Mono,
-        at: usize,
+        primary: &Primary,
         request: &Header,
     ) -> Result<(Header, Vec<u8>), Status> {
         self.check_image_scan(request)?;
@@ -94,7 +112,9 @@ impl Shared {
             BackgroundTurn::Beside => PAGE_OBJECTS_BESIDE,
             BackgroundTurn::Wait(_) => PAGE_OBJECTS_MIN,
         };
-        let page = self.fill_page(at, request, from, budget)?;
+        let mut page = self.fill_page(primary.at, request, from, budget)?;
+        self.add_undecodable(primary.undecodable_from(from), request.question(), &mut page)?;
+
         // A debt without a bound would starve recovery.
         if !matches!(turn, BackgroundTurn::Wait(_)) {
             self.share.spend(now, CLIENT_OP_COST_BYTES + page.work as u64 * LISTED_OBJECT_COST_BYTES);
@@ -180,6 +200,36 @@ impl Shared {
         Ok(page)
     }
 
+    /// Adds those of the image's undecodable objects that lie within the page. The page ends earlier if they are too many.
+    fn add_undecodable(
+        &self,
+        objects: impl Iterator<Item = ObjectId>,
+        question: Question,
+        page: &mut ScanPage,
+    ) -> Result<(), Status> {
+        let Question::Blocks { snapshot, since } = question else { return Ok(()) };
+        let end = page.next;
+
+        let mut last_index = None;
+        for (count, object) in objects.take_while(|object| end.is_none_or(|end| *object < end)).enumerate() {
+            if last_index.replace(object.index) != Some(object.index) && count >= PAGE_UNDECODABLE_MAX {
+                page.next = Some(object.in_layer(Layer::BASE));
+                page.pairs.split_off(&object.index);
+                break;
+            }
+
+            let is_asked_for = match self.cluster_settings.layers.of(object.image) {
+                Some(layered) => is_in_one_view(layered, snapshot, since, object.layer())?,
+                None => true,
+            };
+            if is_asked_for {
+                *page.pairs.entry(object.index).or_default() |= u64::from(ALL_BLOCKS);
+            }
+            page.work += 1;
+        }
+        Ok(())
+    }
+
     /// Fails unless this core knows the image and every view that a scan names.
     fn check_image_scan(&self, request: &Header) -> Result<(), Status> {
         let settings = &self.cluster_settings;
@@ -223,14 +273,14 @@ impl Shared {
             return Ok(page.add_stack_space(store, layered, object));
         };
 
-        let view = layered.view(snapshot)?;
-        let earlier = since.map(|since| layered.view(Some(since))).transpose()?;
-        let is_in_one_view =
-            view.has(object.layer()) != earlier.is_some_and(|earlier| earlier.has(object.layer()));
-        if !is_in_one_view || page.pairs.contains_key(&object.index) {
+        if !is_in_one_view(layered, snapshot, since, object.layer())?
+            || page.pairs.contains_key(&object.index)
+        {
             return Ok(1);
         }
 
+        let view = layered.view(snapshot)?;
+        let earlier = since.map(|since| layered.view(Some(since))).transpose()?;
         let levels: Vec<Level> = store.stack(object.in_layer(Layer::MAX)).collect();
         let own = flattened(view, levels.iter().copied(), ALL_BLOCKS);
         let mut blocks = match earlier {

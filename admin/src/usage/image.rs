@@ -111,7 +111,7 @@ fn inherited_blocks(
 
     let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
     let question = Question::Blocks { snapshot: layer, since: None };
-    for (object, present, _) in scanner.scan(cluster, image.pool, image.id, question)?.blocks() {
+    for (object, present) in scanner.scan(cluster, image.pool, image.id, question)?.known_blocks() {
         if let Some(mask) = inherited.get_mut(&object) {
             *mask &= !present;
         }

@@ -161,12 +161,11 @@ impl DataCore {
     }
 
     fn scan_image(&mut self, env: &mut dyn Env, conn: ConnId, request: &Header) {
-        let pg = self.pg_by_id(request.pg);
+        let pg = self.pg_key(request.pg).and_then(|key| self.pgs.get(key));
         let serving = pg.filter(|pg| self.admission(env, pg, request.epoch) == Admission::Start);
         let page = match serving.and_then(|pg| pg.primary.as_deref()) {
             Some(primary) if primary.may_scan_image(&self.shared, request) => {
-                let at = primary.at;
-                self.shared.image_scan_page(env.now(), at, request)
+                self.shared.image_scan_page(env.now(), primary, request)
             }
             _ => Err(Status::NotActive),
         };

@@ -42,6 +42,11 @@ impl Primary {
         !may_be_undone && !self.divergences.awaits_any_in(image)
     }
 
+    /// The objects of an image, from this one's stack on, of which no version can be read. The local index may be wrong about them.
+    pub(crate) fn undecodable_from(&self, from: ObjectId) -> impl Iterator<Item = ObjectId> {
+        self.divergences.damaged_in(objects_from(from, from.index))
+    }
+
     fn has_uncertain_snapshot(&self, shared: &Shared, image: &RangeInclusive<ObjectId>) -> bool {
         let lacks_some = |member: &MemberState| member.missing.range(image.clone()).next().is_some();
         self.members.any_promotable(self.members.select(lacks_some))

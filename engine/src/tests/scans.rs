@@ -63,7 +63,7 @@ fn request(pg: PgId, question: Question, cursor: u32) -> Header {
 }
 
 /// All pages from a cursor on, as a client of any release asks for them.
-fn scan(
+pub(super) fn scan(
     c: &mut Cluster,
     conn: ConnId,
     pg: PgId,

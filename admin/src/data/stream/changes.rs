@@ -130,7 +130,7 @@ impl ChangedBlocks {
 
     /// Takes the data away that a higher layer hides. Its objects stay listed.
     pub(crate) fn hide(&mut self, above: &ScanResult) {
-        for (index, changed, _) in above.blocks() {
+        for (index, changed) in above.known_blocks() {
             if let Some(masks) = self.masks.get_mut(&index) {
                 masks.data &= !changed;
             }

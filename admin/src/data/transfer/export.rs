@@ -210,7 +210,7 @@ fn list_data(
         }
     }
 
-    // A primary may hold nothing of such an object. Its scan then leaves it out, although it does not read as zeroes.
+    // An older node that holds nothing of such an object leaves it out of its scan, although it does not read as zeroes.
     if lister.dry_run(Edit::FindUndecided { image: image.id })? {
         return Err(Error::refused("list the image's blocks", "some objects cannot be decoded"));
     }

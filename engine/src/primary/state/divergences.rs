@@ -237,6 +237,11 @@ impl Divergences {
         self.get(object).is_some_and(|divergence| divergence.damaged.is_some())
     }
 
+    pub(crate) fn damaged_in(&self, range: RangeInclusive<ObjectId>) -> impl Iterator<Item = ObjectId> {
+        let damaged = self.by_object.range(range).filter(|(_, divergence)| divergence.damaged.is_some());
+        damaged.map(|(object, _)| *object)
+    }
+
     pub(crate) fn has_damaged(&self) -> bool {
         self.by_object.values().any(|divergence| divergence.damaged.is_some())
     }

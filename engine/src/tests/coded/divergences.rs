@@ -216,6 +216,30 @@ fn an_object_that_too_few_have_is_damaged_until_a_person_accepts_its_data_shards
 }
 
 #[test]
+fn a_scan_lists_undecodable_objects_of_which_the_primary_has_nothing() {
+    const OBJECTS: u64 = crate::image_scan::PAGE_UNDECODABLE_MAX as u64 + 10;
+    let (mut c, conn) = Cluster::coded(2, 1, Planted::none());
+    c.store(conn, OBJECTS, 0, &pattern(1)[..1]);
+    let copies = [0, 1].map(|node| (node, contents(&mut c, node)));
+    (0..OBJECTS).for_each(|index| c.store(conn, index, 16, &pattern(2)[..1]));
+    c.pass(10);
+    for (node, copy) in copies {
+        c.crash(node);
+        c.disk(node, |disk| *disk = copy);
+        c.start(node);
+    }
+    c.record.epoch.0 += 1;
+    let conn = c.lead(&c.all());
+    (0..OBJECTS).for_each(|index| assert_eq!(c.fetch(conn, index, 0, 32), Err(Status::Corrupt)));
+
+    // All their blocks may hold data, and none is known to be there.
+    let mut expected = Vec::from_iter((0..OBJECTS).map(|index| (index, u64::from(u32::MAX))));
+    expected.push((OBJECTS, 1 << 32 | 1));
+    let question = wire::layers::Question::Blocks { snapshot: None, since: None };
+    assert_eq!(crate::tests::scans::scan(&mut c, conn, PG, question, 0), Ok(expected));
+}
+
+#[test]
 fn a_member_out_of_sync_supplies_the_version_that_too_few_in_sync_have() {
     let (mut c, conn) = Cluster::coded(2, 1, Planted::none());
     c.store(conn, 0, 0, &pattern(1));
