@@ -35,9 +35,9 @@ pub(super) fn inherit_bound(slice: &mut SliceState) {
     slice.inherited_in_flight = store.in_flight();
 }
 
+/// The objects and tombstones of a store.
 pub(super) fn records_in(store: &SliceStore) -> u64 {
-    let stats = store.stats();
-    stats.objects + stats.tombstones
+    store.stats().objects
 }
 
 /// Keeps the bounds of a PG's members for objects that outlast it, or go to its children.

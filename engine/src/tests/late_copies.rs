@@ -660,3 +660,24 @@ fn the_late_state_of_a_volume_replaces_unlisted_objects_too() {
     assert_eq!([0, last].map(|n| c.get(conn, n, 0)), [FORGOTTEN; 2]);
     assert!(c.late.is_empty());
 }
+
+#[test]
+fn a_slice_with_tombstones_gives_up_the_bound_that_it_has_opened_with() {
+    let mut c = Cluster::new(1);
+    let conn = lead(&mut c, &ALL, &ALL);
+    (0..2).for_each(|index| c.put(conn, index, 0, OLD));
+    let deletion = c.delete(conn, 0);
+    assert_eq!(c.status(deletion), Status::Ok);
+    let bound = |c: &Cluster| c.nodes[&2].core.shared.store_ref(0).unwrap().in_flight();
+
+    c.crash(2);
+    c.start(2);
+    assert_ne!(bound(&c), wire::InFlightBound::ZERO);
+
+    c.nodes.values_mut().for_each(|node| node.core.shared.config.tombstones_s = 600);
+    let conn = lead(&mut c, &ALL, &ALL);
+    c.put(conn, 1, 0, SINCE);
+    c.pass(REST_MS);
+    assert!(matches!(c.presence(2, 0), Presence::Tombstone(_)));
+    assert_eq!(bound(&c), wire::InFlightBound::ZERO);
+}
