@@ -47,13 +47,9 @@ impl Primary {
         has_waited && self.is_whole(cx.update)
     }
 
-    fn is_purgeable(&self, cx: &PgContext, store: &SliceStore, object: ObjectId) -> bool {
-        let mut is_of_earlier_epoch = store.lookup(object).version().unwrap_or_default().epoch < self.epoch;
-        if cx.planted.has(Bug::PurgeAtOnce) {
-            is_of_earlier_epoch = true;
-        }
-
-        is_of_earlier_epoch && self.entry(cx, object).is_none()
+    fn is_of_earlier_epoch(&self, cx: &PgContext, store: &SliceStore, object: ObjectId) -> bool {
+        let epoch = store.lookup(object).version().unwrap_or_default().epoch;
+        epoch < self.epoch || cx.planted.has(Bug::PurgeAtOnce)
     }
 
     /// Runs once per tick. Asks for a new epoch when only the tombstones of this one are left, and they are worth it.
@@ -87,7 +83,8 @@ impl Primary {
 
     /// Joins the round of purging if the PG has tombstones, and may purge.
     pub(super) fn schedule_purge(&mut self, cx: &mut PgContext) {
-        if self.purging.is_scheduled() || !self.may_purge(cx) {
+        let is_exhausted = self.purging.is_exhausted() && !cx.planted.has(Bug::PurgeAtOnce);
+        if self.purging.is_scheduled() || is_exhausted || !self.may_purge(cx) {
             return;
         }
 
@@ -107,7 +104,16 @@ impl Primary {
         let Some(store) = cx.store_ref() else { return };
         let Some(group) = self.local_group(cx) else { return };
         let candidates = self.purging.candidates(group);
-        let first_due = candidates.iter().copied().find(|object| self.is_purgeable(cx, store, *object));
+        let mut earlier = candidates
+            .iter()
+            .copied()
+            .filter(|object| self.is_of_earlier_epoch(cx, store, *object))
+            .peekable();
+        let has_earlier = earlier.peek().is_some();
+        let first_due = earlier.find(|object| self.entry(cx, *object).is_none());
+        if has_earlier {
+            self.purging.note_earlier_epoch();
+        }
 
         let goes_on = match self.purging.advance(&candidates, first_due) {
             NextTombstone::Due(object) => self.start_purge(cx, object),

@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! - `whole_ticks` counts only an unbroken time under one epoch, in which no member has restarted.
+//! - In that time, no tombstone of an earlier epoch appears. So after a pass that has met none, no further pass is made.
 //! - While `is_scheduled`, the PG is in the core's round of purging.
 
 use engine_store::Group;
@@ -31,6 +32,10 @@ pub(crate) struct Purging {
     whole_ticks: u32,
     /// The tombstone that was examined last.
     cursor: Option<ObjectId>,
+    /// This pass has met a tombstone of an earlier epoch.
+    has_met_earlier: bool,
+    /// A whole pass has met none.
+    is_exhausted: bool,
     is_scheduled: bool,
 }
 
@@ -40,7 +45,7 @@ impl Purging {
     }
 
     pub(crate) fn restart_retention(&mut self) {
-        self.whole_ticks = 0;
+        *self = Self { is_scheduled: self.is_scheduled, ..Self::default() };
     }
 
     pub(crate) fn has_retained_for(&self, seconds: u32) -> bool {
@@ -63,6 +68,15 @@ impl Purging {
         group.tombstones.range((start, Bound::Unbounded)).take(TOMBSTONES_PER_TURN).copied().collect()
     }
 
+    pub(crate) fn note_earlier_epoch(&mut self) {
+        self.has_met_earlier = true;
+    }
+
+    /// Whether only tombstones of this epoch are left.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_exhausted
+    }
+
     /// Moves on to the first of the candidates that is due, or past all of them.
     pub(crate) fn advance(&mut self, candidates: &[ObjectId], first_due: Option<ObjectId>) -> NextTombstone {
         if let Some(object) = first_due {
@@ -73,6 +87,7 @@ impl Purging {
             NextTombstone::NotYetFound
         } else {
             self.cursor = None;
+            self.is_exhausted = !std::mem::take(&mut self.has_met_earlier);
             NextTombstone::End
         }
     }
@@ -87,5 +102,32 @@ impl Purging {
 
     pub(crate) fn begin_turn(&mut self) {
         self.is_scheduled = false;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A pass of two turns that purges nothing. Returns whether it was the last.
+    fn pass(purging: &mut Purging, meets_earlier: bool) -> bool {
+        if meets_earlier {
+            purging.note_earlier_epoch();
+        }
+        purging.advance(&[ObjectId::default(); TOMBSTONES_PER_TURN], None);
+        assert!(!purging.is_exhausted());
+
+        purging.advance(&[], None);
+        purging.is_exhausted()
+    }
+
+    #[test]
+    fn tombstones_of_this_epoch_are_walked_once_and_not_at_every_tick() {
+        let mut purging = Purging::default();
+        assert!(!pass(&mut purging, true), "one that was busy is tried again");
+        assert!(pass(&mut purging, false));
+
+        purging.restart_retention();
+        assert!(!purging.is_exhausted());
     }
 }
