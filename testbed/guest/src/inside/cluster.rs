@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use support_os::deadline::Deadline;
+use support_os::overrides::LEASE_VARIABLE;
 use support_os::process::last_lines;
 use wire::ClusterId;
 
@@ -32,6 +33,8 @@ const PGS: &str = "8";
 
 /// Flags of every node: small ones, on a machine of two processors.
 const FLAGS: [&str; 6] = ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"];
+/// The lease of nodes in a test without a failover, as in the process tests.
+const LONG_LEASE_MS: u64 = 5_000;
 /// Bytes of the file that goes into an image and out again.
 const ROUND_TRIP_BYTES: usize = 12 << 20;
 
@@ -70,6 +73,30 @@ impl Nodes {
         flags: &[&str],
         addresses: &[Ipv4Addr],
     ) -> Result<Self, GuestError> {
+        Self::prepare_at(context, dir, disks, disk_bytes, flags, addresses)?.start_all()
+    }
+
+    /// Starts nodes for a test without a failover. Their leases outlast the pauses of an emulated machine on a busy host, in which
+    /// the product's would lapse again and again, and nothing would be served.
+    pub fn start_with_long_leases(
+        context: &Context,
+        dir: &Path,
+        disks: &[Vec<PathBuf>],
+        flags: &[&str],
+    ) -> Result<Self, GuestError> {
+        let mut nodes = Self::prepare_at(context, dir, disks, 0, flags, &[Ipv4Addr::LOCALHOST])?;
+        nodes.fleet.variables.push((LEASE_VARIABLE, LONG_LEASE_MS.to_string().into()));
+        nodes.start_all()
+    }
+
+    fn prepare_at(
+        context: &Context,
+        dir: &Path,
+        disks: &[Vec<PathBuf>],
+        disk_bytes: u64,
+        flags: &[&str],
+        addresses: &[Ipv4Addr],
+    ) -> Result<Self, GuestError> {
         let drystone = context.manifest.drystone.clone();
         let mut fleet = Fleet::empty(FleetPlan {
             binary: drystone.clone(),
@@ -93,11 +120,15 @@ impl Nodes {
                 node.more_disks = more.to_vec();
             }
         }
-        let mut nodes = Self { fleet, drystone, kind: ["--copies", COPIES], mixes_classes: false };
-        // All at once: each needs the others to be ready.
-        (0..disks.len()).try_for_each(|index| nodes.start(index))?;
-        (0..disks.len()).try_for_each(|index| nodes.wait_ready(index))?;
-        Ok(nodes)
+        Ok(Self { fleet, drystone, kind: ["--copies", COPIES], mixes_classes: false })
+    }
+
+    /// Starts all at once, since each needs the others to be ready.
+    fn start_all(mut self) -> Result<Self, GuestError> {
+        let count = self.fleet.nodes.len();
+        (0..count).try_for_each(|index| self.start(index))?;
+        (0..count).try_for_each(|index| self.wait_ready(index))?;
+        Ok(self)
     }
 
     /// A pool of three copies with an image, all of it clean.

@@ -51,7 +51,7 @@ fn files_device() -> Result<PathBuf, GuestError> {
 
 fn nodes_on(context: &Context, dir: &Path, disks: &[Vec<PathBuf>]) -> Result<Nodes, GuestError> {
     let flags: Vec<&str> = context.manifest.flags.iter().map(String::as_str).collect();
-    Nodes::start_with(context, dir, disks, 0, &flags)
+    Nodes::start_with_long_leases(context, dir, disks, &flags)
 }
 
 const FILES_AT: &str = "/run/files";
