@@ -7,7 +7,7 @@
 //! two hashes, and order does not matter. Digests are not on disk: after opening, one pass over the index in
 //! bounded steps makes them (`track_step`), and every mutation keeps them.
 //!
-//! The same pass puts the rows of each group in order (`row_order`). In an open store, objects enter and leave the index only through
+//! The pass goes row by row, and also puts the rows of each group in order (`row_order`). In an open store, objects enter and leave the index only through
 //! `add_object` and `remove_object`, which keep that order.
 //!
 //! Before a split, a pool's groups are *prepared* for the new count beside those in use, by the same pass. Mutations keep both, so the
@@ -20,13 +20,15 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use wire::layers::blocks;
 use wire::shard::Shard;
 use wire::{Epoch, ImageId, Layer, ObjectId, PoolId};
 
-use crate::index::{Index, mix};
+use crate::index::{Index, RowView, mix};
 use crate::planted::Bug;
 use crate::row_order::RowOrder;
 use crate::since::{NoteBudget, Notes, Touched};
+use crate::stacks::Stacks;
 use crate::store::SliceStore;
 use crate::types::Presence;
 
@@ -193,8 +195,8 @@ pub fn digest_of(object: ObjectId, presence: Presence) -> u64 {
 const IMAGE_BYTES: usize = 24;
 /// The cursor of a pool whose pass over the index is done.
 const ALL_COUNTED: u32 = u32::MAX;
-/// Putting a row in order takes as long as counting this many slots.
-const SLOTS_PER_ORDERED_ROW: u32 = 4;
+/// A row takes the pass as long as this many of its slots, beside those.
+const SLOTS_PER_ROW: u32 = 4;
 
 /// The groups of one pool.
 struct TrackedPool {
@@ -203,12 +205,10 @@ struct TrackedPool {
     of: GroupOf,
     /// The groups are for a count that the pool is yet to get. Nothing is answered from them.
     is_prepared: bool,
-    /// Slots before it are counted.
+    /// Rows before it are counted. Those that change are in order at once, wherever the pass is.
     cursor: u32,
     /// The oldest entries of the history that `seed_step` has yet to visit. The history never gets shorter.
     unseeded: usize,
-    /// Rows that the pass has put in order; `None`: all. Those that change are in order at once, wherever the pass is.
-    ordered: Option<u32>,
     groups: Vec<Option<Box<Group>>>,
     /// In how many groups each image has a live object, if in any.
     images: BTreeMap<ImageId, u32>,
@@ -231,17 +231,38 @@ fn count_image(images: &mut BTreeMap<ImageId, u32>, image: ImageId, before: usiz
 impl TrackedPool {
     fn new(pool: PoolId, count: u32, of: GroupOf) -> Self {
         let groups = (0..count).map(|_| None).collect();
-        Self {
-            pool,
-            count,
-            of,
-            is_prepared: false,
-            cursor: 0,
-            unseeded: 0,
-            ordered: Some(0),
-            groups,
-            images: BTreeMap::new(),
+        Self { pool, count, of, is_prepared: false, cursor: 0, unseeded: 0, groups, images: BTreeMap::new() }
+    }
+
+    /// Whether the pass has counted the object in a slot, so that its changes have to be.
+    #[inline]
+    fn has_counted(&self, index: &Index, slot: u32) -> bool {
+        self.cursor == ALL_COUNTED || index.row_of(slot).is_some_and(|row| row < self.cursor)
+    }
+
+    /// Counts the objects of a row, if it is of this pool, and puts it in order. Returns their number.
+    fn count_row(&mut self, index: &Index, stacks: &Stacks, id: u32) -> u32 {
+        let is_wanted = |row: &RowView<'_>| row.present() != 0 && row.object(0).pool == self.pool;
+        let Some(row) = index.row(id).filter(is_wanted) else { return 0 };
+        let group = (self.of)(row.object(0), self.count);
+        let whiteouts = stacks.whiteouts_of_row(row);
+
+        for place in blocks(row.present()) {
+            let Some(slot) = row.slot(place as u32) else { continue };
+            let object = row.object(place as u32);
+            let unstored = whiteouts.get(place).copied().unwrap_or(0) | index.tags().unstored(slot).whiteouts;
+            let masks = [0, index.mask(slot) & !unstored];
+            if let Some(entry) =
+                self.count_change(group, object, Presence::Absent, index.presence(slot), masks)
+            {
+                entry.change_shard([None, index.tags().shard(slot)]);
+            }
         }
+
+        if let Some(entry) = self.entry(group) {
+            entry.rows.insert(index, id);
+        }
+        row.present().count_ones()
     }
 
     /// Counts a change of an object in its group, which it returns.
@@ -345,10 +366,10 @@ impl Groups {
     #[inline]
     pub(crate) fn changed(
         &mut self,
+        index: &Index,
         slot: u32,
         object: ObjectId,
-        before: Presence,
-        after: Presence,
+        [before, after]: [Presence; 2],
         masks: [u32; 2],
         touched: Touched,
     ) {
@@ -359,8 +380,7 @@ impl Groups {
                 group_in_use = Some(group);
             }
 
-            let is_counted = slot < pool.cursor;
-            let entry = if is_counted {
+            let entry = if pool.has_counted(index, slot) {
                 pool.count_change(group, object, before, after, masks)
             } else {
                 pool.entry(group)
@@ -376,11 +396,17 @@ impl Groups {
     }
 
     /// An object in `slot` was one shard, or none, and is another.
-    pub(crate) fn shard_changed(&mut self, slot: u32, object: ObjectId, shards: [Option<Shard>; 2]) {
-        for pool in
-            self.pools.iter_mut().filter(|tracked| tracked.pool == object.pool && slot < tracked.cursor)
-        {
-            if let Some(entry) = pool.entry((pool.of)(object, pool.count)) {
+    pub(crate) fn shard_changed(
+        &mut self,
+        index: &Index,
+        slot: u32,
+        object: ObjectId,
+        shards: [Option<Shard>; 2],
+    ) {
+        for pool in self.pools.iter_mut().filter(|tracked| tracked.pool == object.pool) {
+            if pool.has_counted(index, slot)
+                && let Some(entry) = pool.entry((pool.of)(object, pool.count))
+            {
                 entry.change_shard(shards);
             }
         }
@@ -478,7 +504,7 @@ impl SliceStore {
         self.groups.uncounted(true).is_some()
     }
 
-    /// Goes on with the pass for prepared groups, looking at no more than `max` slots.
+    /// Goes on with the pass for prepared groups, looking at about `max` slots.
     pub fn prepare_step(&mut self, max: u32) {
         if let Some(at) = self.groups.uncounted(true) {
             self.pass_step(at, max);
@@ -490,7 +516,7 @@ impl SliceStore {
         self.groups.retain(|tracked| wanted(tracked.pool));
     }
 
-    /// Goes on with the pass over the index, looking at no more than `max` slots; `true` when it is done for
+    /// Goes on with the pass over the index, looking at about `max` slots; `true` when it is done for
     /// all pools.
     pub fn track_step(&mut self, max: u32) -> bool {
         if let Some(at) = self.groups.uncounted(false) {
@@ -500,7 +526,7 @@ impl SliceStore {
     }
 
     fn pass_step(&mut self, at: usize, max: u32) {
-        if self.seed_step(at, max) && self.order_step(at, max) {
+        if self.seed_step(at, max) {
             self.count_step(at, max);
         }
     }
@@ -520,38 +546,20 @@ impl SliceStore {
         end == 0
     }
 
-    /// Puts rows in order. `true` when that is done.
-    fn order_step(&mut self, at: usize, max: u32) -> bool {
-        let Some(pool) = self.groups.pools.get_mut(at) else { return true };
-        let Some(from) = pool.ordered else { return true };
-        let end = from.saturating_add((max / SLOTS_PER_ORDERED_ROW).max(1)).min(self.index.rows());
-        for id in from..end {
-            if self.index.row(id).is_some_and(|row| row.present() != 0) {
-                pool.order_row(&self.index, id);
-            }
-        }
-
-        pool.ordered = (end < self.index.rows()).then_some(end);
-        pool.ordered.is_none()
-    }
-
+    /// Counts whole rows, at least one, until they have taken as long as `max` slots.
     fn count_step(&mut self, at: usize, max: u32) {
         let Some(pool) = self.groups.pools.get_mut(at) else { return };
-        let end = pool.cursor.saturating_add(max.max(1)).min(self.index.slots());
-        for slot in pool.cursor..end {
-            let presence = self.index.presence(slot);
-            if presence != Presence::Absent
-                && let Some(object) = self.index.object(slot).filter(|object| object.pool == pool.pool)
-            {
-                let masks = [0, self.stacks.data_of(&self.index, object, slot)];
-                let group = (pool.of)(object, pool.count);
-                if let Some(entry) = pool.count_change(group, object, Presence::Absent, presence, masks) {
-                    entry.change_shard([None, self.index.tags().shard(slot)]);
-                }
-            }
+        let mut work = 0;
+        while pool.cursor < self.index.rows() && work < max.max(1) {
+            let slots = pool.count_row(&self.index, &self.stacks, pool.cursor);
+            self.counters.visit(slots.into());
+            work = work.saturating_add(SLOTS_PER_ROW + slots);
+            pool.cursor += 1;
         }
-        self.counters.visit(end.saturating_sub(pool.cursor).into());
-        pool.cursor = if end < self.index.slots() { end } else { ALL_COUNTED };
+
+        if pool.cursor >= self.index.rows() {
+            pool.cursor = ALL_COUNTED;
+        }
     }
 
     /// What the slice holds of a group; `None` while that is not known (see `track`).

@@ -34,6 +34,7 @@ const OBJECTS_PER_TABLE: u64 = 809;
 const TABLE_BYTES_PER_ROW_MAX: usize = 48;
 /// Bits of an object's index that are its place in its row.
 const ROW_BITS: u32 = 5;
+pub(crate) const ROW_OBJECTS: usize = 1 << ROW_BITS;
 const PLACE_MASK: u32 = (1 << ROW_BITS) - 1;
 /// End of a list of slots.
 const NIL: u32 = u32::MAX;
@@ -95,6 +96,12 @@ impl Row {
     fn hash(&self) -> u64 {
         let image = self.image.wrapping_add(u64::from(self.pool) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         mix(self.number.wrapping_add(image))
+    }
+
+    /// Whether a new object lies after all others, in the slot after theirs. Then no slot has to be looked up.
+    fn is_continued_by(&self, place: u32, slot: u32) -> bool {
+        let is_last = self.present != 0 && self.present >> place == 0;
+        is_last && self.slots & LISTED == 0 && slot == self.slots + self.present.count_ones()
     }
 
     /// How many of its objects lie before this place.
@@ -377,8 +384,14 @@ impl Index {
         let new = Row::of(object);
         let place = object.index as u32 & PLACE_MASK;
         let id = self.find_row(&new).or_else(|| self.add_row(new))?;
-        self.rows.get_mut(id)?.users += 1;
-        self.link(id, place, Some(slot))?;
+        let row = self.rows.get_mut(id)?;
+        row.users += 1;
+        if row.is_continued_by(place, slot) {
+            row.present |= 1 << place;
+        } else {
+            self.link(id, place, Some(slot))?;
+        }
+
         *self.slots.get_mut(slot)? =
             SlotEntry { row: id | LIVE << STATE_SHIFT, mask: 0, epoch: place, counter: 0 };
         self.objects += 1;
@@ -397,7 +410,7 @@ impl Index {
     /// Gives a place of a row its slot, or none.
     fn link(&mut self, id: u32, place: u32, slot: Option<u32>) -> Option<()> {
         let mut row = *self.rows.get(id)?;
-        let mut slots = [0; 1 << ROW_BITS];
+        let mut slots = [0; ROW_OBJECTS];
         let mut len = 0;
         let before = row;
         row.present = row.present & !(1 << place) | u32::from(slot.is_some()) << place;

@@ -3,7 +3,7 @@
 //! There a block of zeroes is kept as a *whiteout*: it counts as written, hides what lower layers have, and takes no space.
 //! Recovery and scrub need not know that: they read zeroes, and the store that gets those makes whiteouts of them again.
 
-use crate::index::Index;
+use crate::index::{Index, ROW_OBJECTS, RowView};
 use crate::store::SliceStore;
 use crate::types::Presence;
 use std::collections::BTreeMap;
@@ -50,6 +50,25 @@ impl Stacks {
             return 0;
         }
         self.objects.get(&object).map_or(0, |masks| masks.whiteouts)
+    }
+
+    /// The whiteouts at each place of a row, for the price of one look-up.
+    pub(crate) fn whiteouts_of_row(&self, row: RowView<'_>) -> [u32; ROW_OBJECTS] {
+        let mut whiteouts = [0; ROW_OBJECTS];
+        let first = row.object(0);
+        if first.layer() == Layer::BASE {
+            return whiteouts;
+        }
+
+        let last = row.object(ROW_OBJECTS as u32 - 1);
+        for (object, masks) in self.objects.range(first..).take_while(|(object, _)| **object <= last) {
+            if object.layer() == first.layer()
+                && let Some(place) = whiteouts.get_mut((object.index - first.index) as usize)
+            {
+                *place = masks.whiteouts;
+            }
+        }
+        whiteouts
     }
 
     /// The written blocks of a whole object that are no whiteouts.

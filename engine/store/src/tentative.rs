@@ -377,9 +377,10 @@ impl SliceStore {
         new: ShardState,
         touched: Touched,
     ) {
-        self.groups.changed(slot, object, old.presence(), new.presence(), [old.data(), new.data()], touched);
+        let presences = [old.presence(), new.presence()];
+        self.groups.changed(&self.index, slot, object, presences, [old.data(), new.data()], touched);
         if old.shard != new.shard {
-            self.groups.shard_changed(slot, object, [old.shard, new.shard]);
+            self.groups.shard_changed(&self.index, slot, object, [old.shard, new.shard]);
         }
     }
 }

@@ -291,10 +291,10 @@ impl SliceStore {
         }
 
         self.groups.changed(
+            &self.index,
             slot,
             object,
-            before,
-            self.index.presence(slot),
+            [before, self.index.presence(slot)],
             [had.data(), has],
             mutation.touched(),
         );

@@ -113,6 +113,26 @@ fn mutations_beside_the_pass_are_counted_once() {
 }
 
 #[test]
+fn the_pass_gives_each_layer_of_a_row_its_own_whiteouts() {
+    let mut env = TestEnv::new(64 << 20, DiskKind::default(), 12);
+    let geometry = prepare(&mut env);
+    let mut store = open(&mut env, geometry);
+    let mut expected = [0; GROUPS as usize];
+    for counter in 1..=300 {
+        let (layer, index) = (counter % 3, counter / 3);
+        let object = ObjectId { pool: POOL, image: ImageId(1), index }.in_layer(Layer(layer as u32 + 1));
+
+        // Blocks of zeroes above the base layer are whiteouts.
+        let values = [1, env.below(2), env.below(2), env.below(2)];
+        write_now(&mut env, &mut store, object, counter, 0, &values).unwrap();
+        expected[group_of(object, GROUPS) as usize] += values.iter().sum::<u64>();
+    }
+
+    track_all(&mut store, GROUPS, 100);
+    assert_eq!(std::array::from_fn(|group| store.group(POOL, group as u32).unwrap().blocks), expected);
+}
+
+#[test]
 fn groups_that_are_prepared_beside_mutations_need_no_pass_and_keep_the_history() {
     let mut env = TestEnv::new(64 << 20, DiskKind::default(), 11);
     let geometry = prepare(&mut env);
@@ -127,7 +147,7 @@ fn groups_that_are_prepared_beside_mutations_need_no_pass_and_keep_the_history()
 
     store.prepare_groups(|_| Some(GROUPS));
     for counter in 300..900 {
-        assert!(counter > 400 || store.is_preparing());
+        assert!(counter > 340 || store.is_preparing());
         store.prepare_step(1);
         mutate(&mut env, &mut store, counter);
         assert!(store.track_step(1) && store.group(POOL, 0).is_some() && store.group(POOL, 1).is_none());
