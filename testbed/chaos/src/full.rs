@@ -120,6 +120,8 @@ struct Bench<'a> {
     guest: Guest,
     rig: Rig,
     plan: &'a FullPlan,
+    /// The directory of the results.
+    out: &'a Path,
     figures: &'a mut Figures,
     rng: Rng,
     /// The objects that each core is filled with.
@@ -147,9 +149,9 @@ pub fn measure(
         let guest = Guest::create(&mut rig, Rng::new(seed, "guest"))?;
         let rng = Rng::new(seed, "full");
 
-        let mut bench = Bench { guest, rig, plan, figures: &mut figures, rng, objects, clock };
+        let mut bench = Bench { guest, rig, plan, out, figures: &mut figures, rng, objects, clock };
         if let Err(error) = bench.run() {
-            bench.keep_logs(out);
+            bench.keep_logs();
             return Err(error);
         }
     }
@@ -226,9 +228,9 @@ impl Bench<'_> {
     }
 
     /// Copies the nodes' logs to a place that outlives the run.
-    fn keep_logs(&self, out: &Path) {
+    fn keep_logs(&self) {
         for (index, log) in self.rig.logs().iter().enumerate() {
-            let copy = out.join(format!("full-node{}.log", index + 1));
+            let copy = self.out.join(format!("full-node{}.log", index + 1));
             match std::fs::copy(log, &copy) {
                 Ok(_) => self.say(&format!("a node's log is in {}", copy.display())),
                 Err(error) => self.say(&format!("{} cannot be kept: {error}", log.display())),

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support_os::deadline::{Deadline, Stopwatch};
+use support_os::deadline::{Deadline, Stopwatch, wall_ms};
 
 /// Bytes of a block.
 pub const BLOCK: u64 = wire::BLOCK_BYTES as u64;
@@ -103,6 +103,8 @@ pub struct Timeline {
     no_space: AtomicU64,
     /// The longest operation since somebody looked, microseconds.
     slowest_us: AtomicU64,
+    /// When it ended, in milliseconds of Unix time.
+    slowest_end_ms: AtomicU64,
     /// Time of all operations together, microseconds.
     total_us: AtomicU64,
     overdue_clients: AtomicU64,
@@ -111,6 +113,14 @@ pub struct Timeline {
 impl Timeline {
     fn tick(&self) -> u64 {
         self.ticks.fetch_add(1, Ordering::SeqCst) + 1
+    }
+
+    fn add_duration(&self, took: Duration) {
+        let micros = took.as_micros() as u64;
+        self.total_us.fetch_add(micros, Ordering::Relaxed);
+        if self.slowest_us.fetch_max(micros, Ordering::Relaxed) < micros {
+            self.slowest_end_ms.store(wall_ms(), Ordering::Relaxed);
+        }
     }
 
     /// Operations that got an answer so far.
@@ -149,6 +159,11 @@ impl Timeline {
     /// The same, which is then forgotten.
     pub fn take_slowest(&self) -> Duration {
         Duration::from_micros(self.slowest_us.swap(0, Ordering::Relaxed))
+    }
+
+    /// When the longest operation ended, in milliseconds of Unix time.
+    pub fn slowest_end_ms(&self) -> u64 {
+        self.slowest_end_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -367,8 +382,7 @@ impl Worker {
         let Some(op) = self.pending.remove(&done.user) else { return Ok(()) };
         let end = self.timeline.tick();
         let took = op.since.elapsed();
-        self.timeline.slowest_us.fetch_max(took.as_micros() as u64, Ordering::Relaxed);
-        self.timeline.total_us.fetch_add(took.as_micros() as u64, Ordering::Relaxed);
+        self.timeline.add_duration(took);
         match (done.result, op.access) {
             (Ok(()), Access::Write) => self.remember_write(&op, end),
             (Ok(()), Access::Read) => {

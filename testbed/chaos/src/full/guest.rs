@@ -43,6 +43,8 @@ pub enum Pace {
 /// What the guest met between its start and its stop.
 pub struct Observed {
     pub longest_wait: Duration,
+    /// When that ended, in milliseconds of Unix time.
+    pub longest_wait_end_ms: u64,
     /// The different blocks that it wrote.
     pub blocks_written: u64,
 }
@@ -93,7 +95,11 @@ impl Guest {
         let writes = events.iter().filter(|event| event.access == Access::Write);
         let written: SortedSet<u32> = writes.map(|event| event.block).collect();
         self.events.extend(events);
-        Ok(Observed { longest_wait: self.timeline.take_slowest(), blocks_written: written.len() as u64 })
+        Ok(Observed {
+            longest_wait: self.timeline.take_slowest(),
+            longest_wait_end_ms: self.timeline.slowest_end_ms(),
+            blocks_written: written.len() as u64,
+        })
     }
 
     /// Checks the history of every block so far. The guest must be stopped.

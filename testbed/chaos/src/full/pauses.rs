@@ -21,6 +21,8 @@ const RECOVERED_RATIO_MAX: f64 = 1.5;
 const OVERLAP_WRITES_DIVISOR: u64 = 10;
 /// How often the cluster is looked at while copies are made.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Recovery has its default share for this long, and then goes first. On CPUs that it shares with the guest it would take hours.
+const DEFAULT_SHARE_FOR: Duration = Duration::from_secs(15);
 
 /// The host that misses writes.
 const ABSENT_NODE: usize = 2;
@@ -80,10 +82,18 @@ impl Bench<'_> {
     }
 
     /// Kills a node beside the running guest, and afterwards brings it back.
+    ///
+    /// The kernel frees a process's memory before it closes its sockets. Until then the others cannot tell the node from one that hangs,
+    /// so that time is added to the limit of a kill, up to that of a hang.
     fn observe_death(&mut self, row: Row, victim: usize) -> Result<(), ChaosError> {
+        let ending = Stopwatch::start();
         self.rig.kill(victim)?;
+        let ended_after = ending.elapsed();
         self.rig.wait_replaced(victim)?;
-        self.record_wait(row, Kind::Kill.limit())?;
+
+        let limit = Kind::Kill.limit().map(|limit| limit + ended_after).min(Kind::Hang.limit());
+        self.record_wait(row, limit)?;
+        self.record_time(row, "the kernel's time to end the process", ended_after, None)?;
 
         self.rig.start_nodes(&[victim])?;
         self.wait_whole()?;
@@ -146,6 +156,11 @@ impl Bench<'_> {
         let observed = self.guest.stop(&mut self.rig)?;
         self.record_time(row, "longest wait", observed.longest_wait, limit)?;
         self.guest.verify()?;
+
+        if limit.is_some_and(|limit| observed.longest_wait > limit) {
+            self.say(&format!("that wait ended at {} ms of Unix time", observed.longest_wait_end_ms));
+            self.keep_logs();
+        }
         Ok(observed)
     }
 
@@ -159,11 +174,29 @@ impl Bench<'_> {
     }
 
     pub(super) fn wait_whole(&mut self) -> Result<(), ChaosError> {
-        self.poll_until("the pool to have all its copies", Self::is_whole)
+        self.recover_until("the pool to have all its copies", Self::is_whole)
+    }
+
+    /// Waits while copies are made, under both preferences if that takes long.
+    pub(super) fn recover_until(
+        &mut self,
+        what: &str,
+        mut holds: impl FnMut(&mut Self) -> Result<bool, ChaosError>,
+    ) -> Result<(), ChaosError> {
+        let watch = Stopwatch::start();
+        self.poll_until(what, |bench| Ok(holds(bench)? || watch.elapsed() >= DEFAULT_SHARE_FOR))?;
+        if holds(self)? {
+            return Ok(());
+        }
+
+        self.rig.command(&["set", "prefer", "recovery"])?;
+        self.poll_until(what, holds)?;
+        self.rig.command(&["set", "prefer", "clients"])?;
+        Ok(())
     }
 
     /// Like `Rig::wait_until`, but it looks seldom, since looking takes CPU time from what is measured.
-    pub(super) fn poll_until(
+    fn poll_until(
         &mut self,
         what: &str,
         mut holds: impl FnMut(&mut Self) -> Result<bool, ChaosError>,

@@ -148,7 +148,7 @@ impl Bench<'_> {
         let watch = Stopwatch::start();
 
         let mut has_ended = false;
-        self.poll_until("a refill to end", |bench| {
+        self.recover_until("a refill to end", |bench| {
             memory.sample(&bench.rig)?;
             has_ended = bench.is_whole()?;
             Ok(has_ended || watch.elapsed() >= longest)
