@@ -17,7 +17,6 @@
 //! the digests say when everything has been found. After an opening it has the last changes of the log, and so none
 //! from before the last checkpoint.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use wire::layers::blocks;
@@ -109,30 +108,39 @@ impl Group {
         }
     }
 
-    fn change_image(&mut self, image: ImageId, blocks: i64) {
+    /// Adds blocks to an image. `groups_of` says in how many groups of the pool each image has a live object.
+    #[inline]
+    fn change_image(&mut self, image: ImageId, blocks: i64, groups_of: &mut BTreeMap<ImageId, u32>) {
         if blocks == 0 {
             return;
         }
         self.images_digest = self.images_digest.wrapping_add(mix(image.0).wrapping_mul(blocks as u64));
 
         let at = self.images.partition_point(|(other, _)| *other < image);
-        match self.images.get_mut(at).filter(|(found, _)| *found == image) {
-            Some((_, sum)) => {
-                *sum = sum.saturating_add_signed(blocks);
-                if *sum == 0 {
-                    self.images.remove(at);
-                }
+        let Some((_, sum)) = self.images.get_mut(at).filter(|(found, _)| *found == image) else {
+            self.images.insert(at, (image, blocks.max(0) as u64));
+            *groups_of.entry(image).or_default() += 1;
+            return;
+        };
+
+        *sum = sum.saturating_add_signed(blocks);
+        if *sum == 0 {
+            self.images.remove(at);
+            if let Some(groups) = groups_of.remove(&image).filter(|groups| *groups > 1) {
+                groups_of.insert(image, groups - 1);
             }
-            None => self.images.insert(at, (image, blocks.max(0) as u64)),
         }
     }
 
-    fn change(&mut self, object: ObjectId, before: Presence, after: Presence, [had, has]: [u32; 2]) {
+    /// Counts a change of an object, apart from `images`. Returns what it adds to its image there.
+    #[inline(always)]
+    fn change(&mut self, object: ObjectId, before: Presence, after: Presence, [had, has]: [u32; 2]) -> i64 {
+        let mut added = 0;
         if had != has || has == 0 {
             let counted = |presence, data: u32| {
                 i64::from(data.count_ones().max(matches!(presence, Presence::Live(_)).into()))
             };
-            self.change_image(object.image.base(), counted(after, has) - counted(before, had));
+            added = counted(after, has) - counted(before, had);
         }
         if had != has {
             self.blocks = (self.blocks + u64::from(has.count_ones())).saturating_sub(had.count_ones().into());
@@ -161,6 +169,7 @@ impl Group {
                 self.tombstones.insert(object);
             }
         }
+        added
     }
 }
 
@@ -214,18 +223,10 @@ struct TrackedPool {
     images: BTreeMap<ImageId, u32>,
 }
 
-/// Follows a group whose list of images was `before` entries long, and has gained or lost at most this image.
+/// The group with this index, which is made when it is first needed.
 #[inline]
-fn count_image(images: &mut BTreeMap<ImageId, u32>, image: ImageId, before: usize, group: &Group) {
-    match group.images.len().cmp(&before) {
-        Ordering::Equal => {}
-        Ordering::Greater => *images.entry(image).or_default() += 1,
-        Ordering::Less => {
-            if let Some(groups) = images.remove(&image).filter(|groups| *groups > 1) {
-                images.insert(image, groups - 1);
-            }
-        }
-    }
+fn entry_in(groups: &mut [Option<Box<Group>>], group: u32) -> Option<&mut Group> {
+    Some(groups.get_mut(group as usize)?.get_or_insert_with(|| Box::new(Group::new())))
 }
 
 impl TrackedPool {
@@ -244,24 +245,24 @@ impl TrackedPool {
     fn count_row(&mut self, index: &Index, stacks: &Stacks, id: u32) -> u32 {
         let is_wanted = |row: &RowView<'_>| row.present() != 0 && row.object(0).pool == self.pool;
         let Some(row) = index.row(id).filter(is_wanted) else { return 0 };
-        let group = (self.of)(row.object(0), self.count);
+        let first = row.object(0);
+        let Some(group) = entry_in(&mut self.groups, (self.of)(first, self.count)) else { return 0 };
         let whiteouts = stacks.whiteouts_of_row(row);
 
+        let mut added = 0;
         for place in blocks(row.present()) {
             let Some(slot) = row.slot(place as u32) else { continue };
-            let object = row.object(place as u32);
-            let unstored = whiteouts.get(place).copied().unwrap_or(0) | index.tags().unstored(slot).whiteouts;
-            let masks = [0, index.mask(slot) & !unstored];
-            if let Some(entry) =
-                self.count_change(group, object, Presence::Absent, index.presence(slot), masks)
-            {
-                entry.change_shard([None, index.tags().shard(slot)]);
+            let mut data = index.mask(slot) & !whiteouts.get(place).copied().unwrap_or(0);
+            if index.is_coded(slot) {
+                data &= !index.tags().unstored(slot).whiteouts;
+                group.change_shard([None, index.tags().shard(slot)]);
             }
+            added +=
+                group.change(row.object(place as u32), Presence::Absent, index.presence(slot), [0, data]);
         }
 
-        if let Some(entry) = self.entry(group) {
-            entry.rows.insert(index, id);
-        }
+        group.change_image(first.image.base(), added, &mut self.images);
+        group.rows.insert(index, id);
         row.present().count_ones()
     }
 
@@ -275,16 +276,14 @@ impl TrackedPool {
         after: Presence,
         masks: [u32; 2],
     ) -> Option<&mut Group> {
-        let entry = self.groups.get_mut(group as usize)?.get_or_insert_with(|| Box::new(Group::new()));
-        let images = entry.images.len();
-        entry.change(object, before, after, masks);
-        count_image(&mut self.images, object.image.base(), images, entry);
+        let entry = entry_in(&mut self.groups, group)?;
+        let added = entry.change(object, before, after, masks);
+        entry.change_image(object.image.base(), added, &mut self.images);
         Some(entry)
     }
 
     fn entry(&mut self, group: u32) -> Option<&mut Group> {
-        let entry = self.groups.get_mut(group as usize)?;
-        Some(entry.get_or_insert_with(|| Box::new(Group::new())))
+        entry_in(&mut self.groups, group)
     }
 
     /// Has a row in the order of its group exactly if it has an object.
