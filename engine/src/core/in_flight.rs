@@ -14,7 +14,6 @@ use super::DataCore;
 use crate::config::SLICES_MAX;
 use crate::local_member::LocalMember;
 use crate::slices::SliceState;
-use engine_store::SliceStore;
 use reactor::invariant::OrBug;
 use wire::{Header, InFlightBound};
 
@@ -29,15 +28,10 @@ struct StatedBounds {
 /// Takes the bound from a store that has opened. An empty one is ahead of nobody.
 pub(super) fn inherit_bound(slice: &mut SliceState) {
     let Some(store) = slice.store.as_deref_mut().or_bug() else { return };
-    if records_in(store) == 0 {
+    if store.records() == 0 {
         store.set_in_flight(InFlightBound::ZERO);
     }
     slice.inherited_in_flight = store.in_flight();
-}
-
-/// The objects and tombstones of a store.
-pub(super) fn records_in(store: &SliceStore) -> u64 {
-    store.stats().objects
 }
 
 /// Keeps the bounds of a PG's members for objects that outlast it, or go to its children.
@@ -76,7 +70,7 @@ impl DataCore {
         for (slice, stated) in self.shared.slices.iter_mut().zip(by_slice) {
             let is_open = slice.is_open();
             let Some(store) = slice.store.as_deref_mut().filter(|_| is_open) else { continue };
-            if stated.records == records_in(store) {
+            if stated.records == store.records() {
                 slice.inherited_in_flight = InFlightBound::ZERO;
             }
             store.set_in_flight(stated.highest.max(slice.inherited_in_flight));

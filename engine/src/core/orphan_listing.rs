@@ -2,7 +2,8 @@
 //!
 //! Where the store has all its objects in groups, those are the objects of PGs that have left, of PGs with empty objects, and of removed
 //! images. The rest is known to stay, so a pass costs a look at each PG and each image, whatever they hold. Only a slice with objects
-//! outside its groups is walked slot by slot: one that is being counted, or has lost its last PG of a pool.
+//! outside its groups is walked slot by slot: one that has no PG of their pool. While a slice is being counted, the pass waits, since
+//! clients wait for that count.
 
 use super::DataCore;
 use super::orphans::Membership;
@@ -91,6 +92,7 @@ impl DataCore {
         };
 
         match listing {
+            SweepListing::Unplanned | SweepListing::Slots(_) if self.tracking.contains(&at) => {}
             SweepListing::Unplanned => *listing = self.plan_sweep(at, slice, store),
             SweepListing::Slots(cursor) => {
                 return NextPage::Slots(store.list(*cursor, SCAN_SLOTS_PER_STEP as u32, |_| true, found));

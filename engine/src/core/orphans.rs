@@ -95,6 +95,16 @@ impl OrphanSweep {
         }
     }
 
+    /// The slice `at` has been counted, so a pass over it may not have to walk all its slots after all.
+    pub(crate) fn on_counted(&mut self, at: usize) {
+        if let Some(pass) = &mut self.pass
+            && pass.at == at
+            && matches!(pass.listing, SweepListing::Slots(_))
+        {
+            pass.listing = SweepListing::Unplanned;
+        }
+    }
+
     fn is_busy(&self, rounds: &Rounds) -> bool {
         self.erasing + rounds.deleting.len() >= ERASE_PARALLEL
     }

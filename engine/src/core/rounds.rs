@@ -71,6 +71,7 @@ impl DataCore {
 
     /// A slice knows what it holds of each PG: those that have waited for that go on.
     fn on_groups_counted(&mut self, env: &mut dyn Env, at: usize) {
+        self.orphans.on_counted(at);
         for key in self.pgs.select(|pg| pg.locals.iter().any(|local| local.at == at)) {
             self.poll_activation(env, key, at);
             self.step(env, key, PgEvent::Settled);

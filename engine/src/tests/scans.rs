@@ -188,6 +188,26 @@ fn work_on_a_pg_visits_as_many_slots_whatever_other_pgs_hold() {
     assert!(few == many && !few.contains(&0));
 }
 
+#[test]
+fn the_search_for_orphans_after_a_start_visits_as_many_slots_whatever_the_slice_holds() {
+    let [few, many] = [40, 300].map(|others| {
+        let (mut c, _) = beside(Planted::none(), objects_in(PG, OTHER).take(others));
+        c.crash(2);
+        c.start(2);
+
+        // The search begins before the slice has been counted, and waits for an answer of the control core.
+        c.pass(crate::config::ORPHANS_FIRST_MS + 100);
+        lead(&mut c, &[PG, SIBLING], 0, &[0, 1, 2]);
+        c.wait("counted", |c| c.nodes[&2].core.shared.group(0, PG).is_some());
+        let start = visited(&c, 2);
+
+        sweep(&mut c, &[]);
+        assert_eq!(c.nodes[&2].core.shared.metrics.strays_pending.get(), 0);
+        visited(&c, 2) - start
+    });
+    assert_eq!(few, many);
+}
+
 const STACKS: u64 = 100;
 
 /// One PG, and an image with two blocks in each stack: one in its snapshot, and one above. A scan of its space has had its first

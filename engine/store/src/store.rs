@@ -498,6 +498,11 @@ impl SliceStore {
         self.active.unsettled() + self.frozen.unsettled()
     }
 
+    /// Live objects and tombstones. This costs nothing, while `stats` grows with the slice.
+    pub fn records(&self) -> u64 {
+        self.index.objects()
+    }
+
     /// Counters and gauges.
     pub fn stats(&self) -> StoreStats {
         let block = BLOCK_BYTES as u64;

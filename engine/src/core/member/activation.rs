@@ -11,7 +11,6 @@
 use super::EpochRefusal;
 use crate::config::AWAITED_COUNT_WINDOWS;
 use crate::core::DataCore;
-use crate::core::in_flight::records_in;
 use crate::core::pg::Pg;
 use crate::dedup::DedupLog;
 use crate::payload::attach;
@@ -37,7 +36,7 @@ fn check_epoch(pg: &Pg, request: &Header, planted: Planted) -> Result<(), EpochR
 
 fn takes_long_to_count(shared: &Shared, at: usize) -> bool {
     let awaited_max = AWAITED_COUNT_WINDOWS * shared.config.window_objects as u64;
-    shared.store_ref(at).is_some_and(|store| records_in(store) > awaited_max)
+    shared.store_ref(at).is_some_and(|store| store.records() > awaited_max)
 }
 
 impl DataCore {
