@@ -11,7 +11,7 @@
 //!
 //! At the end the digests have to agree. Only then can the member join the in-sync set, and tombstones be purged.
 //!
-//! A change that has too few copies without the member has its object looked up out of turn, and recovered first. If the member's
+//! A change that has too few copies, or no parity, without the member has its object looked up out of turn, and recovered first. If the member's
 //! state of it may be a forgotten write, it is treated as kept (`late`) until the survey ends, which then does not wait for its share.
 //!
 //! *Limits:* a new primary begins with the survey again. Objects that cannot be recovered stay in `missing` beside the next

@@ -4,7 +4,7 @@
 //! keep their order. A read that arrives overtakes the waiters, unless its own blocks are uncertain.
 
 use super::state::recoveries::RecoveryPriority;
-use super::{PgContext, Primary};
+use super::{MemberState, PgContext, Primary};
 use crate::config::COPIES_BESIDE_RECOVERY_MIN;
 use crate::member_set::MemberSet;
 use crate::op::{ObjectEntry, ObjectLock, Op, OpKind, OpStage};
@@ -151,6 +151,11 @@ impl Primary {
         // Members get an object with lost blocks late, as they do a kept one. Meanwhile the pool's own minimum has to do.
         if !self.damage.is_found_lost(object) && self.keepers(object).is_empty() {
             needed = needed.max(COPIES_BESIDE_RECOVERY_MIN as usize);
+
+            // A backfill takes hours, and leaves its member out of most changes. They must not go without parity for so long.
+            if self.members.among(left_out).any(MemberState::can_be_backfilled) {
+                needed = needed.max(cx.update.pool.scheme().needed() + 1);
+            }
         }
 
         let mut holders = !left_out;
