@@ -161,6 +161,7 @@ impl DataCore {
     }
 
     fn scan_image(&mut self, env: &mut dyn Env, conn: ConnId, request: &Header) {
+        // `pg_by_id` would borrow `shared` too, which the scan changes.
         let pg = self.pg_key(request.pg).and_then(|key| self.pgs.get(key));
         let serving = pg.filter(|pg| self.admission(env, pg, request.epoch) == Admission::Start);
         let page = match serving.and_then(|pg| pg.primary.as_deref()) {

@@ -7,8 +7,8 @@
 //! two hashes, and order does not matter. Digests are not on disk: after opening, one pass over the index in
 //! bounded steps makes them (`track_step`), and every mutation keeps them.
 //!
-//! The pass goes row by row, and also puts the rows of each group in order (`row_order`). In an open store, objects enter and leave the index only through
-//! `add_object` and `remove_object`, which keep that order.
+//! The pass goes row by row, and also puts the rows of each group in order (`row_order`). In an open store, objects enter and leave the
+//! index only through `add_object` and `remove_object`, which keep that order.
 //!
 //! Before a split, a pool's groups are *prepared* for the new count beside those in use, by the same pass. Mutations keep both, so the
 //! new count needs no pass when it comes.

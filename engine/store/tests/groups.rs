@@ -119,7 +119,8 @@ fn the_pass_gives_each_layer_of_a_row_its_own_whiteouts() {
     let mut store = open(&mut env, geometry);
     let mut expected = [0; GROUPS as usize];
     for counter in 1..=300 {
-        let (layer, index) = (counter % 3, counter / 3);
+        let layer = counter % 3;
+        let index = counter / 3;
         let object = ObjectId { pool: POOL, image: ImageId(1), index }.in_layer(Layer(layer as u32 + 1));
 
         // Blocks of zeroes above the base layer are whiteouts.
