@@ -9,7 +9,7 @@
 //! # Invariants
 //!
 //! - The proposals stand in the order of the log, and all lie after the applied index.
-//! - A lease's deadline never moves back, and lies at least its time to live after its last renewal.
+//! - A lease's deadline lies at least its time to live after its last renewal. Only `backdate` moves it back.
 //! - A key never changes between durable and ephemeral without a deletion.
 
 use crate::bounds::{
@@ -126,6 +126,10 @@ pub enum RenewalDecision {
 pub struct LeaderState {
     proposals: VecDeque<Proposal>,
     deadlines: SortedMap<u64, Mono>,
+    /// The leases of former leaders that have been neither renewed nor backdated.
+    inherited: SortedSet<u64>,
+    /// For how long no lease can have been renewed when this leader began.
+    vacancy_ns: u64,
     /// The leases that are left to run out.
     suspended: SortedSet<u64>,
     /// How long all leases outlast their deadlines.
@@ -134,17 +138,21 @@ pub struct LeaderState {
 }
 
 impl LeaderState {
-    /// A new leader gives every lease its whole time to live: it cannot know when it was last renewed.
-    pub fn new(machine: &StateMachine, now: Mono, planted: Planted) -> Self {
+    /// A new leader gives every lease its whole time to live, so that the owners have time to find it. No former leader has renewed
+    /// any after `renewed_before`.
+    pub fn new(machine: &StateMachine, renewed_before: Mono, now: Mono, planted: Planted) -> Self {
         let mut this = Self {
             proposals: VecDeque::new(),
             deadlines: SortedMap::new(),
+            inherited: SortedSet::new(),
+            vacancy_ns: now.since(renewed_before),
             suspended: SortedSet::new(),
             grace_ms: 0,
             planted,
         };
         for (lease, ttl_ms) in machine.leases() {
             this.extend(*lease, *ttl_ms, now);
+            this.inherited.insert(*lease);
         }
         this
     }
@@ -158,6 +166,16 @@ impl LeaderState {
 
         let deadline = self.deadlines.entry(lease).or_insert(until);
         *deadline = (*deadline).max(until);
+        self.inherited.remove(&lease);
+    }
+
+    /// Takes the vacancy off a lease that has not been renewed since.
+    pub fn backdate(&mut self, lease: u64) {
+        if self.inherited.remove(&lease)
+            && let Some(deadline) = self.deadlines.get_mut(&lease)
+        {
+            *deadline = Mono(deadline.0.saturating_sub(self.vacancy_ns));
+        }
     }
 
     /// Adds a pause of this process to every lease, since their owners could not renew them meanwhile.
@@ -400,7 +418,7 @@ mod tests {
         let command = |op| Command { id: RequestId::default(), op };
         machine.apply(1, 1, &command(Op::EphemeralReset).encode()).unwrap();
         machine.apply(2, 1, &command(Op::LeaseSet { lease: 7, ttl_ms: 1000 }).encode()).unwrap();
-        let serving = LeaderState::new(&machine, Mono(0), Planted::none());
+        let serving = LeaderState::new(&machine, Mono(0), Mono(0), Planted::none());
         (machine, serving)
     }
 

@@ -411,6 +411,14 @@ impl MetaNode {
         }
     }
 
+    /// Has this leader count a lease from the last moment at which a former leader can have renewed it, because its owner seems to
+    /// be gone. It does not end before its time, and nothing changes if it has been renewed since.
+    pub fn backdate_lease(&mut self, lease: u64) {
+        if let Phase::Running(running) = &mut self.phase {
+            running.backdate_lease(lease);
+        }
+    }
+
     /// Has this leader end leases so much later, because their renewals may be late through its own fault.
     pub fn set_lease_grace(&mut self, grace_ms: u64) {
         if let Phase::Running(running) = &mut self.phase {

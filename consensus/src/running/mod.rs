@@ -1,7 +1,7 @@
 //! A voter in operation. It drives Raft, the journal and the state machine.
 //!
 //! This file takes the events, and `ready` carries out what Raft decides. The others have one subject each: `election`,
-//! `requests`, `membership`, `images`, `filling`, `leaps`, `catch_up` and `disk_lag`.
+//! `requests`, `membership`, `images`, `filling`, `leaps`, `catch_up`, `contact` and `disk_lag`.
 //!
 //! # Invariants
 //!
@@ -11,6 +11,7 @@
 //! - After a flush there is a `LeaderState` only if this voter leads.
 
 mod catch_up;
+mod contact;
 mod disk_lag;
 mod election;
 mod filling;
@@ -41,6 +42,7 @@ use crate::position::LogPosition;
 use crate::reads::{FillRequest, ReadRounds};
 use crate::status::{DiskPace, MetaStatus, MetaUsage};
 use crate::transfer::Transfers;
+use contact::LeaderContact;
 use disk_lag::{DiskLag, LogProgress};
 use election::{ElectionTimer, Leadership, RollCall};
 use filling::{Fills, check_not_rolled_back};
@@ -69,6 +71,9 @@ pub struct Running {
     election_timer: ElectionTimer,
     /// The last tick at which this voter had a leader.
     led_at: u64,
+    contact: LeaderContact,
+    /// What `contact` was when the leadership last changed.
+    contact_at_election: LeaderContact,
     roll_call: Option<RollCall>,
     /// A leader or a complete roll call has followed the last start of a voter. Otherwise an election leaps.
     is_verified: bool,
@@ -157,6 +162,8 @@ impl Running {
             machine,
             ticks: 0,
             led_at: 0,
+            contact: LeaderContact::new(ctx.env.now()),
+            contact_at_election: LeaderContact::new(ctx.env.now()),
             disk_lag: DiskLag::default(),
             persist: PersistQueue::new(hard.term),
             is_hard_state_dirty: false,
@@ -313,6 +320,8 @@ impl Running {
 
     /// Takes a packet from another node of this cluster.
     pub fn on_message(&mut self, ctx: &mut Ctx<'_>, from: NodeId, body: Body) -> Result<(), MetaError> {
+        self.contact.on_message(&body, ctx.env.now());
+
         match body {
             Body::Raft(message) => self.on_raft_message(ctx, from, message)?,
             Body::CatchUp(append) => self.on_catch_up(ctx, from, append),

@@ -64,12 +64,17 @@ impl Running {
 
     /// Drops what belonged to the last leader or term, and publishes the new ones.
     fn update_leadership(&mut self, ctx: &mut Ctx<'_>) {
+        if self.published_leadership.leader == Some(self.me()) {
+            self.contact.on_leading(ctx.env.now());
+        }
+
         let current = Leadership::of(&self.raw.raft);
         if current == self.published_leadership {
             return;
         }
 
         self.leading = None;
+        self.contact_at_election = self.contact;
         self.disk_lag.on_leadership_change();
         self.ephemeral_search = None;
         self.members_confirmed_at = None;
@@ -186,7 +191,9 @@ impl Running {
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.send_snapshot(ctx, to);
             } else {
-                ctx.send(to, Body::Raft(RaftMsg::of(message)));
+                let mut message = RaftMsg::of(message);
+                self.contact.stamp(&mut message, ctx.env.now());
+                ctx.send(to, Body::Raft(message));
             }
         }
     }
@@ -254,7 +261,9 @@ impl Running {
             self.seek_ephemeral(ctx);
         }
         if self.machine.knows_ephemeral() && self.leading.is_none() {
-            self.leading = Some(LeaderState::new(&self.machine, ctx.env.now(), ctx.config.planted));
+            let renewed_before = self.contact_at_election.latest();
+            self.leading =
+                Some(LeaderState::new(&self.machine, renewed_before, ctx.env.now(), ctx.config.planted));
             self.ensure_group_identity(ctx.env);
             self.dispatch_requests(ctx);
         }

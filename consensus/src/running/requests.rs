@@ -141,6 +141,12 @@ impl Running {
         }
     }
 
+    pub fn backdate_lease(&mut self, lease: u64) {
+        if let Some(leading) = &mut self.leading {
+            leading.backdate(lease);
+        }
+    }
+
     pub fn set_lease_grace(&mut self, grace_ms: u64) {
         if let Some(leading) = &mut self.leading {
             leading.set_lease_grace(grace_ms);

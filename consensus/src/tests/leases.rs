@@ -137,8 +137,48 @@ fn a_restart_of_everybody_forgets_leases_and_ephemeral_keys_and_nothing_else() {
     assert!(matches!(w.call(leader, put_leased("/live/7", "1", 7)), MetaReply::Applied { .. }));
 }
 
-/// Owners renew through random nodes while leaders crash, get cut off and pause. A lease must hold as
-/// long as its owner may believe in it: from the sending of a renewal that was granted.
+/// The leader renews its own lease for a while, and crashes. Its successor backdates that lease. Returns the milliseconds from the
+/// last renewal until the lease has ended, and whether the successor is the voter that `cuts_off` has kept from hearing the renewals.
+fn backdated_lease_ms(seed: u64, cuts_off: bool) -> (u64, bool) {
+    let mut w = world(seed);
+    let old = w.elect();
+    let unaware = (old + 1) % 3;
+    w.call(old, keep(7, 800));
+    w.call(old, put_leased("/live/7", "1", 7));
+    w.converge();
+
+    w.link(old, unaware, !cuts_off);
+    let mut sent = w.now;
+    for _ in 0..5 {
+        w.run_ms(200);
+        sent = w.now;
+        assert_eq!(w.call(old, keep(7, 800)), granted(800));
+    }
+
+    w.crash(old);
+    let new = w.elect();
+    w.with(new, |node, _| node.backdate_lease(7));
+    assert!(w.run_until(3_000, |w| w.node(new).kv().get("/live/7").is_none()));
+    ((w.now - sent) / MS, cuts_off && new == unaware)
+}
+
+#[test]
+fn the_election_does_not_add_to_a_backdated_lease() {
+    let mut took = Vec::from_iter((0..20).map(|seed| backdated_lease_ms(300 + seed, false).0));
+    took.sort_unstable();
+    // A split vote can make the election itself longer than the lease.
+    assert!(took[0] >= 800 && took[15] < 900, "{took:?}");
+}
+
+#[test]
+fn a_backdated_lease_counts_the_renewals_that_only_another_voter_has_confirmed() {
+    let runs = Vec::from_iter((0..20).map(|seed| backdated_lease_ms(400 + seed, true)));
+    assert!(runs.iter().all(|(took, _)| *took >= 800), "{runs:?}");
+    assert!(runs.iter().any(|(_, was_unaware)| *was_unaware), "{runs:?}");
+}
+
+/// Owners renew through random nodes while leaders crash, get cut off and pause. With odd seeds the leaders backdate all leases.
+/// A lease must hold as long as its owner may believe in it: from the sending of a renewal that was granted.
 pub fn owners_under_leader_changes(seed: u64, options: Options) -> Result<(), String> {
     let mut w = World::new(seed, options);
     w.elect();
@@ -192,6 +232,9 @@ pub fn owners_under_leader_changes(seed: u64, options: Options) -> Result<(), St
         }
         let step = 20 + w.random.below(80);
         w.run_ms(step);
+        if let Some(leader) = w.leader().filter(|_| seed % 2 == 1) {
+            w.with(leader, |node, _| (1..=3).for_each(|lease| node.backdate_lease(lease)));
+        }
         for (node, slot) in w.slots.iter().enumerate() {
             let new = slot.watch.log.get(seen[node]..).unwrap_or(&[]);
             seen[node] = slot.watch.log.len();

@@ -406,6 +406,13 @@ impl ControlCore {
         }
         self.resignation.on_tick(&self.view, self.config.node, own, env.now());
 
+        // The clients of a voter whose process is gone should not wait for the election and then for a whole lease.
+        for link in self.links.iter().filter(|link| link.is_refused()) {
+            if let Some(live) = self.view.live().get(&link.peer()) {
+                own.backdate_lease(live.session.0);
+            }
+        }
+
         // While the leader waits for its own disk, it cannot see who has caught up.
         if own.disk_pace() == DiskPace::Lagging {
             own.suspend_renewals(Default::default());

@@ -33,6 +33,8 @@ pub struct Link {
     session: session::Link,
     /// The next pause is `MISMATCH_PAUSE_MS`.
     mismatch: bool,
+    /// The last attempt to connect has found nothing that listens.
+    is_refused: bool,
     incarnation: u64,
     /// The metadata group that this node said it belongs to.
     greeted_as: Option<GroupId>,
@@ -54,7 +56,14 @@ pub enum LinkEvent {
 impl Link {
     /// A link that connects at its first tick.
     pub fn new(voter: Voter) -> Self {
-        Self { voter, session: session::Link::default(), mismatch: false, incarnation: 0, greeted_as: None }
+        Self {
+            voter,
+            session: session::Link::default(),
+            mismatch: false,
+            is_refused: false,
+            incarnation: 0,
+            greeted_as: None,
+        }
     }
 
     /// After `on_closed`: the next connection is to another voter, at this time.
@@ -99,6 +108,11 @@ impl Link {
         self.ready().is_some()
     }
 
+    /// Whether the voter's host has said that nothing listens there.
+    pub fn is_refused(&self) -> bool {
+        self.is_refused
+    }
+
     fn ready(&self) -> Option<ConnId> {
         self.session.ready()
     }
@@ -113,6 +127,7 @@ impl Link {
 
     /// The connection is established.
     pub fn on_connected(&mut self, env: &mut dyn Env, me: &NodeIdentity) {
+        self.is_refused = false;
         if self.session.connected(env, &me.identity(), self.incarnation + 1) {
             self.incarnation += 1;
             self.greeted_as = me.group_id;
@@ -130,6 +145,7 @@ impl Link {
             tracing::error!(voter = %self.peer(), addr = %self.voter.addr, %error, "a voter does not speak our protocol");
         }
         self.session.back_off(env, pause_ms);
+        self.is_refused = matches!(reason, CloseReason::Refused);
         matches!(reason, CloseReason::Refused | CloseReason::Peer | CloseReason::Broken(_))
     }
 
