@@ -56,8 +56,9 @@ impl Bench<'_> {
     }
 
     pub(super) fn measure_death(&mut self) -> Result<(), ChaosError> {
-        let victim = self.rig.some_primary(&mut self.rng)?;
-        self.say(&format!("node {} dies under writes", victim + 1));
+        // This death takes longest: the election waits until the kernel has freed the process's memory, and closed its sockets.
+        let victim = self.rig.meta_leader()?;
+        self.say(&format!("node {}, which leads the metadata, dies under writes", victim + 1));
 
         self.guest.start(&mut self.rig, Pace::Saturating)?;
         self.observe_death(Row::Death, victim)
@@ -82,17 +83,13 @@ impl Bench<'_> {
     }
 
     /// Kills a node beside the running guest, and afterwards brings it back.
-    ///
-    /// The kernel frees a process's memory before it closes its sockets. Until then the others cannot tell the node from one that hangs,
-    /// so that time is added to the limit of a kill, up to that of a hang.
     fn observe_death(&mut self, row: Row, victim: usize) -> Result<(), ChaosError> {
         let ending = Stopwatch::start();
         self.rig.kill(victim)?;
         let ended_after = ending.elapsed();
         self.rig.wait_replaced(victim)?;
 
-        let limit = Kind::Kill.limit().map(|limit| limit + ended_after).min(Kind::Hang.limit());
-        self.record_wait(row, limit)?;
+        self.record_wait(row, Kind::Kill.limit())?;
         self.record_time(row, "the kernel's time to end the process", ended_after, None)?;
 
         self.rig.start_nodes(&[victim])?;
