@@ -343,7 +343,7 @@ upgrade-test: everything
 		$(call old-programs,OLD_PROGRAMS_0_12,de7768c) && \
 		$(CARGO) test $(WORKSPACE) --test nightly -- --ignored snapshots:: old_layouts:: old_volumes::
 
-## make kubernetes-test [PARTS="lint csi host operator guest kubelets"] [STEPS=...] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
+## make kubernetes-test [PARTS="lint csi host operator opening guest kubelets"] [STEPS=...] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
 .PHONY: kubernetes-test
 kubernetes-test: $(if $(PROGRAMS),,everything)
 	@deploy/install-tools kubernetes

@@ -9,6 +9,9 @@ use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+/// A pod's annotation by which a test says when the pod's readiness has last changed.
+pub const READINESS_SINCE: &str = "readiness-since";
+
 pub struct ControlPlane {
     processes: Vec<Process>,
     pub net: Network,
@@ -185,7 +188,9 @@ impl Kubelet {
         let status = if self.running.contains_key(&name) {
             let probe = node.readiness_probe.clone().unwrap().exec.unwrap().command.unwrap();
             let ready = output(Command::new(&probe[0]).args(&probe[1..]));
-            json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready.map_or("False", |_| "True")}]})
+            let since = pod.annotations().get(READINESS_SINCE);
+            let condition = json!({"type": "Ready", "status": ready.map_or("False", |_| "True"), "lastTransitionTime": since});
+            json!({"phase": "Running", "conditions": [condition]})
         } else if let Some((setup, said)) = self.first_failure(setups).await {
             json!({"initContainerStatuses": [{"name": setup.name, "lastState": {"terminated": {"exitCode": 1, "message": said}}}]})
         } else {

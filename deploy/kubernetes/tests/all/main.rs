@@ -1,5 +1,5 @@
 //! The driver and the operator against real storage nodes, all on loopback. `make kubernetes-test` runs these.
-//! `mounts` and `devices` need the guest's kernel, `host` needs root.
+//! `mounts` and `devices` need the guest's kernel, `host` and `opening` need root.
 #![allow(clippy::unwrap_used, clippy::needless_update)]
 
 #[macro_use]
@@ -11,6 +11,7 @@ mod devices;
 mod faults;
 mod host;
 mod mounts;
+mod opening;
 mod operator;
 mod sanity;
 mod shares;

@@ -7,7 +7,7 @@ fn resource(kind: &str, name: &str, spec: Value) -> Value {
     json!({"apiVersion": "drystone.io/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
 
-fn cluster(image: &str, cores: Value) -> Value {
+pub fn cluster(image: &str, cores: Value) -> Value {
     resource(
         "Cluster",
         "main",
@@ -20,7 +20,7 @@ fn cluster(image: &str, cores: Value) -> Value {
 
 impl ControlPlane {
     /// With no more rights than the chart gives it.
-    fn operator(&self) -> Process {
+    pub fn operator(&self) -> Process {
         let config = self.kubeconfig("operator", &self.kubectl("create token drystone-operator"));
         self.files.start(
             "operator",
@@ -28,7 +28,7 @@ impl ControlPlane {
         )
     }
 
-    fn add_host(&self, number: u8) {
+    pub fn add_host(&self, number: u8) {
         let (name, room) = (format!("h{number}"), json!({"cpu": "1", "memory": "512Mi", "pods": "9"}));
         let taints = json!({"taints": [{"key": "node.kubernetes.io/disk-pressure", "effect": "NoSchedule"}]});
         self.apply(json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": taints, "status": {"capacity": room}})).unwrap();
@@ -40,7 +40,7 @@ impl ControlPlane {
 
     /// Waits until the condition of a resource, as it is now, has these words.
     #[track_caller]
-    fn says(&self, what: &str, words: &str) {
+    pub fn says(&self, what: &str, words: &str) {
         until(|| {
             let object: Value = serde_json::from_str(&self.kubectl(&format!("get {what} -ojson"))).unwrap();
             let condition = &object["status"]["conditions"][0];
@@ -50,15 +50,15 @@ impl ControlPlane {
     }
 
     #[track_caller]
-    fn settles(&self) {
+    pub fn settles(&self) {
         self.says("dscluster/main", "True");
     }
 
-    fn pods(&self, field: &str) -> String {
+    pub fn pods(&self, field: &str) -> String {
         self.kubectl(&format!("get pods -ojsonpath={{.items[*].{field}}}"))
     }
 
-    fn patch(&self, what: &str, spec: Value) -> Result<String, String> {
+    pub fn patch(&self, what: &str, spec: Value) -> Result<String, String> {
         self.run("kubectl", &format!("patch {what} --type=merge -p {}", json!({"spec": spec})))
     }
 
@@ -74,7 +74,7 @@ impl ControlPlane {
     }
 }
 
-fn the_chart_installs(plane: &ControlPlane) {
+pub fn the_chart_installs(plane: &ControlPlane) {
     assert!(plane.run("helm", "install drystone chart --dry-run=server").unwrap_err().contains("set "));
     let values = format!(
         "image=drystone,sidecars.repository=sidecars,cluster={{{}.1}},operator=true,attributesClasses.slow.iops=2000000",
