@@ -27,7 +27,7 @@ use crate::index::{Index, RowView, mix};
 use crate::planted::Bug;
 use crate::row_order::RowOrder;
 use crate::since::{NoteBudget, Notes, Touched};
-use crate::stacks::Stacks;
+use crate::stacks::{Stacks, data_without};
 use crate::store::SliceStore;
 use crate::types::Presence;
 
@@ -252,9 +252,9 @@ impl TrackedPool {
         let mut added = 0;
         for place in blocks(row.present()) {
             let Some(slot) = row.slot(place as u32) else { continue };
-            let mut data = index.mask(slot) & !whiteouts.get(place).copied().unwrap_or(0);
+            let whiteouts = whiteouts.get(place).copied().unwrap_or(0);
+            let data = data_without(index, slot, whiteouts);
             if index.is_coded(slot) {
-                data &= !index.tags().unstored(slot).whiteouts;
                 group.change_shard([None, index.tags().shard(slot)]);
             }
             added +=

@@ -33,6 +33,13 @@ impl BlockMasks {
     }
 }
 
+/// The written blocks in a slot, without these whiteouts and those that the tag of a shard has.
+#[inline]
+pub(crate) fn data_without(index: &Index, slot: u32, whiteouts: u32) -> u32 {
+    let of_shard = index.tags().unstored(slot).whiteouts;
+    index.mask(slot) & !(whiteouts | of_shard)
+}
+
 #[derive(Default)]
 pub(crate) struct Stacks {
     /// The live objects.
@@ -74,8 +81,7 @@ impl Stacks {
     /// The written blocks of a whole object that are no whiteouts.
     #[inline]
     pub(crate) fn data_of(&self, index: &Index, object: ObjectId, slot: u32) -> u32 {
-        let of_shard = index.tags().unstored(slot).whiteouts;
-        index.mask(slot) & !(self.whiteouts_of(object) | of_shard)
+        data_without(index, slot, self.whiteouts_of(object))
     }
 
     pub(crate) fn whiteouts(&self) -> u64 {
