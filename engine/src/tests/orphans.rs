@@ -1,6 +1,7 @@
 //! What PGs leave behind on slices: erased once the control core says so, and nothing else is.
 
 use super::cluster::*;
+use super::scans::{SIBLING, lead, objects_in, put};
 use crate::config::ORPHANS_RETRY;
 use crate::msg::OrphanScope;
 use crate::planted::Planted;
@@ -12,8 +13,8 @@ use wire::*;
 const OBJECTS: u64 = 60;
 
 /// Objects on all three nodes, a tombstone among them; the PG has left node 2, which has been told.
-fn left(seed: u64, planted: Planted) -> Cluster {
-    let mut c = Cluster::with(seed, planted);
+fn left(seed: u64) -> Cluster {
+    let mut c = Cluster::new(seed);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(0, 1);
     (0..OBJECTS).for_each(|n| c.put(conn, n, 0, 1));
@@ -54,7 +55,7 @@ fn next_question(c: &mut Cluster) {
 
 #[test]
 fn what_was_left_behind_goes_when_it_may_and_not_before() {
-    let mut c = left(1, Planted::none());
+    let mut c = left(1);
     next_question(&mut c);
     answer(&mut c, OrphanScope::Unknown);
     c.pass(3_000);
@@ -79,11 +80,7 @@ fn what_was_left_behind_goes_when_it_may_and_not_before() {
 
 #[test]
 fn a_pg_that_comes_back_is_left_alone_whatever_was_said_before() {
-    returned(Planted::none());
-}
-
-pub(super) fn returned(planted: Planted) {
-    let mut c = left(2, planted);
+    let mut c = left(2);
     next_question(&mut c);
     c.decide(0, &[0, 1, 2], &[0, 1]);
     answer(&mut c, settled());
@@ -96,10 +93,34 @@ pub(super) fn returned(planted: Planted) {
     assert!(c.equal(&[0, 1, 2]));
 }
 
+/// The objects that node 2 erases although their PG is back before the answer. With its last PG of a pool a core forgets what a pass
+/// was to list, so here a sibling stays.
+fn erased_after_a_return(planted: Planted) -> u64 {
+    let mut c = Cluster::with(2, planted);
+    lead(&mut c, &[PG, SIBLING], 0, &[0, 1, 2]);
+    let conn = c.dial(0, 1);
+    objects_in(PG, ImageId(1)).take(OBJECTS as usize).for_each(|one| put(&mut c, conn, one, 0));
+
+    c.tell(2, ToData::PgGone { pg: PG });
+    next_question(&mut c);
+    lead(&mut c, &[PG, SIBLING], 0, &[0, 1, 2]);
+    answer(&mut c, OrphanScope::Of { pg_count: 2, settled: SortedSet::from([PG.index]) });
+
+    c.pass(2_000);
+    c.nodes[&2].core.shared.metrics.erased.get()
+}
+
+#[test]
+fn a_pg_that_comes_back_is_left_alone_although_a_pass_has_planned_to_erase_it() {
+    assert_eq!(erased_after_a_return(Planted::none()), 0);
+    #[cfg(feature = "planted")]
+    assert!(erased_after_a_return(Planted::with(crate::planted::Bug::EraseReturned)) > 0);
+}
+
 #[test]
 fn a_pg_that_comes_back_in_the_middle_gets_back_what_is_gone() {
     for seed in 0..20 {
-        let mut c = left(100 + seed, Planted::none());
+        let mut c = left(100 + seed);
         next_question(&mut c);
         answer(&mut c, settled());
         c.wait("some erased", |c| here(c) < OBJECTS as usize);
@@ -122,7 +143,7 @@ fn a_pg_that_comes_back_in_the_middle_gets_back_what_is_gone() {
 
 #[test]
 fn a_removed_pool_goes_whole_once_none_of_its_pgs_is_here() {
-    let mut c = left(3, Planted::none());
+    let mut c = left(3);
     next_question(&mut c);
     // Another node's core still has the PG: there it stays.
     c.tell(0, ToData::OrphanScope { slice: slice(0), pool: PG.pool, scope: OrphanScope::PoolRemoved });

@@ -369,7 +369,7 @@ fn decaying_blocks_show_nothing_old_in_random_schedules() {
 }
 
 /// The schedules see bugs: each of these is noticed by one of them, or by a late or lost sub-write
-/// a change sent again, damage that a scrub is to repair, or a PG that comes back.
+/// a change sent again, or damage that a scrub is to repair.
 #[cfg(feature = "planted")]
 #[test]
 #[ignore = "takes many seeds: make nightly PART=planted"]
@@ -378,8 +378,8 @@ fn planted_bugs_are_noticed() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     // A member's read has to wait for a page while a change overtakes it, a checkpoint has to meet a bad page: the
-    // simulator meets these, and those of layers, full pools and splits. Coded pools and backfills have their own cases.
-    let elsewhere = [Bug::ScrubWithoutHold, Bug::StoppedStoreUnnoticed];
+    // simulator meets these, and those of layers, full pools and splits. Coded pools, backfills and orphans have their own cases.
+    let elsewhere = [Bug::ScrubWithoutHold, Bug::StoppedStoreUnnoticed, Bug::EraseReturned];
     let has_scenario = |bug: &Bug| {
         ["layers-", "full-", "coded-", "split-", "backfill-"].iter().any(|kind| bug.name().starts_with(kind))
     };
@@ -391,7 +391,6 @@ fn planted_bugs_are_noticed() {
             || std::panic::catch_unwind(|| super::failover::lost_sub_write(planted)).is_err()
             || std::panic::catch_unwind(|| super::dedup::second_try_at_the_next_primary(planted)).is_err()
             || std::panic::catch_unwind(|| super::scrub::damage_is_repaired(planted)).is_err()
-            || std::panic::catch_unwind(|| super::orphans::returned(planted)).is_err()
             || std::panic::catch_unwind(|| super::returning::restarted_at_once(planted)).is_err()
             || std::panic::catch_unwind(|| super::stalls::back_under_the_same_record(planted)).is_err()
             || std::panic::catch_unwind(|| super::stalls::back_with_old_operations_in_flight(planted))

@@ -14,11 +14,11 @@ use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, Layer, ObjectId, PgId, Revis
 
 const SMALL: ImageId = ImageId(1);
 const OTHER: ImageId = ImageId(2);
-const SIBLING: PgId = PgId { index: 1, ..PG };
+pub(super) const SIBLING: PgId = PgId { index: 1, ..PG };
 const DIFFERENCE: Question = Question::Blocks { snapshot: None, since: Some(Layer::BASE) };
 
 /// A new epoch for these PGs, in a pool of two.
-fn lead(c: &mut Cluster, pgs: &[PgId], primary: usize, acting: &[usize]) {
+pub(super) fn lead(c: &mut Cluster, pgs: &[PgId], primary: usize, acting: &[usize]) {
     c.record = c.next_record(primary, acting, acting);
     for (node, pg) in acting.iter().flat_map(|node| pgs.iter().map(move |pg| (*node, *pg))) {
         let mut update = c.update();
@@ -28,11 +28,11 @@ fn lead(c: &mut Cluster, pgs: &[PgId], primary: usize, acting: &[usize]) {
     c.lease(primary, 60_000);
 }
 
-fn objects_in(pg: PgId, image: ImageId) -> impl Iterator<Item = ObjectId> {
+pub(super) fn objects_in(pg: PgId, image: ImageId) -> impl Iterator<Item = ObjectId> {
     (0..).map(move |index| ObjectId { image, ..object(index) }).filter(move |one| pg_of(*one, 2) == pg)
 }
 
-fn put(c: &mut Cluster, conn: ConnId, object: ObjectId, block: u32) {
+pub(super) fn put(c: &mut Cluster, conn: ConnId, object: ObjectId, block: u32) {
     let header =
         Header { pg: pg_of(object, 2), object, block, blocks: 1, ..Header::new(FrameKind::Write, 0) };
     let write = c.request(conn, header, Some(vec![1; BLOCK_BYTES]));
