@@ -2,6 +2,8 @@
 # opens.sh DRYSTONE FOLDER STATE [SCRIPT]: opens what a released build stored, runs the script, and compares every image. Prints `whole` at last.
 # To be run in a network and process namespace of its own.
 set -euo pipefail
+# The emulated arm64 machine unpacks a cluster into its memory.
+readonly UNPACKED_MAX_MIB=512
 program=$1 from=$2 state=$3
 ip link set lo up
 dir=$(mktemp -d)
@@ -14,6 +16,8 @@ fail() {
     tail -n 20 "$dir"/log* 2>/dev/null
     exit 1
 }
+unpacked_bytes=$(xz --robot --list "$from/$state.tar.xz" | grep ^totals | cut -f5)
+[ $((unpacked_bytes >> 20)) -le $UNPACKED_MAX_MIB ] || fail "the archive holds more than $UNPACKED_MAX_MIB MiB: pack it with holes"
 tar -xJSf "$from/$state.tar.xz" -C "$dir"
 [ ! -e "$dir/client.key" ] || export DRYSTONE_KEY_FILE=$dir/client.key
 export DRYSTONE_CLUSTER=127.0.0.1:7700,127.0.0.2:7700,127.0.0.3:7700
