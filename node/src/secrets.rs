@@ -1,4 +1,4 @@
-//! The node's file `secret`. The control core says what it is to hold (`engine_control::secrets`).
+//! The node's file `secret`. The control core says what it is to hold.
 
 use crate::Error;
 use crate::backup::write_private;

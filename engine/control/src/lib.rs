@@ -1,118 +1,81 @@
 //! `engine_control`: the control core of a node. One per node, beside the data cores.
 //!
-//! It hosts the node's metadata voter (package `consensus`) or a connection to one, keeps the node's
-//! lease, tells the data cores which PGs they take part in, carries what their primaries want into the
-//! metadata, serves clients and tools, and runs the director on the node whose voter leads.
+//! It takes part in the metadata, keeps the node's lease, tells the data cores which PGs are theirs, and serves clients and tools. On
+//! the node whose voter leads, it also directs the cluster. The package knows the environment's traits only, so the simulator runs
+//! this very code.
 //!
-//! Start reading at `core`, which routes the events, and at `drive`, which runs the parts between them. A part keeps its own
-//! state, and its `plan` returns the metadata request that is due.
+//! # One step
 //!
-//! | subject | modules |
+//! 1. **Observe.** Events and changes of the metadata update what the node knows (`observe`). Nothing else follows from them yet.
+//! 2. **Decide.** Each piece of background work asks its decision what is due by that knowledge (`decide`).
+//! 3. **Write.** It submits that as a transaction which compares what it was decided from (`write`). The outcome comes back as a
+//!    change of the metadata, so a failure needs no handling: what is still due is decided again.
+//!
+//! | it observes | `decide::` | and writes |
+//! |---|---|---|
+//! | **on every node** | | |
+//! | its disks, and their records | `registration`, `claims`, `admission`: which disks may serve | `/nodes`, `/disks`, `/live` |
+//! | its disks' stalls and errors | `suspects`: which are to be emptied | `/live` |
+//! | a damaged slice, and its PGs | `salvage`, `untrusted`: when it may drop what is damaged | `/pg`, `/disks` |
+//! | its primaries' requests | `director::pg_record`: whether they still apply | `/pg` |
+//! | the records of its PGs, and `/seen` | `fence`: when an epoch may serve | the data cores, `/seen` |
+//! | the records of PGs that have left | `orphans`: what may be erased | the data cores |
+//! | a leap of the store | `leaps`: which numbers to skip | `/skips` |
+//! | **on the leader** | | |
+//! | who is live, the layout, the verdict | `director`: each PG's members, primary and epoch | `/pg` |
+//! | all nodes' reports on their links | `arbiter`: which nodes to go on without | the verdict |
+//! | who keeps the others waiting | `laggards`: whose lease runs out | |
+//! | for how long nodes are down | `reconciler`: who is out, and who votes | the marks, the voters |
+//! | the cluster's time | `retention`, `expiry`: snapshots, the trash, tokens | their records |
+//! | who has kept a step of a new secret | `secrets`: the next step | the change's record |
+//!
+//! Statistics, faulty links, usage, scrubs and the state of clients are only reported. `write::parts` lists all that writes.
+//!
+//! # Folders
+//!
+//! Each imports only from those before it, which `tests/folders.rs` checks:
+//!
+//! | folder | what it has |
 //! |---|---|
-//! | what keeps data safe across failures | `lease`, `registration`, `claims`, `fence`, `barrier`, `director::decide` |
-//! | the route to the metadata | `voters`, `links`, `own_group`, `incoming`, `mirror` |
-//! | nodes and voters that half work | `detour`, `staleness`, `laggards`, `resignation` |
-//! | the data cores | `feed`, `pg_requests`, `scrubs`, `stats`, `sums`, `quotas` |
-//! | the links to other nodes | `probes` |
-//! | the node's disks | `own_slices`, `opening`, `new_disks`, `damaged` |
-//! | untrusted peers | `server`, `secrets`, `pages` |
-//! | the leader's work | `director`, `arbiter`, `reconciler`, `retention`, `expiry` |
-//! | lost metadata | `copies`, `restored`, `restoring` |
+//! | `observe` | the node's copy of the metadata, its slices, statistics, probes |
+//! | `restored` | copies of the metadata, and the way back from them |
+//! | `config` | the set-up, and the status that other threads read |
+//! | `decide` | the decisions |
+//! | `route` | the way to the metadata store: the node's own voter, or another |
+//! | `server` | the connections of untrusted peers, and their rights |
+//! | `write` | the lease, the parts that write, and the messages to the data cores |
+//! | `compat` | what runs only beside older releases |
+//! | `report` | the HTTP pages and metrics |
+//! | `core` | the loop that joins them. Start with `core::drive` |
 //!
 //! The parsed map and the transactions of administrators are in the package `meta`.
-//!
-//! The package knows the environment's traits only; the simulator runs this very code.
 
 #![forbid(unsafe_code)]
 
-pub mod arbiter;
-mod awaited;
-mod barrier;
-pub mod claims;
-mod client_stalls;
+mod compat;
 mod config;
-mod copies;
 mod core;
-mod damaged;
-mod detour;
-pub mod director;
-mod drive;
-pub mod expiry;
-mod feed;
-mod fence;
+mod decide;
 mod frames;
-mod health;
-mod history;
 mod identity;
-mod incoming;
-mod laggards;
-mod layout;
-mod layout_metrics;
-mod lease;
-mod link_metrics;
-mod links;
-pub mod marks;
-mod metrics;
-mod mirror;
-mod mounts;
-mod new_disks;
-mod nvme_metrics;
-mod opening;
-mod orphans;
-mod own_group;
-mod own_slices;
-mod pages;
-mod pg_requests;
-mod probes;
-mod problem_metrics;
-mod publisher;
-mod quotas;
-mod readers;
-pub mod reconciler;
+mod observe;
 mod records;
-mod recovery;
-mod registration;
-mod resignation;
+mod report;
 pub mod restored;
-mod restoring;
-mod retention;
-mod rollback;
-mod schedules;
-mod scrubs;
-mod secrets;
+mod route;
 mod server;
-mod skips;
-mod space_metrics;
-mod spindles;
-mod splits;
-mod staleness;
-mod stats;
-mod stop;
-mod sums;
-mod suspects;
 mod units;
-mod untrusted;
-mod voters;
-mod wanted;
+mod write;
 
 pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
     Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DiskLabel, LEASE_RENEW_MS, LEASE_TTL_MS,
     LinksPage, MetaRegion, Phase, StartupCause, StartupProblem, StatusInner, Voter,
 };
-pub use copies::{CopyPart, MetaCopy, PartKind};
 pub use core::ControlCore;
+pub use decide::{arbiter, claims, director, expiry, reconciler};
 pub use meta::{clock, date, forgotten, planted, problems, space, split, txn, view};
-pub use metrics::ControlMetrics;
-pub use new_disks::{NEW_DISKS_MAX, NewDiskError};
 pub use planted::Planted;
-
-impl txn::Source for mirror::Mirror {
-    fn item(&self, key: &str) -> Option<&wire::control::KeyValue> {
-        self.get(key)
-    }
-
-    fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a wire::control::KeyValue> {
-        self.range(prefix).map(|item| &**item)
-    }
-}
+pub use report::metrics::ControlMetrics;
+pub use restored::copies::{CopyPart, MetaCopy, PartKind};
+pub use write::{NEW_DISKS_MAX, NewDiskError, marks};

@@ -9,6 +9,7 @@ mod core;
 mod director;
 mod disks;
 mod fence;
+mod folders;
 mod half_faults;
 mod layout;
 mod overload;

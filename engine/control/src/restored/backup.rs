@@ -1,6 +1,6 @@
 //! The durable metadata as it was once: what a file or a disk's catalogue holds.
 
-use crate::copies::MetaCopy;
+use crate::restored::copies::MetaCopy;
 use collections::SortedMap;
 use consensus::{GROUP_KEY, Group};
 use placement::access::SECRETS;

@@ -11,7 +11,7 @@ use super::Backup;
 use super::merge::{Merged, record_json};
 use super::restore::{NOT_TAKEN, combine, far_above, is_below};
 use crate::date::date;
-use crate::mirror::Mirror;
+use crate::observe::mirror::Mirror;
 use crate::view::View;
 use collections::SortedMap;
 use consensus::Group;

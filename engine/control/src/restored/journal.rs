@@ -17,7 +17,7 @@
 //! | 64 | | contents as raw deflate: keys and values, each after its length (4). A deleted key has an empty value, which JSON never is |
 
 use super::Backup;
-use crate::copies::{CopyPart, PartKind};
+use crate::restored::copies::{CopyPart, PartKind};
 use collections::SortedMap;
 use consensus::{GROUP_KEY, Group};
 use placement::layers::SNAPSHOT_NAMES;

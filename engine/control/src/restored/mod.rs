@@ -17,6 +17,7 @@
 mod absences;
 mod backup;
 mod catalogue;
+pub(crate) mod copies;
 mod fork;
 mod inventory;
 mod journal;

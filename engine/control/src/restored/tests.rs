@@ -4,7 +4,7 @@
 
 use super::text::tests::sample;
 use super::*;
-use crate::mirror::Mirror;
+use crate::observe::mirror::Mirror;
 use crate::view::View;
 use collections::SortedMap;
 use collections::SortedSet;

@@ -1,6 +1,6 @@
 //! When keys were last used.
 
-use crate::mirror::Mirror;
+use crate::observe::mirror::Mirror;
 use crate::records::put;
 use crate::view::parse;
 use collections::SortedMap;

@@ -3,7 +3,7 @@
 use super::requests::one_item;
 use super::visibility::sees;
 use super::{RequestContext, Session};
-use crate::health::HealthMonitor;
+use crate::observe::health::HealthMonitor;
 use consensus::bounds::{RANGE_BYTES_MAX, RANGE_ITEMS_MAX};
 use meta::image_order::{FoundImages, ImageSearch};
 use meta::problems::notable_images;

@@ -11,7 +11,7 @@ use super::visibility::{self, SentKeys, Visibility};
 use super::{Outgoing, Server, Session};
 use crate::config::{PREFIX_BYTES_MAX, SNAPSHOTS_MAX};
 use crate::frames;
-use crate::mirror::Mirror;
+use crate::observe::mirror::Mirror;
 use crate::view::View;
 use collections::SortedMap;
 use meta::rights::image_of_key;

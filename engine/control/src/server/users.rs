@@ -2,7 +2,7 @@
 //! open images for as long as they have them open.
 
 use super::{Server, Session};
-use crate::mirror::Mirror;
+use crate::observe::mirror::Mirror;
 use crate::txn::NAME_BYTES_MAX;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};

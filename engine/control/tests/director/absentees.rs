@@ -1,7 +1,7 @@
 //! Copies that were replaced while their host was away.
 
 use super::world::*;
-use engine_control::director::decide::PgRequest;
+use engine_control::director::pg_record::PgRequest;
 use placement::absentee::AbsenteeUpdate;
 use placement::key;
 use placement::late::{LateCopies, LateCopy, late_key};

@@ -4,7 +4,7 @@ use super::admin::with_disks;
 use super::world::*;
 use engine_control::Planted;
 use engine_control::claims::{OldCopies, OldCopyRemoval};
-use engine_control::director::decide::PgRequest;
+use engine_control::director::pg_record::PgRequest;
 use engine_control::txn::{AdminError, disks};
 use placement::trouble::{LostBlocks, lost_key};
 use placement::{DrainScope, PgRecord, Retired, key};

@@ -1,7 +1,7 @@
 //! Disks that die for good with the only complete copy of something.
 
 use super::world::*;
-use engine_control::director::decide::PgRequest;
+use engine_control::director::pg_record::PgRequest;
 use placement::{DiskRecord, PgRecord, Retired, SliceMark, key};
 use wire::{DiskUuid, NodeId, PgId, SessionId, SliceId};
 

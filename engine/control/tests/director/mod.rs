@@ -13,7 +13,7 @@ mod world;
 use engine_control::Planted;
 use engine_control::director::Director;
 #[cfg(feature = "planted")]
-use engine_control::director::decide::PgRequest;
+use engine_control::director::pg_record::PgRequest;
 use placement::{DrainScope, PgRecord, Pool, key};
 #[cfg(feature = "planted")]
 use wire::PgId;

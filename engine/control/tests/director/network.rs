@@ -4,7 +4,7 @@ use super::world::*;
 use engine_control::Planted;
 use engine_control::arbiter::{Arbiter, FORGET_MS, PROBATION};
 use engine_control::director::Director;
-use engine_control::director::decide::PgRequest;
+use engine_control::director::pg_record::PgRequest;
 use engine_control::reconciler::Reconciler;
 use engine_control::txn::votes::Roster;
 use engine_control::view::PgEntry;

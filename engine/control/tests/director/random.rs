@@ -5,7 +5,7 @@ use super::world::*;
 use collections::SortedSet;
 use engine_control::Planted;
 use engine_control::director::Director;
-use engine_control::director::decide::PgRequest;
+use engine_control::director::pg_record::PgRequest;
 use placement::DrainScope;
 use placement::connectivity::*;
 use proptest::prelude::*;

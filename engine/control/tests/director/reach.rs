@@ -2,8 +2,8 @@
 
 use super::world::*;
 use collections::SortedSet;
-use engine_control::director::decide::{PgRequest, fulfil};
 use engine_control::director::hold_down::{CALM_MS, HOLD};
+use engine_control::director::pg_record::{PgRequest, fulfil};
 use placement::PgRecord;
 use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault, link_report_key};
 use wire::{NodeId, PgId, SliceId};

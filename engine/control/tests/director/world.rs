@@ -3,8 +3,8 @@
 
 use collections::{SortedMap, SortedSet};
 use engine_control::Planted;
-use engine_control::director::decide::{PgRequest, finish_hand_over, fulfil};
 use engine_control::director::gone::RetiredSlices;
+use engine_control::director::pg_record::{PgRequest, finish_hand_over, fulfil};
 use engine_control::director::{Director, PlannedTxn, put_record};
 use engine_control::view::{PgEntry, View};
 use placement::{

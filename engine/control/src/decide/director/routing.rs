@@ -1,0 +1,194 @@
+//! Routes one PG around the faults of the network: a pure function of the map and the verdict (`crate::decide::arbiter`).
+//!
+//! A member on an excluded node counts as down, unless the PG needs it. Data travels only between the primary and each member, so a PG
+//! can serve wherever one member in sync reaches enough others. Among such primaries it prefers one that no client misses.
+//!
+//! # Invariants
+//!
+//! - The members that a route leaves may serve. A PG without such a route omits nobody.
+//! - An excluded member that the primary reaches stays in sync until the pool's minimum is in sync without it.
+//! - A report counts only for a link that has an excluded end. The arbiter has yet to judge the others.
+
+use crate::view::{Drawback, View};
+use collections::SortedSet;
+use meta::pg::may_serve;
+use placement::connectivity::LinkFault;
+use placement::{Feature, PgRecord, Pool};
+use wire::{NodeId, SliceId};
+
+/// What the network means for a PG.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Route {
+    /// The members that are up and do not act.
+    pub omitted: SortedSet<SliceId>,
+    /// The members in sync that are not to be primary.
+    pub avoided: SortedSet<SliceId>,
+    /// The excluded nodes that act all the same.
+    pub needed: SortedSet<NodeId>,
+    /// Enough members are up, and none reaches enough of the others.
+    pub is_partitioned: bool,
+}
+
+/// What speaks against a primary, the weightiest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PrimaryCost {
+    is_excluded: bool,
+    /// How many members in sync it lacks for the pool's minimum.
+    shortfall: usize,
+    uses_slow_link: bool,
+    excluded_nodes: usize,
+    /// A client misses it, or it is drained or failing. So a client's word neither holds up a drain nor puts others on a bad disk.
+    is_unwanted: bool,
+}
+
+/// A possible primary, and the members that it would do without.
+struct Candidate {
+    primary: SliceId,
+    cost: PrimaryCost,
+    omitted: SortedSet<SliceId>,
+    needed: SortedSet<NodeId>,
+}
+
+/// What some members lack for the pool's minimum.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Default)]
+struct Shortfall {
+    in_sync: usize,
+    acting: usize,
+}
+
+pub(super) struct Router<'a> {
+    pub view: &'a View,
+    pub pool: &'a Pool,
+    pub record: &'a PgRecord,
+    /// The members that would act if the given ones were down.
+    pub acting_without: &'a dyn Fn(&SortedSet<SliceId>) -> Vec<SliceId>,
+    /// The primary that has just stepped down, and is no candidate.
+    pub resigned: Option<SliceId>,
+}
+
+/// Whether any PG may need a route. Older nodes would not finish its hand-overs.
+pub(super) fn is_in_force(view: &View) -> bool {
+    let is_sound =
+        view.connectivity.verdict().excluded.is_empty() && view.troubles().missed_nodes().is_empty();
+    !is_sound && view.supports(Feature::NetworkVerdicts)
+}
+
+impl Router<'_> {
+    /// `None` if no fault touches the PG.
+    pub(super) fn route(&self) -> Option<Route> {
+        let record = self.record;
+        let mut members = record.slices();
+        members.extend(record.lapsed.iter().chain(&record.former).chain(&record.merging));
+        members.extend(record.absentees.iter().map(|absentee| absentee.slice));
+        members.retain(|slice| self.view.up(*slice).is_some());
+        if !members.iter().any(|slice| self.is_excluded(*slice) || self.is_missed(*slice)) {
+            return None;
+        }
+
+        let eligible = record.in_sync.iter().filter(|slice| Some(**slice) != self.resigned);
+        let candidates: Vec<Candidate> =
+            eligible.filter_map(|slice| self.candidate(*slice, &members)).collect();
+
+        let present = record.primary.or(record.acting.first().copied());
+        let rank = |candidate: &&Candidate| (candidate.cost, Some(candidate.primary) != present);
+        let Some(best) = candidates.iter().min_by_key(rank) else {
+            let is_partitioned = may_serve(&(self.acting_without)(&SortedSet::new()), record, self.pool);
+            return Some(Route { is_partitioned, ..Route::default() });
+        };
+
+        let mut avoided: SortedSet<SliceId> = record.in_sync.iter().copied().collect();
+        for equal in
+            candidates.iter().filter(|other| other.cost == best.cost && other.omitted == best.omitted)
+        {
+            avoided.remove(&equal.primary);
+        }
+        Some(Route {
+            omitted: best.omitted.clone(),
+            avoided,
+            needed: best.needed.clone(),
+            is_partitioned: false,
+        })
+    }
+
+    /// `None` if the PG cannot serve under this primary.
+    fn candidate(&self, primary: SliceId, members: &SortedSet<SliceId>) -> Option<Candidate> {
+        let omitted = self.omitted_by(primary, members);
+        let acting = (self.acting_without)(&omitted);
+        if !acting.contains(&primary) || !may_serve(&acting, self.record, self.pool) {
+            return None;
+        }
+
+        let excluded = acting.iter().filter(|slice| self.is_excluded(**slice));
+        let needed: SortedSet<NodeId> = excluded.filter_map(|slice| self.node_of(*slice)).collect();
+        let cost = PrimaryCost {
+            is_excluded: self.is_excluded(primary),
+            shortfall: self.shortfall(&acting).in_sync,
+            uses_slow_link: acting.iter().any(|slice| self.fault_between(primary, *slice).is_some()),
+            excluded_nodes: needed.len(),
+            is_unwanted: self.is_missed(primary) || self.view.drawback(primary) != Drawback::None,
+        };
+        Some(Candidate { primary, cost, omitted, needed })
+    }
+
+    /// The members that a primary cannot reach, and the excluded ones that it can spare.
+    fn omitted_by(&self, primary: SliceId, members: &SortedSet<SliceId>) -> SortedSet<SliceId> {
+        let record = self.record;
+        let mut omitted = SortedSet::new();
+        let mut reserves = Vec::new();
+        for &slice in members.iter().filter(|slice| **slice != primary) {
+            let may_have_only_copy = record.merging.contains(&slice) || record.former.contains(&slice);
+            if self.fault_between(primary, slice).is_some_and(LinkFault::is_cut) {
+                omitted.insert(slice);
+            } else if self.is_excluded(slice) && !may_have_only_copy {
+                omitted.insert(slice);
+                reserves.push(slice);
+            }
+        }
+
+        reserves.sort_by_key(|slice| {
+            let is_slow = self.fault_between(primary, *slice).is_some();
+            (!record.in_sync.contains(slice), is_slow, !record.acting.contains(slice))
+        });
+        for slice in reserves {
+            let before = self.shortfall(&(self.acting_without)(&omitted));
+            if before == Shortfall::default() {
+                break;
+            }
+
+            omitted.remove(&slice);
+            if self.shortfall(&(self.acting_without)(&omitted)) >= before {
+                omitted.insert(slice);
+            }
+        }
+        omitted
+    }
+
+    fn shortfall(&self, acting: &[SliceId]) -> Shortfall {
+        let scheme = self.pool.scheme();
+        let minimum = usize::from(self.pool.min_copies.max(1));
+        let in_sync = acting.iter().copied().filter(|slice| self.record.in_sync.contains(slice));
+        Shortfall {
+            in_sync: minimum.saturating_sub(scheme.count(self.record, in_sync)),
+            acting: minimum.saturating_sub(scheme.count(self.record, acting.iter().copied())),
+        }
+    }
+
+    fn fault_between(&self, one: SliceId, other: SliceId) -> Option<LinkFault> {
+        if !self.is_excluded(one) && !self.is_excluded(other) {
+            return None;
+        }
+        self.view.connectivity.fault_between(self.node_of(one)?, self.node_of(other)?)
+    }
+
+    fn node_of(&self, slice: SliceId) -> Option<NodeId> {
+        self.view.home(slice).map(|home| home.node)
+    }
+
+    fn is_excluded(&self, slice: SliceId) -> bool {
+        self.node_of(slice).is_some_and(|node| self.view.connectivity.is_excluded(node))
+    }
+
+    fn is_missed(&self, slice: SliceId) -> bool {
+        self.node_of(slice).is_some_and(|node| self.view.troubles().missed_nodes().contains_key(&node))
+    }
+}

@@ -1,0 +1,161 @@
+//! The one policy for disks that still work, but badly: worn, slow or stuttering ones.
+//!
+//! Each node judges its own disks, once a second. It announces the slices of a *suspect* disk as failing, and the director does the
+//! rest: they stop leading, and their copies move where there is room (`director::pg_record`). After a while without symptoms the
+//! disk is tried again, and each relapse doubles that while.
+//!
+//! A disk is *worn* if many of its reads have failed lately. It is *slow* if it keeps losing time in stalls that its load does not
+//! explain (`lost_time`), and its `peers` do not. Crawling and stuttering are the same to that measure.
+//!
+//! # Invariants
+//!
+//! - A suspicion closes nothing, and takes no member out of a PG. Only the director does that, and it sees all members. So any number
+//!   of disks may be suspect at once, rightly or not, and every PG that could serve still does.
+//! - Every suspicion ends by itself once its symptom has.
+
+mod lost_time;
+pub(crate) mod peers;
+#[cfg(test)]
+mod tests;
+
+use crate::observe::mirror::Mirror;
+use crate::observe::stats::{DiskAssessment, Stats};
+use crate::view::View;
+use collections::SortedMap;
+use engine::msg::{StallReport, WORN_READ_ERRORS};
+use lost_time::LostTime;
+use peers::{Baseline, PeerDisks};
+use placement::{Disk, DiskFailure, FailureReason};
+use reactor::{Backoff, Mono};
+use wire::DiskUuid;
+
+/// As often as the data cores report.
+const POLL_MS: u64 = 1_000;
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+/// How long a suspicion outlasts its symptom. Slow spells often pass. Wear does not, and emptying takes hours.
+const SLOW_TERM: Backoff = Backoff { min_ms: MINUTE_MS, max_ms: 24 * HOUR_MS };
+const WORN_TERM: Backoff = Backoff { min_ms: 6 * HOUR_MS, max_ms: 24 * HOUR_MS };
+/// For this long after its term a disk is on trial: its stalls count at once, and need not last.
+const TRIAL_MS: u64 = 10 * MINUTE_MS;
+/// A symptom that comes later than this after a term is no relapse.
+const FORGIVEN_MS: u64 = 24 * HOUR_MS;
+/// A slow disk loses at least this share of the time. So one that stays leaves a waiting client four fifths of its rate.
+const SLOW_PERCENT: u8 = 15;
+/// It also loses this many times as much as its median peer.
+const PEER_FACTOR: u8 = 3;
+/// The lost share is published in such steps, so that it seldom changes.
+const PERCENT_STEP: u8 = 5;
+
+/// The latest suspicion of one kind against a disk. It is kept after its end, to recognise a relapse.
+struct Suspicion {
+    why: FailureReason,
+    relapses: u32,
+    until: Mono,
+}
+
+impl Suspicion {
+    /// Takes a symptom: it prolongs the `latest` suspicion, or begins another.
+    fn raise(latest: &mut Option<Self>, why: FailureReason, term: Backoff, now: Mono) {
+        let relapses = match latest {
+            Some(latest) if now < latest.until => {
+                latest.until = now.plus_ms(term.pause_ms(latest.relapses));
+                return;
+            }
+            Some(latest) if now < latest.until.plus_ms(FORGIVEN_MS) => latest.relapses + 1,
+            _ => 0,
+        };
+        *latest = Some(Self { why, relapses, until: now.plus_ms(term.pause_ms(relapses)) });
+    }
+}
+
+/// What is known against one disk.
+#[derive(Default)]
+struct DiskHistory {
+    lost_time: LostTime,
+    slow: Option<Suspicion>,
+    worn: Option<Suspicion>,
+    /// What was last logged.
+    logged: Option<DiskFailure>,
+}
+
+impl DiskHistory {
+    /// Judges the disk, once per poll. `read_errors` are those of its worst slice.
+    fn assess(&mut self, baseline: &Baseline, read_errors: u64, now: Mono) -> DiskAssessment {
+        if read_errors >= WORN_READ_ERRORS {
+            let why =
+                DiskFailure::Worn.with_text(format!("too many read errors, {read_errors} within minutes"));
+            Suspicion::raise(&mut self.worn, why, WORN_TERM, now);
+        }
+
+        self.lost_time.close_sample();
+        let percent = self.lost_time.percent(baseline);
+        if self.is_slow(percent, baseline, now) {
+            let why = DiskFailure::Slow
+                .with_text(format!("it is slow, and has stalled for {percent}% of the time"));
+            Suspicion::raise(&mut self.slow, why, SLOW_TERM, now);
+        }
+
+        // Slowness comes first, since clients must not wait for a disk that is both.
+        let suspicion = self.slow.iter().chain(&self.worn).find(|suspicion| now < suspicion.until);
+        DiskAssessment {
+            suspicion: suspicion.map(|suspicion| suspicion.why.clone()),
+            stalled_percent: (percent >= PERCENT_STEP).then_some(percent - percent % PERCENT_STEP),
+        }
+    }
+
+    fn is_slow(&self, percent: u8, baseline: &Baseline, now: Mono) -> bool {
+        let stands_out = percent >= SLOW_PERCENT.max(baseline.stalled_percent.saturating_mul(PEER_FACTOR));
+        let is_on_trial = self.slow.as_ref().is_some_and(|slow| now < slow.until.plus_ms(TRIAL_MS));
+        stands_out && !baseline.are_many_slow && (is_on_trial || self.lost_time.is_lasting(baseline))
+    }
+
+    fn log_change(&mut self, disk: &Disk, suspicion: Option<&FailureReason>) {
+        let code = suspicion.map(|why| why.code);
+        if std::mem::replace(&mut self.logged, code) == code {
+            return;
+        }
+
+        match suspicion {
+            Some(why) => tracing::warn!(disk = %disk.uuid, path = disk.path, %why, "a disk is suspect"),
+            None => tracing::info!(disk = %disk.uuid, path = disk.path, "a suspect disk is tried again"),
+        }
+    }
+}
+
+/// The judge of this node's disks.
+#[derive(Default)]
+pub(crate) struct Suspects {
+    histories: SortedMap<DiskUuid, DiskHistory>,
+    peers: PeerDisks,
+    next_poll: Mono,
+}
+
+impl Suspects {
+    pub(crate) fn record_stalls(&mut self, disk: DiskUuid, report: StallReport) {
+        self.histories.entry(disk).or_default().lost_time.record(report);
+    }
+
+    pub(crate) fn is_due(&self, now: Mono) -> bool {
+        now >= self.next_poll
+    }
+
+    /// Judges the node's disks, and puts the outcome into their slices' statistics.
+    pub(crate) fn poll(&mut self, mirror: &Mirror, view: &View, own: &[Disk], stats: &mut Stats, now: Mono) {
+        self.next_poll = now.plus_ms(POLL_MS);
+        self.histories.retain(|known, _| own.iter().any(|disk| disk.uuid == *known));
+        self.peers.refresh(mirror, view);
+
+        for disk in own {
+            let slices = disk.slices.iter().filter_map(|slice| stats.slice(slice.id));
+            let read_errors = slices.map(|stat| stat.read_errors).max().unwrap_or(0);
+
+            let history = self.histories.entry(disk.uuid).or_default();
+            let assessment = history.assess(&self.peers.baseline(view, disk.uuid), read_errors, now);
+            history.log_change(disk, assessment.suspicion.as_ref());
+            for slice in &disk.slices {
+                stats.set_assessment(slice.id, &assessment);
+            }
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Evaluates the list of problems for the metrics and the sums. That happens only on demand, and in turns, so that a large cluster does
+//! not hold up the loop.
+
+#[cfg(test)]
+mod cases;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod world;
+
+use crate::observe::mirror::Mirror;
+use crate::units::NS_PER_MS;
+use collections::SortedMap;
+use meta::clock::{CLOCK, ClockReading};
+use meta::pg_tally::INACTIVE_GRACE;
+use meta::problems::{Assessment, ClusterProblem, Evaluation, Facts, ImageProblem, is_down, no_quorum};
+use meta::sums::SumsQuery;
+use meta::txn::Keys;
+use meta::txn::forecast::NodeReports;
+use meta::txn::votes::Roster;
+use meta::usage::UsageReport;
+use meta::view::View;
+use placement::key;
+use reactor::{Mono, WallMs};
+use wire::{NodeId, PgId, Revision};
+
+/// The records that the steps of one turn may pass over. A cluster with more gets one step in each turn.
+const RECORDS_PER_TURN: usize = 10_000;
+/// How long such a cluster's assessment answers further scrapes, in milliseconds.
+const REUSE_MS: u64 = 10_000;
+
+/// The pause before a query for the sums starts another round, in milliseconds. It bounds what polling costs.
+const REST_MS: u64 = 200;
+/// The most problems that are sent as sums. A reply has no room for many more.
+const SENT_PROBLEMS_MAX: usize = 500;
+
+/// What a node knows at the start of a turn.
+pub(crate) struct HealthInputs<'a> {
+    pub view: &'a View,
+    pub mirror: &'a Mirror,
+    pub roster: &'a Roster,
+    /// Without its lease, a node's view may be of any age.
+    pub has_lease: bool,
+    /// A query waits for newer sums than those that would do for a scrape.
+    pub is_asked: bool,
+    pub now: Mono,
+    pub wall: WallMs,
+}
+
+struct HealthRound {
+    /// The nodes whose reports are still to be parsed, one in each step.
+    unread: Vec<NodeId>,
+    usage: UsageReport,
+    date_ms: u64,
+    /// That of the mirror at the start.
+    revision: Revision,
+    evaluation: Evaluation,
+}
+
+impl HealthRound {
+    fn new(&HealthInputs { view, mirror, wall, .. }: &HealthInputs) -> Self {
+        // Without a date nothing is overdue.
+        let time = ClockReading::of(&Keys::of(mirror, &[CLOCK.to_owned()]), wall.0);
+        Self {
+            unread: view.live().keys().copied().collect(),
+            usage: mirror.accounts.report(view, meta::usage::KeyScope::Tight),
+            date_ms: time.map_or(0, |time| time.date_ms),
+            revision: mirror.revision(),
+            evaluation: Evaluation::new(view),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct HealthMonitor {
+    round: Option<HealthRound>,
+    reports: NodeReports,
+    /// The end of the grace period of each placement group that the last round has found inactive.
+    grace_ends: SortedMap<PgId, Mono>,
+    latest: Option<Assessment>,
+    reusable_until: Mono,
+    /// The revision that `latest` has reached, and when it was completed. `None` if it is not fit to be sent.
+    sendable: Option<(Revision, Mono)>,
+    rested_at: Mono,
+}
+
+impl HealthMonitor {
+    pub(crate) fn latest(&self) -> Option<&Assessment> {
+        self.latest.as_ref()
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.round.is_some()
+    }
+
+    pub(crate) fn is_reusable(&self, now: Mono) -> bool {
+        now < self.reusable_until
+    }
+
+    pub(crate) fn is_rested(&self, now: Mono) -> bool {
+        now >= self.rested_at
+    }
+
+    /// The latest assessment, if it is as new as a query wants it.
+    pub(crate) fn sums(&self, query: SumsQuery, now: Mono) -> Option<&Assessment> {
+        let (revision, completed) = self.sendable?;
+        let is_new = revision >= query.revision && now.since(completed) / NS_PER_MS <= query.age_ms;
+        self.latest().filter(|_| is_new)
+    }
+
+    /// Whether an assessment fits into a reply.
+    pub(crate) fn is_brief(assessment: &Assessment) -> bool {
+        assessment.problems.len() <= SENT_PROBLEMS_MAX
+    }
+
+    /// Takes a voter's assessment in place of one of its own.
+    pub(crate) fn adopt(&mut self, assessment: Assessment, reusable_until: Mono) {
+        *self = Self { latest: Some(assessment), reusable_until, ..Self::default() };
+    }
+
+    pub(crate) fn abandon_round(&mut self) {
+        self.round = None;
+    }
+
+    /// Works for one turn. [`Self::latest`] is up to date once the monitor is no longer busy.
+    pub(crate) fn advance(&mut self, inputs: &HealthInputs) {
+        if self.is_reusable(inputs.now) && !inputs.is_asked && !self.is_busy() {
+            return;
+        }
+
+        let records = count_records(inputs.view);
+        let mut round = self.round.take().unwrap_or_else(|| HealthRound::new(inputs));
+        self.reports.0.retain(|node, _| inputs.view.live().contains_key(node));
+
+        for _ in 0..RECORDS_PER_TURN.div_ceil(records.max(1)) {
+            if let Some(assessment) = self.step(&mut round, inputs) {
+                if records > RECORDS_PER_TURN {
+                    self.reusable_until = inputs.now.plus_ms(REUSE_MS);
+                }
+                self.sendable = inputs.has_lease.then_some((round.revision, inputs.now));
+                self.rested_at = inputs.now.plus_ms(REST_MS);
+                return self.finish(assessment, inputs);
+            }
+        }
+        self.round = Some(round);
+    }
+
+    fn step(&mut self, round: &mut HealthRound, inputs: &HealthInputs) -> Option<Assessment> {
+        let &HealthInputs { view, mirror, roster, now, .. } = inputs;
+        if let Some(node) = round.unread.pop() {
+            self.reports.0.remove(&node);
+            match NodeReports::of(&Keys::of(mirror, &[key::stats(node)])) {
+                Ok(reports) => self.reports.0.extend(reports.0),
+                Err(error) => tracing::error!(%node, %error, "a node's report cannot be read"),
+            }
+            return None;
+        }
+
+        let has_grace = |pg: PgId| {
+            let cannot_serve = view.pgs().get(&pg).is_some_and(|entry| is_down(view, pg, &entry.record));
+            !cannot_serve && self.grace_ends.get(&pg).is_none_or(|end| now < *end)
+        };
+        let facts =
+            Facts { view, roster, reports: &self.reports, usage: &round.usage, date_ms: round.date_ms };
+        round.evaluation.step(&facts, &has_grace)
+    }
+
+    fn finish(&mut self, mut assessment: Assessment, inputs: &HealthInputs) {
+        if !inputs.has_lease {
+            // An old view must not raise alerts about what has long recovered. But the alerts about damage and stalled work
+            // have always outlasted a loss of the quorum.
+            assessment.pgs.clear();
+            assessment.problems.retain(|problem| {
+                ImageProblem::KINDS.contains(&problem.kind) || ClusterProblem::KINDS.contains(&problem.kind)
+            });
+
+            assessment.problems.insert(0, no_quorum());
+            for problem in &mut assessment.problems {
+                problem.cause = None;
+            }
+        }
+
+        let new_end = inputs.now.plus_ms(INACTIVE_GRACE.as_millis() as u64);
+        let inactive = assessment.pgs.values().flat_map(|tally| &tally.inactive);
+        self.grace_ends =
+            inactive.map(|pg| (*pg, self.grace_ends.get(pg).copied().unwrap_or(new_end))).collect();
+        self.latest = Some(assessment);
+    }
+}
+
+/// The most records that one step passes over.
+fn count_records(view: &View) -> usize {
+    let slices: usize =
+        view.nodes().values().flat_map(|node| &node.disks).map(|disk| disk.slices.len()).sum();
+    slices + view.pgs().len() + view.image_records().len()
+}

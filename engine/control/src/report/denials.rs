@@ -1,0 +1,33 @@
+//! Counts the callers that all cores have refused, and logs them in sum.
+
+use super::metrics::ControlMetrics;
+use reactor::Mono;
+use reactor::session::Denials;
+
+/// Least time between two log lines about refused callers, in milliseconds.
+const QUIET_MS: u64 = 60_000;
+
+#[derive(Default)]
+pub(super) struct DenialLog {
+    log_at: Mono,
+    /// The callers that were refused since the last line.
+    unlogged: u64,
+}
+
+impl DenialLog {
+    pub(super) fn take(&mut self, denials: &mut Denials, metrics: Option<&ControlMetrics>, now: Mono) {
+        for (denial, count) in std::mem::take(&mut denials.counts) {
+            self.unlogged += count;
+            if let Some(metrics) = metrics {
+                metrics.denied.with_label_values(&[denial.label()]).inc_by(count);
+            }
+        }
+
+        if now >= self.log_at
+            && let Some((why, from)) = denials.last.take()
+        {
+            tracing::warn!(count = std::mem::take(&mut self.unlogged), last_from = %from, %why, "callers were refused");
+            self.log_at = now.plus_ms(QUIET_MS);
+        }
+    }
+}

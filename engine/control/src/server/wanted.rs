@@ -1,0 +1,34 @@
+//! The volumes for whose leaders this node's clients wait.
+
+use crate::view::View;
+use collections::SortedMap;
+use meta::wanted::WANTED_MAX;
+use reactor::Mono;
+use wire::ImageId;
+
+/// How long a request counts, in milliseconds. A gateway repeats it every second while it waits.
+const LASTS_MS: u64 = 5_000;
+
+#[derive(Default)]
+pub(crate) struct WantedLeaders {
+    until: SortedMap<ImageId, Mono>,
+}
+
+impl WantedLeaders {
+    /// Notes a request. While some service has warm leaders to spare, it needs no telling.
+    pub(crate) fn add(&mut self, view: &View, volume: ImageId, now: Mono) {
+        let has_room = self.until.len() < WANTED_MAX || self.until.contains_key(&volume);
+        if has_room && view.volume_images().contains(&volume) && view.files.leads_on_demand().any(|only| only)
+        {
+            self.until.insert(volume, now.plus_ms(LASTS_MS));
+        }
+    }
+
+    pub(crate) fn expire(&mut self, now: Mono) {
+        self.until.retain(|_, until| now < *until);
+    }
+
+    pub(crate) fn volumes(&self) -> Vec<ImageId> {
+        self.until.keys().copied().collect()
+    }
+}

@@ -1,0 +1,125 @@
+//! A node's part in a split (`director::split`): it has its cores count their objects for the new PGs before the pause, names its clients
+//! of earlier releases, and says when its disks know the count.
+//!
+//! Such a client keeps the PG of a request for good. So the split waits while one follows the pool's PGs, and one that asks for them
+//! during the pause gets its answer afterwards (`Server::queue_snapshot`).
+
+use super::{Answer, NodeState, Part, Turn};
+use crate::records::{put_leased, while_live};
+use crate::view::View;
+
+use collections::{SortedMap, SortedSet};
+use engine::ToData;
+use placement::split::{NAMED_MAX, OldClient, Report, Split, Stage, report_key, split_key};
+use reactor::{Mono, Retry};
+use wire::control::{Compare, MetaRequest};
+use wire::{CoreId, PoolId, Revision};
+
+/// Time between two reports while all splits wait, in milliseconds.
+const WAITING_POLL_MS: u64 = 200;
+/// Time between two reports once a split has begun, in milliseconds.
+const ACTIVE_POLL_MS: u64 = 10;
+/// How long the last older client still counts after it has gone, in milliseconds: it may be on its way to another node.
+const LINGER_MS: u64 = 3_000;
+
+/// The older clients that last followed a pool.
+struct RecentClients {
+    clients: Vec<OldClient>,
+    /// Until when they are reported.
+    until: Mono,
+}
+
+#[derive(Default)]
+pub(crate) struct SplitReporter {
+    retry: Retry,
+    recent: SortedMap<PoolId, RecentClients>,
+    /// The content of the last `ToData::Splits`.
+    counts: SortedMap<PoolId, u32>,
+    /// The cores that are prepared for those.
+    prepared: SortedSet<CoreId>,
+}
+
+impl SplitReporter {
+    /// To be called when a split has come further.
+    pub(crate) fn expedite(&mut self) {
+        self.retry.schedule(Mono(0));
+    }
+
+    /// Applies a `ToControl::SplitsPrepared`.
+    pub(crate) fn on_prepared(&mut self, core: CoreId, counts: &SortedMap<PoolId, u32>) {
+        if *counts == self.counts && self.prepared.insert(core) {
+            self.expedite();
+        }
+    }
+
+    /// Notes the older clients that are connected, and returns those to report.
+    fn update_clients(&mut self, pool: PoolId, clients: Vec<OldClient>, now: Mono) -> Vec<OldClient> {
+        if !clients.is_empty() {
+            self.recent.insert(pool, RecentClients { clients, until: now.plus_ms(LINGER_MS) });
+        }
+        self.recent.get(&pool).map(|recent| recent.clients.clone()).unwrap_or_default()
+    }
+}
+
+impl Part for SplitReporter {
+    /// Writes the reports that have changed.
+    fn plan(&mut self, node: &mut NodeState, turn: &mut Turn<'_>) {
+        let now = turn.now;
+        let id = node.config.node;
+        if !self.retry.is_due(now) {
+            return;
+        }
+
+        let splits = Vec::from_iter(node.view.splits.all());
+        let all_wait = splits.iter().all(|(_, split, _)| split.stage == Stage::Waiting);
+        self.retry.schedule(now.plus_ms(if all_wait { WAITING_POLL_MS } else { ACTIVE_POLL_MS }));
+        self.recent.retain(|_, recent| now < recent.until);
+
+        let counts = SortedMap::from_iter(splits.iter().map(|(pool, split, _)| (*pool, split.to)));
+        if counts != self.counts {
+            node.feed.replace(|| ToData::Splits(counts.clone()));
+            self.counts = counts;
+            self.prepared.clear();
+        }
+
+        for (pool, split, of) in splits {
+            let mut report = Report { of, ..Report::default() };
+            if split.stage == Stage::Dividing {
+                report.has_count = node.config.status.get().kept >= of;
+            } else {
+                let clients: Vec<OldClient> =
+                    node.server.old_clients(&node.mirror, pool).take(NAMED_MAX).collect();
+                report.old_clients = self.update_clients(pool, clients, now);
+                report.lacks_room = lacks_room(&node.view, pool, split, turn.route.free_bytes());
+            }
+
+            if split.stage == Stage::Waiting && self.prepared.len() < node.feed.core_count() {
+                report.is_counting = true;
+                // Directors before 0.13.0 know no such field, but wait for a report that is up to date.
+                report.of = Revision(0);
+            }
+
+            if node.view.splits.report(pool, id) == Some(&report) {
+                continue;
+            }
+
+            let session = node.registrar.session();
+            let write = put_leased(report_key(pool, id), &report, session);
+            let compares =
+                vec![Compare::ModRevision { key: split_key(pool), revision: of }, while_live(id, session)];
+            self.retry.started();
+            turn.submit(MetaRequest::Txn { compares, writes: vec![write] });
+        }
+    }
+
+    fn on_reply(&mut self, _: &mut NodeState, _: &Answer) {
+        self.retry.ended();
+    }
+}
+
+/// Whether the children's records would not fit: their parents could not serve again.
+fn lacks_room(view: &View, pool: PoolId, split: Split, free_bytes: Option<u64>) -> bool {
+    let copies = view.pools().get(&pool).map_or(0, |pool| pool.copies);
+    let needed = u64::from(split.to - split.from) * meta::pg_count::record_bytes(copies);
+    free_bytes.is_some_and(|free| free < needed)
+}

@@ -1,0 +1,104 @@
+//! Who gets the reports on PGs, and where the problems and figures come from that follow from them (`meta::sums`).
+//!
+//! In a large cluster a node that does not vote subscribes without those reports, and asks its voter for the sums when it is scraped.
+//! It gets the reports only while a subscriber of its own watches them, or its voter has no sums.
+//!
+//! # Invariant
+//!
+//! While the mirror lacks the reports, no subscriber that watches them gets a snapshot, and they are summed only without a lease,
+//! when nothing counts that follows from them.
+
+use super::{Answer, NodeState, Part, Turn};
+use crate::observe::health::{HealthInputs, HealthMonitor};
+use crate::route::MetaRoute;
+use meta::sums::{SUMS_POLL_MS, SumsAnswer, SumsQuery};
+use reactor::{Env, Mono, Retry};
+use wire::Revision;
+use wire::control::{MetaReply, MetaRequest};
+
+/// What a node asks its voter for. The nodes of one voter share its rounds.
+const SCRAPE_QUERY: SumsQuery = SumsQuery { revision: Revision(0), age_ms: 5_000 };
+/// How long the reports keep coming after they were last needed, in milliseconds.
+const LINGER_MS: u64 = 60_000;
+
+#[derive(Default)]
+pub(crate) struct Sums {
+    pub health: HealthMonitor,
+    /// A request for the metrics waits.
+    pub is_scraped: bool,
+    retry: Retry,
+    needs_reports_until: Mono,
+}
+
+/// Whether the node gets its sums from its voter.
+fn asks_voter(node: &NodeState, now: Mono) -> bool {
+    node.server.lacks_pg_reports && node.has_lease(now)
+}
+
+impl Sums {
+    /// Subscribes again when the reports are needed, or no longer.
+    pub(crate) fn on_tick(&mut self, env: &mut dyn Env, node: &mut NodeState, route: &mut MetaRoute) {
+        let is_separate = node.view.separates_pg_reports();
+        node.stats.set_separate_pgs(is_separate);
+
+        let Some(uplink) = route.uplink_mut() else { return };
+        if is_separate && node.server.needs_pg_reports() {
+            self.needs_reports_until = env.now().plus_ms(LINGER_MS);
+        }
+
+        let omits = is_separate && env.now() >= self.needs_reports_until;
+        uplink.set_position(node.mirror.history.position());
+        uplink.omit_pg_reports(env, omits);
+        node.server.lacks_pg_reports |= uplink.lacks_pg_reports();
+    }
+
+    /// Works on an assessment for one turn, if somebody waits for one.
+    pub(crate) fn assess(&mut self, env: &dyn Env, node: &mut NodeState, route: &MetaRoute) {
+        let now = env.now();
+        let is_asked = std::mem::take(&mut node.server.wants_sums) && self.health.is_rested(now);
+
+        if asks_voter(node, now) {
+            self.health.abandon_round();
+        } else if is_asked || self.is_scraped || self.health.is_busy() {
+            self.health.advance(&HealthInputs {
+                view: &node.view,
+                mirror: &node.mirror,
+                roster: &route.roster(&node.mirror),
+                has_lease: node.has_lease(now),
+                is_asked,
+                now,
+                wall: env.wall(),
+            });
+        }
+    }
+
+    /// Whether a scrape would get an assessment that is too old.
+    pub(crate) fn is_pending(&self, node: &NodeState, now: Mono) -> bool {
+        self.health.is_busy() || asks_voter(node, now) && !self.health.is_reusable(now)
+    }
+}
+
+impl Part for Sums {
+    fn plan(&mut self, node: &mut NodeState, turn: &mut Turn<'_>) {
+        let now = turn.now;
+        let is_due = self.retry.is_due(now) && now >= self.needs_reports_until;
+
+        if self.is_scraped && is_due && asks_voter(node, now) && !self.health.is_reusable(now) {
+            self.retry.started();
+            turn.submit(MetaRequest::Range { prefix: SCRAPE_QUERY.prefix(), limit: 1 });
+        }
+    }
+
+    fn on_reply(&mut self, _: &mut NodeState, answer: &Answer) {
+        let now = answer.now;
+        self.retry.ended();
+        self.retry.schedule(now.plus_ms(SUMS_POLL_MS));
+
+        let MetaReply::Range { items, .. } = &answer.reply else { return };
+        match SumsAnswer::of(items) {
+            SumsAnswer::Ready(assessment) => self.health.adopt(assessment, now.plus_ms(SCRAPE_QUERY.age_ms)),
+            SumsAnswer::Pending => {}
+            SumsAnswer::Declined => self.needs_reports_until = now.plus_ms(LINGER_MS),
+        }
+    }
+}
