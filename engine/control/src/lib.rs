@@ -48,7 +48,7 @@
 //! | `report` | the HTTP pages and metrics |
 //! | `core` | the loop that joins them. Start with `core::drive` |
 //!
-//! The parsed map and the transactions of administrators are in the package `meta`.
+//! `periods` has the times, and how they depend on each other. The parsed map and the transactions of administrators are in the package `meta`.
 
 #![forbid(unsafe_code)]
 
@@ -59,6 +59,7 @@ mod decide;
 mod frames;
 mod identity;
 mod observe;
+pub mod periods;
 mod records;
 mod report;
 pub mod restored;
@@ -69,13 +70,14 @@ mod write;
 
 pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
-    Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DiskLabel, LEASE_RENEW_MS, LEASE_TTL_MS,
-    LinksPage, MetaRegion, Phase, StartupCause, StartupProblem, StatusInner, Voter,
+    Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DiskLabel, LinksPage, MetaRegion, Phase,
+    StartupCause, StartupProblem, StatusInner, Voter,
 };
 pub use core::ControlCore;
 pub use decide::{arbiter, claims, director, expiry, reconciler};
 pub use meta::{clock, date, forgotten, planted, problems, space, split, txn, view};
+pub use periods::{LEASE_RENEW_MS, LEASE_TTL_MS};
 pub use planted::Planted;
 pub use report::metrics::ControlMetrics;
 pub use restored::copies::{CopyPart, MetaCopy, PartKind};
-pub use write::{NEW_DISKS_MAX, NewDiskError, marks};
+pub use write::{NEW_DISKS_MAX, NewDiskError};

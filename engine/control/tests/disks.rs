@@ -5,7 +5,7 @@ use collections::SortedMap;
 use engine::msg::{DamagedPart, Fault, Opened, OpenedDisk};
 use engine::{ToControl, ToData};
 use engine_control::Phase;
-use engine_control::marks;
+use engine_control::periods::MARK_MS;
 use engine_control::txn::{self, PoolSpec};
 use placement::{
     Disk, DiskRecord, FailureDomain, LogMark, NewDisk, PgRecord, Retired, Slice, SliceMark, SliceStat, key,
@@ -348,10 +348,10 @@ fn generations_are_recorded_while_a_node_runs_and_never_go_back() {
         rig.tell(nodes[1], 0, msg);
     };
     say(&mut rig, before + 500);
-    rig.run(2 * marks::MARK_MS);
+    rig.run(2 * MARK_MS);
     assert_eq!(mark(&mut rig, &mut client), before + 500);
     say(&mut rig, before);
-    rig.run(2 * marks::MARK_MS);
+    rig.run(2 * MARK_MS);
     assert_eq!(mark(&mut rig, &mut client), before + 500);
 }
 
@@ -375,7 +375,7 @@ fn commits_are_recorded_each_second_for_an_only_copy_and_else_each_minute() {
         revisions.dedup();
         assert!(expected_writes.contains(&(revisions.len() - 1)), "{copies} copies: {revisions:?}");
 
-        rig.run(if copies == 1 { 1100 } else { marks::MARK_MS });
+        rig.run(if copies == 1 { 1100 } else { MARK_MS });
         assert_eq!(disk_record(&mut rig, &mut client, disk).0.slices[0].log, Some(last));
     }
 }

@@ -7,6 +7,7 @@
 //! have answered a probe since the cut was found.
 
 use crate::decide::director::pg_record::PgRequest;
+use crate::periods::GIVE_AWAY_MS;
 use crate::write::NodeState;
 use crate::write::pg_requests::PgRequests;
 use collections::SortedSet;
@@ -14,9 +15,6 @@ use engine::ToData;
 use placement::{Feature, PgRecord, Pool};
 use reactor::{Env, Mono};
 use wire::{CoreId, NodeId, SliceId};
-
-/// How long a PG is kept, so that new connections and joining members can make a hand-over needless.
-const GIVE_AWAY_MS: u64 = 400;
 
 #[derive(Default)]
 pub(crate) struct CutLinks {

@@ -13,12 +13,6 @@ use std::sync::Arc;
 use thiserror::Error;
 use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision, SessionId, SliceId};
 
-/// Time to live of a node's lease, in milliseconds. A dead node is replaced after at most this, an election where it
-/// led the metadata, and one transaction, and clients have to continue within a second. A shorter one would put out nodes
-/// that are only late: a virtual machine that is moved stands still for a few hundred milliseconds.
-pub const LEASE_TTL_MS: u64 = 800;
-/// Time between two renewals, in milliseconds: two in a row may be lost without a gap in authority.
-pub const LEASE_RENEW_MS: u64 = 200;
 /// The connections of which a restricted key gets its share. Administrators and nodes may have more.
 pub const CONNS_MAX: usize = 4_096;
 /// Metadata requests of one connection in flight.
@@ -41,12 +35,6 @@ pub const OUTBOX_FRAMES_MAX: usize = 4_096;
 pub const OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// Snapshots that one connection may have asked for and not received.
 pub const SNAPSHOTS_MAX: usize = 4;
-/// First pause before a voter is connected again, in milliseconds.
-pub const RECONNECT_MIN_MS: u64 = 20;
-/// Longest pause before a voter is connected again: well below an election timeout.
-pub const RECONNECT_MAX_MS: u64 = 200;
-/// Housekeeping and metadata ticks, in milliseconds.
-pub const TICK_MS: u64 = consensus::META_TICK_MS;
 /// PG maps resolved in one step: some microseconds each.
 pub const FEEDS_PER_STEP: usize = 128;
 /// Messages to one data core that may wait for room in its ring before no more are made.
@@ -57,13 +45,6 @@ pub const PG_REQUESTS_MAX: usize = 65_536;
 pub const PG_REQUESTS_PER_TXN: usize = 64;
 /// Transactions of requests on their way at once.
 pub const PG_REQUEST_TXNS_MAX: usize = 16;
-/// How long a clean stop waits for others to take its PGs over, in milliseconds: some metadata transactions. Without a
-/// director there is nobody to wait for.
-pub const STOP_HAND_OVER_MS: u64 = 1_000;
-/// How long a clean stop waits for the data cores, in milliseconds: they need 500 themselves.
-pub const STOP_CORES_MS: u64 = 2_000;
-/// How long a clean stop waits for the lease to be revoked and the others to take over, in milliseconds.
-pub const STOP_LEAVE_MS: u64 = 1_000;
 
 /// Where a voter keeps the metadata store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -11,12 +11,13 @@ mod store_output;
 mod tick;
 
 use crate::compat::cut_links::CutLinks;
-use crate::config::{ControlConfig, ControlError, TICK_MS};
+use crate::config::{ControlConfig, ControlError};
 use crate::decide::laggards::Laggards;
 use crate::decide::spindles::Spindles;
 use crate::decide::suspects::Suspects;
 use crate::identity::NodeIdentity;
 use crate::observe::incoming::Incoming;
+use crate::periods::{NEXT_STEP_NS, TICK_MS};
 use crate::report::pages::{PageSources, Pages};
 use crate::restored::copies::MetaCopier;
 use crate::route::{MetaRoute, RouteInput};
@@ -39,8 +40,6 @@ const CONTROL_LISTENER: Token = Token(OWN_TOKENS | 16);
 const HTTP_LISTENER: Token = Token(OWN_TOKENS | 17);
 /// The timer for the followers' batch of changes.
 const BATCH: Token = Token(OWN_TOKENS | 18);
-/// When work is left over, the next step comes after this: other events get their turn in between.
-const SOON_NS: u64 = 300_000;
 
 #[derive(Default)]
 struct Timers {
@@ -195,7 +194,7 @@ impl ControlCore {
     fn arm_timers(&mut self, env: &mut dyn Env, has_work: bool) {
         if has_work && !self.timers.is_soon_armed {
             self.timers.is_soon_armed = true;
-            env.set_timer(env.now().plus_ns(SOON_NS), SOON);
+            env.set_timer(env.now().plus_ns(NEXT_STEP_NS), SOON);
         }
 
         if let Some(due) = self.node.server.batch_due()

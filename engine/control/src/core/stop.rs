@@ -12,8 +12,9 @@
 
 use super::ControlCore;
 use super::requests::Requester;
-use crate::config::{Phase, STOP_CORES_MS, STOP_HAND_OVER_MS, STOP_LEAVE_MS};
+use crate::config::Phase;
 use crate::decide::director::pg_record::finish_hand_over;
+use crate::periods::{STOP_CORES_MS, STOP_HAND_OVER_MS, STOP_LEAVE_MS};
 use crate::write::{PartId, StopStage, Tag};
 use reactor::invariant::impossible;
 use reactor::{Env, Mono};

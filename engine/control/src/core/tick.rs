@@ -1,15 +1,12 @@
 //! What the control core does as time passes.
 
 use super::{ControlCore, TICK};
-use crate::config::TICK_MS;
 use crate::decide::recovery_rate::rate_per_core;
+use crate::periods::{SLOW_TICKS, TICK_MS};
 use crate::problems::METADATA_WARNING_PERCENT;
 use consensus::DiskPace;
 use engine::ToData;
 use reactor::{Env, Mono};
-
-/// What need not be prompt is done once in this many ticks.
-const SLOW_TICKS: u64 = 20;
 
 impl ControlCore {
     pub(super) fn on_tick(&mut self, env: &mut dyn Env) {

@@ -6,16 +6,12 @@
 //!
 //! A node is late with `/seen/N` only in comparison with the others, so slow metadata makes no laggard. Time is counted in ticks.
 
-use crate::config::TICK_MS;
 use crate::decide::director::pg_record::finish_hand_over;
+use crate::periods::{EXCLUDED_LAG_MS, LAG_MS, TICK_MS};
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use wire::{NodeId, PgId, Revision, SessionId};
 
-/// How long a node may lag, in milliseconds: several times what the largest map takes to arrive.
-const LAG_MS: u64 = 10_000;
-/// The same for a node that is excluded for its network. Its PGs stand still meanwhile.
-const EXCLUDED_LAG_MS: u64 = 400;
 /// On top of that, a node may take this many times as long as half of the nodes did.
 const MEDIAN_FACTOR: u64 = 3;
 /// The pending hand-overs that are examined in one tick: some microseconds each.

@@ -17,6 +17,7 @@ use crate::decide::expiry::AuditMode;
 use crate::decide::schedules::ScheduleQueue;
 use crate::observe::mirror::Mirror;
 use crate::observe::readers::SnapshotReaders;
+use crate::periods::{ABSENCE_MIN_S, CLEANUP_BUSY_POLL_MS, SLOW_POLL_MS};
 use crate::planted::{Bug, Planted};
 use crate::txn::votes::{self, Roster};
 use crate::txn::{disks, nodes};
@@ -28,14 +29,6 @@ use reactor::invariant::{OrBug, holds};
 use reactor::{Mono, Retry, WallMs};
 use wire::control::{MetaReply, MetaRequest};
 use wire::{NodeId, Status};
-
-/// Pause between two polls, in milliseconds.
-const POLL_MS: u64 = 500;
-/// The same while many steps succeed, as at midnight.
-const BUSY_POLL_MS: u64 = 50;
-/// How long a new leader waits before it takes anybody for dead, unless `out_after` is shorter: without a leader nobody could
-/// register. Also how long a change of the voters waits for a new one that is down.
-const TIMEOUT_S: u64 = 30;
 
 /// A transaction of `retention` or `expiry`.
 pub(crate) struct CleanupTxn {
@@ -150,7 +143,7 @@ impl Reconciler {
         let (began, succeeded) = &mut self.last_pass;
         *succeeded += usize::from(matches!(reply, MetaReply::Applied { .. }));
         if *succeeded >= retention::REQUESTS_MAX / 2 {
-            self.retry.schedule(began.plus_ms(BUSY_POLL_MS));
+            self.retry.schedule(began.plus_ms(CLEANUP_BUSY_POLL_MS));
         }
 
         match (self.expiries.get_mut(step).or_bug().and_then(Option::take), reply) {
@@ -163,7 +156,7 @@ impl Reconciler {
     /// The requests that are due; each is to be followed by `on_reply`.
     pub fn plan(&mut self, view: &View, roster: &Roster, is_leader: bool, now: Mono) -> Vec<MetaRequest> {
         holds(!self.retry.is_in_flight());
-        self.retry.schedule(now.plus_ms(POLL_MS));
+        self.retry.schedule(now.plus_ms(SLOW_POLL_MS));
         self.track_down_nodes(view, roster, now);
 
         self.leads_since = is_leader.then(|| self.leads_since.unwrap_or(now));
@@ -242,5 +235,5 @@ fn elapsed_s(since: Mono, now: Mono) -> u64 {
 }
 
 fn timeout_s(view: &View) -> u64 {
-    TIMEOUT_S.min(view.settings().out_after_s)
+    ABSENCE_MIN_S.min(view.settings().out_after_s)
 }

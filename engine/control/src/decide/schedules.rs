@@ -3,17 +3,13 @@
 //! An entry only says when to look: what is done follows from the map. So the queue may be early, but never late.
 
 use crate::clock::ClusterTime;
+use crate::periods::{SCHEDULE_DRIFT_MAX_MS, SCHEDULE_REVIEW_MS};
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use meta::rights::image_of_key;
 use placement::key::IMAGES;
 use placement::layers::{LAYERS, OPTIONS, SNAPSHOTS};
 use wire::ImageId;
-
-/// How far the date may move against the running time before all due times are computed again, in milliseconds.
-const DRIFT_MAX_MS: u64 = 250;
-/// An image is looked at again after this long at the latest, in milliseconds.
-const LOOK_MS: u64 = 3_600_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct ScheduleQueue {
@@ -41,7 +37,7 @@ impl ScheduleQueue {
         self.running_ms = time.running_ms;
 
         let offset_ms = i128::from(time.date_ms) - i128::from(time.running_ms);
-        if self.offset_ms.is_some_and(|known| known.abs_diff(offset_ms) <= DRIFT_MAX_MS.into()) {
+        if self.offset_ms.is_some_and(|known| known.abs_diff(offset_ms) <= SCHEDULE_DRIFT_MAX_MS.into()) {
             return;
         }
 
@@ -62,7 +58,7 @@ impl ScheduleQueue {
 
     /// Queues an image for a later pass.
     pub(crate) fn defer(&mut self, image: ImageId, time: ClusterTime, wait_ms: u64) {
-        self.insert(image, time.running_ms.saturating_add(wait_ms.clamp(1, LOOK_MS)));
+        self.insert(image, time.running_ms.saturating_add(wait_ms.clamp(1, SCHEDULE_REVIEW_MS)));
     }
 
     /// An earlier entry stays.

@@ -3,6 +3,7 @@
 //! A node's file is what counts: the metadata only says how it is to change.
 
 use crate::observe::mirror::Mirror;
+use crate::periods::SECRET_STEP_WAIT_MS;
 use crate::planted::{Bug, Planted};
 use crate::records::put;
 use crate::view::{View, parse};
@@ -11,9 +12,6 @@ use reactor::Mono;
 use wire::access::{NodeSecrets, Secret};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ClusterId, Revision};
-
-/// How long a change without the missing nodes waits for a live one at each step, in milliseconds. Its root disk may hang.
-const LIVE_NODE_WAIT_MS: u64 = 10_000;
 
 /// When a step of a change was first seen.
 #[derive(Clone, Copy, Default)]
@@ -80,7 +78,7 @@ pub(crate) fn next_step(
     }
 
     let mut awaited = view.awaited_by_secret_change();
-    if change.without_missing && now >= step_start.at.plus_ms(LIVE_NODE_WAIT_MS) {
+    if change.without_missing && now >= step_start.at.plus_ms(SECRET_STEP_WAIT_MS) {
         awaited.clear();
     }
     if planted.has(Bug::SecretNotAwaited) {

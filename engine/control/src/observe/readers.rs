@@ -5,6 +5,7 @@
 //! the command that took it is gone.
 
 use crate::observe::mirror::Mirror;
+use crate::periods::READER_GRACE_MS;
 use crate::txn::{Keys, snapshots};
 use crate::view::LayerMap;
 use crate::view::View;
@@ -15,8 +16,6 @@ use reactor::Mono;
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer, Revision};
 
-/// How long a snapshot stays after its last reader was seen, in milliseconds. A client leaves a silent node within 8 s.
-const GRACE_MS: u64 = 15_000;
 /// Snapshots that one node lists.
 const LISTED_MAX: usize = 2_048;
 /// Temporary snapshots removed in one pass.
@@ -50,7 +49,9 @@ impl SnapshotReaders {
         self.since.get_or_insert((now, mirror.revision()));
 
         self.last_read.retain(|id, at| {
-            map.snapshots.get(id).is_some_and(|snapshot| snapshot.temporary || now < at.plus_ms(GRACE_MS))
+            map.snapshots
+                .get(id)
+                .is_some_and(|snapshot| snapshot.temporary || now < at.plus_ms(READER_GRACE_MS))
         });
         self.last_read.extend(map.seen.values().flat_map(|seen| &seen.read).map(|id| (*id, now)));
 
@@ -65,7 +66,7 @@ impl SnapshotReaders {
 
     /// Whether a snapshot is being read, or may be.
     pub(crate) fn may_be_read(&self, mirror: &Mirror, snapshot: &Snapshot) -> bool {
-        let is_recent = |at: &Mono| self.now < at.plus_ms(GRACE_MS);
+        let is_recent = |at: &Mono| self.now < at.plus_ms(READER_GRACE_MS);
         self.last_read.get(&(snapshot.image, snapshot.lineage.layer)).is_some_and(is_recent)
             || self
                 .since

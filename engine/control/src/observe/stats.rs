@@ -3,6 +3,7 @@
 
 use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
 use crate::observe::recovery::RecoveryMeter;
+use crate::periods::{STATS_INTERVAL_MS, STATS_PAUSE_MAX_MS};
 use crate::records::while_live;
 use crate::units::NS_PER_MS;
 use collections::{SortedMap, SortedSet};
@@ -20,8 +21,6 @@ use wire::{DiskUuid, NodeId, PgId, PoolId, SessionId, SliceId};
 
 /// The part that also holds the slices and the wall clock.
 const FIRST_PART: u32 = 0;
-/// Shortest time between two writes of a statistics key, in milliseconds.
-const STATS_INTERVAL_MS: u64 = 200;
 /// PGs in one statistics key: some 110 bytes each, below a value's bound.
 const STATS_PGS_PER_KEY: usize = 800;
 /// Large values are written less often: this many bytes add a millisecond to the pause.
@@ -31,8 +30,6 @@ const UNPACED_NODES: u64 = 4;
 /// That rate for reports in which a state has changed, and for those with only other counts, in bytes a millisecond.
 const STATE_BYTES_PER_MS: u64 = 256;
 const COUNT_BYTES_PER_MS: u64 = 32;
-/// The longest pause for it. A node's clock has to be reported once a minute.
-const PACED_MS_MAX: u64 = 20_000;
 
 /// What the control core thinks of a whole disk (`suspects`).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -332,7 +329,8 @@ impl Stats {
     }
 
     fn pause(&mut self, bytes: u64, nodes: u64, now: Mono) {
-        let paced_ms = |rate: u64| (bytes * nodes.saturating_sub(UNPACED_NODES) / rate).min(PACED_MS_MAX);
+        let paced_ms =
+            |rate: u64| (bytes * nodes.saturating_sub(UNPACED_NODES) / rate).min(STATS_PAUSE_MAX_MS);
         let least_ms = STATS_INTERVAL_MS + bytes / BYTES_PER_PAUSE_MS;
 
         self.next = now.plus_ms(least_ms.max(paced_ms(STATE_BYTES_PER_MS)));

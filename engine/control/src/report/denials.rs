@@ -1,11 +1,9 @@
 //! Counts the callers that all cores have refused, and logs them in sum.
 
 use super::metrics::ControlMetrics;
+use crate::periods::LOG_REPEAT_MS;
 use reactor::Mono;
 use reactor::session::Denials;
-
-/// Least time between two log lines about refused callers, in milliseconds.
-const QUIET_MS: u64 = 60_000;
 
 #[derive(Default)]
 pub(super) struct DenialLog {
@@ -27,7 +25,7 @@ impl DenialLog {
             && let Some((why, from)) = denials.last.take()
         {
             tracing::warn!(count = std::mem::take(&mut self.unlogged), last_from = %from, %why, "callers were refused");
-            self.log_at = now.plus_ms(QUIET_MS);
+            self.log_at = now.plus_ms(LOG_REPEAT_MS);
         }
     }
 }

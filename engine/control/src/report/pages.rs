@@ -3,6 +3,7 @@
 use super::denials::DenialLog;
 use super::{nvme_metrics, problem_metrics};
 use crate::config::{ControlConfig, LinksPage};
+use crate::periods::SCRAPE_WAIT_MS;
 use crate::report::metrics::ControlMetrics;
 use crate::route::MetaRoute;
 use crate::units::{MS_PER_S, NS_PER_S};
@@ -13,8 +14,6 @@ use support_metrics::http::{Http, Page};
 use wire::pages::{HEALTHY, UNREGISTERED};
 
 const TEXT: &str = "text/plain; charset=utf-8";
-/// How long a scrape waits for a new list of problems before it gets the last one, in milliseconds.
-const SCRAPE_WAIT_MS: u64 = 2_000;
 
 /// A request that waits for the metrics.
 struct Scrape {

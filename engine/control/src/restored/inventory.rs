@@ -1,6 +1,7 @@
 //! The node's part: the data cores count what its slices hold, and the result is recorded for all nodes.
 
 use super::{Backlog, Catalogue};
+use crate::periods::{CORE_RESEND_MS, INVENTORY_POLL_MS};
 use crate::view::View;
 use collections::SortedMap;
 use engine::msg::SliceInventory;
@@ -11,13 +12,8 @@ use std::sync::Arc;
 use wire::shard::{Code, Position};
 use wire::{ImageId, Layer, NodeId, OBJECT_BYTES, PoolId, SliceId};
 
-/// Time between two polls, in milliseconds: each goes over all that was counted.
-const POLL_MS: u64 = 100;
 /// Images in one record that no other knows, some 50 bytes each. Further ones follow when these have records.
 pub(super) const IMAGES_MAX: usize = 1_000;
-
-/// Time after which a core that has not answered is asked again, in milliseconds.
-const RESEND_MS: u64 = 5_000;
 
 #[derive(Default)]
 pub struct Inventories {
@@ -38,7 +34,7 @@ impl Inventories {
     }
 
     pub(crate) fn begin_pass(&mut self, now: Mono) {
-        self.retry.schedule(now.plus_ms(POLL_MS));
+        self.retry.schedule(now.plus_ms(INVENTORY_POLL_MS));
     }
 
     /// Frees everything, as the metadata needs no confirmation.
@@ -75,7 +71,7 @@ impl Inventories {
         let covers_pools =
             |inventory: &SliceInventory| self.pools.keys().all(|pool| inventory.pgs.contains_key(pool));
         let is_counted = self.counted.get(&slice).is_some_and(covers_pools);
-        let is_requested = self.requested.get(&slice).is_some_and(|at| now < at.plus_ms(RESEND_MS));
+        let is_requested = self.requested.get(&slice).is_some_and(|at| now < at.plus_ms(CORE_RESEND_MS));
         !is_counted && !is_requested
     }
 
@@ -91,7 +87,7 @@ impl Inventories {
 
     /// A transaction that has failed is planned again from what the view says then.
     pub(crate) fn on_reply(&mut self, now: Mono) {
-        self.retry = Retry::at(now.plus_ms(POLL_MS / 2));
+        self.retry = Retry::at(now.plus_ms(INVENTORY_POLL_MS / 2));
     }
 }
 

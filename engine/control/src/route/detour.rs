@@ -13,23 +13,17 @@
 //! - A request is watched until the node's own voter has replied, which it always does.
 //! - A request is in flight at most once on each link, and a peer's request is never hedged here. So none goes round in a circle.
 
-use crate::config::TICK_MS;
-use crate::route::links::{HEDGE_AFTER_MS, Link};
+use crate::periods::{
+    DETOUR_AFTER_MS, DETOUR_FORGIVEN_MS, DETOUR_PROBATION, HEDGE_AFTER_MS, LEAD_PER_PROBE_MS, TICK_MS,
+};
+use crate::route::links::Link;
 use collections::{SortedMap, SortedSet};
 use consensus::{DiskPace, MetaNode, Standing};
 use placement::key;
-use reactor::{Backoff, Env};
+use reactor::Env;
 use wire::NodeId;
 use wire::control::{ControlMsg, MetaReply, MetaRequest};
 
-/// By how much another voter has to be faster, in milliseconds: more than a request waits for its repetition after an election.
-const DETOUR_AFTER_MS: u64 = 450;
-/// The most that one probe adds to a voter's lead, in milliseconds. A longer wait may have held up the node's own voter too.
-const LEAD_PER_PROBE_MS: u64 = 100;
-/// How long all probes must be answered in time before a detour ends. It doubles with each detour, as each costs a snapshot.
-const PROBATION: Backoff = Backoff { min_ms: 2_000, max_ms: 60_000 };
-/// Earlier detours are forgotten after this long without one, in milliseconds.
-const FORGET_MS: u64 = 600_000;
 /// The ticket of the probes. The control core counts its own from 1.
 const PROBE_TICKET: u64 = 0;
 
@@ -194,7 +188,7 @@ impl Detour {
         self.is_active = true;
         self.probed.clear();
         self.sound_since_ms = None;
-        if self.clock_ms >= self.ended_ms + FORGET_MS {
+        if self.clock_ms >= self.ended_ms + DETOUR_FORGIVEN_MS {
             self.earlier_detours = 0;
         }
     }
@@ -217,7 +211,7 @@ impl Detour {
 
     pub(crate) fn is_probation_over(&self) -> bool {
         self.sound_since_ms
-            .is_some_and(|since| self.clock_ms >= since + PROBATION.pause_ms(self.earlier_detours))
+            .is_some_and(|since| self.clock_ms >= since + DETOUR_PROBATION.pause_ms(self.earlier_detours))
     }
 
     /// `standby` is the node's own voter, while it is not the route. It may be late while the route is late too.

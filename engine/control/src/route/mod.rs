@@ -21,6 +21,7 @@ pub(crate) use voters::Handover;
 use crate::config::{Awaited, ControlConfig, Voter};
 use crate::decide::NodeFacts;
 use crate::identity::NodeIdentity;
+use crate::periods::LOG_REPEAT_MS;
 use crate::restored::copies::MetaCopy;
 use consensus::{Group, MetaNode};
 use detour::Detour;
@@ -34,9 +35,6 @@ use std::sync::Arc;
 use wire::access::{Denial, Key};
 use wire::control::{ControlMsg, MetaReply, MetaRequest};
 use wire::{NodeId, Revision, Status};
-
-/// Least time between two log lines about being refused, in milliseconds.
-const QUIET_MS: u64 = 60_000;
 
 /// Where requests go and the map comes from.
 #[derive(Default)]
@@ -378,7 +376,7 @@ impl MetaRoute {
     /// Logs that a voter does not let this node in.
     pub(crate) fn log_denial(&mut self, now: Mono, voter: NodeId, why: Denial) {
         if now >= self.log_denial_at {
-            self.log_denial_at = now.plus_ms(QUIET_MS);
+            self.log_denial_at = now.plus_ms(LOG_REPEAT_MS);
             tracing::error!(
                 %voter, %why,
                 "this node and a voter have different secrets. The one that has lost its file `secret`, or has missed a change, \

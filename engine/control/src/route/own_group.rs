@@ -8,18 +8,13 @@ use super::MetaRoute;
 use super::voters::known_voters;
 use crate::config::{ControlConfig, Voter};
 use crate::decide::NodeFacts;
+use crate::periods::{LOG_REPEAT_MS, USUAL_METADATA_WAIT_MS};
 use consensus::{GROUP_KEY, Group, Standing, VOTERS_KEY, WaitReason};
 use engine::msg::generation;
 use reactor::{Env, Mono};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::{GroupId, NodeId, Revision};
-
-/// How long a node may be without metadata before it says so, in milliseconds: founding a group and filling a voter take
-/// less.
-const LOG_AFTER_MS: u64 = 2_000;
-/// Pause before it says so again, in milliseconds.
-const LOG_INTERVAL_MS: u64 = 60_000;
 
 /// A time in which the node's voter has no metadata.
 struct MetadataWait {
@@ -57,7 +52,7 @@ impl OwnGroup {
 
     /// Whether the node has been without metadata for longer than is usual.
     pub fn has_waited_long(&self, now: Mono) -> bool {
-        self.wait.as_ref().is_some_and(|wait| now > wait.since.plus_ms(LOG_AFTER_MS))
+        self.wait.as_ref().is_some_and(|wait| now > wait.since.plus_ms(USUAL_METADATA_WAIT_MS))
     }
 
     fn end_wait(&mut self, node: NodeId, now: Mono) {
@@ -78,7 +73,7 @@ impl OwnGroup {
         if now < self.log_foreign_at {
             return;
         }
-        self.log_foreign_at = now.plus_ms(LOG_INTERVAL_MS);
+        self.log_foreign_at = now.plus_ms(LOG_REPEAT_MS);
 
         let own = self.id(config).unwrap_or_default();
         let theirs = theirs.map_or_else(|| "another one".to_owned(), |theirs| theirs.to_string());
@@ -161,7 +156,7 @@ impl MetaRoute {
     /// The node's voter has no metadata.
     pub(crate) fn begin_wait(&mut self, env: &mut dyn Env, facts: NodeFacts<'_>, reason: WaitReason) {
         self.own_group.wait = Some(MetadataWait { since: env.now(), reason });
-        self.own_group.log_wait_at = env.now().plus_ms(LOG_AFTER_MS);
+        self.own_group.log_wait_at = env.now().plus_ms(USUAL_METADATA_WAIT_MS);
         self.update_may_found(env, facts);
     }
 
@@ -223,6 +218,6 @@ impl MetaRoute {
                  brings back a copy, `drystone meta rebuild` makes it again from the disks"
             );
         }
-        self.own_group.log_wait_at = now.plus_ms(LOG_INTERVAL_MS);
+        self.own_group.log_wait_at = now.plus_ms(LOG_REPEAT_MS);
     }
 }

@@ -2,19 +2,11 @@
 //!
 //! Leadership never moves back by itself. An attempt stops all changes for a moment, so the pause between two doubles.
 
+use crate::periods::{EXCLUDED_STAY_MS, LOSS_GRACE_MS, LOSS_HOLD_DOWN_MS, RESIGNATION_PAUSE};
 use crate::view::View;
 use consensus::{DiskPace, MetaNode};
-use reactor::{Backoff, Mono, Retry};
+use reactor::{Mono, Retry};
 use wire::NodeId;
-
-/// How long an excluded leader stays, in milliseconds. Its director first moves the primaries, which clients wait for.
-const EXCLUDED_STAY_MS: u64 = 1_000;
-/// The pause after an attempt. Raft gives one up after 300 ms.
-const ATTEMPT_PAUSE: Backoff = Backoff { min_ms: 500, max_ms: 600_000 };
-/// How long a sign of loss counts, in milliseconds. Leases end so much later meanwhile: three retransmissions in a row take less.
-const LOSS_GRACE_MS: u64 = 2_000;
-/// How long a voter that has handed over for loss does not do so again, in milliseconds. All ports may be lossy.
-const LOSS_HOLD_DOWN_MS: u64 = 600_000;
 
 #[derive(Default)]
 pub(crate) struct Resignation {
@@ -72,7 +64,7 @@ impl Resignation {
 
         if let Some(successor) = own.hand_over(&candidates) {
             tracing::warn!(%node, %successor, is_excluded, is_lossy, is_disk_lagging, "the metadata leader hands over");
-            self.retry.failed(now, ATTEMPT_PAUSE);
+            self.retry.failed(now, RESIGNATION_PAUSE);
         }
     }
 }

@@ -3,10 +3,7 @@
 //! Others wait for every live node to see their changes. So a node with a *stale* map stops renewing its lease, and sends its
 //! subscribers to other nodes. A map that arrives slowly is not stale, and neither is that of a cluster without a quorum.
 
-use crate::config::TICK_MS;
-
-/// How long nothing of a newer map may arrive, in milliseconds: enough to give up one voter, and to subscribe at the next.
-const STALE_AFTER_MS: u64 = 1_500;
+use crate::periods::{STALE_AFTER_MS, TICK_MS};
 
 #[derive(Default)]
 pub(crate) struct Staleness {

@@ -12,6 +12,7 @@ use super::subscriptions::EncodedChanges;
 use super::visibility::Visibility;
 use super::{Server, Session};
 use crate::frames;
+use crate::periods::PAUSE_PER_FOLLOWER_NS;
 use collections::SortedMap;
 use placement::key::is_stats_part;
 use reactor::{ConnId, Env, Frame, Mono};
@@ -19,8 +20,6 @@ use wire::Revision;
 use wire::control::{Change, ControlMsg, Role};
 use wire::subscription::{ALL_KEYS, ASK_COMPRESSION, ASK_NO_PG_REPORTS, key_and_item};
 
-/// What each follower adds to the pause between two batches, in nanoseconds. So a voter sends 2,000 of their messages a second at most.
-const PAUSE_PER_FOLLOWER_NS: u64 = 500_000;
 /// A batch of several revisions has at most this many bytes, a quarter of what a frame holds.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 /// What a change takes in a message besides its text.

@@ -26,6 +26,7 @@ use crate::config::*;
 use crate::frames::{self, ControlFrame};
 use crate::identity::NodeIdentity;
 use crate::observe::mirror::Mirror;
+use crate::periods::KEY_USES_MS;
 use crate::txn::codes;
 use crate::view::View;
 use collections::SortedMap;
@@ -47,9 +48,6 @@ use wire::access::Keyring;
 use wire::control::{ControlMsg, MetaReply, MetaRequest, Role, Write};
 use wire::subscription::Position;
 use wire::{GroupId, NodeId, Status};
-
-/// How often the keys of open connections count as used, in milliseconds.
-const KEY_USES_MS: u64 = 60_000;
 
 /// What a peer asked for that the server cannot do by itself.
 #[derive(Debug)]

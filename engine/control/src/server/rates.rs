@@ -5,6 +5,7 @@
 use super::Server;
 use super::requests::{RequestContext, one_item};
 use super::visibility::sees;
+use crate::periods::CORE_RESEND_MS;
 use collections::{SortedMap, SortedSet};
 use engine::load::{CoreLoad, Counts, Load};
 use meta::rates::{self, ASK_RATES, IMAGES_REPORTED_MAX, ImageReport, LoadReport};
@@ -20,8 +21,6 @@ use wire::{CoreId, ImageId};
 const READERS_MAX: usize = 64;
 /// Images that are kept for a reader between its questions, by operations and again by bytes.
 const IMAGES_KEPT_MAX: usize = 4 * IMAGES_REPORTED_MAX;
-/// After this long a core is asked again, in milliseconds: it may have dropped its answer.
-const RESEND_MS: u64 = 5_000;
 
 /// A reader's open question.
 struct LoadQuery {
@@ -61,7 +60,7 @@ impl LoadReaders {
         reader.query = Some(LoadQuery { ticket, unanswered: cores.clone().collect() });
 
         for core in cores {
-            if self.asked.get(&core).is_none_or(|since| context.now >= since.plus_ms(RESEND_MS)) {
+            if self.asked.get(&core).is_none_or(|since| context.now >= since.plus_ms(CORE_RESEND_MS)) {
                 self.asked.insert(core, context.now);
                 self.to_ask.push(core);
             }

@@ -10,6 +10,7 @@ use super::{Server, Session, selections};
 use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
 use crate::observe::health::HealthMonitor;
 use crate::observe::mirror::Mirror;
+use crate::periods::{EDIT_WAIT_MS, RANGE_WAIT_MS, RESTRICTED_LEASE_MAX_MS, SELECT_WAIT_MS};
 use crate::view::{View, parse};
 use meta::image_order::ASK_IMAGE_SEARCH;
 use meta::rates::ASK_RATES;
@@ -29,14 +30,6 @@ use wire::access::{Caller, Denial, NodeSecrets, Rights};
 use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::{NodeId, Revision, Status};
 
-/// The longest lease of a restricted key, in milliseconds: longer than the one that holds images.
-const LEASE_MAX_MS: u64 = 10_000;
-/// How long an edit waits for this node's copy to reach the store's revision, which need not have changed a key, in milliseconds.
-const EDIT_WAIT_MS: u64 = 50;
-/// How long the answer to a range waits for this node's copy to have its keys, in milliseconds.
-const RANGE_WAIT_MS: u64 = 2_000;
-/// How long a selection waits for this node's copy to reach the store's revision, in milliseconds.
-const SELECT_WAIT_MS: u64 = 1_000;
 /// The number under which entries of the audit trail are submitted that nobody waits for. No call has it.
 const AUDIT_NOTES_CALL: u64 = 0;
 
@@ -312,7 +305,7 @@ impl Server {
                 }
                 _ => Disposition::Deny,
             },
-            MetaRequest::LeaseKeep { lease, ttl_ms: ..=LEASE_MAX_MS }
+            MetaRequest::LeaseKeep { lease, ttl_ms: ..=RESTRICTED_LEASE_MAX_MS }
             | MetaRequest::LeaseRevoke { lease }
                 if rights.role.is_tenant() && *lease == own.0 =>
             {

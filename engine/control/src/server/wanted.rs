@@ -1,13 +1,11 @@
 //! The volumes for whose leaders this node's clients wait.
 
+use crate::periods::WANTED_LASTS_MS;
 use crate::view::View;
 use collections::SortedMap;
 use meta::wanted::WANTED_MAX;
 use reactor::Mono;
 use wire::ImageId;
-
-/// How long a request counts, in milliseconds. A gateway repeats it every second while it waits.
-const LASTS_MS: u64 = 5_000;
 
 #[derive(Default)]
 pub(crate) struct WantedLeaders {
@@ -20,7 +18,7 @@ impl WantedLeaders {
         let has_room = self.until.len() < WANTED_MAX || self.until.contains_key(&volume);
         if has_room && view.volume_images().contains(&volume) && view.files.leads_on_demand().any(|only| only)
         {
-            self.until.insert(volume, now.plus_ms(LASTS_MS));
+            self.until.insert(volume, now.plus_ms(WANTED_LASTS_MS));
         }
     }
 

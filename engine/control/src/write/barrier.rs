@@ -16,6 +16,7 @@
 use super::feed::Feed;
 use super::{Answer, NodeState, Part, Turn};
 use crate::observe::readers;
+use crate::periods::{REWRITE_MS, SLOW_POLL_MS};
 use crate::records::publish;
 use crate::view::LayerChange;
 use crate::view::View;
@@ -27,11 +28,6 @@ use reactor::invariant::OrBug;
 use reactor::{Mono, Retry};
 use std::sync::Arc;
 use wire::{CoreId, Revision};
-
-/// Pause before the same value is written again, in milliseconds.
-const REPEAT_MS: u64 = 100;
-/// Time between two lists of the snapshots that this node's clients read, in milliseconds.
-const READERS_POLL_MS: u64 = 500;
 
 #[derive(Default)]
 pub(crate) struct Barrier {
@@ -104,7 +100,7 @@ impl Part for Barrier {
     fn plan(&mut self, node: &mut NodeState, turn: &mut Turn<'_>) {
         let now = turn.now;
         if now >= self.readers_due {
-            self.readers_due = now.plus_ms(READERS_POLL_MS);
+            self.readers_due = now.plus_ms(SLOW_POLL_MS);
             self.own.read = readers::to_list(&node.view.layers, node.server.open_snapshots());
         }
         if !node.registrar.is_registered() {
@@ -128,7 +124,7 @@ impl Part for Barrier {
         }
 
         self.written = self.own.revision;
-        self.retry.schedule(now.plus_ms(REPEAT_MS));
+        self.retry.schedule(now.plus_ms(REWRITE_MS));
         self.retry.started();
         turn.submit(publish(seen_key(id), Some(&self.own), id, session));
     }

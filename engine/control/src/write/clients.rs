@@ -8,6 +8,7 @@
 
 use super::publisher::{PublishContext, Publisher};
 use super::{Answer, NodeState, Part, Tag, Turn};
+use crate::periods::{POLL_MS, PROMPT_POLL_MS, SLOW_POLL_MS, STALLS_WRITE_MS};
 use crate::records::{put_leased, put_or_delete};
 use crate::server::Server;
 use crate::view::View;
@@ -16,15 +17,6 @@ use placement::{files, key};
 use reactor::Mono;
 use reactor::invariant::impossible;
 use wire::control::MetaRequest;
-
-/// How soon the first report of stalled requests is published.
-const STALLS_POLL_MS: u64 = 200;
-/// The shortest time between two writes of those, unless the misses of administrators' clients change. Every node receives each write.
-const STALLS_WRITE_MS: u64 = 3_000;
-/// The time between two counts of the mounts.
-const MOUNTS_POLL_MS: u64 = 500;
-/// The shortest time between two writes of the wanted volumes.
-const WANTED_POLL_MS: u64 = 20;
 
 const STALLS: Tag = Tag(0);
 const MOUNTS: Tag = Tag(1);
@@ -50,7 +42,7 @@ impl ClientRecords {
         view: &View,
     ) -> Option<MetaRequest> {
         let PublishContext { node, session, now, .. } = context;
-        let request = self.stalls.plan(context, STALLS_POLL_MS, || {
+        let request = self.stalls.plan(context, POLL_MS, || {
             let has_reports = server.expire_stall_reports(now);
             let published = view.troubles().client_stalls().get(&node);
             let published_misses = published.into_iter().flat_map(|record| trusted(&record.misses));
@@ -72,7 +64,7 @@ impl ClientRecords {
         server: &Server,
         view: &View,
     ) -> Option<MetaRequest> {
-        self.mounts.plan(context, MOUNTS_POLL_MS, || {
+        self.mounts.plan(context, SLOW_POLL_MS, || {
             let name = meta::mounts::key_of(context.node);
             let has_file_systems = context.mirror.range(&key::image_name(files::PREFIX)).next().is_some();
             let is_needed = has_file_systems || context.mirror.get(&name).is_some();
@@ -81,7 +73,7 @@ impl ClientRecords {
     }
 
     fn plan_wanted(&mut self, context: PublishContext<'_>, server: &mut Server) -> Option<MetaRequest> {
-        self.wanted.plan(context, WANTED_POLL_MS, || {
+        self.wanted.plan(context, PROMPT_POLL_MS, || {
             server.wanted.expire(context.now);
             let volumes = server.wanted.volumes();
 

@@ -7,6 +7,7 @@
 use super::{Answer, NodeState, Part, Turn};
 use crate::decide::salvage::{self, SalvageStep};
 use crate::decide::untrusted;
+use crate::periods::POLL_MS;
 use crate::units::MS_PER_S;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
@@ -16,9 +17,6 @@ use reactor::invariant::OrBug;
 use reactor::{Mono, Retry};
 use wire::control::MetaRequest;
 use wire::{PgId, SliceId};
-
-/// Time between two checks of the map, in milliseconds.
-const POLL_MS: u64 = 200;
 
 struct DamagedSlice {
     part: DamagedPart,

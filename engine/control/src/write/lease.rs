@@ -21,6 +21,7 @@ use crate::config::{ControlConfig, ControlError};
 use crate::decide::registration::{
     Fetched, Readiness, RefusedSlice, Registration, RegistrationKey, RegistrationTxn,
 };
+use crate::periods::RETRY_MS;
 use crate::planted::Bug;
 use crate::records::{put, put_leased, while_live};
 use crate::route::Hedging;
@@ -31,8 +32,6 @@ use reactor::{Mono, WallMs};
 use wire::control::{Compare, KeyValue, MetaReply, MetaRequest};
 use wire::{DiskUuid, Revision, SessionId, SliceId};
 
-/// Pause after a failed step, in milliseconds.
-pub(crate) const RETRY_MS: u64 = 20;
 /// Renewals in flight at once. More would not help: one that succeeds is enough.
 const RENEWALS_MAX: u32 = 4;
 
@@ -495,20 +494,4 @@ fn read(key: String) -> MetaRequest {
 
 fn lease_of(config: &ControlConfig, session: SessionId) -> LeaseHolder {
     LeaseHolder::new(session.0, LeaseTerms { ttl_ms: config.lease_ttl_ms, renew_ms: config.lease_renew_ms })
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::config::{LEASE_RENEW_MS, LEASE_TTL_MS, TICK_MS};
-
-    #[test]
-    fn authority_ends_first_on_slewed_clocks_and_outlasts_two_lost_renewals() {
-        let authority = reactor::session::usable_ms(LEASE_TTL_MS);
-        let (slowed_owner, hastened_leader) = (authority * 12 / 11, LEASE_TTL_MS * 12 / 13);
-        assert!(
-            slowed_owner < hastened_leader,
-            "serves for {slowed_owner} ms, replaced after {hastened_leader}"
-        );
-        assert!(authority > 3 * LEASE_RENEW_MS + TICK_MS);
-    }
 }

@@ -12,6 +12,7 @@
 use super::{Answer, NodeState, Part, Turn};
 use crate::decide::NodeFacts;
 use crate::decide::claims::record;
+use crate::periods::{MARK_MS, MARK_POLL_MS, PROMPT_MARK_MS};
 use crate::records::{put, while_live};
 use crate::view::{PgEntry, View};
 use placement::{Disk, DiskRecord, SliceMark, key};
@@ -19,12 +20,6 @@ use reactor::{Mono, Retry};
 use wire::control::{Compare, MetaRequest};
 use wire::{Revision, SliceId};
 
-/// Time between two records of all slices, in milliseconds.
-pub const MARK_MS: u64 = 60_000;
-/// Least time between two transactions, in milliseconds.
-const PROMPT_MS: u64 = 1_000;
-/// Time between two polls while there is nothing to record, in milliseconds.
-const POLL_MS: u64 = 250;
 /// Disks and slices in one transaction, together. Each takes some 120 bytes.
 const ENTRIES_PER_TXN: usize = 512;
 
@@ -159,7 +154,7 @@ impl Part for GenerationMarks {
         if !self.retry.is_due(now) {
             return;
         }
-        self.retry.schedule(now.plus_ms(POLL_MS));
+        self.retry.schedule(now.plus_ms(MARK_POLL_MS));
 
         let mut updates = disk_updates(node.facts());
         if !self.begin_round(&node.view, &mut updates, now) {
@@ -171,7 +166,7 @@ impl Part for GenerationMarks {
         }
 
         if let Some(request) = self.begin_write(node.facts(), updates) {
-            self.retry.schedule(now.plus_ms(PROMPT_MS));
+            self.retry.schedule(now.plus_ms(PROMPT_MARK_MS));
             turn.submit(request);
         }
     }

@@ -10,7 +10,7 @@ mod damaged;
 mod feed;
 mod leader;
 pub(crate) mod lease;
-pub mod marks;
+mod marks;
 mod new_disks;
 mod node;
 mod opening;

@@ -19,10 +19,10 @@
 //! - Every slice that was opened for a request either becomes the node's or is given up.
 
 use super::feed::Feed;
-use super::lease::RETRY_MS;
 use super::{Answer, NodeState, Part, StopStage, Tag, Turn};
 use crate::decide::claims::{self, DiskRefusal, Generations};
 use crate::decide::layout::traits_of;
+use crate::periods::RETRY_MS;
 use crate::records::{put, while_live};
 use collections::SortedMap;
 use engine::ToData;

@@ -1,6 +1,6 @@
 //! Disks that take long to open do not hold up the other disks of their node.
 //!
-//! After `TIMEOUT_MS` the node registers, and `/live/N` lists the slices of such disks as `opening`: they keep their places, and
+//! After `OPENING_WAIT_MS` the node registers, and `/live/N` lists the slices of such disks as `opening`: they keep their places, and
 //! are members of nothing. Each of these disks is judged when it is open (`decide::admission`).
 //!
 //! A disk that turns out to have gone back in time has to leave the in-sync sets first, which is part of a registration. So the node
@@ -14,14 +14,11 @@
 //! - A disk stays `opening` until its record names this process, or all its slices have been given up.
 //! - At most one claim is in flight.
 
-use super::lease::RETRY_MS;
 use super::{Answer, NodeState, Part, Turn};
 use crate::decide::admission::{Admission, admission};
+use crate::periods::{OPENING_WAIT_MS, RETRY_MS};
 use placement::{Disk, Feature};
 use reactor::{Mono, Retry};
-
-/// How long a node waits for all its disks, in milliseconds: those that open at once join in one step.
-const TIMEOUT_MS: u64 = 2_000;
 
 /// When the node registers without some disks, and when it claims the next one.
 #[derive(Default)]
@@ -37,7 +34,8 @@ impl OpeningDisks {
 
     /// Lets the node register when it has waited long enough for its disks. All that has arrived of the map must have been applied.
     pub(crate) fn defer_slow_disks(&self, node: &mut NodeState, now: Mono) {
-        let is_due = !node.registrar.registration.has_record() && now >= self.started.plus_ms(TIMEOUT_MS);
+        let is_due =
+            !node.registrar.registration.has_record() && now >= self.started.plus_ms(OPENING_WAIT_MS);
         if !is_due || !node.mirror.is_ready() {
             return;
         }

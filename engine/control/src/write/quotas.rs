@@ -2,6 +2,7 @@
 //! get no more space. No node decides for another, so nothing has to be taken over when one fails.
 
 use super::{Answer, NodeState, Part, Turn};
+use crate::periods::{PROMPT_POLL_MS, USAGE_IDLE_MS};
 use crate::records::{put_leased, while_live};
 use crate::route::MetaRoute;
 use crate::units::NS_PER_MS;
@@ -17,10 +18,6 @@ use std::sync::Arc;
 use wire::ImageId;
 use wire::control::{MetaRequest, Write};
 
-/// The shortest time between two checks, in milliseconds.
-const POLL_MS: u64 = 20;
-/// The time between two checks if nothing changes, and between two writes that no quota waits for.
-const IDLE_MS: u64 = 1_000;
 /// A check goes over all keys. Both times grow by their length for each so many of those beyond `FEW_KEYS_MAX`.
 const KEYS_PER_PACE: usize = 500;
 /// A node publishes at once when all nodes together might hold back this part of what an account has left.
@@ -84,7 +81,7 @@ impl Quotas {
         let shards = accounts.take_shards(&mut own);
 
         let published = accounts.published().get(&id);
-        let is_due = now >= self.published_at.plus_ms(IDLE_MS * quota_pace(node));
+        let is_due = now >= self.published_at.plus_ms(USAGE_IDLE_MS * quota_pace(node));
         // The count of PGs vouches for all shards, and so does a record without keys.
         let is_whole = is_due
             || published.is_none_or(|it| it.pgs != own.pgs || it.keys.is_empty() != own.keys.is_empty());
@@ -140,12 +137,12 @@ impl Quotas {
 impl Part for Quotas {
     fn plan(&mut self, node: &mut NodeState, turn: &mut Turn<'_>) {
         let now = turn.now;
-        if now < self.polled_at.plus_ms(POLL_MS) {
+        if now < self.polled_at.plus_ms(PROMPT_POLL_MS) {
             return;
         }
 
         node.mirror.accounts.assign(&node.view);
-        let pause_ms = if self.is_stale { POLL_MS * quota_pace(node) } else { IDLE_MS };
+        let pause_ms = if self.is_stale { PROMPT_POLL_MS * quota_pace(node) } else { USAGE_IDLE_MS };
         if now < self.polled_at.plus_ms(pause_ms) {
             return;
         }

@@ -1,12 +1,10 @@
 //! Publishes what the node has observed of its slices, its primaries and its links.
 
 use super::{Answer, NodeState, Part, Tag, Turn};
+use crate::periods::REWRITE_MS;
 use crate::records::publish;
 use placement::connectivity::link_report_key;
 use reactor::Retry;
-
-/// The shortest time between two writes of the report on links.
-const WRITE_INTERVAL_MS: u64 = 100;
 
 /// Writes `/stats/N`. The statistics know which of their parts is due.
 pub(super) struct StatsReporter;
@@ -45,7 +43,7 @@ impl Part for LinkReporter {
             return;
         }
 
-        self.retry.schedule(turn.now.plus_ms(WRITE_INTERVAL_MS));
+        self.retry.schedule(turn.now.plus_ms(REWRITE_MS));
         self.retry.started();
         turn.submit(publish(link_report_key(id), wanted, id, node.registrar.session()));
     }

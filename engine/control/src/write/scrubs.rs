@@ -11,6 +11,7 @@
 //! - No scrub is scheduled while a result is unrecorded, as its PG would still seem due.
 
 use super::{Answer, NodeState, Part, Turn};
+use crate::periods::{CORE_RESEND_MS, SLOW_POLL_MS};
 use crate::records::{put, while_live};
 use crate::units::MS_PER_S;
 use crate::view::View;
@@ -24,13 +25,6 @@ use std::collections::VecDeque;
 use wire::control::{Compare, MetaReply, MetaRequest};
 use wire::{CoreId, NodeId, PgId, Revision, SessionId};
 
-/// Time between two polls of the schedule when nothing has happened, in milliseconds. A scrub in progress is asked for
-/// again as often: the core forgets it when it is not, or not yet, primary.
-const POLL_MS: u64 = 5_000;
-/// Longest time until PGs that have just changed are looked at, in milliseconds: many change together.
-const SOON_MS: u64 = 500;
-/// Pause after a record could not be written, in milliseconds.
-const RETRY_MS: u64 = 500;
 /// First records in one transaction.
 const NEW_PER_TXN: usize = 256;
 
@@ -120,7 +114,7 @@ impl Scrubs {
     /// The PG's record has changed: a scrub of it in progress has ended with its epoch.
     pub fn on_pg_change(&mut self, pg: PgId) {
         self.running.retain(|_, job| job.pg != pg);
-        self.next_poll = self.next_poll.min(self.now.plus_ms(SOON_MS));
+        self.next_poll = self.next_poll.min(self.now.plus_ms(SLOW_POLL_MS));
     }
 
     /// The session is over; its primaries are none any more.
@@ -146,7 +140,7 @@ impl Scrubs {
         if now < self.next_poll || !self.results.is_empty() || self.writing.is_some() {
             return Vec::new();
         }
-        self.next_poll = now.plus_ms(POLL_MS);
+        self.next_poll = now.plus_ms(CORE_RESEND_MS);
 
         self.assign_idle_cores(view, node, wall_ms);
         self.running
@@ -247,7 +241,7 @@ impl Part for Scrubs {
             }
             self.next_poll = Mono(0);
         } else {
-            self.next_write = answer.now.plus_ms(RETRY_MS);
+            self.next_write = answer.now.plus_ms(SLOW_POLL_MS);
             self.next_poll = self.next_poll.min(self.next_write);
         }
     }

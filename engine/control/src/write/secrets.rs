@@ -12,6 +12,7 @@
 use super::{Answer, NodeState, Part, Turn};
 use crate::config::ControlError;
 use crate::decide::secrets::{StepStart, next_file, next_step, restart_change};
+use crate::periods::RETRY_MS;
 use crate::planted::Bug;
 use crate::records::put;
 use crate::route::MetaRoute;
@@ -27,9 +28,6 @@ use wire::access::{Clients, Keyring, NodeSecrets, Secret};
 use wire::control::{Change, MetaRequest};
 use wire::subscription::key_and_item;
 use wire::{ImageId, NodeId, Revision};
-
-/// Pause after a transaction, in milliseconds: its result is in the view by then.
-const PAUSE_MS: u64 = 20;
 
 #[derive(Default)]
 pub(crate) struct Secrets {
@@ -222,6 +220,6 @@ impl Part for Secrets {
 
     fn on_reply(&mut self, _: &mut NodeState, answer: &Answer) {
         self.retry.ended();
-        self.retry.schedule(answer.now.plus_ms(PAUSE_MS));
+        self.retry.schedule(answer.now.plus_ms(RETRY_MS));
     }
 }

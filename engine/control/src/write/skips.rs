@@ -7,6 +7,7 @@
 use super::{Answer, NodeState, Part, Turn};
 use crate::decide::leaps::due_skip;
 use crate::observe::mirror::Mirror;
+use crate::periods::{POLL_MS, SKIP_QUIET_MS};
 use crate::records::put;
 use crate::restored::copies::MetaCopy;
 use crate::restored::{Backup, forgotten_changes};
@@ -24,9 +25,6 @@ use reactor::{Mono, Retry};
 use wire::control::{KeyValue, MetaRequest, Write};
 use wire::{ImageId, Layer};
 
-const POLL_MS: u64 = 200;
-/// Skips without findings end when all nodes and disks have been up for this long. The orphan sweep takes far less.
-const QUIET_MS: u64 = 3_600_000;
 /// The bytes of records of layers after which a transaction takes no further one.
 const HEADS_BYTES_MAX: usize = 8 << 10;
 
@@ -106,7 +104,7 @@ impl SkipRecorder {
             && warnings(view).is_empty();
         self.quiet_since = is_quiet.then(|| self.quiet_since.unwrap_or(now));
 
-        if now < self.quiet_since?.plus_ms(QUIET_MS) {
+        if now < self.quiet_since?.plus_ms(SKIP_QUIET_MS) {
             return None;
         }
         Some(MetaRequest::Txn {

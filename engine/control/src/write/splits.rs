@@ -5,6 +5,7 @@
 //! during the pause gets its answer afterwards (`Server::queue_snapshot`).
 
 use super::{Answer, NodeState, Part, Turn};
+use crate::periods::{OLD_CLIENT_LINGER_MS, POLL_MS, SPLIT_POLL_MS};
 use crate::records::{put_leased, while_live};
 use crate::view::View;
 
@@ -14,13 +15,6 @@ use placement::split::{NAMED_MAX, OldClient, Report, Split, Stage, report_key, s
 use reactor::{Mono, Retry};
 use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, PoolId, Revision};
-
-/// Time between two reports while all splits wait, in milliseconds.
-const WAITING_POLL_MS: u64 = 200;
-/// Time between two reports once a split has begun, in milliseconds.
-const ACTIVE_POLL_MS: u64 = 10;
-/// How long the last older client still counts after it has gone, in milliseconds: it may be on its way to another node.
-const LINGER_MS: u64 = 3_000;
 
 /// The older clients that last followed a pool.
 struct RecentClients {
@@ -55,7 +49,7 @@ impl SplitReporter {
     /// Notes the older clients that are connected, and returns those to report.
     fn update_clients(&mut self, pool: PoolId, clients: Vec<OldClient>, now: Mono) -> Vec<OldClient> {
         if !clients.is_empty() {
-            self.recent.insert(pool, RecentClients { clients, until: now.plus_ms(LINGER_MS) });
+            self.recent.insert(pool, RecentClients { clients, until: now.plus_ms(OLD_CLIENT_LINGER_MS) });
         }
         self.recent.get(&pool).map(|recent| recent.clients.clone()).unwrap_or_default()
     }
@@ -72,7 +66,7 @@ impl Part for SplitReporter {
 
         let splits = Vec::from_iter(node.view.splits.all());
         let all_wait = splits.iter().all(|(_, split, _)| split.stage == Stage::Waiting);
-        self.retry.schedule(now.plus_ms(if all_wait { WAITING_POLL_MS } else { ACTIVE_POLL_MS }));
+        self.retry.schedule(now.plus_ms(if all_wait { POLL_MS } else { SPLIT_POLL_MS }));
         self.recent.retain(|_, recent| now < recent.until);
 
         let counts = SortedMap::from_iter(splits.iter().map(|(pool, split, _)| (*pool, split.to)));

@@ -10,6 +10,7 @@
 
 use super::{Answer, NodeState, Part, Turn};
 use crate::observe::health::{HealthInputs, HealthMonitor};
+use crate::periods::PG_REPORTS_LINGER_MS;
 use crate::route::MetaRoute;
 use meta::sums::{SUMS_POLL_MS, SumsAnswer, SumsQuery};
 use reactor::{Env, Mono, Retry};
@@ -18,8 +19,6 @@ use wire::control::{MetaReply, MetaRequest};
 
 /// What a node asks its voter for. The nodes of one voter share its rounds.
 const SCRAPE_QUERY: SumsQuery = SumsQuery { revision: Revision(0), age_ms: 5_000 };
-/// How long the reports keep coming after they were last needed, in milliseconds.
-const LINGER_MS: u64 = 60_000;
 
 #[derive(Default)]
 pub(crate) struct Sums {
@@ -43,7 +42,7 @@ impl Sums {
 
         let Some(uplink) = route.uplink_mut() else { return };
         if is_separate && node.server.needs_pg_reports() {
-            self.needs_reports_until = env.now().plus_ms(LINGER_MS);
+            self.needs_reports_until = env.now().plus_ms(PG_REPORTS_LINGER_MS);
         }
 
         let omits = is_separate && env.now() >= self.needs_reports_until;
@@ -98,7 +97,7 @@ impl Part for Sums {
         match SumsAnswer::of(items) {
             SumsAnswer::Ready(assessment) => self.health.adopt(assessment, now.plus_ms(SCRAPE_QUERY.age_ms)),
             SumsAnswer::Pending => {}
-            SumsAnswer::Declined => self.needs_reports_until = now.plus_ms(LINGER_MS),
+            SumsAnswer::Declined => self.needs_reports_until = now.plus_ms(PG_REPORTS_LINGER_MS),
         }
     }
 }

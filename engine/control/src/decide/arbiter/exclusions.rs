@@ -11,25 +11,19 @@ use super::cover::Nodes;
 use super::faults::{FaultyLinks, add_evidence};
 use super::flapping::FLAPS;
 use super::survey::Survey;
-use crate::decide::director::{RouteSummary, SETTLE_MS};
+use crate::decide::director::RouteSummary;
+use crate::periods::{
+    EXCLUDED_DOWN_MS, EXCLUSION_FORGIVEN_MS, EXCLUSION_PROBATION, FLAPPING_PROBATION_MS, LEADER_SETTLE_MS,
+    VERDICT_REVIEW_MS,
+};
 use crate::view::View;
 use collections::SortedMap;
 use meta::domains::domains_without;
 use placement::connectivity::{Evidence, ExcludedDomain, Exclusion, FaultyLink, NetworkVerdict};
+use reactor::Mono;
 use reactor::invariant::OrBug;
-use reactor::{Backoff, Mono};
 use wire::NodeId;
 
-/// How long an excluded node has to be sound before it returns.
-pub const PROBATION: Backoff = Backoff { min_ms: 5_000, max_ms: 80_000 };
-/// The shortest probation of a node that keeps losing its lease: it has come back in vain already.
-const FLAPPING_PROBATION_MS: u64 = 2 * PROBATION.min_ms;
-/// A node that has taken part for this long starts over with the shortest probation.
-pub const FORGET_MS: u64 = 600_000;
-/// An excluded node that has been down for this long, without a faulty link, is simply down.
-const DOWN_MS: u64 = 30_000;
-/// When the links have been the same for this long, the choice is made once more: fewer nodes may do by now.
-const REVIEW_MS: u64 = 15_000;
 /// The most exclusions that name their links. This keeps the verdict within one value of the store for 800 excluded nodes.
 const DETAILED_EXCLUSIONS_MAX: usize = 64;
 
@@ -69,7 +63,7 @@ impl Exclusions {
             standings: SortedMap::new(),
             last_occasion: None,
             widespread_at: now,
-            settle_until: now.plus_ms(SETTLE_MS),
+            settle_until: now.plus_ms(LEADER_SETTLE_MS),
         }
     }
 
@@ -139,7 +133,9 @@ impl Exclusions {
         let last_probation_ms = self.verdict.returned.remove(&node).unwrap_or(0);
         self.verdict.excluded.entry(node).or_insert_with(|| Exclusion {
             process: survey.lost_leases.process(node),
-            probation_ms: last_probation_ms.saturating_mul(2).clamp(PROBATION.min_ms, PROBATION.max_ms),
+            probation_ms: last_probation_ms
+                .saturating_mul(2)
+                .clamp(EXCLUSION_PROBATION.min_ms, EXCLUSION_PROBATION.max_ms),
             ..Exclusion::default()
         })
     }
@@ -164,7 +160,8 @@ impl Exclusions {
         let open_links = self.settled_links(now).filter(is_open).count();
 
         let links_changed_at = self.links.changed_at();
-        let is_review_due = now >= links_changed_at.plus_ms(REVIEW_MS) && self.links.all().next().is_some();
+        let is_review_due =
+            now >= links_changed_at.plus_ms(VERDICT_REVIEW_MS) && self.links.all().next().is_some();
         (open_links > 0 || is_review_due).then_some(Occasion { links_changed_at, open_links })
     }
 
@@ -257,7 +254,7 @@ impl Exclusions {
                 exclusion.evidence = evidence;
             }
 
-            let wait_ms = if exclusion.is_on_probation { exclusion.probation_ms } else { DOWN_MS };
+            let wait_ms = if exclusion.is_on_probation { exclusion.probation_ms } else { EXCLUDED_DOWN_MS };
             if standing != Standing::Faulty && now >= since.plus_ms(wait_ms) {
                 self.verdict.returned.insert(node, exclusion.probation_ms);
                 self.verdict.excluded.remove(&node);
@@ -268,7 +265,7 @@ impl Exclusions {
 
     fn follow_returned(&mut self, now: Mono) {
         for node in Vec::from_iter(self.verdict.returned.keys().copied()) {
-            if now >= self.note_standing(node, Standing::Returned, now).plus_ms(FORGET_MS) {
+            if now >= self.note_standing(node, Standing::Returned, now).plus_ms(EXCLUSION_FORGIVEN_MS) {
                 self.verdict.returned.remove(&node);
             }
         }

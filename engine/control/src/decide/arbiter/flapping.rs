@@ -1,18 +1,16 @@
 //! Counts the leases that each running process has lost. Every node counts, so a change of leader forgets nothing.
 
+use crate::periods::{FLAPPING_WINDOW_MS, OVERLOAD_MS};
 use crate::view::View;
 use collections::SortedMap;
 use reactor::Mono;
 use std::collections::VecDeque;
 use wire::{NodeId, SessionId};
 
-/// A process is flapping when it has come back this often within `WINDOW_MS`.
+/// A process is flapping when it has come back this often within `FLAPPING_WINDOW_MS`.
 pub(super) const FLAPS: usize = 3;
-const WINDOW_MS: u64 = 120_000;
 /// A loop that is held up for this long comes close to losing its own lease.
 const PAUSE_MS: u64 = 500;
-/// How long no lost lease counts after such a pause.
-const OVERLOAD_MS: u64 = 20_000;
 
 #[derive(Default)]
 struct LeaseHistory {
@@ -47,7 +45,7 @@ impl LostLeases {
 
         self.nodes.retain(|node, _| view.nodes().contains_key(node));
         for history in self.nodes.values_mut() {
-            history.returns.retain(|at| *at >= self.overloaded_until && now < at.plus_ms(WINDOW_MS));
+            history.returns.retain(|at| *at >= self.overloaded_until && now < at.plus_ms(FLAPPING_WINDOW_MS));
         }
         returned
     }

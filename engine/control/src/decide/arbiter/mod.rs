@@ -16,9 +16,8 @@ mod faults;
 mod flapping;
 mod survey;
 
-pub use exclusions::{FORGET_MS, PROBATION};
-
 use crate::decide::director::Director;
+use crate::periods::{EVERY_TICK_MS, ROUTE_SUMMARY_MS, VERDICT_RENEW_MS, VERDICT_TTL_MS};
 use crate::records::put_leased;
 use crate::view::View;
 use exclusions::Exclusions;
@@ -30,15 +29,8 @@ use survey::Survey;
 use wire::control::{MetaReply, MetaRequest, Write};
 use wire::{NodeId, SessionId};
 
-/// Just less than a tick, so that there is a poll in each.
-const POLL_MS: u64 = crate::config::TICK_MS - 1;
-/// How often the routes of all PGs are summed up.
-const SUMMARY_MS: u64 = 1_000;
 /// The lease keeps the verdict in memory, where it can be written although the metadata's region is full. It guards nothing.
 const VERDICT_LEASE: SessionId = SessionId(u64::from_be_bytes(*b"verdict!"));
-/// It outlasts an election, and ends the verdict under an older leader.
-const VERDICT_TTL_MS: u64 = 30_000;
-const VERDICT_RENEW_MS: u64 = 5_000;
 
 #[derive(Default)]
 pub struct Arbiter {
@@ -70,7 +62,7 @@ impl Arbiter {
         voters: &[NodeId],
         now: Mono,
     ) -> Option<MetaRequest> {
-        self.poll.schedule(now.plus_ms(POLL_MS));
+        self.poll.schedule(now.plus_ms(EVERY_TICK_MS));
         let reregistered = self.lost_leases.follow(view, now);
         if !director.is_leading() {
             return None;
@@ -81,7 +73,7 @@ impl Arbiter {
         if self.summary.is_due(now)
             && let Some(routes) = director.route_summary()
         {
-            self.summary.schedule(now.plus_ms(SUMMARY_MS));
+            self.summary.schedule(now.plus_ms(ROUTE_SUMMARY_MS));
             exclusions.set_routes(routes);
         }
 

@@ -13,22 +13,15 @@
 //!
 //! - At most `HAND_OVERS` are in progress, and each has a deadline.
 
+use crate::periods::{CONSENT_MS, HAND_OVER_AFTER_MS, HAND_OVER_PAUSE};
 use collections::SortedMap;
 use placement::PgRecord;
 use reactor::invariant::holds;
-use reactor::{Backoff, Mono, Retry};
+use reactor::{Mono, Retry};
 use wire::{PgId, SliceId};
 
-/// How long a PG must be clean, and the cluster without arrivals and departures, before its primary is
-/// handed to the preferred member, in milliseconds.
-pub const HAND_OVER_AFTER_MS: u64 = 2_000;
 /// Hand-overs at once: each stops its PG for some milliseconds.
 pub const HAND_OVERS: usize = 8;
-/// How long the present primary may take to consent before it is reinstated, in milliseconds.
-pub const CONSENT_MS: u64 = 300;
-/// After hand-overs that got no consent there are none for this long; twice as long after
-/// the next that get none. They failed and cost their PGs `CONSENT_MS`.
-pub const HAND_OVER_PAUSE: Backoff = Backoff { min_ms: 5_000, max_ms: 600_000 };
 
 /// Why a PG should have another primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -6,18 +6,13 @@
 //! primary could not reach may be fine for another one: what one primary held against it does not bind the next. Where
 //! nobody serves there is nothing to stop, and the pause stays short. So it does once the nodes report that a cut link is repaired.
 
+use crate::periods::{HOLD_DOWN, HOLD_DOWN_FORGIVEN_MS};
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use placement::PgRecord;
 use placement::connectivity::LinkFault;
-use reactor::{Backoff, Mono, Retry};
+use reactor::{Mono, Retry};
 use wire::{NodeId, PgId, SliceId};
-
-/// How long a live member that a primary has dropped stays out. The trial at
-/// the end stops I/O for half a second if it fails: a hundredth of the time in the long run.
-pub const HOLD: Backoff = Backoff { min_ms: 5_000, max_ms: 60_000 };
-/// A member that was not dropped again for this long, in milliseconds, starts over.
-pub const CALM_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug)]
 struct HoldDown {
@@ -79,8 +74,8 @@ impl HoldDowns {
         }
 
         let mut retry = before.map(|hold| hold.retry).unwrap_or_default();
-        retry.failed(now, HOLD);
-        let hold = HoldDown { until_unserved: now.plus_ms(HOLD.min_ms), retry, by };
+        retry.failed(now, HOLD_DOWN);
+        let hold = HoldDown { until_unserved: now.plus_ms(HOLD_DOWN.min_ms), retry, by };
         self.holds.insert((pg, slice), hold);
         self.deadlines.insert((hold.until_unserved, pg, slice));
     }
@@ -122,7 +117,7 @@ impl HoldDowns {
         while let Some(&(at, pg, slice)) = self.deadlines.first().filter(|(at, ..)| *at <= now) {
             self.deadlines.remove(&(at, pg, slice));
             let Some(hold) = self.holds.get(&(pg, slice)) else { continue };
-            let calm = hold.retry.due_at().plus_ms(CALM_MS);
+            let calm = hold.retry.due_at().plus_ms(HOLD_DOWN_FORGIVEN_MS);
             let next = if now < hold.until_unserved {
                 hold.until_unserved
             } else if !hold.retry.is_due(now) {
@@ -166,10 +161,10 @@ mod tests {
         let (pg, slice, now) = (PgId { pool: PoolId(1), index: 0 }, SliceId(3), Mono(0));
         let mut holds = HoldDowns::default();
         holds.on_dropped(pg, slice, None, now);
-        let again = now.plus_ms(HOLD.min_ms + 1);
+        let again = now.plus_ms(HOLD_DOWN.min_ms + 1);
         holds.on_dropped(pg, slice, None, again);
         // The second time it stays out for longer where somebody serves, as long as the first time where nobody does.
-        let later = again.plus_ms(HOLD.min_ms + 1);
+        let later = again.plus_ms(HOLD_DOWN.min_ms + 1);
         let record = |primary: Option<u64>| PgRecord {
             primary: primary.map(SliceId),
             acting: Vec::from_iter(primary.map(SliceId)),

@@ -24,6 +24,7 @@ mod route_table;
 mod routing;
 mod split;
 
+use crate::periods::{COMMON_START_MS, LEADER_SETTLE_MS, RETRY_MS};
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View, ViewChange};
 pub use bundle::put_record;
@@ -54,16 +55,6 @@ pub const PGS_PER_TXN: usize = 64;
 pub const TXNS_IN_FLIGHT: usize = 4;
 /// PGs looked at in one step: some ten microseconds each with their transaction.
 pub const PGS_PER_STEP: usize = 128;
-/// How long a new director waits for members that have not registered yet, in milliseconds. A whole
-/// cluster that restarts comes up in one piece instead of degrading PG by PG. One time to live of a
-/// lease: nobody is removed earlier after a change of leader anyway.
-pub const SETTLE_MS: u64 = 1_000;
-/// How long a placement group waits for its other copies in sync after a start of everything, in milliseconds. Disks may have
-/// gone back in time in a power cut, and the copy that is late may be the one that has not: machines differ by some seconds
-/// in how long they take to start.
-pub const COMMON_START_MS: u64 = 10_000;
-/// Pause after the metadata store could not take a transaction, in milliseconds.
-const RETRY_MS: u64 = 20;
 /// The epochs that a PG skips after a leap of the metadata: more than it can have had in the time that was forgotten.
 const LEAP_EPOCHS: u64 = 500;
 
@@ -107,7 +98,7 @@ struct PoolTargets {
 
 #[derive(Default)]
 struct LeaderState {
-    /// The end of `SETTLE_MS`. The first tick after it sets `settled`.
+    /// The end of `LEADER_SETTLE_MS`. The first tick after it sets `settled`.
     settle_until: Mono,
     settled: bool,
     /// A record from before this revision may have had successors that are lost.
@@ -192,7 +183,7 @@ impl Director {
     /// The local voter has become the leader.
     pub fn lead(&mut self, view: &View, now: Mono) {
         let mut leading = LeaderState {
-            settle_until: now.plus_ms(SETTLE_MS),
+            settle_until: now.plus_ms(LEADER_SETTLE_MS),
             // Who is live is forgotten only with a majority of the voters.
             starting_until: (view.live().is_empty() && !view.pgs().is_empty())
                 .then(|| now.plus_ms(COMMON_START_MS)),

@@ -14,6 +14,7 @@
 use super::bundle::Bundle;
 use super::pg_record::begin_hand_over;
 use super::{LeaderState, PGS_PER_TXN};
+use crate::periods::{POLL_MS, SPLIT_PAUSE_MS, SPLIT_POLL_MS, SPLIT_RETRY};
 use crate::planted::{Bug, Planted};
 use crate::records::put;
 use crate::units::NS_PER_MS;
@@ -23,18 +24,9 @@ use collections::SortedMap;
 use meta::split::{SplitBlocker, inheritance, stopped, wait_of};
 use placement::split::{Split, Stage, split_key};
 use placement::{PgRecord, Pool, key};
-use reactor::{Backoff, Mono};
+use reactor::Mono;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{PgId, PoolId, Revision};
-
-/// How long primaries may take to stop, in milliseconds, and one more for each PG: some leases.
-const PAUSE_MS: u64 = 3_000;
-/// Time until a pause that was given up is tried again.
-const RETRY: Backoff = Backoff { min_ms: 5_000, max_ms: 600_000 };
-/// Time between two checks of a split that waits, or whose transaction is in flight, in milliseconds.
-const WAITING_POLL_MS: u64 = 200;
-/// Time between two checks of a split that has begun, in milliseconds.
-const ACTIVE_POLL_MS: u64 = 10;
 
 /// How long a split has been in its stage.
 #[derive(Clone, Copy)]
@@ -90,7 +82,7 @@ impl LeaderState {
                 continue;
             }
             timer.next_poll =
-                now.plus_ms(if split.stage == Stage::Waiting { WAITING_POLL_MS } else { ACTIVE_POLL_MS });
+                now.plus_ms(if split.stage == Stage::Waiting { POLL_MS } else { SPLIT_POLL_MS });
 
             if planted.has(Bug::ChildrenCopiedEarly) {
                 for (pg, entry) in view.pgs_of_pool(id).filter(|_| split.stage == Stage::Waiting) {
@@ -100,7 +92,7 @@ impl LeaderState {
 
             let passed_ms = now.since(timer.since) / NS_PER_MS;
             let Some(writes) = next_stage(view, id, split, passed_ms, planted) else { continue };
-            timer.next_poll = now.plus_ms(WAITING_POLL_MS);
+            timer.next_poll = now.plus_ms(POLL_MS);
 
             let own = Compare::ModRevision { key: split_key(id), revision };
             let compares = vec![own, view.splits.pool_unchanged(id), view.guard()];
@@ -173,7 +165,7 @@ fn next_stage(view: &View, id: PoolId, split: Split, passed_ms: u64, planted: Pl
 
     let retry_ms = match split.attempts {
         0 => 0,
-        attempts => RETRY.pause_ms(attempts - 1),
+        attempts => SPLIT_RETRY.pause_ms(attempts - 1),
     };
     let mut blocker = wait_of(view, pool);
     if planted.has(Bug::MovesBeforeCatalogues) && split.stage == Stage::Dividing {
@@ -187,7 +179,9 @@ fn next_stage(view: &View, id: PoolId, split: Split, passed_ms: u64, planted: Pl
             writes.push(put(key::pool(id), &Pool { pg_count: split.to, ..pool.clone() }));
             Some(writes)
         }
-        (Stage::Pausing, Some(wait)) if !wait.is_brief() || passed_ms > PAUSE_MS + u64::from(split.from) => {
+        (Stage::Pausing, Some(wait))
+            if !wait.is_brief() || passed_ms > SPLIT_PAUSE_MS + u64::from(split.from) =>
+        {
             tracing::warn!(pool = pool.name, "the pause of a split is given up: it waits for {wait}");
             Some(enter(Stage::Waiting, split.attempts.saturating_add(1)))
         }

@@ -4,12 +4,14 @@
 //! any load, since a deep queue comes with as much work.
 
 use super::peers::Baseline;
+use crate::periods::CORE_REPORT_MS;
+use crate::units::NS_PER_MS;
 use engine::msg::{DeviceWork, StallReport};
 use reactor::Mono;
 use std::ops::Range;
 
 /// A sample stands for one poll.
-const SAMPLE_NS: u64 = 1_000_000_000;
+const SAMPLE_NS: u64 = CORE_REPORT_MS * NS_PER_MS;
 /// The window has three spans. A loss is *lasting* if it shows in each, which takes 17 s and allows ten between two stalls.
 const SPAN_SAMPLES: usize = 8;
 const WINDOW_SAMPLES: usize = 3 * SPAN_SAMPLES;

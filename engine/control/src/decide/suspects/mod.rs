@@ -20,6 +20,7 @@ mod tests;
 
 use crate::observe::mirror::Mirror;
 use crate::observe::stats::{DiskAssessment, Stats};
+use crate::periods::{CORE_REPORT_MS, SLOW_DISK_TERM, SUSPECT_FORGIVEN_MS, SUSPECT_TRIAL_MS, WORN_DISK_TERM};
 use crate::view::View;
 use collections::SortedMap;
 use engine::msg::{StallReport, WORN_READ_ERRORS};
@@ -29,17 +30,6 @@ use placement::{Disk, DiskFailure, FailureReason};
 use reactor::{Backoff, Mono};
 use wire::DiskUuid;
 
-/// As often as the data cores report.
-const POLL_MS: u64 = 1_000;
-const MINUTE_MS: u64 = 60_000;
-const HOUR_MS: u64 = 60 * MINUTE_MS;
-/// How long a suspicion outlasts its symptom. Slow spells often pass. Wear does not, and emptying takes hours.
-const SLOW_TERM: Backoff = Backoff { min_ms: MINUTE_MS, max_ms: 24 * HOUR_MS };
-const WORN_TERM: Backoff = Backoff { min_ms: 6 * HOUR_MS, max_ms: 24 * HOUR_MS };
-/// For this long after its term a disk is on trial: its stalls count at once, and need not last.
-const TRIAL_MS: u64 = 10 * MINUTE_MS;
-/// A symptom that comes later than this after a term is no relapse.
-const FORGIVEN_MS: u64 = 24 * HOUR_MS;
 /// A slow disk loses at least this share of the time. So one that stays leaves a waiting client four fifths of its rate.
 const SLOW_PERCENT: u8 = 15;
 /// It also loses this many times as much as its median peer.
@@ -62,7 +52,7 @@ impl Suspicion {
                 latest.until = now.plus_ms(term.pause_ms(latest.relapses));
                 return;
             }
-            Some(latest) if now < latest.until.plus_ms(FORGIVEN_MS) => latest.relapses + 1,
+            Some(latest) if now < latest.until.plus_ms(SUSPECT_FORGIVEN_MS) => latest.relapses + 1,
             _ => 0,
         };
         *latest = Some(Self { why, relapses, until: now.plus_ms(term.pause_ms(relapses)) });
@@ -85,7 +75,7 @@ impl DiskHistory {
         if read_errors >= WORN_READ_ERRORS {
             let why =
                 DiskFailure::Worn.with_text(format!("too many read errors, {read_errors} within minutes"));
-            Suspicion::raise(&mut self.worn, why, WORN_TERM, now);
+            Suspicion::raise(&mut self.worn, why, WORN_DISK_TERM, now);
         }
 
         self.lost_time.close_sample();
@@ -93,7 +83,7 @@ impl DiskHistory {
         if self.is_slow(percent, baseline, now) {
             let why = DiskFailure::Slow
                 .with_text(format!("it is slow, and has stalled for {percent}% of the time"));
-            Suspicion::raise(&mut self.slow, why, SLOW_TERM, now);
+            Suspicion::raise(&mut self.slow, why, SLOW_DISK_TERM, now);
         }
 
         // Slowness comes first, since clients must not wait for a disk that is both.
@@ -106,7 +96,7 @@ impl DiskHistory {
 
     fn is_slow(&self, percent: u8, baseline: &Baseline, now: Mono) -> bool {
         let stands_out = percent >= SLOW_PERCENT.max(baseline.stalled_percent.saturating_mul(PEER_FACTOR));
-        let is_on_trial = self.slow.as_ref().is_some_and(|slow| now < slow.until.plus_ms(TRIAL_MS));
+        let is_on_trial = self.slow.as_ref().is_some_and(|slow| now < slow.until.plus_ms(SUSPECT_TRIAL_MS));
         stands_out && !baseline.are_many_slow && (is_on_trial || self.lost_time.is_lasting(baseline))
     }
 
@@ -142,7 +132,7 @@ impl Suspects {
 
     /// Judges the node's disks, and puts the outcome into their slices' statistics.
     pub(crate) fn poll(&mut self, mirror: &Mirror, view: &View, own: &[Disk], stats: &mut Stats, now: Mono) {
-        self.next_poll = now.plus_ms(POLL_MS);
+        self.next_poll = now.plus_ms(CORE_REPORT_MS);
         self.histories.retain(|known, _| own.iter().any(|disk| disk.uuid == *known));
         self.peers.refresh(mirror, view);
 

@@ -7,7 +7,7 @@ use engine::msg::DeviceWork;
 const FAST: DiskFigures = DiskFigures { service_us: 64, stalled_percent: 0, is_slow: false };
 
 fn at(second: u64) -> Mono {
-    Mono(0).plus_ms(HOUR_MS + second * 1000)
+    Mono(0).plus_ms((3_600 + second) * 1000)
 }
 
 /// A stall of this many small operations, which has ended at a second.

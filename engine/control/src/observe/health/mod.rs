@@ -9,6 +9,7 @@ mod tests;
 mod world;
 
 use crate::observe::mirror::Mirror;
+use crate::periods::{ASSESSMENT_REST_MS, ASSESSMENT_REUSE_MS};
 use crate::units::NS_PER_MS;
 use collections::SortedMap;
 use meta::clock::{CLOCK, ClockReading};
@@ -26,11 +27,7 @@ use wire::{NodeId, PgId, Revision};
 
 /// The records that the steps of one turn may pass over. A cluster with more gets one step in each turn.
 const RECORDS_PER_TURN: usize = 10_000;
-/// How long such a cluster's assessment answers further scrapes, in milliseconds.
-const REUSE_MS: u64 = 10_000;
 
-/// The pause before a query for the sums starts another round, in milliseconds. It bounds what polling costs.
-const REST_MS: u64 = 200;
 /// The most problems that are sent as sums. A reply has no room for many more.
 const SENT_PROBLEMS_MAX: usize = 500;
 
@@ -135,10 +132,10 @@ impl HealthMonitor {
         for _ in 0..RECORDS_PER_TURN.div_ceil(records.max(1)) {
             if let Some(assessment) = self.step(&mut round, inputs) {
                 if records > RECORDS_PER_TURN {
-                    self.reusable_until = inputs.now.plus_ms(REUSE_MS);
+                    self.reusable_until = inputs.now.plus_ms(ASSESSMENT_REUSE_MS);
                 }
                 self.sendable = inputs.has_lease.then_some((round.revision, inputs.now));
-                self.rested_at = inputs.now.plus_ms(REST_MS);
+                self.rested_at = inputs.now.plus_ms(ASSESSMENT_REST_MS);
                 return self.finish(assessment, inputs);
             }
         }

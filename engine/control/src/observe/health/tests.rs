@@ -1,6 +1,6 @@
 use super::cases::provoke;
 use super::world::{NODE, PG, POOL, SLICE, World, slices};
-use super::{RECORDS_PER_TURN, REUSE_MS};
+use super::{ASSESSMENT_REUSE_MS, RECORDS_PER_TURN};
 use meta::problems::ProblemKind::{self, *};
 use meta::problems::Severity;
 use placement::{Announcement, key};
@@ -166,7 +166,7 @@ fn a_large_cluster_is_assessed_in_turns_and_not_for_every_scrape() {
 
     provoke(&mut world, FlagSet);
     assert_eq!(listed(&mut world), [(Overcommitted, None)]);
-    world.now = world.now.plus_ms(REUSE_MS);
+    world.now = world.now.plus_ms(ASSESSMENT_REUSE_MS);
     assert_eq!(listed(&mut world), [(FlagSet, None), (Overcommitted, None)]);
 }
 
@@ -180,7 +180,7 @@ fn turns_at_the_reference_cluster() {
     // Other processes disturb single turns, so each counts with its best time.
     let mut best = collections::SortedMap::new();
     for _ in 0..10 {
-        world.now = world.now.plus_ms(REUSE_MS);
+        world.now = world.now.plus_ms(ASSESSMENT_REUSE_MS);
         for turn in 0.. {
             let start = std::time::Instant::now();
             world.turn();

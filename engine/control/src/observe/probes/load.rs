@@ -3,6 +3,7 @@
 //! Nobody knows the capacity of a path, but it is at least what has passed lately. A saturated link goes on carrying about that
 //! much, while a faulty one that harms clients carries far less.
 
+use crate::periods::CORE_REPORT_MS;
 use reactor::Mono;
 
 /// Bytes per second that saturate no link.
@@ -11,8 +12,6 @@ const LOADED_BYTES_MIN: u64 = 2 << 20;
 const PEAK_DIVISOR: u64 = 4;
 /// The peak falls by this fraction each interval, so it halves in three minutes.
 const DECAY_DIVISOR: u64 = 256;
-/// The interval at which data cores report their traffic.
-const INTERVAL_MS: u64 = 1_000;
 
 #[derive(Default)]
 pub(super) struct LoadGauge {
@@ -31,7 +30,7 @@ impl LoadGauge {
         if now < self.due {
             return None;
         }
-        self.due = now.plus_ms(INTERVAL_MS);
+        self.due = now.plus_ms(CORE_REPORT_MS);
         self.peak_bytes = bytes.max(self.peak_bytes - self.peak_bytes / DECAY_DIVISOR);
 
         let was_loaded = self.is_loaded;

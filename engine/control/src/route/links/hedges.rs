@@ -6,12 +6,10 @@
 use super::{Link, LinkEvent};
 use crate::config::Voter;
 use crate::identity::NodeIdentity;
+use crate::periods::HEDGE_ALL_AFTER_MS;
 use reactor::session::{MetaClient, MetaEvent};
 use reactor::{ConnId, Env, Frame, Mono};
 use wire::control::{MetaReply, MetaRequest};
-
-/// How long the first hedge may keep the node waiting before all voters are asked, in milliseconds.
-const WIDEN_AFTER_MS: u64 = 100;
 
 #[derive(Debug)]
 pub(super) struct Hedge {
@@ -29,7 +27,7 @@ pub(super) enum HedgeEvent {
 
 impl Hedge {
     fn is_late(&self, now: Mono) -> bool {
-        let has_passed = |since: Mono| now >= since.plus_ms(WIDEN_AFTER_MS);
+        let has_passed = |since: Mono| now >= since.plus_ms(HEDGE_ALL_AFTER_MS);
         let is_proven = self.link.is_up() && self.has_answered;
         (!is_proven && has_passed(self.since)) || self.meta.in_flight().any(|(_, sent)| has_passed(sent))
     }

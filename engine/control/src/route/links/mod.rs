@@ -1,11 +1,12 @@
 //! Connections that this node opens: a voter to every other voter, for consensus; any other node to one
 //! voter at a time, for everything (`uplink`).
 
-use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS, Voter};
+use crate::config::Voter;
 use crate::frames::{self, ControlFrame};
 use crate::identity::NodeIdentity;
+use crate::periods::{HELLO_TIMEOUT_MS, MISMATCH_PAUSE_MS, RECONNECT};
 use reactor::session::{self, LinkStage, Refusal};
-use reactor::{Backoff, CloseReason, ConnId, Env, Frame, Mono};
+use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use wire::access::Key;
 use wire::control::ControlMsg;
 use wire::{GroupId, NodeId};
@@ -15,16 +16,7 @@ mod loss;
 mod uplink;
 
 pub use loss::PortLoss;
-pub use uplink::{HEDGE_AFTER_MS, Uplink, UplinkCandidates, UplinkEvent};
-
-/// How long a voter may take to answer a hello, in milliseconds.
-const HELLO_TIMEOUT_MS: u64 = 1_000;
-
-const RECONNECT: Backoff = Backoff { min_ms: RECONNECT_MIN_MS, max_ms: RECONNECT_MAX_MS };
-
-/// Pause before a voter of another metadata group or of too old a version is tried again, in milliseconds: only a person
-/// can change that.
-const MISMATCH_PAUSE_MS: u64 = 5_000;
+pub use uplink::{Uplink, UplinkCandidates, UplinkEvent};
 
 /// The connection to one voter.
 #[derive(Debug)]

@@ -9,8 +9,12 @@
 
 use super::hedges::{HedgeEvent, Hedges};
 use super::{Link, LinkEvent};
-use crate::config::{LEASE_TTL_MS, RECONNECT_MIN_MS, Voter};
+use crate::config::Voter;
 use crate::identity::NodeIdentity;
+use crate::periods::{
+    HEDGE_AFTER_MS, HEDGED_TIMEOUT_MS, NON_VOTER_BUSY_MS, NON_VOTER_MS, RECONNECT, REQUEST_TIMEOUT_MS,
+    SNAPSHOT_TIMEOUT_MS, UPLINK_WAIT_MS,
+};
 use collections::SortedMap;
 use consensus::bounds::VOTERS_MAX;
 use reactor::invariant::{OrBug, holds};
@@ -111,24 +115,6 @@ pub struct Uplink {
 
 /// Requests that may wait for an uplink to come up.
 const WAITING_MAX: usize = 256;
-/// How long a request may wait for an uplink, in milliseconds: as long as a voter would try.
-const WAITING_MS: u64 = 5_000;
-/// A voter that leaves a request unanswered for this long, in milliseconds, hangs: another one is tried.
-/// Longer than an election, short enough that a lost lease is soon replaced.
-const REQUEST_TIMEOUT_MS: u64 = 1_500;
-/// A voter that keeps this node waiting for this long, in milliseconds, may be gone: another is asked as well. Longer than
-/// a busy one takes; with the time to the first unanswered renewal still 300 ms before a lease of `LEASE_TTL_MS` ends.
-pub const HEDGE_AFTER_MS: u64 = 250;
-/// The timeout of a request that the hedge has answered, in milliseconds. If the first voter is gone, its own lease is over by
-/// then, and the changes that follow from that must not arrive late.
-const HEDGED_TIMEOUT_MS: u64 = LEASE_TTL_MS;
-/// A voter that brings nothing of the snapshot for this long, in milliseconds, has none: it may be a voter no more, and
-/// follow this very node.
-const SNAPSHOT_MS: u64 = 3_000;
-/// How long after its snapshot a node that votes no more is kept, in milliseconds; voters are tried again then.
-const NON_VOTER_MS: u64 = 1_000;
-/// How long such a node is kept while requests to it are in flight, in milliseconds.
-const NON_VOTER_BUSY_MS: u64 = 3_000;
 
 impl Uplink {
     /// `None` without voters. `start` spreads nodes over them, `newest` is what the node has seen.
@@ -293,7 +279,7 @@ impl Uplink {
             Some(Hedging::Allowed(_)) => since.plus_ms(REQUEST_TIMEOUT_MS),
             // While reads pass, a change waits for the group's disks, as it would at any other voter.
             Some(Hedging::Forbidden) => {
-                self.read_at.clamp(since, since.plus_ms(WAITING_MS)).plus_ms(REQUEST_TIMEOUT_MS)
+                self.read_at.clamp(since, since.plus_ms(UPLINK_WAIT_MS)).plus_ms(REQUEST_TIMEOUT_MS)
             }
         }
     }
@@ -302,7 +288,7 @@ impl Uplink {
     fn should_move_on(&self, now: Mono) -> bool {
         let has_passed = |ms| now > self.snapshot_at.plus_ms(ms);
         if !self.meta.is_following() {
-            return has_passed(SNAPSHOT_MS);
+            return has_passed(SNAPSHOT_TIMEOUT_MS);
         }
 
         // A moment between two requests is best: the outcome of one in flight would be unknown.
@@ -385,7 +371,7 @@ impl Uplink {
         self.at = (self.at + 1) % self.candidates.nodes.len().max(1);
         if let Some(voter) = self.candidates.nodes.get(self.at).or_bug() {
             // Shorter than a tick, and each process has its own ticks: nodes do not come in step here.
-            self.link.move_to(*voter, env.now().plus_ms(RECONNECT_MIN_MS));
+            self.link.move_to(*voter, env.now().plus_ms(RECONNECT.min_ms));
         }
         self.transfer_requests(env.now(), &MetaClient::default());
     }
@@ -508,7 +494,11 @@ impl Uplink {
             self.fail_request(ticket, Status::Busy);
             return;
         }
-        self.waiting.push_back(WaitingRequest { ticket, request, deadline: env.now().plus_ms(WAITING_MS) });
+        self.waiting.push_back(WaitingRequest {
+            ticket,
+            request,
+            deadline: env.now().plus_ms(UPLINK_WAIT_MS),
+        });
         self.flush(env);
     }
 
