@@ -11,7 +11,7 @@ use meta::problems::{SecretChangeWait, left_out_of_secret};
 use meta::txn::access::unfinished_change;
 use meta::txn::{Keys, listed, plural, some_of};
 use meta::view::View;
-use placement::access::{ASK_CALLERS, ASK_SECRETS, Connected, KEYS, SECRETS, SecretStep};
+use placement::access::{Connected, KEYS, SECRETS, SecretStep};
 use placement::{Feature, Node, key};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -20,6 +20,7 @@ use std::time::Duration;
 use support_os::process::parallel_map;
 use wire::access::{Clients, Denial, SECRET_BYTES, Secret};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
+use wire::query::Query;
 use wire::{NodeId, Revision};
 
 /// How long a node may take to list its clients, including the time to connect.
@@ -66,7 +67,7 @@ pub fn lacks_keys(cluster: &mut Cluster) -> Result<bool, Error> {
 
 /// Replaces the secrets and verifiers in a metadata item, so that it may be shown.
 pub fn redact_secrets(mut item: KeyValue) -> KeyValue {
-    let is_secret = item.key.starts_with(SECRETS) || item.key.starts_with(ASK_SECRETS);
+    let is_secret = item.key.starts_with(SECRETS) || item.key.starts_with(Query::Secrets.key());
     let is_credential = item.key.starts_with(KEYS) || item.key.starts_with(key::JOIN_TOKENS);
 
     if is_secret {
@@ -260,7 +261,7 @@ struct NodeClients {
 }
 
 fn query_node(contact: &Contact, node: &Node) -> Result<NodeClients, Error> {
-    let page = contact.connect_to_node(node.control, NODE_TIMEOUT)?.first_page(ASK_CALLERS)?;
+    let page = contact.connect_to_node(node.control, NODE_TIMEOUT)?.first_page(Query::Callers.key())?;
     let clients = page.items.iter().map(decode).collect::<Result<_, _>>()?;
     Ok(NodeClients { clients, is_complete: !page.has_more })
 }

@@ -9,11 +9,11 @@ use crate::cluster::Cluster;
 use crate::units::Expiry;
 use describe::describe_entry;
 use meta::audit::{AuditEvent, Entry, LOG, matches_recorded};
-use placement::access::ASK_CALLERS;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::str::FromStr;
 use wire::control::KeyValue;
+use wire::query::Query;
 
 /// A point in the past.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -152,7 +152,7 @@ pub fn read(cluster: &mut Cluster, filter: &LogFilter) -> Result<Vec<LogEntry>, 
 
 /// To a user's key the log looks empty. Such a key is told apart by a query that the nodes refuse to no other.
 fn check_may_read_log(cluster: &mut Cluster) -> Result<(), Error> {
-    match cluster.first_page(ASK_CALLERS) {
+    match cluster.first_page(Query::Callers.key()) {
         Ok(_) => Ok(()),
         Err(Error::Admin { source, .. }) => {
             let what = "read the log, which needs a monitor's or an administrator's key".into();

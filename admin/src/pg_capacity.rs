@@ -5,17 +5,18 @@ use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::units::ByteSize;
 use collections::SortedSet;
-use meta::pg_count::{ASK_ROOM, PGS_PER_CORE_MAX, record_bytes};
+use meta::pg_count::{PGS_PER_CORE_MAX, record_bytes};
 use meta::txn::{Keys, counted};
 use placement::{Feature, Node, Pool, key};
 use std::time::Duration;
+use wire::query::Query;
 
 /// How long a voter may take to answer.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks the connected node for the free space of the metadata. A failure counts as no answer, so that another node is tried.
 fn query_free_bytes(cluster: &mut Cluster) -> Option<u64> {
-    let page = cluster.first_page(ASK_ROOM).ok()?;
+    let page = cluster.first_page(Query::Room.key()).ok()?;
     decode::<Option<u64>>(page.items.first()?).ok()?
 }
 

@@ -11,7 +11,7 @@ use collections::SortedSet;
 use meta::clock::ClockReading;
 use meta::pg_tally::{missing_copies, state_of};
 use meta::problems::{self, Facts};
-use meta::selection::{ALL_TABLES, ASK_IMAGE_TOTALS, IMAGE_TABLES, ImageSet, NODE_REPORTS};
+use meta::selection::{ALL_TABLES, IMAGE_TABLES, ImageSet, NODE_REPORTS};
 use meta::txn::disks::slices_of;
 use meta::txn::forecast::{Forecast, NodeReports};
 use meta::txn::votes::Roster;
@@ -21,6 +21,7 @@ use meta::view::{ImageTotals, View};
 use placement::{Image, Node, PgRecord, PgStat, PgWord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
+use wire::query::Query;
 use wire::{DiskUuid, ImageId, NodeId, PgId, SliceId};
 
 /// The metadata and the nodes' reports, read at one moment.
@@ -107,7 +108,7 @@ impl ClusterState {
     ) -> Result<Self, Error> {
         // Older nodes know neither sums nor selections, and a mirror has all images at hand.
         let totals: Option<ImageTotals> =
-            if cluster.reads_mirror() { None } else { cluster.value(ASK_IMAGE_TOTALS)? };
+            if cluster.reads_mirror() { None } else { cluster.value(Query::ImageTotals.key())? };
         let Some(totals) = totals else { return Self::with_problems(cluster) };
 
         require_monitor(cluster)?;

@@ -7,7 +7,7 @@ use admin::cluster::{Cluster, Contact, Mirror, decode};
 use admin::operations::{Definition, RequiredRole};
 use admin::{Error, Kind};
 use meta::CLUSTER_NAME;
-use placement::access::{ACCESS, ASK_CALLERS, Connected};
+use placement::access::{ACCESS, Connected};
 use placement::{Node, key};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -18,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 use wire::ClusterId;
 use wire::access::{Key, KeyRole, Rights};
+use wire::query::Query;
 
 /// How long the cluster may take to reply before it counts as unreachable.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -310,7 +311,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
 
 /// Finds the key's name among the clients that are connected to the cluster.
 pub(crate) fn key_name(cluster: &mut Cluster, key: Key) -> Result<Option<String>, Error> {
-    let callers = cluster.first_page(ASK_CALLERS)?.items;
+    let callers = cluster.first_page(Query::Callers.key())?.items;
     for item in &callers {
         // The name is only for display, so a record that cannot be decoded is skipped.
         let Ok(caller) = decode::<Connected>(item) else { continue };

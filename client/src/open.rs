@@ -17,12 +17,13 @@ use crate::pin::{Pin, UserHistory};
 use crate::subscriptions::{Subscriber, Subscription};
 use crate::zeroes;
 use collections::SortedMap;
-use placement::access::{ASK_IMAGE, MayOpen};
+use placement::access::MayOpen;
 use placement::{FromJson, Image, key, layers, tenants};
 use reactor::invariant::{OrBug, impossible};
 use reactor::{Env, Mono};
 use wire::access::Denial;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
+use wire::query::Query;
 use wire::{ImageId, Layer, Revision};
 
 /// What the caller wants to open.
@@ -81,7 +82,7 @@ impl Opening {
     fn key(&self) -> Option<String> {
         match self.stage {
             OpenStage::Name => Some(key::image_name(&self.image_name)),
-            OpenStage::Rights(id) => Some(format!("{ASK_IMAGE}{id}")),
+            OpenStage::Rights(id) => Some(Query::ImageRights.with(id)),
             OpenStage::SnapshotName(id) => {
                 Some(layers::snapshot_name_key(id, self.snapshot_name.as_ref().or_bug()?))
             }

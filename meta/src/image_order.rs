@@ -6,10 +6,9 @@ use placement::files::Kind;
 use placement::{Image, ImageState};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
+use wire::query::Query;
 use wire::{ImageId, PoolId};
 
-/// Prefix of an [`ImageSearch`], in JSON. An older node gives no answer.
-pub const ASK_IMAGE_SEARCH: &str = "/ask/image-search/";
 /// The most images of one answer.
 const FOUND_MAX: usize = 2_000;
 /// The longest query. It bounds the work for each image.
@@ -84,12 +83,12 @@ impl ImageSearch {
     /// The prefix of its range.
     pub fn prefix(&self) -> String {
         // Strings and numbers always have a JSON form.
-        format!("{ASK_IMAGE_SEARCH}{}", serde_json::to_string(self).unwrap_or_default())
+        Query::ImageSearch.with(serde_json::to_string(self).unwrap_or_default())
     }
 
     /// The inverse of [`Self::prefix`].
     pub fn parse(prefix: &str) -> Option<Self> {
-        let text = prefix.strip_prefix(ASK_IMAGE_SEARCH).filter(|text| text.len() <= QUERY_BYTES_MAX)?;
+        let text = Query::ImageSearch.argument_in(prefix).filter(|text| text.len() <= QUERY_BYTES_MAX)?;
         serde_json::from_str(text).ok()
     }
 

@@ -1,4 +1,4 @@
-//! What a node says when it is asked for its load. These figures are in no store: each node answers a range of `ASK_RATES` by
+//! What a node says when it is asked for its load. These figures are in no store: each node answers a range of `Query::Rates` by
 //! itself, with what has happened since that connection asked last. So a reader keeps no counters that a restart could undo.
 
 use serde::{Deserialize, Serialize};
@@ -6,8 +6,6 @@ use wire::{ImageId, NodeId};
 
 /// Key of the history of used space, which `drystone serve` keeps. Releases before 0.7.0 pass over it.
 pub const CAPACITY_HISTORY: &str = "/capacity-history";
-/// A range request for this key is answered with one [`LoadReport`]. A node before 0.7.0 answers with no key.
-pub const ASK_RATES: &str = "/ask/rates";
 /// A report has this many of the images with the most operations, and as many with the most bytes.
 pub const IMAGES_REPORTED_MAX: usize = 100;
 

@@ -14,14 +14,9 @@ use placement::key::{HOLDS, IMAGE_NAMES, IMAGES, STATS};
 use placement::layers::{FLATTENING, LAYERS, OPTIONS, SNAPSHOTS, key_of};
 use placement::quotas::{Account, QUOTAS};
 use wire::access::Rights;
+use wire::query::Query;
 use wire::{ImageId, PoolId};
 
-/// Prefix of selections. The answer begins with an item that has the key of the query.
-pub const ASK_SELECT: &str = "/ask/select/";
-/// The query for a node's `ImageTotals`.
-pub const ASK_IMAGE_TOTALS: &str = "/ask/image-totals";
-/// The query for a number that changes whenever an image or a snapshot does. Each node counts by itself.
-pub const ASK_IMAGE_CHANGES: &str = "/ask/image-changes";
 /// The selection that tells which of the volumes with lost data on record are gone.
 pub const VOLUMES_WITH_LOSSES: &str = "/ask/select/volumes-with-losses";
 /// The selection of the nodes' statistics without their further parts, which have only reports on PGs.
@@ -93,7 +88,7 @@ impl ImageSet {
             Self::Notable(date_ms) => format!("notable:{date_ms}"),
             Self::Page(first, count) => format!("page:{first}:{count}"),
         };
-        format!("{ASK_SELECT}{set}{table}")
+        Query::Select.with(format_args!("{set}{table}"))
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -151,12 +146,12 @@ impl ImageSet {
 /// The selection of at most [`NUMBERS_MAX`] images' keys in one of [`IMAGE_TABLES`], or in [`ALL_TABLES`].
 pub fn of_numbers(images: &[ImageId], table: &str) -> String {
     let numbers = Vec::from_iter(images.iter().map(ImageId::to_string));
-    format!("{ASK_SELECT}{NUMBERS}{}{table}", numbers.join(","))
+    Query::Select.with(format_args!("{NUMBERS}{}{table}", numbers.join(",")))
 }
 
 /// The selection of the keys and quotas that may set limits for a new image of this name.
 pub fn owners_of(name: &str) -> String {
-    format!("{ASK_SELECT}{OWNERS}{name}")
+    Query::Select.with(format_args!("{OWNERS}{name}"))
 }
 
 /// The selections of the keys that may own an image together with a key of these rights.
@@ -165,7 +160,7 @@ pub fn keys_overlapping(rights: &Rights) -> Vec<String> {
     if stems.clone().any(str::is_empty) {
         return vec![KEYS.to_owned()];
     }
-    stems.map(|stem| format!("{ASK_SELECT}{STEM}{stem}")).collect()
+    stems.map(|stem| Query::Select.with(format_args!("{STEM}{stem}"))).collect()
 }
 
 /// For each of a key's patterns, what all names that match it begin with.
@@ -209,7 +204,7 @@ impl<'a> Selection<'a> {
             return Some(Self::NodeReports);
         }
 
-        let text = prefix.strip_prefix(ASK_SELECT)?;
+        let text = Query::Select.argument_in(prefix)?;
         if let Some(name) = text.strip_prefix(OWNERS) {
             return Some(Self::Owners(name));
         }

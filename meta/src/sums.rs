@@ -9,9 +9,8 @@ use crate::view::View;
 use placement::Feature;
 use wire::Revision;
 use wire::control::KeyValue;
+use wire::query::Query;
 
-/// The prefix of a [`SumsQuery`].
-pub const ASK_SUMS: &str = "/ask/sums/";
 /// The pause before a query is repeated, in milliseconds.
 pub const SUMS_POLL_MS: u64 = 20;
 
@@ -45,12 +44,12 @@ pub struct SumsQuery {
 impl SumsQuery {
     /// The prefix to read.
     pub fn prefix(self) -> String {
-        format!("{ASK_SUMS}{}/{}", self.revision.0, self.age_ms)
+        Query::Sums.with(format_args!("{}/{}", self.revision.0, self.age_ms))
     }
 
     /// The inverse of [`Self::prefix`].
     pub fn parse(prefix: &str) -> Option<Self> {
-        let (revision, age_ms) = prefix.strip_prefix(ASK_SUMS)?.split_once('/')?;
+        let (revision, age_ms) = Query::Sums.argument_in(prefix)?.split_once('/')?;
         Some(Self { revision: Revision(revision.parse().ok()?), age_ms: age_ms.parse().ok()? })
     }
 }

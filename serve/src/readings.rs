@@ -8,13 +8,13 @@ use meta::txn::{Keys, forecast::NodeReports};
 use meta::usage::{AccountUsage, KeyScope, UsageQuery, UsageReport};
 use meta::view::View;
 use placement::Feature;
-use placement::quotas::ASK_USAGE;
 use reactor::Mono;
 use s3::RunningTime;
 use volume::Now;
 use volume_client::EventLoop;
 use wire::ImageId;
 use wire::control::{MetaReply, MetaRequest};
+use wire::query::Query;
 
 /// One reading of the cluster's clock.
 #[derive(Clone, Copy)]
@@ -73,7 +73,7 @@ struct UsageRequest {
 
 impl UsageRequest {
     fn prefix(query: Option<&UsageQuery>) -> String {
-        query.map_or(ASK_USAGE.to_owned(), UsageQuery::prefix)
+        query.map_or(Query::Usage.key().to_owned(), UsageQuery::prefix)
     }
 
     fn send(event_loop: &mut EventLoop, query: Option<UsageQuery>, earlier: Vec<AccountUsage>) -> Self {

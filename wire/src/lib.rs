@@ -6,7 +6,7 @@
 //! | `frame`, `prelude` | the frame header, and the part of it that is the same in every protocol version |
 //! | `entry`, `layers`, `shard` | lists in payloads, snapshots and clones, and the shards of coded objects |
 //! | `crc` | block checksums |
-//! | `control`, `subscription`, `pages` | the control plane |
+//! | `control`, `subscription`, `query`, `pages` | the control plane |
 //! | `access` | keys and rights |
 //! | `layout`, `fields` | helpers for little-endian and big-endian layouts |
 //!
@@ -30,6 +30,7 @@ pub mod layers;
 pub mod layout;
 pub mod pages;
 pub mod prelude;
+pub mod query;
 pub mod resend;
 pub mod shard;
 pub mod status;

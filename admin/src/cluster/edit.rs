@@ -6,7 +6,6 @@ use super::metadata::{decode, malformed};
 use crate::Error;
 use meta::txn::edit::{Edit, EditPlan, EditRefusal, EditRequest, Purpose};
 use meta::txn::{AdminError, put};
-use placement::access::ASK_EDIT;
 use placement::{Image, key};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -14,6 +13,7 @@ use support_os::deadline::wall_ms;
 use wire::Revision;
 use wire::access::{KeyRole, Rights};
 use wire::control::{MetaReply, MetaRequest, Write};
+use wire::query::Query;
 
 /// How often a read-only query is sent while its reply keeps getting lost.
 const QUERY_TRIES: u32 = 5;
@@ -165,19 +165,19 @@ impl Cluster {
         loop {
             match self.call_node(request) {
                 Ok(Some(reply)) => return Ok(reply.result?),
-                Ok(None) => return Err(malformed("ask the node", ASK_EDIT)),
+                Ok(None) => return Err(malformed("ask the node", Query::Edit.key())),
                 Err(error) if is_reply_lost(&error) && tries < QUERY_TRIES => tries += 1,
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Sends a request to the node as a write to `ASK_EDIT`. Returns `None` if a comparison has failed.
+    /// Sends a request to the node as a write to `Query::Edit`. Returns `None` if a comparison has failed.
     fn call_node<T: DeserializeOwned>(
         &mut self,
         request: &EditRequest,
     ) -> Result<Option<NodeReply<T>>, Error> {
-        let writes = vec![put(ASK_EDIT.to_owned(), request)?];
+        let writes = vec![put(Query::Edit.key().to_owned(), request)?];
 
         match self.request("change metadata", MetaRequest::Txn { compares: Vec::new(), writes })? {
             MetaReply::Range { revision, items, .. } if items.len() == 1 => {
@@ -185,7 +185,7 @@ impl Cluster {
                 Ok(Some(NodeReply { revision, result: result.map_err(|refusal| refusal.0) }))
             }
             MetaReply::CompareFailed { .. } => Ok(None),
-            _ => Err(malformed("change metadata", ASK_EDIT)),
+            _ => Err(malformed("change metadata", Query::Edit.key())),
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::Error;
 use client::{AdminDone, AdminError};
 use collections::{SortedMap, SortedSet};
 use meta::problems::Assessment;
-use meta::selection::{self, ASK_SELECT};
+use meta::selection;
 use meta::sums::{SUMS_POLL_MS, SumsAnswer, SumsQuery};
 use meta::txn::{self, Keys};
 use placement::key;
@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, VoterInfo, Write};
+use wire::query::Query;
 use wire::{NodeId, PgId, Revision};
 
 /// The keys asked for in one request. A reply with this many small records fits a control frame.
@@ -84,7 +85,7 @@ impl Cluster {
 
     /// Reads all keys with a prefix. For a selection that may be more than its own.
     pub fn range(&mut self, prefix: &str) -> Result<Vec<KeyValue>, Error> {
-        if !prefix.starts_with(ASK_SELECT) {
+        if !prefix.starts_with(Query::Select.key()) {
             return self.stored_range(prefix);
         }
         if let Some(items) = self.select(prefix)? {

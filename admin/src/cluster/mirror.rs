@@ -6,7 +6,6 @@ use super::{CATCH_UP_TIMEOUT, Cluster, POLL_INTERVAL};
 use crate::Error;
 use client::{AdminDone, AdminTicket};
 use collections::SortedMap;
-use meta::selection::ASK_IMAGE_CHANGES;
 use placement::{USERS, access, key, layers, users_of};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,6 +13,7 @@ use support_os::deadline::Deadline;
 use wire::ImageId;
 use wire::access::Rights;
 use wire::control::{Change, KeyValue};
+use wire::query::Query;
 use wire::subscription::{is_covered, minimal_cover};
 
 /// The prefixes that change only when somebody acts, or a node comes or goes. Reports are left out: they change all the time.
@@ -35,7 +35,7 @@ struct MirrorState {
     items: SortedMap<String, KeyValue>,
     prefixes: Vec<String>,
     events: u64,
-    /// The last answer to `ASK_IMAGE_CHANGES`.
+    /// The last answer to `Query::ImageChanges`.
     image_changes: Option<u64>,
     is_filled: bool,
 }
@@ -63,7 +63,7 @@ impl Mirror {
 
     /// Whether it has all keys with a prefix. Some prefixes name no stored keys, but are queries that a node answers.
     pub fn holds(&self, prefix: &str) -> bool {
-        let is_query = prefix.starts_with(access::ASK) || prefix.starts_with(USERS);
+        let is_query = prefix.starts_with(wire::query::QUERIES) || prefix.starts_with(USERS);
         !is_query && is_covered(prefix, &self.contents().prefixes)
     }
 
@@ -133,7 +133,7 @@ impl Cluster {
     /// Mirrors `of_state` and what else is read often, which is not the images: nodes select and search those. Where they cannot, it
     /// mirrors everything.
     pub fn start_mirror_for_reads(&mut self, of_state: &[String]) -> Result<Mirror, Error> {
-        if self.value::<u64>(ASK_IMAGE_CHANGES)?.is_none() {
+        if self.value::<u64>(Query::ImageChanges.key())?.is_none() {
             return self.start_mirror(&["/"]);
         }
 
@@ -155,7 +155,7 @@ impl Cluster {
             return Ok(());
         }
 
-        let changes = self.value(ASK_IMAGE_CHANGES)?;
+        let changes = self.value(Query::ImageChanges.key())?;
         let mut contents = mirror.contents();
         contents.events += u64::from(changes.is_none() || changes != contents.image_changes);
         contents.image_changes = changes;

@@ -3,14 +3,14 @@
 use super::Cluster;
 use crate::Error;
 use meta::usage::{KeyScope, UsageQuery, UsageReport};
-use placement::quotas::ASK_USAGE;
+use wire::query::Query;
 
 impl Cluster {
     /// The report on at least the keys of a scope. `None` from a node that knows no quotas.
     pub(crate) fn usage_report(&mut self, scope: KeyScope) -> Result<Option<UsageReport>, Error> {
         let first = UsageQuery::first(scope);
         let Some(mut report) = self.value::<UsageReport>(&first.prefix())? else {
-            return self.value(ASK_USAGE);
+            return self.value(Query::Usage.key());
         };
 
         let mut next = first.next(&report);

@@ -15,7 +15,7 @@ use meta::date::date;
 use meta::txn::AdminError;
 use meta::txn::join::{self, Applicant, Grant, HostIdentity, JoinError, Token};
 use meta::txn::votes::Roster;
-use placement::access::{ACCESS, ASK_SECRETS};
+use placement::access::ACCESS;
 use placement::key;
 use placement::layout::Location;
 use schemars::JsonSchema;
@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use std::net::SocketAddr;
 use wire::NodeId;
 use wire::access::{Denial, NodeSecrets, Policy};
+use wire::query::Query;
 
 pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<IssueToken>("cluster/token"),
@@ -53,10 +54,10 @@ pub fn explained(error: Error) -> Error {
 
 /// The cluster's secret, for a client whose key is a token.
 pub fn fetch_secrets(cluster: &mut Cluster) -> Result<NodeSecrets, Error> {
-    let items = cluster.first_page(ASK_SECRETS).map_err(explained)?.items;
+    let items = cluster.first_page(Query::Secrets.key()).map_err(explained)?.items;
     // The parser's complaint could quote a secret.
     let secrets = items.first().and_then(|item| decode(item).ok());
-    Ok(secrets.ok_or_else(|| AdminError::Damaged(ASK_SECRETS.to_owned()))?)
+    Ok(secrets.ok_or_else(|| AdminError::Damaged(Query::Secrets.key().to_owned()))?)
 }
 
 /// Makes a token with which a host joins.

@@ -23,7 +23,7 @@ use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
 use meta::txn::{AdminError, Keys, counted, quotas, tenants};
 use placement::Limits;
 use placement::access::{
-    ACCESS, ASK_KEY_COUNT, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
+    ACCESS, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
 };
 use placement::quotas::{Account, KEY_QUOTAS, Quota, QuotaRecord};
 use placement::tenants::{SUSPENDED, TENANTS};
@@ -32,6 +32,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use wire::access::{Key, KeyRole, Rights, SecretId};
 use wire::control::MetaRequest;
+use wire::query::Query;
 
 pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Create>("key/create"),
@@ -246,7 +247,11 @@ impl Create {
         check_administrator(cluster)?;
 
         // An older node does not count the keys.
-        let counted = if cluster.value::<usize>(ASK_KEY_COUNT)?.is_some() { ASK_KEY_COUNT } else { KEYS };
+        let counted = if cluster.value::<usize>(Query::KeyCount.key())?.is_some() {
+            Query::KeyCount.key()
+        } else {
+            KEYS
+        };
         let mut reads = reads_key(&self.name);
         reads.push(counted.to_owned());
         if self.tenant {

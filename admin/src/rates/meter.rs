@@ -7,13 +7,14 @@ use crate::cluster::{Cluster, Contact, decode};
 use client::{AdminDone, AdminTicket, Options};
 use collections::SortedMap;
 use drystone::{Client, Hosting, TransportChoice};
-use meta::rates::{ASK_RATES, LoadReport};
+use meta::rates::LoadReport;
 use placement::{Feature, Node, key};
 use std::net::SocketAddr;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::NodeId;
 use wire::control::{MetaReply, MetaRequest};
+use wire::query::Query;
 
 /// How long the nodes may take to reply, including the time to connect. All are asked at once.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -116,7 +117,7 @@ impl RateMeter {
                 continue;
             };
 
-            let ticket = client.meta(MetaRequest::Range { prefix: ASK_RATES.to_owned(), limit: 1 });
+            let ticket = client.meta(MetaRequest::Range { prefix: Query::Rates.key().to_owned(), limit: 1 });
             pending.push(PendingRequest { endpoint, ticket });
             self.clients.insert(endpoint, client);
         }

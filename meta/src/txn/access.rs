@@ -4,8 +4,8 @@ use super::join::Grant;
 use super::{AdminError, Keys, NAME_BYTES_MAX, TxnBuilder, check_name, find_pool, put, some_of, tenants};
 use collections::SortedSet;
 use placement::access::{
-    ACCESS, ASK_KEY_COUNT, FEW_KEYS_MAX, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord,
-    KeySecret, SECRET_CHANGE, SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
+    ACCESS, FEW_KEYS_MAX, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord, KeySecret,
+    SECRET_CHANGE, SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
 };
 use placement::quotas::Account;
 use placement::tenants::{SEPARATOR, mark_of, suspension_of};
@@ -14,6 +14,7 @@ use thiserror::Error;
 use wire::NodeId;
 use wire::access::{Clients, KeyRole, Policy, Rights, SecretId};
 use wire::control::{MetaRequest, Write};
+use wire::query::Query;
 
 /// What errors call a key: `key` alone is one of the metadata.
 pub const CLIENT_KEY: &str = "client key";
@@ -220,7 +221,7 @@ fn store(keys: &Keys, record: KeyRecord) -> Result<(KeyRecord, MetaRequest), Adm
     Ok((record, request))
 }
 
-/// Creates a key. It also reads [`ASK_KEY_COUNT`], or else all keys. Keys that are created at the same moment can exceed [`KEYS_MAX`] together.
+/// Creates a key. It also reads `Query::KeyCount`, or else all keys. Keys that are created at the same moment can exceed [`KEYS_MAX`] together.
 pub fn create_key(
     keys: &Keys,
     name: &str,
@@ -234,7 +235,7 @@ pub fn create_key(
         return Err(AdminError::Exists { kind: CLIENT_KEY, name: name.to_owned() });
     }
 
-    let count = keys.get(ASK_KEY_COUNT)?.unwrap_or_else(|| keys.names(KEYS).count());
+    let count = keys.get(Query::KeyCount.key())?.unwrap_or_else(|| keys.names(KEYS).count());
     if count >= KEYS_MAX {
         return Err(AccessRefusal::TooManyKeys.into());
     }
@@ -387,7 +388,7 @@ mod tests {
         let secured = Keys::default().after(&secure(&Keys::default()).unwrap());
         let old_node = serde_json::json!({"id": 1, "host": "a", "version": "0.11.0", "control": "127.0.0.1:1", "cores": [], "disks": []});
         let create = |count: usize, has_old_node: bool| {
-            let mut writes = vec![put(ASK_KEY_COUNT.to_owned(), &count).unwrap()];
+            let mut writes = vec![put(Query::KeyCount.key().to_owned(), &count).unwrap()];
             writes.extend(has_old_node.then(|| put(key::node(NodeId(1)), &old_node).unwrap()));
             let keys = secured.after(&MetaRequest::Txn { compares: Vec::new(), writes });
             create_key(&keys, "k", &Rights::default(), secret(1)).err().map(|error| error.to_string())

@@ -31,8 +31,6 @@ const MANY_SLICES: usize = 16;
 /// The most that one split multiplies the number by.
 const FACTOR_MAX: u64 = 64;
 
-/// A voter answers a range of this key with `room_bytes`.
-pub const ASK_ROOM: &str = "/ask/room";
 /// Most PGs of a pool on one data core: half of what a core takes.
 pub const PGS_PER_CORE_MAX: usize = 32_768;
 /// Bytes of metadata allowed for a PG and its scrubs, which is more than they take.

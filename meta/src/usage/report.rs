@@ -5,9 +5,10 @@ use super::{AccountUsage, Accounts, Resource, UsageReport};
 use crate::view::View;
 use collections::SortedSet;
 use placement::access::FEW_KEYS_MAX;
-use placement::quotas::{ASK_USAGE, Account, QuotaRecord};
+use placement::quotas::{Account, QuotaRecord};
 use serde::{Deserialize, Serialize};
 use wire::access::NamedRights;
+use wire::query::Query;
 
 /// The keys that a report is about. It always has all pools.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -22,7 +23,7 @@ pub enum KeyScope {
     OwnersOfVolumes,
 }
 
-/// Asks a node for one page. An older node gives no answer, and knows only [`ASK_USAGE`] itself.
+/// Asks a node for one page. An older node gives no answer, and knows only `Query::Usage` itself.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UsageQuery {
     scope: KeyScope,
@@ -44,7 +45,7 @@ impl UsageQuery {
     /// The prefix of its range.
     pub fn prefix(&self) -> String {
         // Strings always have a JSON form.
-        format!("{ASK_USAGE}/{}", serde_json::to_string(self).unwrap_or_default())
+        Query::Usage.with(format_args!("/{}", serde_json::to_string(self).unwrap_or_default()))
     }
 }
 
@@ -57,9 +58,9 @@ impl UsageReport {
 }
 
 impl Accounts {
-    /// The answer to a range, if that is [`ASK_USAGE`] or a [`UsageQuery`].
+    /// The answer to a range, if that is `Query::Usage` or a [`UsageQuery`].
     pub fn answer(&self, view: &View, caller: Option<&NamedRights>, prefix: &str) -> Option<UsageReport> {
-        let text = prefix.strip_prefix(ASK_USAGE)?;
+        let text = Query::Usage.argument_in(prefix)?;
         if !text.is_empty() {
             let query = serde_json::from_str(text.strip_prefix('/')?).ok()?;
             return Some(self.page(view, caller, &query, FEW_KEYS_MAX));

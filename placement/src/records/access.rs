@@ -8,8 +8,6 @@
 //! | `/secret-change` | [`SecretChange`] | whoever asks for it, then the leader |
 //! | `/secrets/next` | the cluster's next secret, while it is handed out. Only nodes see it, and no backup has it | the leader |
 //! | `/secrets-kept/NODE` | the revision of `/secret-change` that the node has written to its file | that node |
-//!
-//! Keys below `/ask/` are in no store: the node that is asked answers them.
 
 use super::users::Program;
 use schemars::JsonSchema;
@@ -32,19 +30,6 @@ pub const SECRETS: &str = "/secrets/";
 pub const NEXT_SECRET: &str = "/secrets/next";
 /// Prefix of how far each node has followed a change.
 pub const SECRETS_KEPT: &str = "/secrets-kept/";
-
-/// Prefix of the questions that a node answers by itself.
-pub const ASK: &str = "/ask/";
-/// A range: one [`Connected`] for each client of that node. Not for users' keys.
-pub const ASK_CALLERS: &str = "/ask/callers";
-/// A range: the number of keys. Only for administrators.
-pub const ASK_KEY_COUNT: &str = "/ask/key-count";
-/// A range: the node's `NodeSecrets`. Only for a join token.
-pub const ASK_SECRETS: &str = "/ask/secrets";
-/// A range, with an image's number after it: what the caller may do with that image, as [`MayOpen`].
-pub const ASK_IMAGE: &str = "/ask/image/";
-/// A transaction that only puts this key: its value is a change, which the node plans and checks for a restricted key.
-pub const ASK_EDIT: &str = "/ask/edit";
 
 /// Keys of one cluster.
 pub const KEYS_MAX: usize = 16_384;

@@ -37,8 +37,6 @@ pub const EXPORTS_MAX: usize = 64;
 pub const LEADS_MAX: usize = 256;
 /// The volumes that a service leads by default whether they are used or not. Services before 0.12.0 lead no more than these.
 pub const WARM_LEADERS: usize = 64;
-/// With a volume's number, the query by which a gateway says that it waits for a leader.
-pub const ASK_LEADER: &str = "/ask/leader/";
 
 /// The port of the first store.
 pub const STORE_PORT: u16 = 9000;

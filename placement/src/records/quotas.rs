@@ -24,8 +24,6 @@ pub const POOL_QUOTAS: &str = "/quotas/pools/";
 pub const USAGE: &str = "/usage/";
 /// Prefix of the lists of volumes that are at a quota. Their leaders act as in a full pool.
 pub const OVER_QUOTA: &str = "/over-quota/";
-/// A range that the node answers by itself, with the accounts that the caller may see.
-pub const ASK_USAGE: &str = "/ask/usage";
 
 /// What usage is counted for. An image counts for its pool, and for every key that [`owns`] it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -10,7 +10,6 @@ use crate::{
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, LeaderNote};
 use collections::SortedMap;
 use placement::Feature;
-use placement::files::ASK_LEADER;
 use placement::losses::Ledger;
 use reactor::session::Identity;
 use reactor::{Env, Event, IoBuf, Mono};
@@ -19,6 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use wire::access::SessionClaim;
 use wire::control::{MetaRequest, Role};
+use wire::query::Query;
 use wire::{ImageId, SessionId, Status};
 
 /// The longest sleep while a call waits for a connection.
@@ -364,7 +364,7 @@ impl<P: Protocol> Hub<P> {
             route.flush(&mut self.event_loop, leader, &mut self.ids, now);
 
             if leader.is_none() && volume.snapshot.is_none() && route.demands_leader(now) {
-                let demand = MetaRequest::Range { prefix: format!("{ASK_LEADER}{}", volume.image), limit: 1 };
+                let demand = MetaRequest::Range { prefix: Query::WantLeader.with(volume.image), limit: 1 };
                 self.event_loop.with(|client, env| client.meta(env, demand));
             }
 

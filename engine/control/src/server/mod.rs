@@ -10,6 +10,7 @@
 
 mod followers;
 mod key_uses;
+mod queries;
 mod rates;
 mod requests;
 mod selections;

@@ -8,13 +8,14 @@ use super::visibility::sees;
 use crate::periods::CORE_RESEND_MS;
 use collections::{SortedMap, SortedSet};
 use engine::load::{CoreLoad, Counts, Load};
-use meta::rates::{self, ASK_RATES, IMAGES_REPORTED_MAX, ImageReport, LoadReport};
+use meta::rates::{self, IMAGES_REPORTED_MAX, ImageReport, LoadReport};
 use meta::restored::record_json;
 use placement::key;
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Mono};
 use std::cmp::Reverse;
 use wire::control::ControlMsg;
+use wire::query::Query;
 use wire::{CoreId, ImageId};
 
 /// Readers at a time. One more replaces the one that asked longest ago, which then starts again.
@@ -162,7 +163,7 @@ impl Server {
         }
 
         for (conn, ticket, report) in answers {
-            let reply = one_item(ASK_RATES, report, context.mirror.revision());
+            let reply = one_item(Query::Rates.key(), report, context.mirror.revision());
             self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
         }
     }

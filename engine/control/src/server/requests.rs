@@ -6,28 +6,22 @@
 
 use super::selections::SumsReply;
 use super::visibility::{Visibility, sees};
-use super::{Server, Session, selections};
+use super::{Server, Session, queries, selections};
 use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
 use crate::observe::health::HealthMonitor;
 use crate::observe::mirror::Mirror;
 use crate::periods::{EDIT_WAIT_MS, RANGE_WAIT_MS, RESTRICTED_LEASE_MAX_MS, SELECT_WAIT_MS};
-use crate::view::{View, parse};
-use meta::image_order::ASK_IMAGE_SEARCH;
-use meta::rates::ASK_RATES;
+use crate::view::View;
 use meta::restored::record_json;
-use meta::selection::{ASK_IMAGE_CHANGES, ASK_IMAGE_TOTALS, ASK_SELECT};
-use meta::sums::ASK_SUMS;
-use meta::txn::join::Grant;
 use meta::txn::{AdminError, edit, losses, names_pools};
-use meta::{audit, pg_count, rights};
-use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
-use placement::files::ASK_LEADER;
+use meta::{audit, rights};
 use placement::{Feature, USERS, key};
 use reactor::invariant::{OrBug, holds, impossible};
 use reactor::{ConnId, Mono, WallMs};
 use serde::de::IgnoredAny;
 use wire::access::{Caller, Denial, NodeSecrets, Rights};
-use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
+use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Write};
+use wire::query::{Query, QueryRight};
 use wire::{NodeId, Revision, Status};
 
 /// The number under which entries of the audit trail are submitted that nobody waits for. No call has it.
@@ -50,7 +44,7 @@ pub struct RequestContext<'a> {
 }
 
 /// What is done with the store's answer.
-enum Continuation {
+pub(super) enum Continuation {
     /// It is passed on.
     Pass,
     /// The peer gets at most this many of the keys that it sees.
@@ -64,7 +58,7 @@ enum Continuation {
 }
 
 /// Where a transaction's entry of the audit trail is.
-enum AuditEntry {
+pub(super) enum AuditEntry {
     None,
     /// In the transaction. If that is too much for the store, this one is sent in its place.
     Inside(Write, MetaRequest),
@@ -87,7 +81,7 @@ pub(super) struct CallReply {
 }
 
 /// What becomes of a request.
-enum Disposition {
+pub(super) enum Disposition {
     Answer(MetaReply),
     Submit(MetaRequest, Continuation),
     Deny,
@@ -95,7 +89,7 @@ enum Disposition {
 
 impl RequestContext<'_> {
     /// Answers a query that the node computes itself, as a range of one key.
-    fn answer(&self, key: &str, value: &impl serde::Serialize) -> Disposition {
+    pub(super) fn answer(&self, key: &str, value: &impl serde::Serialize) -> Disposition {
         Disposition::Answer(one_item(key, record_json(value), self.mirror.revision()))
     }
 }
@@ -106,12 +100,12 @@ pub(super) fn one_item(key: &str, value: String, revision: Revision) -> MetaRepl
 }
 
 /// Any read yields the store's revision, which the mirror should reach before it is used.
-fn read_of_revision() -> MetaRequest {
+pub(super) fn read_of_revision() -> MetaRequest {
     MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 }
 }
 
 impl Session {
-    fn actor(&self) -> audit::Actor {
+    pub(super) fn actor(&self) -> audit::Actor {
         let key = match self.accepted.caller() {
             Caller::Keyless => "no key",
             Caller::Node => "root on a node",
@@ -137,30 +131,32 @@ impl Server {
         request: MetaRequest,
     ) {
         let Some(session) = self.sessions.get(&conn).or_bug() else { return };
-        let next = match &request {
-            MetaRequest::Range { prefix, limit } if prefix.starts_with(USERS) => {
+        let query =
+            if let MetaRequest::Range { prefix, .. } = &request { Query::parse(prefix) } else { None };
+        let is_busy = session.requests >= CONN_REQUESTS_MAX
+            || self.requests >= CLIENT_REQUESTS_MAX
+            || !self.admits_request(session);
+
+        // The first of these need nothing of the store, and so are answered however busy that is.
+        let next = match (&request, query) {
+            (MetaRequest::Range { prefix, limit }, _) if prefix.starts_with(USERS) => {
                 let is_seen = |key: &str| sees(&session.accepted, context.view, key);
                 Disposition::Answer(self.users(context.node, context.mirror, prefix, *limit, is_seen))
             }
-            MetaRequest::Range { prefix, .. } if prefix == ASK_RATES => match session.accepted.caller() {
+            (_, Some((Query::Rates, _))) => match session.accepted.caller() {
                 Caller::Token => Disposition::Deny,
                 _ => return self.readers.on_query(context, conn, ticket),
             },
-            MetaRequest::Range { prefix, .. } if prefix.starts_with(ASK_LEADER) => {
-                if let Some(volume) = prefix.strip_prefix(ASK_LEADER).and_then(|number| number.parse().ok())
+            (_, Some((Query::WantLeader, number))) => {
+                if let Ok(volume) = number.parse()
                     && sees(&session.accepted, context.view, &key::image(volume))
                 {
                     self.wanted.add(context.view, volume, context.now);
                 }
                 Disposition::Answer(selections::declined(context))
             }
-            _ if session.requests >= CONN_REQUESTS_MAX
-                || self.requests >= CLIENT_REQUESTS_MAX
-                || !self.admits_request(session) =>
-            {
-                Disposition::Answer(MetaReply::failed(Status::Busy))
-            }
-            MetaRequest::Range { prefix, .. } if prefix.starts_with(ASK_SUMS) => {
+            _ if is_busy => Disposition::Answer(MetaReply::failed(Status::Busy)),
+            (MetaRequest::Range { prefix, .. }, Some((Query::Sums, _))) => {
                 match selections::sums(context, session, prefix) {
                     SumsReply::Final(reply) => Disposition::Answer(reply),
                     SumsReply::Pending(reply) => {
@@ -195,14 +191,10 @@ impl Server {
         let visibility = Visibility::of(&session.accepted, context.view);
         match (visibility, session.accepted.caller(), request) {
             (Some(Visibility::Node), _, request) => Disposition::Submit(request, Continuation::Pass),
-            (.., MetaRequest::Range { prefix, .. }) if prefix == ASK_SECRETS => {
-                self.give_secrets(context, session)
-            }
-            // A join token is good for nothing else.
-            (None, Caller::Token | Caller::Keyless | Caller::Node, _) => Disposition::Deny,
             (.., MetaRequest::Range { prefix, limit }) => {
                 self.authorize_range(context, session, visibility, prefix, limit)
             }
+            (None, Caller::Token | Caller::Keyless | Caller::Node, _) => Disposition::Deny,
             (Some(visibility), _, request) => {
                 self.authorize_unrestricted(context, session, visibility, request)
             }
@@ -221,45 +213,12 @@ impl Server {
         prefix: String,
         limit: u32,
     ) -> Disposition {
-        let key = if let Caller::Key(key) = session.accepted.caller() { Some(&**key) } else { None };
-
-        if let Some(mut report) = context.mirror.accounts.answer(context.view, key, &prefix) {
-            if visibility == Some(Visibility::Keyless) {
-                report.keys.clear();
-            }
-            return context.answer(&prefix, &report);
+        let caller = session.accepted.caller();
+        if let Some(answer) = self.answer_query(context, session, visibility, &prefix) {
+            return answer;
         }
-
-        if prefix.starts_with(ASK_SELECT)
-            || prefix.starts_with(ASK_IMAGE_SEARCH)
-            || prefix == ASK_IMAGE_CHANGES
-        {
-            return Disposition::Submit(read_of_revision(), Continuation::Select(prefix));
-        }
-
-        let is_tenant = key.is_some_and(|key| key.rights.role.is_tenant());
-        if prefix == ASK_IMAGE_TOTALS && !is_tenant {
-            return Disposition::Submit(read_of_revision(), Continuation::Select(prefix));
-        }
-
-        if prefix == placement::access::ASK_KEY_COUNT && visibility == Some(Visibility::Admin) {
-            return context.answer(&prefix, &context.view.access.keys().count());
-        }
-
-        if prefix == ASK_CALLERS {
-            return if is_tenant { Disposition::Deny } else { Disposition::Answer(self.callers(context)) };
-        }
-
-        if prefix == pg_count::ASK_ROOM && visibility.is_some() {
-            let room = context.free_bytes.map(|free| pg_count::room_bytes(context.view, free));
-            return context.answer(&prefix, &room);
-        }
-
-        if let Some(key) = key
-            && let Some(image) = prefix.strip_prefix(ASK_IMAGE)
-        {
-            let Ok(image) = image.parse() else { return Disposition::Deny };
-            return context.answer(&prefix, &rights::may_open(context.view, &key.rights, image));
+        if !queries::has_right(QueryRight::Reader, caller, visibility) {
+            return Disposition::Deny;
         }
 
         // With a restricted caller's own limit, `more` would reveal keys that it does not see.
@@ -297,7 +256,7 @@ impl Server {
         let own = session.accepted.session();
         match &request {
             MetaRequest::Txn { compares, writes } => match writes.as_slice() {
-                [Write::Put { key, value, .. }] if key == ASK_EDIT => {
+                [Write::Put { key, value, .. }] if key == Query::Edit.key() => {
                     Disposition::Submit(read_of_revision(), Continuation::Plan(value.clone()))
                 }
                 _ if rights::may_hold(context.view, rights, own, compares, writes) => {
@@ -317,7 +276,7 @@ impl Server {
     }
 
     /// What makes the key of the next entry of the audit trail unique.
-    fn next_audit_place(&self, context: &RequestContext<'_>) -> (Revision, NodeId, u64) {
+    pub(super) fn next_audit_place(&self, context: &RequestContext<'_>) -> (Revision, NodeId, u64) {
         self.audit_count.set(self.audit_count.get() + 1);
         (context.mirror.revision(), context.node, self.audit_count.get())
     }
@@ -375,58 +334,6 @@ impl Server {
             context.wall.0,
             self.next_audit_place(context),
         ));
-    }
-
-    /// A host that joins gets the cluster's secret, once that is on record.
-    fn give_secrets(&self, context: &RequestContext<'_>, session: &Session) -> Disposition {
-        let token = session.accepted.secret().filter(|_| *session.accepted.caller() == Caller::Token);
-        let record = token.map(|token| format!("{}{token}", key::JOIN_TOKENS));
-        let grant: Option<Grant> = record.and_then(|record| context.mirror.get(&record)).and_then(parse);
-        let is_valid = |grant: &Grant| {
-            grant.uses_left != Some(0) && (grant.lasts_ms.is_some() || context.wall.0 < grant.expires_ms)
-        };
-        let Some(secrets) = context.secrets.filter(|_| grant.as_ref().is_some_and(is_valid)) else {
-            return Disposition::Deny;
-        };
-
-        let entry = audit::note(
-            &session.actor(),
-            "got",
-            "the cluster's secret",
-            context.wall.0,
-            self.next_audit_place(context),
-        );
-        let done = one_item(ASK_SECRETS, record_json(secrets), context.mirror.revision());
-        let txn = |writes| MetaRequest::Txn { compares: Vec::new(), writes };
-        Disposition::Submit(
-            txn(vec![entry.clone()]),
-            Continuation::Commit(AuditEntry::Inside(entry, txn(Vec::new())), Some(done)),
-        )
-    }
-
-    fn callers(&self, context: &RequestContext<'_>) -> MetaReply {
-        let revision = context.mirror.revision();
-        let clients = self
-            .sessions
-            .iter()
-            .filter(|(_, client)| client.accepted.role() == Some(Role::Client) && !client.closing);
-        let item = |(conn, Session { accepted, uses, .. }): (&ConnId, &Session)| {
-            let key = if let Caller::Key(key) = accepted.caller() { Some(key.name.clone()) } else { None };
-            let client = Connected {
-                address: accepted.from(),
-                program: uses.program.clone(),
-                key,
-                secret: accepted.secret(),
-            };
-
-            KeyValue {
-                key: format!("{ASK_CALLERS}/{}", conn.0),
-                value: record_json(&client),
-                mod_revision: revision,
-                lease: None,
-            }
-        };
-        MetaReply::Range { revision, items: clients.map(item).collect(), more: false }
     }
 
     fn dispatch(&mut self, conn: ConnId, ticket: u64, next: Disposition) {
@@ -497,7 +404,7 @@ impl Server {
         }
 
         let Some(session) = self.sessions.get(&conn).or_bug() else { return Disposition::Deny };
-        let done = one_item(ASK_EDIT, answer.reply, context.mirror.revision());
+        let done = one_item(Query::Edit.key(), answer.reply, context.mirror.revision());
         let next = match answer.txn {
             Some(txn) => self.audited(context, session, txn, Some(done)),
             None => Disposition::Answer(done),
@@ -506,7 +413,7 @@ impl Server {
         if let Some((purpose, writes)) = answer.planned
             && let Err(error) = self.admit_writes(context, conn, ticket, purpose, &writes)
         {
-            return context.answer(ASK_EDIT, &Err::<(), _>(edit::EditRefusal(error)));
+            return context.answer(Query::Edit.key(), &Err::<(), _>(edit::EditRefusal(error)));
         }
         next
     }
@@ -546,18 +453,9 @@ impl Server {
             }
             // Nothing has been done, whatever became of the read.
             (Continuation::Plan(_), ..) => Disposition::Answer(MetaReply::failed(Status::NotActive)),
-            (Continuation::Select(query), MetaReply::Range { .. }, _) => match query.as_str() {
-                ASK_IMAGE_CHANGES => context.answer(&query, &context.view.image_changes()),
-                _ if lags => Disposition::Answer(selections::declined(context)),
-                ASK_IMAGE_TOTALS => context.answer(&query, &context.view.image_totals()),
-                _ if query.starts_with(ASK_IMAGE_SEARCH) => {
-                    match selections::search(context, session, &query) {
-                        Some(found) => context.answer(&query, &found),
-                        None => Disposition::Answer(selections::declined(context)),
-                    }
-                }
-                _ => Disposition::Answer(selections::answer(context, session, &query)),
-            },
+            (Continuation::Select(prefix), MetaReply::Range { .. }, _) => {
+                queries::answer_selection(context, session, &prefix, lags)
+            }
             (Continuation::Filter(_), ..) if lags => {
                 Disposition::Answer(MetaReply::failed(Status::NotActive))
             }

@@ -2,12 +2,13 @@
 
 use crate::view::View;
 use collections::SortedSet;
-use placement::access::{ACCESS, ASK, KEY_USES, KEYS, SECRET_CHANGE, SECRETS, SECRETS_KEPT};
+use placement::access::{ACCESS, KEY_USES, KEYS, SECRET_CHANGE, SECRETS, SECRETS_KEPT};
 use placement::key::{JOIN_TOKENS, PGS};
 use placement::tenants::{SUSPENDED, TENANTS};
 use reactor::session::Accepted;
 use wire::access::Caller;
 use wire::control::{Change, Role, Write};
+use wire::query::QUERIES;
 
 /// What a caller without a key does not see once the cluster has a secret.
 const NOT_WITHOUT_KEY: [&str; 4] = [KEYS, KEY_USES, JOIN_TOKENS, placement::quotas::KEY_QUOTAS];
@@ -57,7 +58,7 @@ impl Visibility {
         };
 
         let needs_key = || NOT_WITHOUT_KEY.iter().chain(&READ_ONLY_WITHOUT_KEY).any(touches);
-        let is_reserved = || [SECRETS, ASK, meta::audit::LOG].iter().any(touches);
+        let is_reserved = || [SECRETS, QUERIES, meta::audit::LOG].iter().any(touches);
         match self {
             Self::Node => true,
             Self::Admin => !is_reserved(),

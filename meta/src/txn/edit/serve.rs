@@ -25,7 +25,7 @@ const ASK_BYTES_MAX: usize = 96 << 10;
 /// Longest of all other requests. It bounds the texts that they store.
 const SHORT_BYTES_MAX: usize = 8 << 10;
 
-/// The value of `placement::access::ASK_EDIT`. The reply is a `Result` with an [`EditRefusal`].
+/// The value of `Query::Edit`. The reply is a `Result` with an [`EditRefusal`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum EditRequest {

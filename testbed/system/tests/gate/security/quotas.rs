@@ -9,6 +9,7 @@ use testbed_system::files::user::User;
 use testbed_system::hosts::assert_says;
 use testbed_system::s3::rig as s3;
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
+use wire::query::Query;
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4096;
@@ -340,7 +341,7 @@ fn quotas_hold_among_more_keys_than_one_record_of_usage_takes() {
 
     let published = admin.range(placement::quotas::USAGE).unwrap();
     assert!(published.iter().all(|item| !item.value.contains("bob")), "{published:?}");
-    let for_older: UsageReport = admin.value(placement::quotas::ASK_USAGE).unwrap().unwrap();
+    let for_older: UsageReport = admin.value(Query::Usage.key()).unwrap().unwrap();
     assert!(!for_older.complete);
 }
 

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use testbed_system::hosts::assert_says;
 use testbed_system::{pattern, use_short_leases, wait_until};
 use wire::control::{Change, MetaReply, MetaRequest};
+use wire::query::Query;
 use wire::{ImageId, Status};
 
 /// Makes edits until one is refused with these words, and returns how many were made.
@@ -165,5 +166,5 @@ fn one_key_cannot_use_up_the_leases_or_a_nodes_requests() {
     }
     (0..50).for_each(|ticket| anna.send(ticket, range(key::CLUSTER)));
     anna.until(|sessions| sessions.replies.contains(&MetaReply::failed(Status::Busy)));
-    assert_eq!(bob.ask(range(placement::quotas::ASK_USAGE)), 4);
+    assert_eq!(bob.ask(range(Query::Usage.key())), 4);
 }
