@@ -18,7 +18,7 @@ fn main() -> ExitCode {
     }
 
     let cli = cli::cmd::parse();
-    start_logging(cli.global.verbose);
+    start_logging(cli.global.verbose, cli.command.is_service());
     let json = cli.global.json;
     match cli::cmd::run(cli) {
         Ok(()) => ExitCode::SUCCESS,
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
 }
 
 /// Log lines go to standard error; `RUST_LOG` overrides what `-v` chooses.
-fn start_logging(verbose: u8) {
+fn start_logging(verbose: u8, is_service: bool) {
     use tracing_subscriber::filter::{LevelFilter, Targets};
     use tracing_subscriber::layer::SubscriberExt;
     use tracing_subscriber::util::SubscriberInitExt;
@@ -49,6 +49,7 @@ fn start_logging(verbose: u8) {
     let usual = Targets::new()
         .with_default(level)
         .with_target(engine_control::expiry::LOG, LevelFilter::INFO)
+        .with_target(reactor::OUTAGE_LOG, if is_service { LevelFilter::INFO } else { level })
         .with_target(files_fuse::LOG, LevelFilter::INFO)
         .with_target("fuser", LevelFilter::ERROR);
     let filter = wanted.unwrap_or(usual);

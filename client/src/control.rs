@@ -13,6 +13,7 @@
 
 mod addresses;
 mod cluster_id_check;
+mod log;
 mod membership;
 mod quorum_probe;
 mod scout;
@@ -22,6 +23,7 @@ use crate::identity::{ClientIdentity, Plane};
 use addresses::{AddressRing, AddressSource};
 use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
 use collections::{SortedMap, SortedSet};
+use log::ConnectionLog;
 use membership::Membership;
 use placement::{Feature, Handle, Introduction, Program, key};
 use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe, probe_request};
@@ -130,6 +132,7 @@ pub(crate) struct Control {
     /// The wait for the host to accept the connection.
     connecting: Option<Wait>,
     scout: Scout,
+    log: ConnectionLog,
     /// Prefixes wanted, sorted, none covering another.
     wanted: Vec<String>,
     meta: MetaClient,
@@ -163,6 +166,7 @@ impl Control {
             last_close: None,
             connecting: None,
             scout: Scout::default(),
+            log: ConnectionLog::default(),
             wanted: Vec::new(),
             meta: MetaClient::default(),
             introduction: None,
@@ -254,6 +258,7 @@ impl Control {
     pub(crate) fn on_closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<ControlEvent> {
         let was_given_up = self.connecting.take().is_some() && matches!(reason, CloseReason::Local);
         self.last_close = Some(if was_given_up { CloseReason::TimedOut } else { reason });
+        self.log.on_closed(reason, env.now());
         if let Some(addr) = self.scout.take_found() {
             self.addrs.prefer(addr);
         }
@@ -338,6 +343,7 @@ impl Control {
         if greeting.header.flags & Feature::Differences.hello_bit() != 0 {
             self.meta.accept_differences();
         }
+        self.log.on_greeted(addr, env.now());
         self.link.failures = 0;
         self.refusal = None;
         self.denied_since = None;

@@ -44,7 +44,7 @@ use grace::GracePeriod;
 use lease::HoldLease;
 use placement::{Hold, key, pg_of};
 use reactor::invariant::{OrBug, holds};
-use reactor::{Env, Mono};
+use reactor::{Env, Mono, OUTAGE_LOG};
 use records::HoldChange;
 use release::Releases;
 use reservation::{ReservationWait, Reservations};
@@ -546,6 +546,7 @@ impl Holds {
             return;
         };
         self.acquisitions.swap_remove(at);
+        log_claim(cx, claim, &result);
         if result.is_err() {
             self.releases.suspect(cx, claim.id);
         }
@@ -559,6 +560,26 @@ impl Holds {
         if cx.io.images.holds_volume() {
             let now = env.now();
             self.lease.renew(env, cx, now);
+        }
+    }
+}
+
+/// Services compete for volumes all the time, and log themselves who leads.
+fn log_claim(cx: &ClientContext, claim: HoldClaim, result: &Result<(), AdminError>) {
+    let Some(image) = cx.io.images.by_handle(claim.handle).filter(|image| !image.is_volume) else { return };
+    let outcome = match claim.purpose {
+        HoldPurpose::Take => "taken an image",
+        HoldPurpose::TakeOver => "taken an image over",
+        HoldPurpose::Succeed => "taken an image from the source of its migration",
+        HoldPurpose::Free => "freed an image from a former holder",
+    };
+
+    match result {
+        Ok(()) => {
+            tracing::info!(target: OUTAGE_LOG, image = %claim.id, hold = %image.fence.number(), "this client has {outcome}")
+        }
+        Err(error) => {
+            tracing::info!(target: OUTAGE_LOG, image = %claim.id, "this client has not {outcome}: {error}")
         }
     }
 }

@@ -66,7 +66,7 @@ pub struct FleetPlan {
     pub slices: u32,
     /// Further flags of `drystone node`.
     pub flags: Vec<String>,
-    /// `RUST_LOG` of the nodes.
+    /// `RUST_LOG` of the nodes. If it is empty, they log what they do by default.
     pub log: String,
 }
 
@@ -216,7 +216,8 @@ impl Fleet {
             .args(node.more_disks.iter().flat_map(|disk| [Path::new("--disk"), disk.as_path()]))
             .arg("--die-with-parent")
             .args(&self.plan.flags)
-            .env("RUST_LOG", &self.plan.log)
+            .env_remove("RUST_LOG")
+            .envs((!self.plan.log.is_empty()).then_some(("RUST_LOG", &self.plan.log)))
             .envs(self.variables.clone())
             // Ctrl-C at the terminal is for the parent, which stops its children in its own order.
             .process_group(0)

@@ -171,8 +171,7 @@ pub struct View {
     homes: SortedMap<SliceId, SliceLocation>,
     pgs_of_slice: SortedMap<SliceId, SortedSet<PgId>>,
     dropped: Vec<SliceId>,
-    former_primary: Option<SliceId>,
-    former_epoch: Epoch,
+    former_record: Option<PgRecord>,
 }
 
 /// A key's value. One that cannot be read is logged and counts as absent, so that a damaged record stops no node.
@@ -424,14 +423,19 @@ impl View {
         &self.dropped
     }
 
+    /// The record before the last change of a PG.
+    pub fn former_record(&self) -> Option<&PgRecord> {
+        self.former_record.as_ref()
+    }
+
     /// The primary before the last change of a PG.
     pub fn former_primary(&self) -> Option<SliceId> {
-        self.former_primary
+        self.former_record()?.primary
     }
 
     /// The epoch before the last change of a PG; 0 when it had no record.
     pub fn former_epoch(&self) -> Epoch {
-        self.former_epoch
+        self.former_record().map_or(Epoch(0), |record| record.epoch)
     }
 
     /// Where a slice is.

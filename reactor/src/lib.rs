@@ -27,3 +27,7 @@ pub use limits::{CORE_CONNECTIONS_MAX, ClientPriority, Shortage};
 pub use planted::{BUGS_CAN_BE_PLANTED, Planted};
 pub use prefetch::{prefetch, prefetch_all};
 pub use retry::{Backoff, Retry};
+
+/// The target of the log lines from which an outage can be understood: elections, epochs, exclusions and holds, each with its cause.
+/// Services show them at the level `INFO` too.
+pub const OUTAGE_LOG: &str = "outage";

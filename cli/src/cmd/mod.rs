@@ -190,6 +190,16 @@ hidden directory .snapshots of its root. That of a store has all its buckets, ke
 }
 
 /// The configuration of this host's node, if the command is about its cluster unless it is told otherwise.
+impl Command {
+    /// Whether it runs until it is stopped, so that its standard error is a log.
+    pub fn is_service(&self) -> bool {
+        matches!(
+            self,
+            Self::Node(_) | Self::Serve(_) | Self::Attach(attach::AttachArgs { command: None, .. })
+        )
+    }
+}
+
 fn local_node(command: &Command) -> Option<ConfigFile> {
     let config = match command {
         // The attach service may be a client of another cluster.

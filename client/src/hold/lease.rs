@@ -10,7 +10,7 @@ use crate::image::{OpenImage, OpenImages};
 use crate::options::OpenMode;
 use collections::SortedMap;
 use reactor::session::{LeaseGrant, LeaseHolder, LeaseTerms, Renewal, RenewalTicket, usable_ms};
-use reactor::{Env, Mono};
+use reactor::{Env, Mono, OUTAGE_LOG};
 use wire::control::{MetaReply, MetaRequest};
 use wire::{ImageId, SessionId};
 
@@ -119,6 +119,10 @@ impl HoldLease {
     pub(super) fn revive_holds(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
         let lapsed: Vec<_> =
             cx.io.images.grants().filter(|(id, _)| !cx.map.is_kept_alive_by_holder(*id)).collect();
+        if !lapsed.is_empty() {
+            tracing::info!(target: OUTAGE_LOG, images = lapsed.len(), "this client's lease had ended: it renews its holds");
+        }
+
         for (id, grant) in lapsed {
             if let Ok(call) = cx.call(env, revive(id, grant, cx.identity.session())) {
                 self.calls.insert(call, LeaseCall::Revival);

@@ -7,8 +7,10 @@ use crate::index::{NIL, PartIndex};
 use crate::map::{ClusterMap, MapChange};
 use crate::options::OpenMode;
 use crate::part::{IoKind, OpState};
+use placement::Program;
 use placement::pg_of;
 use reactor::Env;
+use reactor::OUTAGE_LOG;
 use reactor::invariant::OrBug;
 
 impl Io {
@@ -97,7 +99,16 @@ impl Io {
         let mut fenced = Vec::new();
         for (index, image) in self.images.iter_mut() {
             let Some((hold, _)) = map.hold(image.id) else { continue };
+            let was_held = image.fence.is_held();
             image.fence.update(Some(hold), image.mode);
+            if was_held && !image.fence.is_held() {
+                let Program { program, pid, host } = &hold.program;
+                tracing::info!(
+                    target: OUTAGE_LOG, image = %image.id, hold = %hold.number,
+                    "this client is fenced: {program:?} (process {pid} on {host:?}) has taken or freed its image"
+                );
+            }
+
             if image.fence.is_fenced() {
                 fenced.push(index);
             }

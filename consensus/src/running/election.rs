@@ -1,6 +1,7 @@
 //! When this voter stands for election.
 
 use super::Running;
+use super::election_log::LeaderLoss;
 use crate::bounds::{COMMON_START_TICKS, ELECTION_TICKS_END, ELECTION_TICKS_MIN, RESEND_TICKS, START_TICKS};
 use crate::codec::Body;
 use crate::context::Ctx;
@@ -218,6 +219,8 @@ impl Running {
         if self.is_leader() {
             self.raw.report_unreachable(peer.0);
         } else if self.leader() == Some(peer) {
+            self.election_log.expect(LeaderLoss::Gone(peer), env.now());
+
             // From here on this voter answers candidates again.
             self.raw.raft.election_elapsed = self.raw.raft.election_elapsed.max(ELECTION_TICKS_MIN);
 

@@ -47,6 +47,7 @@ impl Running {
         // The wall clock matters only if an earlier leap is among what was forgotten.
         let ordinary = raft.term;
         let term = (ordinary + LEAP_TERMS).max(env.wall().0);
+        tracing::info!(target: reactor::OUTAGE_LOG, term, "this voter stands without having heard all others since their start: its term leaps");
         raft.term = term;
         for message in &mut raft.msgs {
             if message.get_msg_type() == MessageType::MsgRequestVote && message.term == ordinary {

@@ -14,6 +14,7 @@ mod catch_up;
 mod contact;
 mod disk_lag;
 mod election;
+mod election_log;
 mod filling;
 mod images;
 mod leaps;
@@ -45,6 +46,7 @@ use crate::transfer::Transfers;
 use contact::LeaderContact;
 use disk_lag::{DiskLag, LogProgress};
 use election::{ElectionTimer, Leadership, RollCall};
+use election_log::{ElectionLog, LeaderLoss};
 use filling::{Fills, check_not_rolled_back};
 use images::EphemeralSearch;
 use persist::PersistQueue;
@@ -81,6 +83,7 @@ pub struct Running {
     serves_from: u64,
     /// What the owner was last told.
     published_leadership: Leadership,
+    election_log: ElectionLog,
     leading: Option<LeaderState>,
     reads: ReadRounds,
 
@@ -173,6 +176,7 @@ impl Running {
             is_verified: false,
             serves_from: 0,
             published_leadership: Leadership::default(),
+            election_log: ElectionLog::default(),
             leading: None,
             reads: ReadRounds::new(ctx.requests.session()),
             transfers: Transfers::new(ctx.env.random()),
@@ -375,6 +379,9 @@ impl Running {
         // See `tick_raft` for why this voter cannot campaign now.
         if kind == MessageType::MsgTimeoutNow && self.installing.is_some() {
             return Ok(());
+        }
+        if kind == MessageType::MsgTimeoutNow {
+            self.election_log.expect(LeaderLoss::HandedOver(from), ctx.env.now());
         }
         self.answer_removed_candidate(ctx, from, kind);
 

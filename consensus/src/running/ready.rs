@@ -4,6 +4,7 @@
 
 use super::Running;
 use super::election::Leadership;
+use super::election_log::LeaderLoss;
 use super::persist::PendingReady;
 use crate::codec::{Body, Command, RaftMsg, data_of, entry_bytes};
 use crate::context::{Ctx, MetaOutput};
@@ -68,10 +69,15 @@ impl Running {
             self.contact.on_leading(ctx.env.now());
         }
 
+        if self.raw.raft.lead_transferee.is_some() {
+            self.election_log.expect(LeaderLoss::HandedOver(self.me()), ctx.env.now());
+        }
+
         let current = Leadership::of(&self.raw.raft);
         if current == self.published_leadership {
             return;
         }
+        self.election_log.on_change(self.me(), self.published_leadership, current, ctx.env.now());
 
         self.leading = None;
         self.contact_at_election = self.contact;

@@ -45,7 +45,7 @@
 //! | `server` | the connections of untrusted peers, and their rights |
 //! | `write` | the lease, the parts that write, and the messages to the data cores |
 //! | `compat` | what runs only beside older releases |
-//! | `report` | the HTTP pages and metrics |
+//! | `report` | the HTTP pages, the metrics, and the log of outages |
 //! | `core` | the loop that joins them. Start with `core::drive` |
 //!
 //! `periods` has the times, and how they depend on each other. The parsed map and the transactions of administrators are in the package `meta`.

@@ -33,6 +33,8 @@ pub const SLOW_POLL_MS: u64 = 500;
 pub const CORE_REPORT_MS: u64 = 1_000;
 /// After this long a data core is asked again: it may have dropped the request, or its answer.
 pub const CORE_RESEND_MS: u64 = 5_000;
+/// For how long the log gathers what it sums up.
+pub const LOG_SUMMARY_MS: u64 = 1_000;
 /// The pause before the log repeats a fault that lasts.
 pub const LOG_REPEAT_MS: u64 = MINUTE_MS;
 

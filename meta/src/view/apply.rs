@@ -9,7 +9,7 @@ use placement::quotas::{POOL_QUOTAS, QUOTAS, QuotaRecord};
 use placement::{DiskRecord, Hold, Image, Live, PgRecord, layers, layout, restored};
 use wire::control::{Change, KeyValue};
 use wire::subscription::key_and_item;
-use wire::{Epoch, ImageId, NodeId, PgId, Revision};
+use wire::{ImageId, NodeId, PgId, Revision};
 
 impl View {
     /// Applies one change, and returns what it was about.
@@ -140,14 +140,12 @@ impl View {
 
     fn apply_pg(&mut self, pg: PgId, item: Option<&KeyValue>) -> ViewChange {
         self.dropped.clear();
-        self.former_primary = None;
-        self.former_epoch = Epoch(0);
+        self.former_record = None;
 
         if let Some(old) = self.pgs.remove(&pg) {
             self.dropped.extend_from_slice(&old.record.acting);
-            self.former_primary = old.record.primary;
-            self.former_epoch = old.record.epoch;
             self.unindex_pg(pg, &old.record);
+            self.former_record = Some(old.record);
         }
 
         if let Some((record, revision)) = parse_with_revision::<PgRecord>(item) {

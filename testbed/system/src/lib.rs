@@ -100,18 +100,22 @@ impl TestCluster {
 
     /// The same, of a program that becomes the node's in its own way.
     pub fn prepared_as(binary: PathBuf, nodes: u64, flags: &[&str]) -> Self {
-        let usual = ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"];
         let dir = temp_dir();
-        let plan = FleetPlan {
-            binary,
+        Self::planned(FleetPlan { binary, ..Self::usual_plan(&dir, nodes, flags) }, dir)
+    }
+
+    /// The plan of `prepared_with`.
+    pub fn usual_plan(dir: &TestDir, nodes: u64, flags: &[&str]) -> FleetPlan {
+        let usual = ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"];
+        FleetPlan {
+            binary: binary(),
             dir: dir.path().to_path_buf(),
             nodes,
             disk_bytes: DISK_BYTES,
             slices: 2,
             flags: usual.iter().chain(flags).map(|flag| (*flag).to_owned()).collect(),
             log: "info".into(),
-        };
-        Self::planned(plan, dir)
+        }
     }
 
     /// The same, by any plan in this directory.
@@ -137,6 +141,13 @@ impl TestCluster {
         self.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
         self.settle();
         self.ok(&["image", "create", "i", "--pool", "p", "--size", &image_bytes.to_string()]);
+    }
+
+    /// The number of the node that leads the metadata.
+    pub fn metadata_leader(&self) -> u64 {
+        let voters = self.ok(&["meta", "voters", "ls"]);
+        let line = voters.lines().find(|line| line.split_whitespace().nth(1) == Some("leader"));
+        line.and_then(|line| line.split_whitespace().next()?.parse().ok()).expect(&voters)
     }
 
     /// What a node's metrics page says.

@@ -33,6 +33,7 @@ impl ControlCore {
             }
 
             let part = changes.get(from..to).or_bug().unwrap_or_default();
+            self.outages.before_changes(&self.node.mirror, &self.node.view, part, env.now());
             self.node.mirror.apply_sharing(part, self.route.member().map(|member| member.kv()));
             if from == 0 && to < changes.len() {
                 self.apply_pg_counts_first(env, &changes);
@@ -71,6 +72,7 @@ impl ControlCore {
         self.node.mirror.finish(revision);
         self.node.mirror.accounts.assign(&self.node.view);
         self.parts.quotas.invalidate();
+        self.outages.on_revision(&self.node.view);
 
         self.parts.secrets.forward(env, &mut self.node, &mut self.route);
         self.parts.barrier.forward(&mut self.node.view, &mut self.node.feed, revision);
@@ -101,6 +103,7 @@ impl ControlCore {
 
     fn on_view_change(&mut self, env: &mut dyn Env, change: ViewChange) {
         self.parts.direction.director.on_view_change(&self.node.view, change, env.now());
+        self.outages.on_view_change(&self.node.view, change, env.now());
 
         match change {
             ViewChange::Pg(pg) => self.on_pg_change(pg),

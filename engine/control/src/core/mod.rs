@@ -18,6 +18,7 @@ use crate::decide::suspects::Suspects;
 use crate::identity::NodeIdentity;
 use crate::observe::incoming::Incoming;
 use crate::periods::{NEXT_STEP_NS, TICK_MS};
+use crate::report::outages::OutageLog;
 use crate::report::pages::{PageSources, Pages};
 use crate::restored::copies::MetaCopier;
 use crate::route::{MetaRoute, RouteInput};
@@ -68,6 +69,7 @@ pub struct ControlCore {
     cut_links: CutLinks,
 
     pages: Pages,
+    outages: OutageLog,
     timers: Timers,
 }
 
@@ -86,6 +88,7 @@ impl ControlCore {
             spindles: Spindles::default(),
             cut_links: CutLinks::default(),
             pages: Pages::new(&config),
+            outages: OutageLog::default(),
             timers: Timers::default(),
             node: NodeState::new(config),
         }
@@ -258,6 +261,9 @@ impl Service for ControlCore {
     fn flush(&mut self, env: &mut dyn Env) {
         self.parts.sums.is_scraped = self.pages.is_scraped();
         let has_work = self.drive(env);
+        for line in self.outages.take_lines(env.now()) {
+            line.write();
+        }
         self.parts.sums.assess(env, &mut self.node, &self.route);
 
         let request_count = self.requests.len();

@@ -62,9 +62,8 @@ impl ControlCore {
                 MetaOutput::Reply { ticket, reply } => self.on_own_reply(env, ticket, reply),
                 MetaOutput::State(kv) => self.arrivals().push_replica(*kv),
                 MetaOutput::Changes { revision, changes } => self.arrivals().push_changes(revision, changes),
-                MetaOutput::Leader { leader, term, is_me } => {
-                    tracing::info!(node = %self.node.config.node, ?leader, term, is_me, "metadata leader");
-                }
+                // `follow_leadership` asks the voter, which has logged the change.
+                MetaOutput::Leader { .. } => {}
                 MetaOutput::Waits(reason) => self.route.begin_wait(env, self.node.facts(), reason),
                 MetaOutput::Diverged { revision, items } => {
                     self.route.on_diverged(&self.node.config, MetaCopy { revision, items })

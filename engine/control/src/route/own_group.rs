@@ -11,7 +11,7 @@ use crate::decide::NodeFacts;
 use crate::periods::{LOG_REPEAT_MS, USUAL_METADATA_WAIT_MS};
 use consensus::{GROUP_KEY, Group, Standing, VOTERS_KEY, WaitReason};
 use engine::msg::generation;
-use reactor::{Env, Mono};
+use reactor::{Env, Mono, OUTAGE_LOG};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::{GroupId, NodeId, Revision};
@@ -57,7 +57,7 @@ impl OwnGroup {
 
     fn end_wait(&mut self, node: NodeId, now: Mono) {
         if self.has_waited_long(now) {
-            tracing::info!(%node, "this node has its metadata");
+            tracing::info!(target: OUTAGE_LOG, %node, "this node has its metadata");
         }
         self.wait = None;
     }

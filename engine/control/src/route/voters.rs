@@ -19,8 +19,8 @@ use crate::txn::votes::Roster;
 use consensus::bounds::VOTERS_MAX;
 use consensus::{Kv, MetaConfig, MetaError, MetaNode, Standing, VOTERS_KEY};
 use placement::Feature;
-use reactor::Env;
 use reactor::invariant::{OrBug, holds, impossible};
+use reactor::{Env, OUTAGE_LOG};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use wire::control::{MetaReply, VoterAddress};
@@ -352,9 +352,9 @@ impl MetaRoute {
     fn enter_group(&mut self, env: &mut dyn Env, facts: NodeFacts<'_>) -> Option<Handover> {
         let mut node = self.standby.take().or_bug()?;
         if self.detour.is_active() {
-            tracing::info!(node = %facts.config.node, "this node follows its own voter again");
+            tracing::info!(target: OUTAGE_LOG, node = %facts.config.node, "this node follows its own voter again");
         } else {
-            tracing::info!(node = %facts.config.node, "this node is a metadata voter from now on");
+            tracing::info!(target: OUTAGE_LOG, node = %facts.config.node, "this node is a metadata voter from now on");
         }
         self.detour.end();
 

@@ -464,7 +464,7 @@ impl Server {
 
             let done = drain(env, conn, session);
             if session.outbox.len() > OUTBOX_FRAMES_MAX || session.outbox_bytes > OUTBOX_BYTES_MAX {
-                tracing::info!(conn = conn.0, "closing a control connection that does not keep up");
+                tracing::info!(target: reactor::OUTAGE_LOG, conn = conn.0, "closing a control connection that does not keep up");
                 self.counters.slow += 1;
                 self.abort(env, conn);
             } else if done {

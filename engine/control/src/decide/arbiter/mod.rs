@@ -120,20 +120,8 @@ fn publication(view: &View, verdict: &NetworkVerdict, is_renewal_due: bool) -> O
     if verdict == published {
         return None;
     }
-    log_changes(published, verdict);
 
     let key = NETWORK_VERDICT.to_owned();
     let write = if is_empty { Write::Delete { key } } else { put_leased(key, verdict, VERDICT_LEASE) };
     Some(MetaRequest::Txn { compares: vec![view.connectivity.verdict_unchanged()], writes: vec![write] })
-}
-
-fn log_changes(old: &NetworkVerdict, new: &NetworkVerdict) {
-    for (node, exclusion) in new.excluded.iter().filter(|(node, _)| !old.excluded.contains_key(node)) {
-        let lost_leases = exclusion.lost_leases;
-        tracing::warn!(%node, lost_leases, evidence = ?exclusion.evidence, "a node is excluded for its network");
-    }
-
-    for node in old.excluded.keys().filter(|node| !new.excluded.contains_key(node)) {
-        tracing::info!(%node, "a node is no longer excluded");
-    }
 }

@@ -108,7 +108,9 @@ impl DiskHistory {
 
         match suspicion {
             Some(why) => tracing::warn!(disk = %disk.uuid, path = disk.path, %why, "a disk is suspect"),
-            None => tracing::info!(disk = %disk.uuid, path = disk.path, "a suspect disk is tried again"),
+            None => {
+                tracing::info!(target: reactor::OUTAGE_LOG, disk = %disk.uuid, path = disk.path, "a suspect disk is tried again")
+            }
         }
     }
 }

@@ -187,7 +187,7 @@ impl Probes {
                 tracing::warn!(peer = %node, addr = %peer.prober.addr(), "the link {fault}");
                 self.report.peers.insert(*node, PeerFault { fault, path: peer.path });
             } else {
-                tracing::info!(peer = %node, "the link is no longer reported");
+                tracing::info!(target: reactor::OUTAGE_LOG, peer = %node, "the link is no longer reported");
                 self.report.peers.remove(node);
             }
         }

@@ -113,12 +113,6 @@ impl Clocks {
         wait_until(words, || self.cluster.fleet.nodes.iter().any(|node| log(node).contains(words)));
     }
 
-    fn leader(&self) -> u64 {
-        let voters = self.cluster.ok(&["meta", "voters", "ls"]);
-        let line = voters.lines().find(|line| line.split_whitespace().nth(1) == Some("leader"));
-        line.and_then(|line| line.split_whitespace().next()?.parse().ok()).expect(&voters)
-    }
-
     /// What a new host is told that would join with this token.
     fn join(&self, token: &Value) -> Output {
         let (contact, dir) = (self.cluster.fleet.controls()[0], self.cluster.dir.path().display());
@@ -138,7 +132,7 @@ fn a_leader_with_a_wrong_clock_destroys_nothing_and_is_named() {
     clocks.json("snap schedule i --every 1y --keep 1 --monthly 1");
     let snapshots = clocks.wait_for_snapshots("i", 2);
     for (days, way) in [(400, "ahead of"), (-31, "behind")] {
-        let leader = clocks.leader();
+        let leader = clocks.cluster.metadata_leader();
         clocks.set(leader, days);
         assert_eq!(clocks.trash_after_a_look(), ["kept"]);
         assert_eq!(clocks.list("snap ls i"), snapshots);

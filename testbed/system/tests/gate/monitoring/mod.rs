@@ -4,6 +4,7 @@ mod alerts;
 mod bench;
 mod dangers;
 mod links;
+mod outage_log;
 mod outages;
 mod recount;
 mod report;
