@@ -1,7 +1,7 @@
 //! Addresses to which RDMA failed to connect, and hosts to which it is lossy, late or flapping: they get TCP for a while.
 
 use collections::SortedMap;
-use reactor::{Backoff, Mono, Retry};
+use reactor::{Backoff, Mono, Probation, ProbationRule, Retry};
 use std::net::{IpAddr, SocketAddr};
 
 /// How long RDMA is not tried after a failure. A client that
@@ -24,14 +24,15 @@ const SAME_STALL_MS: u64 = 500;
 /// The time without a stall after which they are forgotten.
 const STALLS_FORGOTTEN_MS: u64 = 15_000;
 /// How long such a host is avoided. Each new trial delays a few requests.
-const AVOIDANCE: Backoff = Backoff { min_ms: 60_000, max_ms: 960_000 };
+const AVOIDANCE: ProbationRule =
+    ProbationRule { term: Backoff { min_ms: 60_000, max_ms: 960_000 }, forgiven_after_ms: 960_000 };
 
 /// The recent waits for a host's acknowledgements.
 #[derive(Default)]
 struct HostStalls {
     count: u32,
     last: Mono,
-    avoidance: Retry,
+    avoidance: Probation,
 }
 
 #[derive(Default)]
@@ -55,23 +56,23 @@ impl Peers {
     /// Whether to try RDMA with this peer now.
     pub(crate) fn may_try(&self, peer: SocketAddr, now: Mono) -> bool {
         self.addresses.get(&peer).is_none_or(|pause| pause.path.is_due(now) && pause.busy.is_due(now))
-            && self.hosts.get(&peer.ip()).is_none_or(|host| host.avoidance.is_due(now))
+            && self.hosts.get(&peer.ip()).is_none_or(|host| !host.avoidance.is_in_force(now))
     }
 
     /// A connection has had to wait for an acknowledgement. Returns whether its host is avoided.
     pub(crate) fn stalled(&mut self, host: IpAddr, now: Mono) -> bool {
-        self.hosts.retain(|_, stalls| now < stalls.last.plus_ms(2 * AVOIDANCE.max_ms));
+        self.hosts.retain(|_, stalls| now < AVOIDANCE.forgiven_at(stalls.last.max(stalls.avoidance.end())));
         let stalls = self.hosts.entry(host).or_default();
 
-        if stalls.avoidance.is_due(now) && now >= stalls.last.plus_ms(SAME_STALL_MS) {
+        if !stalls.avoidance.is_in_force(now) && now >= stalls.last.plus_ms(SAME_STALL_MS) {
             let is_recent = now < stalls.last.plus_ms(STALLS_FORGOTTEN_MS);
             stalls.count = if is_recent { stalls.count + 1 } else { 1 };
             stalls.last = now;
             if stalls.count >= STALLS_MAX {
-                stalls.avoidance.failed(now, AVOIDANCE);
+                stalls.avoidance.begin(now, AVOIDANCE);
             }
         }
-        !stalls.avoidance.is_due(now)
+        stalls.avoidance.is_in_force(now)
     }
 
     /// It came to nothing or broke. Returns for how many milliseconds it is not tried again.

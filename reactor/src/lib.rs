@@ -17,6 +17,7 @@ pub mod invariant;
 mod limits;
 mod planted;
 mod prefetch;
+mod probation;
 pub mod probe;
 mod retry;
 pub mod session;
@@ -26,6 +27,7 @@ pub use env::*;
 pub use limits::{CORE_CONNECTIONS_MAX, ClientPriority, Shortage};
 pub use planted::{BUGS_CAN_BE_PLANTED, Planted};
 pub use prefetch::{prefetch, prefetch_all};
+pub use probation::{Probation, ProbationRule};
 pub use retry::{Backoff, Retry};
 
 /// The target of the log lines from which an outage can be understood: elections, epochs, exclusions and holds, each with its cause.

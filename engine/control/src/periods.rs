@@ -3,8 +3,8 @@
 //! The periods stand together because they depend on each other. The end of the file asserts how.
 
 use crate::units::MS_PER_S;
-use reactor::Backoff;
 use reactor::session::usable_ms;
+use reactor::{Backoff, ProbationRule};
 
 const MINUTE_MS: u64 = 60 * MS_PER_S;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -91,9 +91,8 @@ pub const DETOUR_AFTER_MS: u64 = 450;
 /// The most that one probe adds to a voter's lead. A longer wait may have held up the node's own voter too.
 pub const LEAD_PER_PROBE_MS: u64 = 100;
 /// How long all probes must be answered in time before a detour ends. It doubles with each detour, as each costs a snapshot.
-pub const DETOUR_PROBATION: Backoff = Backoff { min_ms: 2_000, max_ms: MINUTE_MS };
-/// Earlier detours are forgotten after this long without one.
-pub const DETOUR_FORGIVEN_MS: u64 = 10 * MINUTE_MS;
+pub const DETOUR_PROBATION: ProbationRule =
+    ProbationRule { term: Backoff { min_ms: 2_000, max_ms: MINUTE_MS }, forgiven_after_ms: 10 * MINUTE_MS };
 
 // The leadership of the metadata.
 
@@ -129,9 +128,8 @@ pub const CONSENT_MS: u64 = 300;
 pub const HAND_OVER_PAUSE: Backoff = Backoff { min_ms: 5_000, max_ms: 10 * MINUTE_MS };
 /// How long a live member stays out that a primary has dropped. The trial at the end stops I/O for half a second if it fails: a
 /// hundredth of the time in the long run.
-pub const HOLD_DOWN: Backoff = Backoff { min_ms: 5_000, max_ms: MINUTE_MS };
-/// A member that was not dropped again for this long starts over.
-pub const HOLD_DOWN_FORGIVEN_MS: u64 = MINUTE_MS;
+pub const HOLD_DOWN: ProbationRule =
+    ProbationRule { term: Backoff { min_ms: 5_000, max_ms: MINUTE_MS }, forgiven_after_ms: MINUTE_MS };
 /// How long a node without a verdict keeps a PG whose members it misses, so that new connections and joining members can make a
 /// hand-over needless.
 pub const GIVE_AWAY_MS: u64 = 400;
@@ -147,11 +145,10 @@ pub const OLD_CLIENT_LINGER_MS: u64 = 3_000;
 // The verdict on the network.
 
 /// How long an excluded node has to be sound before it returns.
-pub const EXCLUSION_PROBATION: Backoff = Backoff { min_ms: 5_000, max_ms: 80_000 };
-/// A node that has taken part for this long starts over with the shortest probation.
-pub const EXCLUSION_FORGIVEN_MS: u64 = 10 * MINUTE_MS;
+pub const EXCLUSION_PROBATION: ProbationRule =
+    ProbationRule { term: Backoff { min_ms: 5_000, max_ms: 80_000 }, forgiven_after_ms: 10 * MINUTE_MS };
 /// The shortest probation of a node that keeps losing its lease: it has come back in vain already.
-pub const FLAPPING_PROBATION_MS: u64 = 2 * EXCLUSION_PROBATION.min_ms;
+pub const FLAPPING_PROBATION_MS: u64 = 2 * EXCLUSION_PROBATION.term.min_ms;
 /// For how long a lost lease counts towards that.
 pub const FLAPPING_WINDOW_MS: u64 = 2 * MINUTE_MS;
 /// How long no lost lease counts after this node was paused itself.
@@ -170,13 +167,17 @@ pub const VERDICT_RENEW_MS: u64 = 5_000;
 // Disks.
 
 /// How long the suspicion that a disk is slow outlasts its symptom. Slow spells often pass.
-pub const SLOW_DISK_TERM: Backoff = Backoff { min_ms: MINUTE_MS, max_ms: 24 * HOUR_MS };
+pub const SLOW_DISK_PROBATION: ProbationRule = ProbationRule {
+    term: Backoff { min_ms: MINUTE_MS, max_ms: 24 * HOUR_MS },
+    forgiven_after_ms: 24 * HOUR_MS,
+};
 /// The same for wear, which does not pass. Emptying takes hours.
-pub const WORN_DISK_TERM: Backoff = Backoff { min_ms: 6 * HOUR_MS, max_ms: 24 * HOUR_MS };
+pub const WORN_DISK_PROBATION: ProbationRule = ProbationRule {
+    term: Backoff { min_ms: 6 * HOUR_MS, max_ms: 24 * HOUR_MS },
+    forgiven_after_ms: 24 * HOUR_MS,
+};
 /// For this long after its term a disk is on trial: its stalls count at once, and need not last.
 pub const SUSPECT_TRIAL_MS: u64 = 10 * MINUTE_MS;
-/// A symptom that comes later than this after a term is no relapse.
-pub const SUSPECT_FORGIVEN_MS: u64 = 24 * HOUR_MS;
 /// Time between two records of how far all slices have come.
 pub const MARK_MS: u64 = MINUTE_MS;
 /// The same for a slice that has no other witness.
@@ -270,6 +271,9 @@ const _: () = {
 
     assert!(EXCLUDED_STAY_MS > EXCLUDED_LAG_MS, "an excluded leader stays until its hand-overs are over");
     assert!(VERDICT_TTL_MS > 2 * VERDICT_RENEW_MS + election_max_ms, "the verdict outlasts an election");
-    assert!(SUSPECT_TRIAL_MS < SUSPECT_FORGIVEN_MS, "a symptom during the trial is a relapse");
+    assert!(
+        SUSPECT_TRIAL_MS < SLOW_DISK_PROBATION.forgiven_after_ms,
+        "a symptom during the trial is a relapse"
+    );
     assert!(STATS_PAUSE_MAX_MS < crate::clock::CLOCK_INTERVAL_MS, "the node's clock is reported in time");
 };

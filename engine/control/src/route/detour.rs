@@ -13,14 +13,13 @@
 //! - A request is watched until the node's own voter has replied, which it always does.
 //! - A request is in flight at most once on each link, and a peer's request is never hedged here. So none goes round in a circle.
 
-use crate::periods::{
-    DETOUR_AFTER_MS, DETOUR_FORGIVEN_MS, DETOUR_PROBATION, HEDGE_AFTER_MS, LEAD_PER_PROBE_MS, TICK_MS,
-};
+use crate::periods::{DETOUR_AFTER_MS, DETOUR_PROBATION, HEDGE_AFTER_MS, LEAD_PER_PROBE_MS, TICK_MS};
 use crate::route::links::Link;
+use crate::units::NS_PER_MS;
 use collections::{SortedMap, SortedSet};
 use consensus::{DiskPace, MetaNode, Standing};
 use placement::key;
-use reactor::Env;
+use reactor::{Env, Mono, Probation};
 use wire::NodeId;
 use wire::control::{ControlMsg, MetaReply, MetaRequest};
 
@@ -31,7 +30,7 @@ const PROBE_TICKET: u64 = 0;
 struct HedgedAnswer {
     by: NodeId,
     /// When that voter last answered: the request, or a probe.
-    at_ms: u64,
+    at: Mono,
     /// For how long it has gone on answering.
     lead_ms: u64,
 }
@@ -47,7 +46,7 @@ pub(crate) enum Hedging {
 
 struct WatchedRequest {
     request: MetaRequest,
-    sent_ms: u64,
+    sent_at: Mono,
     hedging: Hedging,
     asked: SortedSet<NodeId>,
     answer: Option<HedgedAnswer>,
@@ -56,16 +55,15 @@ struct WatchedRequest {
 #[derive(Default)]
 pub(crate) struct Detour {
     /// The sum of the ticks.
-    clock_ms: u64,
+    now: Mono,
     watched: SortedMap<u64, WatchedRequest>,
     /// The other voters that have yet to answer a probe.
     probed: SortedSet<NodeId>,
     is_active: bool,
-    probe_sent_ms: Option<u64>,
-    /// Since when all probes have been answered in time.
-    sound_since_ms: Option<u64>,
-    earlier_detours: u32,
-    ended_ms: u64,
+    probe_sent_at: Option<Mono>,
+    /// The node's own voter has answered its last probe in time. Only then does the probation run.
+    is_sound: bool,
+    probation: Probation,
 }
 
 fn probe() -> MetaRequest {
@@ -77,7 +75,7 @@ impl Detour {
     pub(crate) fn watch(&mut self, ticket: u64, hedging: Hedging, request: &MetaRequest) {
         let watched = WatchedRequest {
             request: request.clone(),
-            sent_ms: self.clock_ms,
+            sent_at: self.now,
             hedging,
             asked: SortedSet::new(),
             answer: None,
@@ -85,15 +83,15 @@ impl Detour {
         self.watched.insert(ticket, watched);
     }
 
-    fn is_late(&self, sent_ms: u64) -> bool {
-        self.clock_ms >= sent_ms + HEDGE_AFTER_MS
+    fn is_late(&self, sent_at: Mono) -> bool {
+        self.now >= sent_at.plus_ms(HEDGE_AFTER_MS)
     }
 
     /// Whether the node's own voter keeps the registrar waiting, and another might not.
     pub(crate) fn needs_hedging(&self, own: &MetaNode) -> bool {
         // The others would only pass a leader's requests back to it, which adds to its load.
         let waits_for_quorum = own.is_serving() && own.disk_pace() == DiskPace::Idle;
-        !waits_for_quorum && self.watched.values().any(|watched| self.is_late(watched.sent_ms))
+        !waits_for_quorum && self.watched.values().any(|watched| self.is_late(watched.sent_at))
     }
 
     /// Sends another voter the unanswered requests that it does not have.
@@ -130,8 +128,8 @@ impl Detour {
 
         let answers = self.watched.values_mut().filter_map(|watched| watched.answer.as_mut());
         for answer in answers.filter(|answer| answer.by == by) {
-            answer.lead_ms += (self.clock_ms - answer.at_ms).min(LEAD_PER_PROBE_MS);
-            answer.at_ms = self.clock_ms;
+            answer.lead_ms += (self.now.since(answer.at) / NS_PER_MS).min(LEAD_PER_PROBE_MS);
+            answer.at = self.now;
         }
     }
 
@@ -150,16 +148,19 @@ impl Detour {
             return false;
         }
 
-        watched.answer = Some(HedgedAnswer { by, at_ms: self.clock_ms, lead_ms: 0 });
+        watched.answer = Some(HedgedAnswer { by, at: self.now, lead_ms: 0 });
         watched.hedging == Hedging::Answer
     }
 
     /// Takes a reply of the node's own voter. Returns whether the requester is to get it.
     pub(crate) fn on_own_reply(&mut self, ticket: u64, reply: &MetaReply) -> bool {
         if ticket == PROBE_TICKET {
-            self.probe_sent_ms = None;
+            self.probe_sent_at = None;
             let is_answer = matches!(reply, MetaReply::Range { .. });
-            self.sound_since_ms = is_answer.then(|| self.sound_since_ms.unwrap_or(self.clock_ms));
+            if self.is_active && is_answer && !self.is_sound {
+                self.probation.restart(self.now);
+            }
+            self.is_sound = is_answer;
             return false;
         }
         self.watched
@@ -187,16 +188,13 @@ impl Detour {
     pub(crate) fn begin(&mut self) {
         self.is_active = true;
         self.probed.clear();
-        self.sound_since_ms = None;
-        if self.clock_ms >= self.ended_ms + DETOUR_FORGIVEN_MS {
-            self.earlier_detours = 0;
-        }
+        self.is_sound = false;
+        self.probation.begin(self.now, DETOUR_PROBATION);
     }
 
     pub(crate) fn end(&mut self) {
         if std::mem::take(&mut self.is_active) {
-            self.earlier_detours = self.earlier_detours.saturating_add(1);
-            self.ended_ms = self.clock_ms;
+            self.probation.set_end(self.now);
         }
     }
 
@@ -206,27 +204,26 @@ impl Detour {
 
     /// Whether the node's own voter has answered its last probe.
     pub(crate) fn is_own_voter_usable(&self) -> bool {
-        self.sound_since_ms.is_some()
+        self.is_sound
     }
 
     pub(crate) fn is_probation_over(&self) -> bool {
-        self.sound_since_ms
-            .is_some_and(|since| self.clock_ms >= since + DETOUR_PROBATION.pause_ms(self.earlier_detours))
+        self.is_sound && !self.probation.is_in_force(self.now)
     }
 
     /// `standby` is the node's own voter, while it is not the route. It may be late while the route is late too.
     pub(crate) fn on_tick(&mut self, env: &mut dyn Env, standby: Option<&mut MetaNode>, is_route_late: bool) {
-        self.clock_ms += TICK_MS;
+        self.now = self.now.plus_ms(TICK_MS);
         let Some(own) = standby.filter(|_| self.is_active) else { return };
 
-        match self.probe_sent_ms {
+        match self.probe_sent_at {
             None if own.standing() == Standing::Voter => {
-                self.probe_sent_ms = Some(self.clock_ms);
+                self.probe_sent_at = Some(self.now);
                 own.submit(env, PROBE_TICKET, probe());
             }
-            Some(sent_ms)
-                if !self.is_late(sent_ms) || is_route_late || own.disk_pace() == DiskPace::Writing => {}
-            _ => self.sound_since_ms = None,
+            Some(sent_at)
+                if !self.is_late(sent_at) || is_route_late || own.disk_pace() == DiskPace::Writing => {}
+            _ => self.is_sound = false,
         }
     }
 }

@@ -5,7 +5,7 @@ use engine_control::Planted;
 use engine_control::arbiter::Arbiter;
 use engine_control::director::Director;
 use engine_control::director::pg_record::PgRequest;
-use engine_control::periods::{EXCLUSION_FORGIVEN_MS, EXCLUSION_PROBATION};
+use engine_control::periods::EXCLUSION_PROBATION;
 use engine_control::reconciler::Reconciler;
 use engine_control::txn::votes::Roster;
 use engine_control::view::PgEntry;
@@ -228,7 +228,7 @@ fn one_room_goes_on_is_not_marked_out_and_the_order_of_recovery_blames_nobody() 
     network.run(5_000);
     assert_eq!(network.excluded(), [2, 4]);
     network.report(&[], SILENT);
-    network.run(EXCLUSION_PROBATION.min_ms + 3_000);
+    network.run(EXCLUSION_PROBATION.term.min_ms + 3_000);
     assert!(network.is_clean());
 }
 
@@ -266,13 +266,13 @@ fn probation_doubles_across_leaders_until_it_is_forgotten() {
         network.run(2_000);
 
         network.report(&[], SILENT);
-        network.run(EXCLUSION_PROBATION.pause_ms(round) - 100);
+        network.run(EXCLUSION_PROBATION.term.pause_ms(round) - 100);
         assert!(!network.acts(2) && network.verdict().excluded[&NodeId(2)].is_on_probation);
         network.run(3_000);
         assert!(network.is_clean(), "round {round}");
     }
 
-    network.run(EXCLUSION_FORGIVEN_MS);
+    network.run(EXCLUSION_PROBATION.forgiven_after_ms);
     assert!(!network.world.kv.contains_key(NETWORK_VERDICT));
 }
 
@@ -340,7 +340,7 @@ fn where_all_links_are_late_a_cut_is_judged_and_forgiven_as_ever() {
     assert_eq!(network.excluded(), [5]);
 
     network.report(&all_of_five(), late);
-    network.run(EXCLUSION_PROBATION.min_ms + 3_000);
+    network.run(EXCLUSION_PROBATION.term.min_ms + 3_000);
     assert!(network.is_clean());
 }
 
@@ -400,7 +400,7 @@ fn the_copies_of_a_node_that_stays_excluded_are_made_elsewhere() {
     assert!(network.records().all(|record| record.is_whole(3)) && !network.acts(4));
 
     network.report(&[], SILENT);
-    network.run(EXCLUSION_PROBATION.min_ms + 5_000);
+    network.run(EXCLUSION_PROBATION.term.min_ms + 5_000);
     assert!(network.is_clean() && network.acts(4));
 }
 

@@ -3,7 +3,7 @@
 use super::world::*;
 use collections::SortedSet;
 use engine_control::director::pg_record::{PgRequest, fulfil};
-use engine_control::periods::{HOLD_DOWN, HOLD_DOWN_FORGIVEN_MS};
+use engine_control::periods::HOLD_DOWN;
 use placement::PgRecord;
 use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault, link_report_key};
 use wire::{NodeId, PgId, SliceId};
@@ -70,15 +70,15 @@ fn an_unreachable_member_leaves_the_acting_set_and_is_tried_more_and_more_seldom
     let pauses: Vec<u64> = trials.windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert!((4_800..=5_200).contains(&trials[0]), "{trials:?}");
     assert!(trials.len() <= 8, "{trials:?}");
-    assert!(pauses.iter().all(|pause| *pause <= HOLD_DOWN.max_ms + 300), "{trials:?}");
+    assert!(pauses.iter().all(|pause| *pause <= HOLD_DOWN.term.max_ms + 300), "{trials:?}");
     assert!(pauses.windows(2).all(|pair| pair[1] + 300 >= pair[0]), "{trials:?}");
     // The link is repaired: within the longest pause the member is back, and after a calm time it starts again.
-    world.live_on(HOLD_DOWN.max_ms + 500);
+    world.live_on(HOLD_DOWN.term.max_ms + 500);
     assert_eq!(record(&world).in_sync.len(), 3);
-    world.live_on(HOLD_DOWN_FORGIVEN_MS + 500);
+    world.live_on(HOLD_DOWN.forgiven_after_ms + 500);
     suffer(&mut world, &cuts);
     assert_eq!(record(&world).acting.len(), 2);
-    world.live_on(HOLD_DOWN.min_ms + 500);
+    world.live_on(HOLD_DOWN.term.min_ms + 500);
     assert_eq!(record(&world).acting.len(), 3);
 }
 
@@ -177,7 +177,7 @@ fn a_primary_that_reaches_nobody_is_replaced_by_a_member_that_reaches_the_others
             world.recover();
         }
         assert!(stops <= 8, "{stops}");
-        world.live_on(HOLD_DOWN.max_ms + 8_000);
+        world.live_on(HOLD_DOWN.term.max_ms + 8_000);
         assert_eq!(record(&world).in_sync.len(), 3);
     }
 }

@@ -5,6 +5,7 @@
 //! ```
 //! The choice is made again only when a settled link is left among the nodes that take part, or when the links have long been the same.
 //! So the order in which links recover blames nobody. A new leader takes the verdict over, and starts its timers again.
+//! That is why the terms stand in the verdict, and in no `Probation`.
 
 use super::choice::{Choice, Tolerance, ends};
 use super::cover::Nodes;
@@ -13,8 +14,7 @@ use super::flapping::FLAPS;
 use super::survey::Survey;
 use crate::decide::director::RouteSummary;
 use crate::periods::{
-    EXCLUDED_DOWN_MS, EXCLUSION_FORGIVEN_MS, EXCLUSION_PROBATION, FLAPPING_PROBATION_MS, LEADER_SETTLE_MS,
-    VERDICT_REVIEW_MS,
+    EXCLUDED_DOWN_MS, EXCLUSION_PROBATION, FLAPPING_PROBATION_MS, LEADER_SETTLE_MS, VERDICT_REVIEW_MS,
 };
 use crate::view::View;
 use collections::SortedMap;
@@ -133,9 +133,7 @@ impl Exclusions {
         let last_probation_ms = self.verdict.returned.remove(&node).unwrap_or(0);
         self.verdict.excluded.entry(node).or_insert_with(|| Exclusion {
             process: survey.lost_leases.process(node),
-            probation_ms: last_probation_ms
-                .saturating_mul(2)
-                .clamp(EXCLUSION_PROBATION.min_ms, EXCLUSION_PROBATION.max_ms),
+            probation_ms: EXCLUSION_PROBATION.term_after(last_probation_ms),
             ..Exclusion::default()
         })
     }
@@ -265,7 +263,7 @@ impl Exclusions {
 
     fn follow_returned(&mut self, now: Mono) {
         for node in Vec::from_iter(self.verdict.returned.keys().copied()) {
-            if now >= self.note_standing(node, Standing::Returned, now).plus_ms(EXCLUSION_FORGIVEN_MS) {
+            if now >= EXCLUSION_PROBATION.forgiven_at(self.note_standing(node, Standing::Returned, now)) {
                 self.verdict.returned.remove(&node);
             }
         }

@@ -6,19 +6,19 @@
 //! primary could not reach may be fine for another one: what one primary held against it does not bind the next. Where
 //! nobody serves there is nothing to stop, and the pause stays short. So it does once the nodes report that a cut link is repaired.
 
-use crate::periods::{HOLD_DOWN, HOLD_DOWN_FORGIVEN_MS};
+use crate::periods::HOLD_DOWN;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use placement::PgRecord;
 use placement::connectivity::LinkFault;
-use reactor::{Mono, Retry};
+use reactor::{Mono, Probation};
 use wire::{NodeId, PgId, SliceId};
 
 #[derive(Clone, Copy, Debug)]
 struct HoldDown {
     /// The earlier end that counts while nobody serves the PG.
     until_unserved: Mono,
-    retry: Retry,
+    probation: Probation,
     /// The primary that has dropped the member. `None` if it stepped back itself, which counts for every primary.
     by: Option<SliceId>,
 }
@@ -26,7 +26,7 @@ struct HoldDown {
 impl HoldDown {
     /// Whether the member stays out of a PG with this record.
     fn binds(&self, record: Option<&PgRecord>, now: Mono) -> bool {
-        let Some(record) = record else { return !self.retry.is_due(now) };
+        let Some(record) = record else { return self.probation.is_in_force(now) };
 
         let is_primary_replaced = match record.primary {
             Some(primary) => Some(primary) != self.by,
@@ -36,7 +36,7 @@ impl HoldDown {
             return false;
         }
 
-        let end = if record.primary.is_some() { self.retry.due_at() } else { self.until_unserved };
+        let end = if record.primary.is_some() { self.probation.end() } else { self.until_unserved };
         now < end
     }
 }
@@ -69,13 +69,13 @@ impl HoldDowns {
     pub fn on_dropped(&mut self, pg: PgId, slice: SliceId, primary: Option<SliceId>, now: Mono) {
         let by = primary.filter(|primary| *primary != slice);
         let before = self.holds.get(&(pg, slice));
-        if before.is_some_and(|hold| hold.by == by && !hold.retry.is_due(now)) {
+        if before.is_some_and(|hold| hold.by == by && hold.probation.is_in_force(now)) {
             return; // left out because it is held
         }
 
-        let mut retry = before.map(|hold| hold.retry).unwrap_or_default();
-        retry.failed(now, HOLD_DOWN);
-        let hold = HoldDown { until_unserved: now.plus_ms(HOLD_DOWN.min_ms), retry, by };
+        let mut probation = before.map(|hold| hold.probation).unwrap_or_default();
+        probation.begin(now, HOLD_DOWN);
+        let hold = HoldDown { until_unserved: now.plus_ms(HOLD_DOWN.term.min_ms), probation, by };
         self.holds.insert((pg, slice), hold);
         self.deadlines.insert((hold.until_unserved, pg, slice));
     }
@@ -105,7 +105,7 @@ impl HoldDowns {
             let Some(member) = view.home(slice).filter(|home| ends.contains(&home.node)) else { continue };
             let primary = hold.by.and_then(|primary| view.home(primary));
             if primary.is_none_or(|primary| repaired.contains(&[primary.node, member.node])) {
-                hold.retry.schedule(hold.until_unserved);
+                hold.probation.set_end(hold.until_unserved);
                 self.deadlines.insert((hold.until_unserved, pg, slice));
             }
         }
@@ -117,17 +117,17 @@ impl HoldDowns {
         while let Some(&(at, pg, slice)) = self.deadlines.first().filter(|(at, ..)| *at <= now) {
             self.deadlines.remove(&(at, pg, slice));
             let Some(hold) = self.holds.get(&(pg, slice)) else { continue };
-            let calm = hold.retry.due_at().plus_ms(HOLD_DOWN_FORGIVEN_MS);
+            let forgiven_at = HOLD_DOWN.forgiven_at(hold.probation.end());
             let next = if now < hold.until_unserved {
                 hold.until_unserved
-            } else if !hold.retry.is_due(now) {
-                hold.retry.due_at()
+            } else if hold.probation.is_in_force(now) {
+                hold.probation.end()
             } else {
-                calm
+                forgiven_at
             };
 
             pgs.insert(pg);
-            if now < calm {
+            if now < forgiven_at {
                 self.deadlines.insert((next, pg, slice));
             } else {
                 self.holds.remove(&(pg, slice));
@@ -161,10 +161,10 @@ mod tests {
         let (pg, slice, now) = (PgId { pool: PoolId(1), index: 0 }, SliceId(3), Mono(0));
         let mut holds = HoldDowns::default();
         holds.on_dropped(pg, slice, None, now);
-        let again = now.plus_ms(HOLD_DOWN.min_ms + 1);
+        let again = now.plus_ms(HOLD_DOWN.term.min_ms + 1);
         holds.on_dropped(pg, slice, None, again);
         // The second time it stays out for longer where somebody serves, as long as the first time where nobody does.
-        let later = again.plus_ms(HOLD_DOWN.min_ms + 1);
+        let later = again.plus_ms(HOLD_DOWN.term.min_ms + 1);
         let record = |primary: Option<u64>| PgRecord {
             primary: primary.map(SliceId),
             acting: Vec::from_iter(primary.map(SliceId)),

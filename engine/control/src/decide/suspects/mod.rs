@@ -20,14 +20,14 @@ mod tests;
 
 use crate::observe::mirror::Mirror;
 use crate::observe::stats::{DiskAssessment, Stats};
-use crate::periods::{CORE_REPORT_MS, SLOW_DISK_TERM, SUSPECT_FORGIVEN_MS, SUSPECT_TRIAL_MS, WORN_DISK_TERM};
+use crate::periods::{CORE_REPORT_MS, SLOW_DISK_PROBATION, SUSPECT_TRIAL_MS, WORN_DISK_PROBATION};
 use crate::view::View;
 use collections::SortedMap;
 use engine::msg::{StallReport, WORN_READ_ERRORS};
 use lost_time::LostTime;
 use peers::{Baseline, PeerDisks};
 use placement::{Disk, DiskFailure, FailureReason};
-use reactor::{Backoff, Mono};
+use reactor::{Mono, Probation, ProbationRule};
 use wire::DiskUuid;
 
 /// A slow disk loses at least this share of the time. So one that stays leaves a waiting client four fifths of its rate.
@@ -40,22 +40,19 @@ const PERCENT_STEP: u8 = 5;
 /// The latest suspicion of one kind against a disk. It is kept after its end, to recognise a relapse.
 struct Suspicion {
     why: FailureReason,
-    relapses: u32,
-    until: Mono,
+    probation: Probation,
 }
 
 impl Suspicion {
     /// Takes a symptom: it prolongs the `latest` suspicion, or begins another.
-    fn raise(latest: &mut Option<Self>, why: FailureReason, term: Backoff, now: Mono) {
-        let relapses = match latest {
-            Some(latest) if now < latest.until => {
-                latest.until = now.plus_ms(term.pause_ms(latest.relapses));
-                return;
-            }
-            Some(latest) if now < latest.until.plus_ms(SUSPECT_FORGIVEN_MS) => latest.relapses + 1,
-            _ => 0,
-        };
-        *latest = Some(Self { why, relapses, until: now.plus_ms(term.pause_ms(relapses)) });
+    fn raise(latest: &mut Option<Self>, why: FailureReason, rule: ProbationRule, now: Mono) {
+        if let Some(latest) = latest.as_mut().filter(|latest| latest.probation.is_in_force(now)) {
+            return latest.probation.restart(now);
+        }
+
+        let mut probation = latest.as_ref().map(|latest| latest.probation).unwrap_or_default();
+        probation.begin(now, rule);
+        *latest = Some(Self { why, probation });
     }
 }
 
@@ -75,7 +72,7 @@ impl DiskHistory {
         if read_errors >= WORN_READ_ERRORS {
             let why =
                 DiskFailure::Worn.with_text(format!("too many read errors, {read_errors} within minutes"));
-            Suspicion::raise(&mut self.worn, why, WORN_DISK_TERM, now);
+            Suspicion::raise(&mut self.worn, why, WORN_DISK_PROBATION, now);
         }
 
         self.lost_time.close_sample();
@@ -83,11 +80,12 @@ impl DiskHistory {
         if self.is_slow(percent, baseline, now) {
             let why = DiskFailure::Slow
                 .with_text(format!("it is slow, and has stalled for {percent}% of the time"));
-            Suspicion::raise(&mut self.slow, why, SLOW_DISK_TERM, now);
+            Suspicion::raise(&mut self.slow, why, SLOW_DISK_PROBATION, now);
         }
 
         // Slowness comes first, since clients must not wait for a disk that is both.
-        let suspicion = self.slow.iter().chain(&self.worn).find(|suspicion| now < suspicion.until);
+        let suspicion =
+            self.slow.iter().chain(&self.worn).find(|suspicion| suspicion.probation.is_in_force(now));
         DiskAssessment {
             suspicion: suspicion.map(|suspicion| suspicion.why.clone()),
             stalled_percent: (percent >= PERCENT_STEP).then_some(percent - percent % PERCENT_STEP),
@@ -96,7 +94,8 @@ impl DiskHistory {
 
     fn is_slow(&self, percent: u8, baseline: &Baseline, now: Mono) -> bool {
         let stands_out = percent >= SLOW_PERCENT.max(baseline.stalled_percent.saturating_mul(PEER_FACTOR));
-        let is_on_trial = self.slow.as_ref().is_some_and(|slow| now < slow.until.plus_ms(SUSPECT_TRIAL_MS));
+        let is_on_trial =
+            self.slow.as_ref().is_some_and(|slow| now < slow.probation.end().plus_ms(SUSPECT_TRIAL_MS));
         stands_out && !baseline.are_many_slow && (is_on_trial || self.lost_time.is_lasting(baseline))
     }
 
