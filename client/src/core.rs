@@ -36,8 +36,6 @@ const TICK: Token = Token(0xc1 << 56);
 const TICK_BUSY_MS: u64 = 125;
 /// The tick of an idle client.
 const TICK_IDLE_MS: u64 = 500;
-/// A timer so much behind its time means that nobody polled this client meanwhile.
-const LATE_MS: u64 = 200;
 
 /// How long the cluster may refuse the key before operations fail, in milliseconds: time to put a new one in place.
 const DENIED_IO_MS: u64 = 10_000;
@@ -500,7 +498,7 @@ impl ClientCore {
         let now = env.now();
         // Timers cannot be cancelled: one that was armed before an earlier one still comes.
         let Some(due) = self.armed.take_if(|due| *due <= now) else { return };
-        let is_late = now > due.plus_ms(LATE_MS);
+        let is_late = reactor::was_paused(due, now);
 
         self.update_key(env);
         if self.cx.control.rejection(now, REJECTED_IO_MS).is_some() {

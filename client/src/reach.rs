@@ -8,7 +8,7 @@
 //!
 //! - A miss begins only while a reference is sound, and has been for longer than the fault takes to show or to clear.
 //! - A missed node is probed until its miss ends, although no request goes there any more.
-//! - All times are those of `clock_ms`, which stands still while the client is not polled.
+//! - All times are those of a `LoopClock`, which stands still while the client is not polled.
 
 mod baselines;
 mod misses;
@@ -18,7 +18,6 @@ use crate::context::ClientContext;
 use crate::identity::Plane;
 use crate::map::{ClusterMap, Endpoint};
 use crate::peer::{OVERDUE_MS, PeerWait, SLOW_MS};
-use crate::stall_timer::NS_PER_MS;
 use crate::subscriptions::{Subscriber, Subscription, node_keys};
 use baselines::Baselines;
 use collections::{SortedMap, SortedSet};
@@ -26,7 +25,7 @@ use misses::Misses;
 use path::ProbedPath;
 use placement::connectivity::LinkFault;
 use placement::stalls::{Miss, MissTarget};
-use reactor::{Env, Event, Mono};
+use reactor::{Env, Event, LoopClock};
 use std::net::SocketAddr;
 use wire::{FrameKind, ImageId, NodeId};
 
@@ -81,8 +80,7 @@ struct Sightings {
 
 #[derive(Default)]
 pub(crate) struct Reach {
-    clock_ms: u64,
-    ticked_at: Mono,
+    clock: LoopClock<STEP_MS_MAX>,
     sightings: SortedMap<MissTarget, Sightings>,
     /// At most one for each live node and each known leader.
     paths: SortedMap<MissTarget, ProbedPath>,
@@ -118,7 +116,7 @@ impl Reach {
 
     pub(crate) fn note_leader(&mut self, LeaderNote { volume, leader, waited_ms }: LeaderNote) {
         let known = self.leaders.entry(volume).or_default();
-        known.noted_ms = self.clock_ms;
+        known.noted_ms = self.clock.now_ms();
         known.address = leader.map(|(_, address)| address);
         let Some((host, address)) = leader else { return };
 
@@ -129,16 +127,18 @@ impl Reach {
                     .misses
                     .get(&MissTarget::Leader { volume, host: former })
                     .is_none_or(|miss| miss.is_after_move);
-            known.moved_ms = was_served.then_some(self.clock_ms);
+            known.moved_ms = was_served.then_some(self.clock.now_ms());
         }
 
         // A leader that returns to a missed host is probed at once.
         let target = MissTarget::Leader { volume, host: host.to_owned() };
         let is_overdue = waited_ms >= OVERDUE_MS || self.misses.has(&target);
         if is_overdue || (waited_ms >= SLOW_MS && self.count_sighting(&target, waited_ms)) {
-            let path =
-                self.paths.entry(target).or_insert_with(|| ProbedPath::to_leader(address, self.clock_ms));
-            path.keep(self.clock_ms, is_overdue);
+            let path = self
+                .paths
+                .entry(target)
+                .or_insert_with(|| ProbedPath::to_leader(address, self.clock.now_ms()));
+            path.keep(self.clock.now_ms(), is_overdue);
         }
     }
 
@@ -146,7 +146,7 @@ impl Reach {
     fn count_sighting(&mut self, target: &MissTarget, waited_ms: u64) -> bool {
         let sightings = self.sightings.entry(target.clone()).or_default();
         sightings.count = sightings.count.saturating_add(1);
-        sightings.last_ms = self.clock_ms;
+        sightings.last_ms = self.clock.now_ms();
         sightings.count >= SIGHTINGS_MIN || waited_ms >= RETRANSMISSION_MS
     }
 
@@ -172,29 +172,27 @@ impl Reach {
         }
 
         let plane = if target.node().is_some() { Plane::Data } else { Plane::Control };
-        path.on_event(env, event, &cx.identity.of_probers(plane), self.clock_ms);
+        path.on_event(env, event, &cx.identity.of_probers(plane), self.clock.now_ms());
         true
     }
 
     /// Returns whether it was due. The client also ticks for each retry.
     pub(crate) fn tick(&mut self, env: &mut dyn Env, cx: &mut ClientContext) -> bool {
-        let step_ms = (env.now().since(self.ticked_at) / NS_PER_MS).min(STEP_MS_MAX);
-        if step_ms < PROBE_TICK_MS / 2 {
+        if env.now() < self.clock.ticked_at().plus_ms(PROBE_TICK_MS / 2) {
             return false;
         }
-        self.ticked_at = env.now();
-        self.clock_ms += step_ms;
+        let step_ms = self.clock.tick(env.now()).ran_ms();
 
         for wait in cx.io.sample_waits(step_ms) {
             self.suspect_node(env, &cx.map, &wait);
         }
-        if self.checks_isolation || self.paths.values().any(|path| path.is_in_doubt(self.clock_ms)) {
+        if self.checks_isolation || self.paths.values().any(|path| path.is_in_doubt(self.clock.now_ms())) {
             self.keep_references(env, cx);
         }
         self.drop_unneeded(env, &cx.map);
 
         for path in self.paths.values_mut() {
-            path.poll(env, self.baselines.round_trip_ns(path.addr().ip()), self.clock_ms);
+            path.poll(env, self.baselines.round_trip_ns(path.addr().ip()), self.clock.now_ms());
         }
         self.update_isolation(cx);
         self.update_misses(&cx.map);
@@ -213,7 +211,7 @@ impl Reach {
         if let Some(path) = self.paths.get_mut(&target)
             && path.addr() != wait.endpoint.addr
             && wait.silent_ms >= OTHER_CORE_MS
-            && path.has_just_answered(self.clock_ms)
+            && path.has_just_answered(self.clock.now_ms())
         {
             path.close(env);
             self.paths.remove(&target);
@@ -224,8 +222,8 @@ impl Reach {
     fn probe_node(&mut self, map: &ClusterMap, endpoint: Endpoint, is_urgent: bool) {
         let Some(session) = map.session_of(endpoint.node) else { return };
         let path = self.paths.entry(MissTarget::Node { node: endpoint.node });
-        path.or_insert_with(|| ProbedPath::to_node(endpoint, session, self.clock_ms))
-            .keep(self.clock_ms, is_urgent);
+        path.or_insert_with(|| ProbedPath::to_node(endpoint, session, self.clock.now_ms()))
+            .keep(self.clock.now_ms(), is_urgent);
     }
 
     fn keep_references(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
@@ -240,7 +238,8 @@ impl Reach {
         let seed = cx.identity.session().0;
         candidates.sort_by_cached_key(|it| wire::block_crc(&seed.wrapping_mul(it.node.0).to_le_bytes()));
         candidates.truncate(DOUBTFUL_NODES_MAX + REFERENCES);
-        candidates.retain(|it| self.path_to(it.node).is_none_or(|path| !path.is_in_doubt(self.clock_ms)));
+        candidates
+            .retain(|it| self.path_to(it.node).is_none_or(|path| !path.is_in_doubt(self.clock.now_ms())));
 
         for endpoint in candidates.into_iter().take(REFERENCES) {
             self.probe_node(&cx.map, endpoint, true);
@@ -259,7 +258,7 @@ impl Reach {
     }
 
     fn drop_unneeded(&mut self, env: &mut dyn Env, map: &ClusterMap) {
-        let now_ms = self.clock_ms;
+        let now_ms = self.clock.now_ms();
         self.sightings.retain(|_, sightings| now_ms - sightings.last_ms < SIGHTING_GAP_MS);
         self.leaders.retain(|_, known| now_ms - known.noted_ms < LEADER_NOTE_TTL_MS);
 
@@ -288,7 +287,7 @@ impl Reach {
     fn update_isolation(&mut self, cx: &ClientContext) {
         let references = self.reference_paths(&cx.map);
         let faults: Vec<LinkFault> = references.iter().filter_map(|path| path.fault()).collect();
-        let reaches_none = references.iter().all(|path| path.sound_for_ms(self.clock_ms).is_none());
+        let reaches_none = references.iter().all(|path| path.sound_for_ms(self.clock.now_ms()).is_none());
         let is_isolated =
             faults.len() >= REFERENCES && (reaches_none || 2 * faults.len() > cx.map.serving_nodes().count());
 
@@ -297,13 +296,15 @@ impl Reach {
             self.isolation = None;
         } else if !cx.control.is_up() {
             self.isolated_since_ms = None;
-        } else if self.clock_ms - *self.isolated_since_ms.get_or_insert(self.clock_ms) >= ISOLATION_MS {
+        } else if self.clock.now_ms() - *self.isolated_since_ms.get_or_insert(self.clock.now_ms())
+            >= ISOLATION_MS
+        {
             self.isolation = self.isolation.or(faults.into_iter().max());
         }
     }
 
     fn update_misses(&mut self, map: &ClusterMap) {
-        let now_ms = self.clock_ms;
+        let now_ms = self.clock.now_ms();
         if self.isolation.is_some() {
             self.misses = Misses::default();
             return;

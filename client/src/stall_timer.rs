@@ -2,7 +2,7 @@
 
 use collections::SortedMap;
 use placement::stalls::STALL_MS;
-use reactor::Mono;
+use reactor::{LoopClock, Mono};
 
 pub(crate) const SAMPLE_INTERVAL_MS: u64 = 1_000;
 /// The most that one sample adds. While a program is stopped or does not poll, its answers may lie unread.
@@ -12,7 +12,7 @@ pub(crate) const NS_PER_MS: u64 = 1_000_000;
 /// Times the requests that appear in consecutive samples.
 #[derive(Default)]
 pub struct StallTimer {
-    last_sample: Mono,
+    clock: LoopClock<STEP_MS_MAX>,
     /// By the number of the request.
     waited_ms: SortedMap<u64, u64>,
 }
@@ -20,8 +20,7 @@ pub struct StallTimer {
 impl StallTimer {
     /// Takes the requests that have been waiting since before the last sample, and forgets all others. It is called about once a second.
     pub fn sample(&mut self, now: Mono, requests: impl Iterator<Item = u64>) {
-        let step_ms = (now.since(self.last_sample) / NS_PER_MS).min(STEP_MS_MAX);
-        self.last_sample = now;
+        let step_ms = self.clock.tick(now).ran_ms();
 
         let before = std::mem::take(&mut self.waited_ms);
         for request in requests {
@@ -36,6 +35,6 @@ impl StallTimer {
     }
 
     pub(crate) fn last_sample(&self) -> Mono {
-        self.last_sample
+        self.clock.ticked_at()
     }
 }

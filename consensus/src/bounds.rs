@@ -87,8 +87,6 @@ pub const LEASE_TTL_MAX_MS: u64 = 600_000;
 pub const LEASES_MAX: usize = 16_384;
 /// Most bytes of ephemeral keys and values: they live in memory only, on every voter.
 pub const EPHEMERAL_BYTES_MAX: u64 = 16 << 20;
-/// A gap between two ticks longer than this is this process's own pause: it must not expire leases.
-pub const STALL_TICKS: u64 = 6;
 /// Ticks a new leader without ephemeral state waits for another voter to offer it.
 pub const EPHEMERAL_WAIT_TICKS: u64 = 8;
 

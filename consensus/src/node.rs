@@ -16,7 +16,7 @@
 //! - A region that was found damaged is not read again before it has been formatted.
 //! - Watchers never go back in time: the revision that they have seen outlives the replica, and the next one publishes no older.
 
-use crate::bounds::{META_TICK_MS, NEW_KEYS_LEAVE_PART, STALL_TICKS};
+use crate::bounds::{META_TICK_MS, NEW_KEYS_LEAVE_PART};
 use crate::check;
 use crate::codec::Packet;
 use crate::context::{Ctx, MetaConfig, MetaOutput};
@@ -32,13 +32,11 @@ use crate::status::{DiskPace, MetaCounters, MetaStatus, Standing};
 use crate::waiting::Waiting;
 use collections::SortedSet;
 use reactor::invariant::{OrBug, holds};
-use reactor::{DiskError, DiskOp, Env, Mono, Token};
+use reactor::{DiskError, DiskOp, Env, LoopClock, Mono, Token};
 use std::collections::VecDeque;
 use wire::Revision;
 use wire::control::MetaRequest;
 use wire::{NodeId, Status};
-
-const TICK_NS: u64 = META_TICK_MS * 1_000_000;
 
 #[derive(Default)]
 enum Phase {
@@ -63,7 +61,7 @@ pub struct MetaNode {
     requests: Requests,
     out: VecDeque<MetaOutput>,
     counters: MetaCounters,
-    last_tick: Option<Mono>,
+    clock: LoopClock<META_TICK_MS>,
     /// Nothing on this node's disks belongs to any metadata.
     are_disks_free: bool,
     /// What the watchers have seen, while there is no replica.
@@ -86,7 +84,7 @@ impl MetaNode {
             requests: Requests::new(session),
             out: VecDeque::new(),
             counters: MetaCounters::default(),
-            last_tick: None,
+            clock: LoopClock::new(env.now()),
             are_disks_free: false,
             published: None,
             fault: None,
@@ -291,23 +289,17 @@ impl MetaNode {
         });
     }
 
-    /// For how long this process has been paused since the last tick, if that is too long to be jitter.
-    fn pause_ns(&self, now: Mono) -> u64 {
-        if self.config.planted.has(Bug::LeaderPauseForgotten) {
-            return 0;
-        }
-
-        let gap_ns = self.last_tick.map_or(0, |last| now.since(last));
-        if gap_ns > STALL_TICKS * TICK_NS { gap_ns - TICK_NS } else { 0 }
-    }
-
     /// The owner calls this every `META_TICK_MS`.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
         holds(!matches!(self.phase, Phase::Moving));
 
         let now = env.now();
-        let pause_ns = self.pause_ns(now);
-        self.last_tick = Some(now);
+        // A pause of this process must end no lease: the renewals lie unread.
+        let mut pause_ns = self.clock.tick(now).paused_ns;
+        if self.config.planted.has(Bug::LeaderPauseForgotten) {
+            pause_ns = 0;
+        }
+
         self.update_fault(env);
         self.requests.expire(now);
 

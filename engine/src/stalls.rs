@@ -7,17 +7,15 @@
 //! - No stall includes a time in which this core did not run.
 
 use crate::config::{NS_PER_MS, TICK_MS};
-use reactor::{DiskOp, IoBuf, Mono};
+use reactor::{DiskOp, IoBuf, Mono, PAUSE_MS, was_paused};
 use std::ops::Range;
 
 /// An operation that takes this long is a stall. Sound flash needs a hundredth of it.
 pub(crate) const STALL_NS: u64 = 16 * NS_PER_MS;
 /// The same on a hard disk, which may let one operation wait while it serves many that lie closer.
 pub(crate) const HARD_DISK_STALL_NS: u64 = 250 * NS_PER_MS;
-/// A tick that comes this long after the one before shows that the process was stopped.
-const LATE_TICK_MS: u64 = TICK_MS * 3 / 2;
 /// As many stalls as fit between two ticks.
-const STALLS_MAX: usize = (LATE_TICK_MS * NS_PER_MS / STALL_NS) as usize + 1;
+const STALLS_MAX: usize = ((TICK_MS + PAUSE_MS) * NS_PER_MS / STALL_NS) as usize + 1;
 
 /// An amount of work for a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -108,7 +106,7 @@ impl StallLog {
 
     /// Takes the stalls since the last tick, if there were any.
     pub(crate) fn tick(&mut self, now: Mono) -> Option<StallReport> {
-        if now > self.ticked_at.plus_ms(LATE_TICK_MS) {
+        if was_paused(self.ticked_at.plus_ms(TICK_MS), now) {
             self.awake_since = now;
             self.stalls.clear();
         }

@@ -1,7 +1,7 @@
 //! The timeouts for a peer that owes something and makes no progress, or hardly any.
 
 use super::Link;
-use reactor::Mono;
+use reactor::{LoopClock, Mono};
 
 /// The interval at which `StallDetector` is polled. It is also the longest time
 /// for which a broken queue pair goes unnoticed on devices whose errors do not wake a core.
@@ -72,8 +72,7 @@ pub(crate) struct StallDetector {
     /// The peer's time. It stands still while our own loop does, which neither sends nor receives then, and until the peer
     /// has switched, as it fetches nothing before.
     clock: Mono,
-    /// The last poll, by the core's clock.
-    polled_at: Mono,
+    own_loop: LoopClock<STALL_CHECK_MS>,
     progress: u64,
     progress_at: Mono,
     /// The number of frames that had been queued by `queued_at`. All of them must leave within `SLOW_MS`.
@@ -88,7 +87,7 @@ impl StallDetector {
     pub(crate) fn new(now: Mono) -> Self {
         Self {
             clock: now,
-            polled_at: now,
+            own_loop: LoopClock::new(now),
             progress: 0,
             progress_at: now,
             queued: 0,
@@ -100,10 +99,9 @@ impl StallDetector {
 
     /// To be called every `STALL_CHECK_MS`.
     pub(crate) fn poll(&mut self, link: &Link, now: Mono) -> StallStatus {
-        let passed_ns = now.since(self.polled_at);
-        self.polled_at = now;
+        let step = self.own_loop.tick(now);
         if link.has_peer_switched {
-            self.clock = self.clock.plus_ns(passed_ns.min(STALL_CHECK_MS * NS_PER_MS));
+            self.clock = self.clock.plus_ns(step.ran_ns);
         }
         self.note_progress(link);
 

@@ -6,13 +6,13 @@
 //! # Invariants
 //!
 //! - At most one probe is unanswered, and the first of each connection has full size. A greeting ends no fault, as it is small.
-//! - Timeouts run on `clock_ms`, which stands still while the owner's loop does: whoever was paused blames nobody.
+//! - Timeouts run on a `LoopClock`: whoever was paused blames nobody.
 
 use super::black_holes::BlackHoles;
 use super::quality::{DelayMeter, LossMeter};
 use crate::env::NS_PER_MS;
 use crate::session::{Identity, Link, LinkStage};
-use crate::{CloseReason, ConnId, Delivery, Env, Frame, Mono, frames};
+use crate::{CloseReason, ConnId, Delivery, Env, Frame, LoopClock, Mono, frames};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use wire::{FrameKind, Header, NodeId, Status};
@@ -96,8 +96,7 @@ pub struct PathProber {
     connected_at: Mono,
     is_refused: bool,
 
-    clock_ms: u64,
-    polled_at: Mono,
+    clock: LoopClock<POLL_MAX_MS>,
     /// When the last attempt to connect, greeting or probe began.
     step_ms: u64,
     wait: Option<AnswerWait>,
@@ -128,8 +127,7 @@ impl PathProber {
             link: Link::default(),
             connected_at: Mono(0),
             is_refused: false,
-            clock_ms: 0,
-            polled_at: Mono(0),
+            clock: LoopClock::default(),
             step_ms: 0,
             wait: None,
             probes: 0,
@@ -178,7 +176,7 @@ impl PathProber {
 
     /// The gravest fault that the path has now.
     pub fn fault(&self) -> Option<PathFault> {
-        if let Some(stall) = self.holes.confirmed(self.polled_at).next() {
+        if let Some(stall) = self.holes.confirmed(self.clock.ticked_at()).next() {
             return Some(PathFault::LargePacketsLost { mtu: stall.mtu });
         }
 
@@ -191,7 +189,7 @@ impl PathProber {
 
     /// The fault that the path has when it does carry frames.
     fn degradation(&self) -> Option<PathFault> {
-        let recent = self.outages_ms.iter().filter(|ended_ms| self.clock_ms - **ended_ms < FLAPPING_MS);
+        let recent = self.outages_ms.iter().filter(|ended_ms| self.clock.now_ms() - **ended_ms < FLAPPING_MS);
         if recent.count() >= FLAPPING_OUTAGES {
             return Some(PathFault::Flapping);
         }
@@ -211,14 +209,14 @@ impl PathProber {
     /// Timeouts grow with the round-trip time, so that a late path is not taken for a silent one.
     fn has_passed(&self, since_ms: u64, timeout_ms: u64, round_trips: u64) -> bool {
         let round_trip_ms = (self.round_trip_ns() / NS_PER_MS).min(STUCK_MS);
-        self.clock_ms - since_ms >= timeout_ms + round_trips * round_trip_ms
+        self.clock.now_ms() - since_ms >= timeout_ms + round_trips * round_trip_ms
     }
 
     /// Either end has come back, so the silence until now proves nothing.
     pub fn restart_wait(&mut self, env: &mut dyn Env) {
         self.is_refused = false;
         if let Some(wait) = &mut self.wait {
-            wait.since_ms = self.clock_ms;
+            wait.since_ms = self.clock.now_ms();
         }
         if matches!(self.link.stage(), LinkStage::Down { .. } | LinkStage::Connecting(_)) {
             self.close(env);
@@ -241,8 +239,7 @@ impl PathProber {
     /// Connects, probes or gives a connection up, as is due.
     pub fn poll(&mut self, env: &mut dyn Env, options: ProbeOptions) {
         let now = env.now();
-        self.clock_ms += (now.0 / NS_PER_MS - self.polled_at.0 / NS_PER_MS).min(POLL_MAX_MS);
-        self.polled_at = now;
+        self.clock.tick(now);
         self.is_loaded = options.is_loaded;
 
         match self.link.stage() {
@@ -252,7 +249,7 @@ impl PathProber {
             }
             LinkStage::Up(_) if self.delay.needs_new_connection() => self.close(env),
             LinkStage::Up(_) => {
-                let idle_ms = self.clock_ms - self.step_ms;
+                let idle_ms = self.clock.now_ms() - self.step_ms;
                 let is_suspicious = self.loss.is_suspicious() || self.reverse_loss.is_suspicious();
                 if is_suspicious && idle_ms >= FAST_PROBE_MS {
                     self.send_probe(env, 1);
@@ -271,8 +268,8 @@ impl PathProber {
     }
 
     fn begin_step(&mut self) {
-        self.step_ms = self.clock_ms;
-        self.wait.get_or_insert(AnswerWait { since_ms: self.clock_ms, ..AnswerWait::default() });
+        self.step_ms = self.clock.now_ms();
+        self.wait.get_or_insert(AnswerWait { since_ms: self.clock.now_ms(), ..AnswerWait::default() });
     }
 
     fn expire_connecting(&mut self, env: &mut dyn Env) {
@@ -374,7 +371,7 @@ impl PathProber {
     fn on_answer(&mut self, now: Mono, pong: &Header) {
         let Some(wait) = self.wait.take() else { return };
         if wait.is_outage && self.answered_at.is_some() {
-            self.outages_ms.push_front(self.clock_ms);
+            self.outages_ms.push_front(self.clock.now_ms());
             self.outages_ms.truncate(FLAPPING_OUTAGES);
         }
 

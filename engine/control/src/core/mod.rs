@@ -28,7 +28,7 @@ use crate::write::lease::Registrar;
 use crate::write::{NodeState, Parts, StopStage};
 use engine::{MeshMessage, ToControl};
 use reactor::invariant::impossible;
-use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, Mono, Service, Token};
+use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, LoopClock, Mono, Service, Token};
 use requests::Requests;
 use std::net::SocketAddr;
 use wire::{NodeId, SessionId};
@@ -46,7 +46,7 @@ const BATCH: Token = Token(OWN_TOKENS | 18);
 struct Timers {
     is_soon_armed: bool,
     is_batch_armed: bool,
-    last_tick: Mono,
+    clock: LoopClock<TICK_MS>,
     ticks: u64,
 }
 
@@ -220,7 +220,7 @@ impl Service for ControlCore {
         let session = self.node.config.session.unwrap_or_else(|| draw_session(env));
         self.node.registrar = Registrar::new(&self.node.config, session);
         self.next_session = draw_session(env);
-        self.timers.last_tick = env.now();
+        self.timers.clock = LoopClock::new(env.now());
         self.parts.opening.start(env.now());
         env.set_timer(env.now().plus_ms(TICK_MS), TICK);
 

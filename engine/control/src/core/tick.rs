@@ -6,17 +6,17 @@ use crate::periods::{SLOW_TICKS, TICK_MS};
 use crate::problems::METADATA_WARNING_PERCENT;
 use consensus::DiskPace;
 use engine::ToData;
-use reactor::{Env, Mono};
+use reactor::{Env, LoopStep, Mono};
 
 impl ControlCore {
     pub(super) fn on_tick(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        let due = self.timers.last_tick.plus_ms(TICK_MS);
-        self.timers.last_tick = now;
+        let due = self.timers.clock.due();
+        let step = self.timers.clock.tick(now);
         self.timers.ticks += 1;
         env.set_timer(now.plus_ms(TICK_MS), TICK);
 
-        self.tick_route(env);
+        self.tick_route(env, step);
         if self.incoming.is_empty() {
             self.parts.opening.defer_slow_disks(&mut self.node, now);
         }
@@ -52,26 +52,26 @@ impl ControlCore {
         self.node.stats.set_copy_gaps(gaps);
     }
 
-    fn tick_route(&mut self, env: &mut dyn Env) {
-        self.route.on_tick(env, self.node.facts(), |peer| self.node.server.is_followed_by(peer));
+    fn tick_route(&mut self, env: &mut dyn Env, step: LoopStep) {
+        self.route.on_tick(env, self.node.facts(), step, |peer| self.node.server.is_followed_by(peer));
         if self.route.is_stale() {
             self.node.server.evict_subscribers(env);
         }
 
         self.route.tick_leadership(env, self.node.facts());
-        self.suspend_laggards();
+        self.suspend_laggards(step);
         self.node.registrar.live.diverged_metadata = self.route.poll_diverged(env, &self.node.config);
         self.announce_voting_fault();
     }
 
-    fn suspend_laggards(&mut self) {
+    fn suspend_laggards(&mut self, step: LoopStep) {
         let Some(own) = self.route.member_mut() else { return };
 
         // While the leader waits for its own disk, it cannot see who has caught up.
         if own.disk_pace() == DiskPace::Lagging {
             own.suspend_renewals(Default::default());
         } else if self.node.is_leading && self.node.mirror.is_ready() {
-            own.suspend_renewals(self.laggards.on_tick(&self.node.view));
+            own.suspend_renewals(self.laggards.on_tick(&self.node.view, step.ran_ms()));
         }
     }
 

@@ -4,10 +4,10 @@
 //! node's lease. So the leader suspends the renewals of a *laggard*, a node that has owed one of them for too long, whatever the
 //! cause. The lease runs out as if the node had died, unless it catches up first. Safety is not affected.
 //!
-//! A node is late with `/seen/N` only in comparison with the others, so slow metadata makes no laggard. Time is counted in ticks.
+//! A node is late with `/seen/N` only in comparison with the others, so slow metadata makes no laggard. Time is that of the `LoopClock`.
 
 use crate::decide::director::pg_record::finish_hand_over;
-use crate::periods::{EXCLUDED_LAG_MS, LAG_MS, TICK_MS};
+use crate::periods::{EXCLUDED_LAG_MS, LAG_MS};
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use wire::{NodeId, PgId, Revision, SessionId};
@@ -115,9 +115,9 @@ impl Laggards {
     }
 
     /// Returns the leases that are not to be renewed. The view must have all of a revision.
-    pub(crate) fn on_tick(&mut self, view: &View) -> SortedSet<u64> {
-        self.update_revisions(view);
-        self.update_consents(view);
+    pub(crate) fn on_tick(&mut self, view: &View, ran_ms: u64) -> SortedSet<u64> {
+        self.update_revisions(view, ran_ms);
+        self.update_consents(view, ran_ms);
 
         let before = std::mem::take(&mut self.suspended);
         for (node, live) in view.live() {
@@ -141,7 +141,7 @@ impl Laggards {
         (owed.waited_ms > lag_ms + MEDIAN_FACTOR * owed.median_ms).then_some("its confirmation of the map")
     }
 
-    fn update_revisions(&mut self, view: &View) {
+    fn update_revisions(&mut self, view: &View, ran_ms: u64) {
         let mut before = std::mem::take(&mut self.revisions);
         let Some(median) = SeenRevisions::median(view) else { return };
         let layers = view.layers.seen.values().map(|seen| seen.revision).max().unwrap_or_default();
@@ -156,15 +156,15 @@ impl Laggards {
             let earlier =
                 before.remove(&live.session).filter(|owed| !seen.covers(owed.revisions.limited_to(latest)));
             let mut owed = earlier.unwrap_or(OwedRevisions { revisions: latest, waited_ms: 0, median_ms: 0 });
-            owed.waited_ms += TICK_MS;
+            owed.waited_ms += ran_ms;
             if !median.covers(owed.revisions.limited_to(latest)) {
-                owed.median_ms += TICK_MS;
+                owed.median_ms += ran_ms;
             }
             self.revisions.insert(live.session, owed);
         }
     }
 
-    fn update_consents(&mut self, view: &View) {
+    fn update_consents(&mut self, view: &View, ran_ms: u64) {
         self.consents.retain(|session, owed| awaited_session(view, owed.pg) == Some(*session));
         if self.unexamined.is_empty() && !view.connectivity.verdict().excluded.is_empty() {
             self.unexamined.extend(&self.hand_overs);
@@ -178,7 +178,7 @@ impl Laggards {
         }
 
         for owed in self.consents.values_mut() {
-            owed.waited_ms += TICK_MS;
+            owed.waited_ms += ran_ms;
         }
     }
 }

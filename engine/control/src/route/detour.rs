@@ -5,7 +5,7 @@
 //! the node takes a *detour*: it follows that voter as a plain node would (`voters`). Its own goes on voting, and is probed in turn.
 //!
 //! A detour cuts off the transactions in flight. So the node's own voter is only ever judged against another, and neither an election
-//! nor a general overload starts one. Time is counted in ticks, so that a loop that was held up blames nobody.
+//! nor a general overload starts one. Time is that of the `LoopClock`.
 //!
 //! # Invariants
 //!
@@ -13,13 +13,13 @@
 //! - A request is watched until the node's own voter has replied, which it always does.
 //! - A request is in flight at most once on each link, and a peer's request is never hedged here. So none goes round in a circle.
 
-use crate::periods::{DETOUR_AFTER_MS, DETOUR_PROBATION, HEDGE_AFTER_MS, LEAD_PER_PROBE_MS, TICK_MS};
+use crate::periods::{DETOUR_AFTER_MS, DETOUR_PROBATION, HEDGE_AFTER_MS, LEAD_PER_PROBE_MS};
 use crate::route::links::Link;
 use crate::units::NS_PER_MS;
 use collections::{SortedMap, SortedSet};
 use consensus::{DiskPace, MetaNode, Standing};
 use placement::key;
-use reactor::{Env, Mono, Probation};
+use reactor::{Env, LoopStep, Mono, Probation};
 use wire::NodeId;
 use wire::control::{ControlMsg, MetaReply, MetaRequest};
 
@@ -54,7 +54,7 @@ struct WatchedRequest {
 
 #[derive(Default)]
 pub(crate) struct Detour {
-    /// The sum of the ticks.
+    /// For how long the loop has run.
     now: Mono,
     watched: SortedMap<u64, WatchedRequest>,
     /// The other voters that have yet to answer a probe.
@@ -212,8 +212,14 @@ impl Detour {
     }
 
     /// `standby` is the node's own voter, while it is not the route. It may be late while the route is late too.
-    pub(crate) fn on_tick(&mut self, env: &mut dyn Env, standby: Option<&mut MetaNode>, is_route_late: bool) {
-        self.now = self.now.plus_ms(TICK_MS);
+    pub(crate) fn on_tick(
+        &mut self,
+        env: &mut dyn Env,
+        step: LoopStep,
+        standby: Option<&mut MetaNode>,
+        is_route_late: bool,
+    ) {
+        self.now = self.now.plus_ns(step.ran_ns);
         let Some(own) = standby.filter(|_| self.is_active) else { return };
 
         match self.probe_sent_at {

@@ -28,7 +28,7 @@ use detour::Detour;
 use links::{Link, LinkEvent, PortLoss};
 use own_group::OwnGroup;
 use reactor::session::Refusal;
-use reactor::{CloseReason, ConnId, Env, Frame, Mono};
+use reactor::{CloseReason, ConnId, Env, Frame, LoopStep, Mono};
 use resignation::Resignation;
 use staleness::Staleness;
 use std::sync::Arc;
@@ -237,6 +237,7 @@ impl MetaRoute {
         &mut self,
         env: &mut dyn Env,
         facts: NodeFacts<'_>,
+        step: LoopStep,
         is_follower: impl Fn(NodeId) -> bool,
     ) {
         for link in &mut self.links {
@@ -254,14 +255,14 @@ impl MetaRoute {
         if let Some(node) = self.member_mut() {
             node.on_tick(env);
         }
-        self.tick_detour(env, facts);
+        self.tick_detour(env, facts, step);
         self.prune_links(env);
-        self.tick_staleness(env.now());
+        self.tick_staleness(env.now(), step);
     }
 
-    fn tick_detour(&mut self, env: &mut dyn Env, facts: NodeFacts<'_>) {
+    fn tick_detour(&mut self, env: &mut dyn Env, facts: NodeFacts<'_>, step: LoopStep) {
         let is_route_late = self.uplink().is_some_and(|uplink| uplink.is_late(env.now()));
-        self.detour.on_tick(env, self.standby.as_deref_mut(), is_route_late);
+        self.detour.on_tick(env, step, self.standby.as_deref_mut(), is_route_late);
 
         self.hedge_own_voter(env, facts);
         if let Source::Voter(own) = &self.source {
@@ -269,7 +270,7 @@ impl MetaRoute {
         }
     }
 
-    fn tick_staleness(&mut self, now: Mono) {
+    fn tick_staleness(&mut self, now: Mono, step: LoopStep) {
         let is_current = match &self.source {
             Source::Voter(node) => !self.detour.is_outrun(node),
             Source::Remote(uplink) => uplink.is_current(now),
@@ -278,7 +279,7 @@ impl MetaRoute {
         if is_current {
             self.staleness.on_progress();
         }
-        self.staleness.on_tick();
+        self.staleness.on_tick(step.ran_ms());
     }
 
     /// Has a leader hand over where another would do better, and end the leases of voters whose processes are gone.

@@ -3,11 +3,11 @@
 //! Others wait for every live node to see their changes. So a node with a *stale* map stops renewing its lease, and sends its
 //! subscribers to other nodes. A map that arrives slowly is not stale, and neither is that of a cluster without a quorum.
 
-use crate::periods::{STALE_AFTER_MS, TICK_MS};
+use crate::periods::STALE_AFTER_MS;
 
 #[derive(Default)]
 pub(crate) struct Staleness {
-    /// The sum of the ticks for which a newer revision has been known and nothing has arrived.
+    /// For how long the loop has run since a newer revision was known, while nothing has arrived.
     behind_ms: Option<u64>,
 }
 
@@ -25,10 +25,10 @@ impl Staleness {
         self.behind_ms = None;
     }
 
-    pub(crate) fn on_tick(&mut self) {
+    pub(crate) fn on_tick(&mut self, ran_ms: u64) {
         let was_stale = self.is_stale();
         if let Some(behind_ms) = &mut self.behind_ms {
-            *behind_ms += TICK_MS;
+            *behind_ms += ran_ms;
         }
 
         if self.is_stale() && !was_stale {

@@ -3,14 +3,12 @@
 use crate::periods::{FLAPPING_WINDOW_MS, OVERLOAD_MS};
 use crate::view::View;
 use collections::SortedMap;
-use reactor::Mono;
+use reactor::{Mono, was_paused};
 use std::collections::VecDeque;
 use wire::{NodeId, SessionId};
 
 /// A process is flapping when it has come back this often within `FLAPPING_WINDOW_MS`.
 pub(super) const FLAPS: usize = 3;
-/// A loop that is held up for this long comes close to losing its own lease.
-const PAUSE_MS: u64 = 500;
 
 #[derive(Default)]
 struct LeaseHistory {
@@ -52,7 +50,7 @@ impl LostLeases {
 
     /// Where all hosts are overloaded, chance decides who loses the most leases. So a node that was paused itself blames nobody.
     pub(super) fn on_tick(&mut self, due: Mono, now: Mono) {
-        if now >= due.plus_ms(PAUSE_MS) {
+        if was_paused(due, now) {
             self.overloaded_until = now.plus_ms(OVERLOAD_MS);
         }
     }
