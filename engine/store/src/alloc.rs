@@ -84,6 +84,8 @@ pub(crate) struct Bitmap {
     /// Where the next search for a long run begins, and for a short one.
     cursor: u64,
     short_cursor: u64,
+    /// The end of the last blocks that were placed away from their home (`placing`).
+    away_cursor: u64,
     /// Short runs are taken here only when there is nothing else.
     keep_clear: Range<u64>,
     /// What the drive knows of free space.
@@ -116,6 +118,7 @@ impl Bitmap {
             free: blocks,
             cursor: taken,
             short_cursor: taken,
+            away_cursor: 0,
             keep_clear: 0..0,
             trimmed: Trimmed::default(),
             front: 0,
@@ -511,6 +514,15 @@ impl Bitmap {
         self.claim(Extent { start, len })
     }
 
+    /// Takes a place for blocks whose home has no hole: beside the last ones of that kind, and not in another object's home.
+    pub(crate) fn take_away(&mut self, len: u64) -> Option<Extent> {
+        let beside = self.take_in(self.away_cursor..self.away_cursor + len, len);
+        let run = beside.or_else(|| self.take_long(len))?;
+
+        self.away_cursor = run.end();
+        Some(run)
+    }
+
     /// Hands out a run that a search has found.
     fn claim(&mut self, run: Extent) -> Option<Extent> {
         if run.len == 0 || !self.mark(run) {
@@ -719,7 +731,7 @@ mod tests {
     #[test]
     fn takes_what_a_search_block_by_block_would() {
         for seed in 0..3000 {
-            let draw = |what: u64| crate::index::mix(seed << 16 | what);
+            let draw = |what: u64| crate::objects::index::mix(seed << 16 | what);
             let (blocks, want, used_one_in) =
                 (100 + draw(1000) % 700, 1 + draw(1001) % 90, 2 + draw(1002) % 40);
             let (mut map, cursor) = (Bitmap::new(blocks, 2), draw(1003) % blocks);
@@ -744,7 +756,7 @@ mod tests {
     #[test]
     fn long_runs_are_known_whatever_is_taken_and_freed_and_short_searches_spare_them() {
         for seed in 0..200 {
-            let draw = |what: u64| crate::index::mix(seed << 16 | what);
+            let draw = |what: u64| crate::objects::index::mix(seed << 16 | what);
             let (blocks, mut held) = (200 + draw(5000) % 5000, Vec::new());
             let mut map = Bitmap::new(blocks, 2);
             for step in 0..300 {

@@ -8,9 +8,9 @@ use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
 
 use crate::alloc::Extent;
 use crate::commit::{RecordRef, Runs};
+use crate::device::queue::OpKind;
 use crate::log::{Commit, Piece};
 use crate::planted::Bug;
-use crate::queue::OpKind;
 use crate::room::SpaceEffect;
 use crate::store::SliceStore;
 use crate::types::{COMMITS_IN_FLIGHT_MAX, StoreError, StoreEvent};
@@ -40,7 +40,7 @@ impl SliceStore {
             }
 
             self.seal_commit();
-            if !self.is_running() {
+            if !self.lifecycle.is_running() {
                 return self.state();
             }
         }
@@ -58,8 +58,8 @@ impl SliceStore {
             }
         };
 
-        let block = self.log.begin(self.vecs.take_with(buf));
-        self.active.add_log_block(block);
+        let block = self.log.begin(self.scratch.take_vec_with(buf));
+        self.overlays.active_mut().add_log_block(block);
         Ok(())
     }
 
@@ -75,14 +75,14 @@ impl SliceStore {
         if total == 0 {
             return Ok(());
         }
-        self.defrag.note_write(slot);
+        self.moves.note_write(slot);
 
         if total == 1
             && let Some(buf) = data.first()
             && let Some(reused) = self.log.take_for_reuse()
         {
             runs.push(reused, 1);
-            self.log.add_data(Extent::block(reused), buf.clone(), &mut self.vecs);
+            self.log.add_data(Extent::block(reused), buf.clone(), &mut self.scratch);
             return Ok(());
         }
 
@@ -106,15 +106,15 @@ impl SliceStore {
                         None
                     };
                     place = apart.map_or_else(|| self.take_from_head(left), Ok)?;
-                    if self.mirrored.is_some()
-                        && let Some(object) = self.index.object(slot)
+                    if self.objects.has_bands()
+                        && let Some(object) = self.objects.index().object(slot)
                     {
                         place = self.confine(object, place);
                     }
                 }
 
                 let extent = place.take_first(((buf.len() - offset) / BLOCK_BYTES) as u64);
-                self.log.add_data(extent, buf.slice(offset, extent.bytes()), &mut self.vecs);
+                self.log.add_data(extent, buf.slice(offset, extent.bytes()), &mut self.scratch);
                 runs.push(extent.start, extent.len as u8);
                 offset += extent.bytes();
                 left -= extent.len;
@@ -131,7 +131,7 @@ impl SliceStore {
 
     /// When nothing is in flight, an empty commit follows the last one. It carries that one's records, and names it as durable.
     pub(crate) fn name_last_commit(&mut self) {
-        if self.is_running() && self.available() > self.kept_from(SpaceEffect::Shrink) {
+        if self.lifecycle.is_running() && self.available() > self.kept_from(SpaceEffect::Shrink) {
             self.log.request_empty_commit(self.last_checkpointed());
         }
     }
@@ -183,7 +183,7 @@ impl SliceStore {
 
     fn submit_commit(&mut self, env: &mut dyn Env, mut commit: Commit) {
         let write_backs = self.write_backs();
-        self.log.finish_block(&mut commit, &self.superblock, write_backs);
+        self.log.finish_block(&mut commit, self.superblock.current(), write_backs);
 
         if self.options.planted.has(Bug::AckBeforeDurable) {
             self.events
@@ -192,7 +192,7 @@ impl SliceStore {
 
         let number = commit.number();
         for (nth, Piece { extent, bufs }) in commit.drain_pieces().enumerate() {
-            let write = DiskOp::Write { offset: self.offset_of(extent.start), bufs, durable: true };
+            let write = DiskOp::Write { offset: self.device.offset_of(extent.start), bufs, durable: true };
             self.submit(env, OpKind::Commit { number, is_first: nth == 0 }, write);
         }
         self.log.submitted(commit);
@@ -211,8 +211,7 @@ impl SliceStore {
             self.counters.mutations += u64::from(commit.mutations());
 
             if throttles {
-                self.front.hold_acks(commit.drain_tickets());
-                self.write_back.resume();
+                self.moves.note_durable(commit.drain_tickets());
             } else {
                 for ticket in commit.drain_tickets() {
                     self.events.push_back(StoreEvent::Done { ticket, result: Ok(()) });

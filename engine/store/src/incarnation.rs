@@ -5,12 +5,12 @@ use reactor::{DiskError, Env, IoBuf};
 use wire::BLOCK_BYTES;
 
 use crate::alloc::Extent;
+use crate::device::queue::OpenOp;
 use crate::generation;
 use crate::open::Opening;
-use crate::queue::OpenOp;
 use crate::replay::Replay;
 use crate::spare::SpareSearch;
-use crate::store::{SliceStore, StoreState};
+use crate::store::SliceStore;
 use crate::superblock::{SUPER_COPIES, SliceSuper};
 use crate::types::*;
 
@@ -44,7 +44,7 @@ impl SliceStore {
         let Ok(buf) = read else { return self.open_read(env, OpenOp::SuperblockCopy, Extent::block(0)) };
 
         let (first, second) = buf.as_slice().split_at_checked(BLOCK_BYTES).unwrap_or_default();
-        let found = SliceSuper::choose_of(self.geometry.slice, first, second);
+        let found = SliceSuper::choose_of(self.device.slice(), first, second);
         self.copies_read(env, opening, found.map_err(OpenError::Super))
     }
 
@@ -63,7 +63,7 @@ impl SliceStore {
             (Err(error), Err(_)) => return self.copies_read(env, opening, Err(OpenError::Disk(*error))),
             (Ok(only), Err(_)) | (Err(_), Ok(only)) => SliceSuper::decode(only.as_slice()),
             (Ok(first), Ok(second)) => {
-                SliceSuper::choose_of(self.geometry.slice, first.as_slice(), second.as_slice())
+                SliceSuper::choose_of(self.device.slice(), first.as_slice(), second.as_slice())
             }
         };
         self.copies_read(env, opening, found.map_err(OpenError::Super))
@@ -79,7 +79,8 @@ impl SliceStore {
             Ok(found) => self.adopt_superblock(env, opening, found),
             Err(OpenError::Super(refusal)) if !refusal.is_loss() => Err(refusal.into()),
             Err(cause) => {
-                let search = SpareSearch::new(self.geometry.slice, self.pair_front().unwrap_or(self.blocks));
+                let search =
+                    SpareSearch::new(self.device.slice(), self.pair_front().unwrap_or(self.device.blocks()));
                 self.search_spare(env, opening, SpareFallback { search, cause })
             }
         }
@@ -97,7 +98,7 @@ impl SliceStore {
         }
 
         let spare = fallback.search.result().ok_or(fallback.cause)?;
-        tracing::warn!(slice = self.geometry.slice.0, "both superblocks are restored from the spare");
+        tracing::warn!(slice = self.device.slice().0, "both superblocks are restored from the spare");
         self.counters.corrupt += SUPER_COPIES;
         self.adopt_superblock(env, opening, spare)
     }
@@ -119,48 +120,55 @@ impl SliceStore {
         opening: &mut Opening,
         found: SliceSuper,
     ) -> Result<(), OpenError> {
-        if found.slice != self.geometry.slice {
-            return Err(OpenError::WrongSlice { expected: self.geometry.slice, found: found.slice });
+        if found.slice != self.device.slice() {
+            return Err(OpenError::WrongSlice { expected: self.device.slice(), found: found.slice });
         }
         if self.options.cluster.is_some_and(|cluster| cluster != found.cluster) {
             return Err(OpenError::WrongCluster { found: found.cluster });
         }
-        if found.blocks != self.blocks || found.front != self.pair_front().unwrap_or(0) {
+        if found.blocks != self.device.blocks() || found.front != self.pair_front().unwrap_or(0) {
             return Err(OpenError::Geometry);
         }
 
-        self.superblock = found;
+        self.superblock.adopt(found);
         self.log.restore_bound(found.in_flight);
         opening.replay = Replay::new(&found);
-        if self.pair.is_some() { self.read_count(env) } else { self.grow_index(env, opening) }
+        if self.device.is_pair() { self.read_count(env) } else { self.grow_index(env, opening) }
     }
 
     /// All that replay has seen is durable. Writes the superblock that cuts off whatever lies past the log's end.
     pub(crate) fn begin_incarnation(&mut self, env: &mut dyn Env, opening: &Opening) {
-        let has_changed = opening.replay.last_change() > self.superblock.cut;
-        let is_log_empty = opening.replay.last() == self.superblock.checkpoint;
+        let has_changed = opening.replay.last_change() > self.superblock.current().cut;
+        let is_log_empty = opening.replay.last() == self.superblock.current().checkpoint;
         let random = env.random();
 
         let next = SliceSuper {
-            incarnation: self.superblock.incarnation + 1,
+            incarnation: self.superblock.current().incarnation + 1,
             cut: opening.replay.last(),
-            earlier_cuts: self.superblock.earlier_cuts.with_newest(self.superblock.cut),
-            after_log: if is_log_empty { self.log.other_lane().start } else { self.superblock.after_log },
+            earlier_cuts: self.superblock.current().earlier_cuts.with_newest(self.superblock.current().cut),
+            after_log: if is_log_empty {
+                self.log.other_lane().start
+            } else {
+                self.superblock.current().after_log
+            },
             write_backs: self.write_backs(),
-            generation: generation::opened(self.superblock.generation, has_changed, random),
-            log_key: if self.superblock.log_key == 0 { random.max(1) } else { self.superblock.log_key },
-            ..self.superblock
+            generation: generation::opened(self.superblock.current().generation, has_changed, random),
+            log_key: if self.superblock.current().log_key == 0 {
+                random.max(1)
+            } else {
+                self.superblock.current().log_key
+            },
+            ..*self.superblock.current()
         };
         self.write_superblock(env, next);
     }
 
     /// The superblock of the new incarnation is durable.
     pub(crate) fn finish_opening(&mut self, env: &mut dyn Env) {
-        let Some(report) = self.opening.take().or_bug().map(|opening| opening.report) else { return };
-        self.state = StoreState::Running;
+        let Some(report) = self.lifecycle.begin_serving() else { return };
 
-        if self.active.has_bad_page() {
-            self.salvaged = Some(report);
+        if self.overlays.active().has_bad_page() {
+            self.lifecycle.defer_report(report);
             self.flush(env);
         } else {
             self.renew_parity();

@@ -27,7 +27,8 @@ impl SliceStore {
         let after_next = replay.after_next_block();
         let is_announced = self.are_apart(next, after_next) && self.space.mark(Extent::block(after_next));
 
-        self.superblock.spare = self.spare_block();
+        let spare = self.spare_block();
+        self.superblock.place_spare(spare);
 
         let head = self.grow_lane(next);
         self.space.set_cursor(head.end());
@@ -70,7 +71,8 @@ impl SliceStore {
 
             // Half a gap more, so that the lanes may advance at different rates for a while.
             self.space.release_run(found);
-            self.space.set_cursor((other + gap + gap / 2).next_multiple_of(WORD_BITS).min(self.blocks));
+            self.space
+                .set_cursor((other + gap + gap / 2).next_multiple_of(WORD_BITS).min(self.device.blocks()));
         }
 
         let near = other.saturating_sub(gap)..other + gap + 1;

@@ -21,7 +21,7 @@ use crate::alloc::Extent;
 use crate::anchor::Anchor;
 use crate::commit::{self, Carried, CommitHeader, HEADER, RECORDS_BYTES_MAX, RecordRef, record_bytes_max};
 use crate::fingerprint::Fingerprint;
-use crate::queue::VecPool;
+use crate::scratch::Scratch;
 use crate::superblock::SliceSuper;
 use crate::types::{COMMITS_IN_FLIGHT_MAX, COMMITS_SEALED_MAX};
 
@@ -339,7 +339,7 @@ impl Log {
     }
 
     /// Adds data of the next record to the commit being built. It joins the last piece if it continues that.
-    pub(crate) fn add_data(&mut self, extent: Extent, buf: IoBuf, vecs: &mut VecPool) {
+    pub(crate) fn add_data(&mut self, extent: Extent, buf: IoBuf, scratch: &mut Scratch) {
         let Some(commit) = self.building.as_mut().or_bug() else { return };
         commit.data_blocks += extent.len as usize;
         commit.fingerprint.add(commit.records, extent.start, buf.as_slice());
@@ -349,7 +349,7 @@ impl Log {
                 last.bufs.push(buf);
                 last.extent.len += extent.len;
             }
-            _ => commit.pieces.push(Piece { extent, bufs: vecs.take_with(buf) }),
+            _ => commit.pieces.push(Piece { extent, bufs: scratch.take_vec_with(buf) }),
         }
     }
 

@@ -17,15 +17,15 @@ use wire::{BLOCK_BYTES, Layer, OBJECT_BLOCKS, ObjectId, Version};
 
 use crate::alloc::Extent;
 use crate::commit::ShardPart;
+use crate::device::queue::{OpKind, OpenOp, OpenTask};
 use crate::incarnation::SuperSearch;
-use crate::load::Loading;
+use crate::objects::stacks::BlockMasks;
 use crate::page::{BlockRef, PagedState, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, page_of, slots_of};
+use crate::pages::load::Loading;
 use crate::planted::Bug;
-use crate::queue::{OpKind, OpenOp, OpenTask};
 use crate::replay::{PendingCommit, Replay};
 use crate::salvage::{ReadRetries, Salvage};
-use crate::stacks::BlockMasks;
-use crate::store::{SliceStore, StoreState};
+use crate::store::SliceStore;
 use crate::tentative::{ShardState, Stability};
 use crate::types::*;
 use crate::undecided::Tentative;
@@ -50,7 +50,7 @@ pub(crate) struct Opening {
 
 impl SliceStore {
     pub(crate) fn start_opening(&mut self, env: &mut dyn Env) {
-        self.opening = Some(Box::default());
+        self.lifecycle.keep_opening(Box::default());
 
         if let Err(why) = self.read_superblocks(env) {
             self.open_failed(why);
@@ -64,7 +64,11 @@ impl SliceStore {
         extent: Extent,
     ) -> Result<(), OpenError> {
         let buf = Self::buffer(env, extent.bytes())?;
-        self.submit(env, OpKind::Open(step), DiskOp::Read { offset: self.offset_of(extent.start), buf });
+        self.submit(
+            env,
+            OpKind::Open(step),
+            DiskOp::Read { offset: self.device.offset_of(extent.start), buf },
+        );
         Ok(())
     }
 
@@ -75,13 +79,12 @@ impl SliceStore {
     }
 
     pub(crate) fn open_failed(&mut self, why: OpenError) {
-        if self.state != StoreState::Opening {
+        if !self.lifecycle.is_opening() {
             return;
         }
 
-        tracing::warn!(slice = self.geometry.slice.0, error = %why, "slice does not open");
-        self.opening = None;
-        self.state = StoreState::Failed(match &why {
+        tracing::warn!(slice = self.device.slice().0, error = %why, "slice does not open");
+        self.lifecycle.fail_opening(match &why {
             OpenError::Disk(error) => StoreError::Failed(*error),
             OpenError::NoSpace => StoreError::NoSpace,
             _ => StoreError::Damaged,
@@ -97,7 +100,7 @@ impl SliceStore {
         op: DiskOp,
     ) {
         // The opening may have failed, or the store been closed, while this was in flight.
-        let Some(mut opening) = self.opening.take() else { return };
+        let Some(mut opening) = self.lifecycle.take_opening() else { return };
 
         let done = match op {
             DiskOp::Read { buf, .. } => self.opening_read(env, &mut opening, step, result.map(|()| buf)),
@@ -105,7 +108,7 @@ impl SliceStore {
         };
 
         match done {
-            Ok(()) => self.opening = Some(opening),
+            Ok(()) => self.lifecycle.keep_opening(opening),
             Err(why) => self.open_failed(why),
         }
     }
@@ -160,25 +163,26 @@ impl SliceStore {
 
     /// Makes room for what the checkpoint holds, a part at a time, before the log is read that refers to it.
     pub(crate) fn grow_index(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
-        let pages = self.table.len().saturating_add(GROW_PAGES_STEP).min(self.superblock.pages);
+        let pages =
+            self.pages.table().len().saturating_add(GROW_PAGES_STEP).min(self.superblock.current().pages);
         self.grow_to(pages);
 
-        if pages < self.superblock.pages {
+        if pages < self.superblock.current().pages {
             return self.yield_before(env, OpenTask::GrowIndex);
         }
         self.read_window(env, opening)
     }
 
     fn grow_to(&mut self, pages: u32) {
-        self.table.grow(pages);
-        self.index.grow(pages * SLOTS_PER_PAGE as u32);
+        self.pages.grow(pages);
+        self.objects.grow(pages * SLOTS_PER_PAGE as u32);
     }
 
     /// The log is replayed. Goes on with the index beneath it.
     pub(crate) fn begin_tree(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
         self.check_log_end(opening)?;
         self.check_pair(opening)?;
-        self.grow_to(self.superblock.pages.max(self.table.len()));
+        self.grow_to(self.superblock.current().pages.max(self.pages.table().len()));
         self.read_parity_map(env, opening, 0)
     }
 
@@ -195,29 +199,29 @@ impl SliceStore {
     /// The error for a slot whose record makes no sense.
     #[cold]
     fn damaged(&self, slot: u32) -> OpenError {
-        OpenError::Damaged { block: self.table.get(page_of(slot)).addr }
+        OpenError::Damaged { block: self.pages.table().get(page_of(slot)).addr }
     }
 
     /// Lays what the log says of a slot over its record, and marks the object's blocks as used.
     fn open_slot(&mut self, slot: u32, record: Slot<'_>) -> Result<(), OpenError> {
         let stored = record.state().ok_or_else(|| self.damaged(slot))?.with(record.version());
         let has_tentative = self.undecided.get(slot).is_some();
-        let is_logged = has_tentative || self.active.head(slot).is_some();
-        let logged = is_logged.then(|| self.index.presence(slot));
+        let is_logged = has_tentative || self.overlays.active().head(slot).is_some();
+        let logged = is_logged.then(|| self.objects.index().presence(slot));
 
         match (stored, logged) {
             (Presence::Absent, None) => {
-                self.index.add_free(slot);
+                self.objects.add_free_slot(slot);
                 return Ok(());
             }
             (Presence::Absent, Some(_)) => {}
             (_, None) => self.place_stored(slot, record.object())?,
-            (_, Some(_)) if self.index.object(slot) == Some(record.object()) => {}
+            (_, Some(_)) if self.objects.index().object(slot) == Some(record.object()) => {}
             (_, Some(_)) => return Err(self.damaged(slot)),
         }
 
         let mut blocks = record.blocks();
-        for change in self.active.changes(slot, u32::MAX) {
+        for change in self.overlays.active().changes(slot, u32::MAX) {
             blocks[change.block] = change.to;
         }
         let masks = self.use_blocks(&blocks)?;
@@ -226,10 +230,10 @@ impl SliceStore {
         let shard = record.shard().map_err(|_| self.damaged(slot))?;
         let paged = PagedState { presence: stored, shard };
         if is_logged {
-            self.active.set_before(slot, paged);
+            self.overlays.active_mut().set_before(slot, paged);
         }
 
-        if self.index.is_coded(slot) || has_tentative || shard.is_some() && !is_logged {
+        if self.objects.index().is_coded(slot) || has_tentative || shard.is_some() && !is_logged {
             return self.open_shard(slot, self.stable_state(slot, paged, logged), masks);
         }
         self.open_replica(slot, logged.unwrap_or(stored), masks);
@@ -238,25 +242,25 @@ impl SliceStore {
 
     /// Enters an object that only its page knows into the index.
     fn place_stored(&mut self, slot: u32, object: ObjectId) -> Result<(), OpenError> {
-        if self.index.object(slot).is_some() {
+        if self.objects.index().object(slot).is_some() {
             return Err(self.damaged(slot));
         }
-        if self.index.find(object).is_some() {
+        if self.objects.index().find(object).is_some() {
             return Err(OpenError::Duplicate { object });
         }
 
-        self.index.place(slot, object).ok_or_else(|| self.damaged(slot))
+        self.objects.place(slot, object).ok_or_else(|| self.damaged(slot))
     }
 
     fn open_replica(&mut self, slot: u32, presence: Presence, masks: BlockMasks) {
         // The log may have purged the object.
         let Some(version) = presence.version() else { return };
-        self.index.set(slot, SlotState::of(presence), version, masks.written);
+        self.objects.index_replica(slot, SlotState::of(presence), version, masks.written);
 
-        if let Some(object) = self.index.object(slot)
+        if let Some(object) = self.objects.index().object(slot)
             && object.layer() != Layer::BASE
         {
-            self.restack(object, slot, masks.whiteouts);
+            self.objects.restack(object, slot, masks.whiteouts);
         }
     }
 
@@ -264,7 +268,7 @@ impl SliceStore {
     fn stable_state(&self, slot: u32, paged: PagedState, logged: Option<Presence>) -> ShardState {
         // A slot that only tentative records have named has no version yet.
         if logged.is_some_and(|logged| logged != Presence::Live(Version::default())) {
-            return self.index.held(slot);
+            return self.objects.index().held(slot);
         }
 
         ShardPart { live: paged.shard, ..ShardPart::default() }
@@ -276,11 +280,11 @@ impl SliceStore {
         if stable.stored() != masks.written || masks.whiteouts != 0 {
             return Err(self.damaged(slot));
         }
-        let object = self.index.object(slot).ok_or_else(|| self.damaged(slot))?;
+        let object = self.objects.index().object(slot).ok_or_else(|| self.damaged(slot))?;
         self.undecided.count_stable(stable.stored(), 0);
 
         let Some(state) = self.undecided.take(slot) else {
-            self.index_shard(slot, object, stable, Stability::Stable);
+            self.objects.index_shard(slot, object, stable, Stability::Stable);
             return Ok(());
         };
         if (stable.stored() & !state.part.gone | state.mask) != state.held().stored() {
@@ -295,7 +299,7 @@ impl SliceStore {
             self.use_block(block)?;
         }
 
-        self.index_shard(slot, object, state.held(), Stability::Tentative);
+        self.objects.index_shard(slot, object, state.held(), Stability::Tentative);
         self.undecided.insert(Tentative { stable, ..state });
         Ok(())
     }
@@ -331,10 +335,10 @@ impl SliceStore {
 
     /// All pages are read. Marks the log's blocks as used, a part at a time.
     pub(crate) fn mark_log(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
-        let total = self.active.log_blocks().len();
+        let total = self.overlays.active().log_blocks().len();
         let end = total.min(opening.marked + LOG_BLOCKS_STEP);
         for nth in opening.marked..end {
-            self.use_block(self.active.log_blocks()[nth])?;
+            self.use_block(self.overlays.active().log_blocks()[nth])?;
         }
 
         opening.marked = end;
@@ -343,8 +347,8 @@ impl SliceStore {
         }
 
         let mut others = self.undecided.log_blocks().to_vec();
-        others.extend(self.parity_map.blocks().chain(self.superblock.parity_map.blocks()));
-        others.extend(self.superblock.spares());
+        others.extend(self.pages.parity_map().blocks().chain(self.superblock.current().parity_map.blocks()));
+        others.extend(self.superblock.current().spares());
         for block in others {
             self.use_block(block)?;
         }
@@ -358,11 +362,11 @@ impl SliceStore {
         opening: &mut Opening,
     ) -> Result<(), OpenError> {
         // The opening raises the generation for the removals in the log, unless an earlier one has.
-        self.active.removals_mut().generation_raised(opening.replay.last());
+        self.overlays.active_mut().removals_mut().generation_raised(opening.replay.last());
 
         self.allow_maps();
         self.resume_log(&opening.replay)?;
-        opening.report.objects = self.index.objects();
+        opening.report.objects = self.objects.index().objects();
         self.write_restored(env, opening);
         Ok(())
     }
@@ -374,11 +378,11 @@ impl SliceStore {
         };
 
         tracing::warn!(
-            slice = self.geometry.slice.0,
+            slice = self.device.slice().0,
             block = addr,
             "a bad commit is restored from its successor"
         );
-        let write = DiskOp::Write { offset: self.offset_of(addr), bufs: vec![block], durable: false };
+        let write = DiskOp::Write { offset: self.device.offset_of(addr), bufs: vec![block], durable: false };
         self.submit(env, OpKind::Open(OpenOp::RestoredCommit), write);
     }
 }

@@ -7,6 +7,11 @@
 //!
 //! An object's changes lie side by side, ordered by block (`lists`): once the object is found, so is each of
 //! them, however many there are.
+//!
+//! # Invariants
+//!
+//! - The frozen overlay takes no changes, and is empty while no checkpoint runs.
+//! - The `exposure` is that of the active overlay's log.
 
 use hashbrown::HashTable;
 use reactor::invariant::OrBug;
@@ -16,8 +21,9 @@ use wire::shard::{Marks, Shard};
 
 use crate::chunked::ChunkedVec;
 use crate::commit::{RecordKind, RecordRef};
-use crate::index::SlotList;
+use crate::exposure::Exposure;
 use crate::lists::{Lists, PackedChange};
+use crate::objects::index::SlotList;
 use crate::page::{BlockRef, PagedState, SlotState, page_of};
 use crate::removals::Removals;
 
@@ -86,6 +92,120 @@ struct Bucket {
     head: u32,
 }
 
+/// Both generations.
+pub(crate) struct Overlays {
+    active: Overlay,
+    frozen: Overlay,
+    exposure: Exposure,
+}
+
+impl Overlays {
+    pub(crate) fn new() -> Self {
+        Self { active: Overlay::new(), frozen: Overlay::new(), exposure: Exposure::default() }
+    }
+
+    #[inline]
+    pub(crate) fn active(&self) -> &Overlay {
+        &self.active
+    }
+
+    #[inline]
+    pub(crate) fn active_mut(&mut self) -> &mut Overlay {
+        &mut self.active
+    }
+
+    #[inline]
+    pub(crate) fn frozen(&self) -> &Overlay {
+        &self.frozen
+    }
+
+    #[inline]
+    pub(crate) fn exposure(&self) -> &Exposure {
+        &self.exposure
+    }
+
+    #[inline]
+    pub(crate) fn newest_first(&self) -> [&Overlay; 2] {
+        [&self.active, &self.frozen]
+    }
+
+    /// The changes of the `wanted` blocks of an object, the older generation's first.
+    #[inline]
+    pub(crate) fn changes(&self, slot: u32, wanted: u32) -> impl Iterator<Item = BlockChange> {
+        self.frozen.changes(slot, wanted).chain(self.active.changes(slot, wanted))
+    }
+
+    /// Superseded blocks that only a checkpoint frees.
+    #[inline]
+    pub(crate) fn unsettled(&self) -> u64 {
+        self.active.unsettled() + self.frozen.unsettled()
+    }
+
+    #[inline]
+    pub(crate) fn log_block_count(&self) -> u64 {
+        (self.active.log_blocks().len() + self.frozen.log_blocks().len()) as u64
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.active.bytes() + self.frozen.bytes()
+    }
+
+    /// A second has passed.
+    pub(crate) fn tick(&mut self) {
+        self.active.tick();
+        self.exposure.tick(self.active.log_blocks());
+    }
+
+    /// See `Exposure::note_detour`.
+    pub(crate) fn note_detour(&mut self) {
+        self.exposure.note_detour();
+    }
+
+    /// Gives back the memory of each generation that is empty.
+    pub(crate) fn shrink(&mut self) {
+        for overlay in [&mut self.active, &mut self.frozen] {
+            if overlay.is_empty() {
+                *overlay = Overlay::new();
+            }
+        }
+    }
+
+    /// A checkpoint begins: the active generation becomes the frozen one.
+    pub(crate) fn freeze(&mut self) {
+        std::mem::swap(&mut self.active, &mut self.frozen);
+        self.exposure = Exposure::default();
+    }
+
+    /// Takes over further blocks of the log that the checkpoint frees.
+    pub(crate) fn adopt_frozen_log_blocks(&mut self, blocks: &mut Vec<u64>) {
+        self.frozen.adopt_log_blocks(blocks);
+    }
+
+    /// The checkpoint has released this many of the `unsettled` blocks.
+    pub(crate) fn settle_frozen(&mut self, blocks: u64) {
+        self.frozen.settle(blocks);
+    }
+
+    pub(crate) fn pop_frozen_log_block(&mut self) -> Option<u64> {
+        self.frozen.pop_log_block()
+    }
+
+    pub(crate) fn frozen_purged_mut(&mut self) -> &mut SlotList {
+        self.frozen.purged_mut()
+    }
+
+    /// The checkpoint has ended. The frozen generation's memory stays for the next one.
+    pub(crate) fn clear_frozen(&mut self) {
+        self.frozen.clear();
+    }
+
+    /// As `clear_frozen`, but the memory is given back.
+    pub(crate) fn drop_frozen(&mut self) {
+        self.frozen = Overlay::new();
+    }
+}
+
+/// One generation.
 pub(crate) struct Overlay {
     tables: [HashTable<Bucket>; TABLES],
     heads: ChunkedVec<ChangedObject>,

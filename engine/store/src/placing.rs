@@ -46,7 +46,7 @@ pub(crate) fn home_of(blocks: &[BlockRef; OBJECT_BLOCKS]) -> Option<Range<u64>> 
 impl SliceStore {
     /// Blocks in long runs that small writes leave alone.
     pub(crate) fn long_reserve(&self) -> u64 {
-        (self.space.free_blocks() / 2).min(self.blocks / LONG_SHARE)
+        (self.space.free_blocks() / 2).min(self.device.blocks() / LONG_SHARE)
     }
 
     #[inline]
@@ -55,7 +55,7 @@ impl SliceStore {
     }
 
     fn is_crowded(&self) -> bool {
-        self.space.free_blocks() < self.blocks / CROWDED_SHARE
+        self.space.free_blocks() < self.device.blocks() / CROWDED_SHARE
     }
 
     /// Takes a run for the log's head. On a crowded slice it is for commit blocks, which a checkpoint frees together.
@@ -96,14 +96,6 @@ impl SliceStore {
         } else {
             self.space.take_in(home, len).or_else(|| self.space.take_in(around, len))
         };
-        hole.or_else(|| self.take_away(len))
-    }
-
-    /// Takes a place for blocks whose home has no hole: beside the last ones of that kind, and not in another object's home.
-    fn take_away(&mut self, len: u64) -> Option<Extent> {
-        let beside = self.space.take_in(self.away_cursor..self.away_cursor + len, len);
-        let run = beside.or_else(|| self.space.take_long(len))?;
-        self.away_cursor = run.end();
-        Some(run)
+        hole.or_else(|| self.space.take_away(len))
     }
 }

@@ -44,7 +44,7 @@ impl<'a> ComingWrites<'a> {
     pub fn prefetch(&mut self) {
         let writes = self.writes.get_mut(..self.len).unwrap_or_default();
         for write in writes.iter_mut().flatten() {
-            write.slot = write.store.index.find(write.header.object);
+            write.slot = write.store.objects.index().find(write.header.object);
         }
 
         let found =
@@ -59,7 +59,7 @@ impl<'a> ComingWrites<'a> {
             store.prefetch_block(slot, if is_mask { header.block.trailing_zeros() } else { header.block });
             if let Some(group) = store.group(header.pg.pool, header.pg.index) {
                 reactor::prefetch(&group.objects);
-                group.digests.get(crate::groups::bucket_of(header.object)).map(reactor::prefetch);
+                group.digests.get(crate::objects::groups::bucket_of(header.object)).map(reactor::prefetch);
             }
         }
     }
@@ -81,17 +81,17 @@ impl SliceStore {
     /// Prefetches what is known of an object, and the beginning of its page's map.
     #[inline]
     pub(crate) fn prefetch_slot(&self, slot: u32) {
-        self.index.prefetch(slot);
-        self.active.prefetch(slot);
-        self.maps.get(page_of(slot)).and_then(|map| map.bytes.first()).map(reactor::prefetch);
+        self.objects.index().prefetch(slot);
+        self.overlays.active().prefetch(slot);
+        self.pages.maps().get(page_of(slot)).and_then(|map| map.bytes.first()).map(reactor::prefetch);
     }
 
     /// Prefetches the address of a block, wherever it is noted.
     #[inline]
     pub(crate) fn prefetch_block(&self, slot: u32, block: u32) {
         let is_changed =
-            [&self.active, &self.frozen].iter().any(|overlay| overlay.prefetch_block(slot, block));
-        if !is_changed && let Some(map) = self.maps.get(page_of(slot)) {
+            self.overlays.newest_first().iter().any(|overlay| overlay.prefetch_block(slot, block));
+        if !is_changed && let Some(map) = self.pages.maps().get(page_of(slot)) {
             map.prefetch(record_of(slot), block as usize);
         }
     }

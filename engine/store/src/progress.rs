@@ -9,13 +9,15 @@ const INDEX_PERCENT: u64 = 89;
 impl SliceStore {
     /// The part of the log and the index that has been read. It stays below 100, and is `None` unless the slice is being opened.
     pub fn opening_percent(&self) -> Option<u8> {
-        let report = &self.opening.as_ref()?.report;
+        let report = &self.lifecycle.opening()?.report;
         if report.pages > 0 {
-            return Some((LOG_PERCENT + part(INDEX_PERCENT, report.pages, self.table.stored())) as u8);
+            return Some(
+                (LOG_PERCENT + part(INDEX_PERCENT, report.pages, self.pages.table().stored())) as u8,
+            );
         }
 
         // The log may be a little longer than the superblock knows.
-        let commits = self.superblock.durable() - self.superblock.checkpoint;
+        let commits = self.superblock.current().durable() - self.superblock.current().checkpoint;
         Some(part(LOG_PERCENT, report.commits, commits) as u8)
     }
 }

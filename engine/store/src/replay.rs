@@ -20,17 +20,17 @@ use wire::{BLOCK_BYTES, block_crc};
 
 use crate::alloc::Extent;
 use crate::commit::{self, CommitHeader, ExpectedCommit, Record, RecordKind, RecordRef, Records};
+use crate::device::queue::{OpenOp, OpenTask};
 use crate::fingerprint::FingerprintCheck;
 use crate::gap::{GapOutcome, GapSearch, WINDOW_BLOCKS};
 use crate::layout::TWIN_GAP_BLOCKS;
 use crate::open::Opening;
 use crate::page::{BlockRef, Damaged, PagedState, SlotState, WHITEOUT, page_of};
 use crate::planted::Bug;
-use crate::queue::{OpenOp, OpenTask};
 use crate::salvage::DamagedPart;
 use crate::store::SliceStore;
 use crate::superblock::SliceSuper;
-use crate::tentative::{ShardState, Stability};
+use crate::tentative::ShardState;
 use crate::types::*;
 use crate::undecided::Tentative;
 
@@ -240,7 +240,7 @@ impl Replay {
 /// Walking the chain.
 impl SliceStore {
     pub(crate) fn read_window(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
-        let Range { start, end } = opening.replay.next_window(&self.superblock);
+        let Range { start, end } = opening.replay.next_window(self.superblock.current());
         opening.replay.window_start = start;
         self.open_read(env, OpenOp::LogWindow, Extent { start, len: end - start })
     }
@@ -270,7 +270,7 @@ impl SliceStore {
     ) -> Result<(), OpenError> {
         let replay = &mut opening.replay;
         if !replay.one_by_one.contains(&replay.wanted()) {
-            replay.one_by_one = replay.next_window(&self.superblock);
+            replay.one_by_one = replay.next_window(self.superblock.current());
             return self.read_window(env, opening);
         }
         if replay.search.as_ref().is_none_or(GapSearch::follows_chain) && opening.retries.take() {
@@ -326,7 +326,7 @@ impl SliceStore {
                 predecessor.set(last.addr, last.block.as_slice());
             }
             replay.search = Some(GapSearch::new(
-                self.superblock,
+                *self.superblock.current(),
                 replay.expected,
                 replay.expected_block,
                 replay.announced_block,
@@ -335,9 +335,7 @@ impl SliceStore {
             return Ok(WalkStep::Continue(0));
         };
 
-        if let Some(pair) = &mut self.pair {
-            pair.note_logged(header.write_backs);
-        }
+        self.device.note_logged(header.write_backs);
         replay.accept(header, bytes)?;
         Ok(WalkStep::Continue(header.records.into()))
     }
@@ -427,7 +425,7 @@ impl SliceStore {
         holds(header.number == replay.last + 1);
 
         let mut has_changes = false;
-        for (nth, record) in (1..).zip(commit.records(self.blocks)) {
+        for (nth, record) in (1..).zip(commit.records(self.device.blocks())) {
             has_changes |= !record.is_repeated();
             if self.options.planted.has(Bug::LoseLastRecord) && nth > 1 && nth == header.records {
                 break;
@@ -439,8 +437,8 @@ impl SliceStore {
 
         if self.options.planted.has(Bug::ApplyRecordTwice)
             && let Some(record) =
-                std::mem::replace(&mut replay.planted_record, commit.records(self.blocks).next())
-            && self.index.presence(record.slot) != Presence::Absent
+                std::mem::replace(&mut replay.planted_record, commit.records(self.device.blocks()).next())
+            && self.objects.index().presence(record.slot) != Presence::Absent
         {
             self.replay(&record, header.number, commit.addr)?;
         }
@@ -455,10 +453,10 @@ impl SliceStore {
 
         self.log.replayed(&header, commit.addr, commit.block.as_slice());
         let only_repeats = header.records > 0 && !has_changes;
-        if only_repeats && self.active.is_empty() {
+        if only_repeats && self.overlays.active().is_empty() {
             self.undecided.add_log_block(commit.addr);
         } else {
-            self.active.add_log_block(commit.addr);
+            self.overlays.active_mut().add_log_block(commit.addr);
         }
         Ok(())
     }
@@ -468,14 +466,16 @@ impl SliceStore {
     pub(crate) fn replay(&mut self, record: &Record, commit: u64, addr: u64) -> Result<(), OpenError> {
         let damaged = OpenError::Damaged { block: addr };
         let Record { slot, object, .. } = *record;
-        if slot > self.index.slots() {
+        if slot > self.objects.index().slots() {
             return Err(damaged);
         }
 
-        let fits = match self.index.object(slot) {
-            Some(known) => known == object && self.index.presence(slot) != Presence::Absent,
-            None if self.index.find(object).is_some() => return Err(OpenError::Duplicate { object }),
-            None => self.index.place(slot, object).is_some(),
+        let fits = match self.objects.index().object(slot) {
+            Some(known) => known == object && self.objects.index().presence(slot) != Presence::Absent,
+            None if self.objects.index().find(object).is_some() => {
+                return Err(OpenError::Duplicate { object });
+            }
+            None => self.objects.place(slot, object).is_some(),
         };
         if !fits {
             return Err(damaged);
@@ -483,10 +483,10 @@ impl SliceStore {
 
         // A state that becomes stable is no change, and no longer in flight.
         if record.kind != RecordKind::Stable {
-            self.groups.replayed(slot);
+            self.objects.note_replayed(slot);
         }
 
-        self.table.grow(page_of(slot) + 1);
+        self.pages.grow(page_of(slot) + 1);
         self.replay_change(&record.as_ref(), commit).map_err(|Damaged| damaged)
     }
 
@@ -505,24 +505,26 @@ impl SliceStore {
         if let Some(tentative) = &tentative {
             self.undecided.forget(tentative);
         }
-        if tentative.is_some() || self.index.is_coded(slot) {
+        if tentative.is_some() || self.objects.index().is_coded(slot) {
             // Of these records only deletions and purges apply to a shard.
             if state == SlotState::Live {
                 return Err(Damaged);
             }
-            self.index.set_held(slot, ShardState::default(), Stability::Stable);
+            self.objects.replay_stable(slot, ShardState::default());
         }
 
         let head = self.touch_replayed(record, commit);
-        record.each_block(|block, addr, crc| self.active.lay(head, block, BlockRef { addr, crc }));
+        record.each_block(|block, addr, crc| {
+            self.overlays.active_mut().lay(head, block, BlockRef { addr, crc })
+        });
         for block in blocks(emptied) {
-            self.active.lay(head, block, BlockRef::default());
+            self.overlays.active_mut().lay(head, block, BlockRef::default());
         }
 
         if state == SlotState::Free {
-            self.index.remove(slot, self.active.purged_mut());
+            self.objects.replay_purge(slot, self.overlays.active_mut().purged_mut());
         } else {
-            self.index.set(slot, state, record.version, 0);
+            self.objects.index_replica(slot, state, record.version, 0);
         }
         Ok(())
     }
@@ -559,23 +561,23 @@ impl SliceStore {
     fn replay_stable(&mut self, record: &RecordRef<'_>, commit: u64, state: &Tentative) {
         let head = self.touch_replayed(record, commit);
         for (block, place) in self.undecided.blocks_of(state) {
-            self.active.lay(head, block, place);
+            self.overlays.active_mut().lay(head, block, place);
         }
 
         for block in blocks(state.part.gone) {
-            self.active.lay(head, block, BlockRef::default());
+            self.overlays.active_mut().lay(head, block, BlockRef::default());
         }
 
         if state.part.live.is_none() {
-            self.active.removals_mut().add(commit);
+            self.overlays.active_mut().removals_mut().add(commit);
         }
 
-        self.index.set_held(record.slot, state.held(), Stability::Stable);
+        self.objects.replay_stable(record.slot, state.held());
         self.undecided.forget(state);
     }
 
     /// `Overlay::touch` for a commit that is durable, so that no read waits for it.
     fn touch_replayed(&mut self, record: &RecordRef<'_>, commit: u64) -> u32 {
-        self.active.touch(record, PagedState::ABSENT, commit, commit, 0)
+        self.overlays.active_mut().touch(record, PagedState::ABSENT, commit, commit, 0)
     }
 }

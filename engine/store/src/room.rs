@@ -27,7 +27,7 @@ pub(crate) enum SpaceEffect {
 impl SliceStore {
     /// Blocks kept for other things than new data.
     pub(crate) fn reserve(&self) -> u64 {
-        (self.blocks / RESERVE_SHARE).clamp(RESERVE_BLOCKS_MIN, RESERVE_BLOCKS_MAX)
+        (self.device.blocks() / RESERVE_SHARE).clamp(RESERVE_BLOCKS_MIN, RESERVE_BLOCKS_MAX)
     }
 
     /// Blocks that can be used now.
@@ -43,7 +43,7 @@ impl SliceStore {
             SpaceEffect::Grow => reserve,
             SpaceEffect::Same => reserve / 2,
             // What is left has to hold the new parity beside the old.
-            SpaceEffect::Shrink => (reserve / 4).max(self.table.parity_blocks_max() + reserve / 8),
+            SpaceEffect::Shrink => (reserve / 4).max(self.pages.table().parity_blocks_max() + reserve / 8),
         };
         self.checkpoint_need() + kept
     }
@@ -75,17 +75,18 @@ impl SliceStore {
 
     /// Blocks that commits, moves or the drive will free without any further mutation.
     pub(crate) fn soon_free(&self) -> u64 {
-        self.log.recyclable() + self.discards.blocks() + self.moves.taken() + self.undecided.settled_blocks()
+        self.log.recyclable()
+            + self.background.discarding_blocks()
+            + self.moves.taken()
+            + self.undecided.settled_blocks()
     }
 
     /// `soon_free`, and the blocks that a checkpoint will free. Not among them is what the fate of a tentative state frees: that fate may
     /// depend on the very change that asks for room.
     fn recyclable(&self) -> u64 {
         self.soon_free()
-            + self.active.unsettled()
-            + self.frozen.unsettled()
-            + self.active.log_blocks().len() as u64
-            + self.frozen.log_blocks().len() as u64
-            + self.checkpoint.old_blocks()
+            + self.overlays.unsettled()
+            + self.overlays.log_block_count()
+            + self.pages.checkpoint().old_blocks()
     }
 }

@@ -69,7 +69,7 @@ impl ReadRetries {
 impl SliceStore {
     /// Lets an opening that has just begun drop what is damaged.
     pub fn salvage(&mut self) {
-        if let Some(opening) = self.opening.as_mut() {
+        if let Some(opening) = self.lifecycle.opening_mut() {
             opening.salvage.is_allowed = true;
         }
     }
@@ -77,12 +77,12 @@ impl SliceStore {
     /// The last durable commit with records, if this incarnation has written it. No power cut takes it away.
     pub fn committed(&self) -> Option<u64> {
         let commit = self.log.anchor().commit;
-        (self.log.has_records() && commit > self.superblock.cut).then_some(commit)
+        (self.log.has_records() && commit > self.superblock.current().cut).then_some(commit)
     }
 
     /// Tells an opening that has just begun what a former store of the slice had `committed`.
     pub fn require_commit(&mut self, commit: u64) {
-        if let Some(opening) = self.opening.as_mut() {
+        if let Some(opening) = self.lifecycle.opening_mut() {
             opening.salvage.required_commit = commit;
         }
     }
@@ -96,7 +96,7 @@ impl SliceStore {
 
     /// What has kept the slice from opening, if a salvage would get past it.
     pub fn damaged_part(&self) -> Option<DamagedPart> {
-        self.damaged_part
+        self.lifecycle.damaged_part()
     }
 
     /// A needed block is bad: unreadable with this error, else of wrong contents. `Ok` if the opening goes on without it.
@@ -123,11 +123,11 @@ impl SliceStore {
         why: OpenError,
     ) -> Result<(), OpenError> {
         if !opening.salvage.is_allowed {
-            self.damaged_part = Some(part);
+            self.lifecycle.note_damage(part);
             return Err(why);
         }
 
-        tracing::error!(slice = self.geometry.slice.0, %why, "the slice is salvaged: {part}");
+        tracing::error!(slice = self.device.slice().0, %why, "the slice is salvaged: {part}");
         self.counters.corrupt += 1;
         opening.salvage.has_lost_commits |= part == DamagedPart::Log;
         Ok(())
@@ -136,8 +136,8 @@ impl SliceStore {
     /// Drops what the log says of a lost page's objects: that is only a part of each, under the version of the whole.
     pub(crate) fn drop_logged_objects(&mut self, opening: &Opening, page: u32) -> Result<(), OpenError> {
         for slot in slots_of(page) {
-            let Some(object) = self.index.object(slot) else { continue };
-            if self.index.presence(slot) == Presence::Absent {
+            let Some(object) = self.objects.index().object(slot) else { continue };
+            if self.objects.index().presence(slot) == Presence::Absent {
                 continue;
             }
 

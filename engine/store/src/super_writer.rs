@@ -1,4 +1,4 @@
-//! Writing a slice's superblock: a new one goes to both copies and the spare (`spare`), and an anchor (`anchor`) to one.
+//! A slice's superblock, and its writing: a new one goes to both copies and the spare (`spare`), and an anchor (`anchor`) to one.
 //!
 //! # Invariants
 //!
@@ -10,9 +10,11 @@ use reactor::{DiskError, DiskOp, Env};
 use wire::BLOCK_BYTES;
 
 use crate::anchor::Anchor;
-use crate::queue::OpKind;
+use crate::device::queue::OpKind;
+use crate::journal_map::JournalMaps;
+use crate::parity_map::ParityMapRef;
 use crate::spare;
-use crate::store::{SliceStore, StoreState};
+use crate::store::SliceStore;
 use crate::superblock::{SUPER_COPIES, SliceSuper};
 use crate::types::{OpenError, StoreError};
 
@@ -22,8 +24,9 @@ struct CopyWrite {
     block: u64,
 }
 
-#[derive(Default)]
 pub(crate) struct SuperWriter {
+    /// As last read or written. An opening amends it, and ends by writing it.
+    current: SliceSuper,
     /// The new superblock, and how many of its copies are durable.
     next: Option<SliceSuper>,
     copies_written: u64,
@@ -36,6 +39,43 @@ pub(crate) struct SuperWriter {
 }
 
 impl SuperWriter {
+    pub(crate) fn new(current: SliceSuper) -> Self {
+        Self {
+            current,
+            next: None,
+            copies_written: 0,
+            is_anchor_due: false,
+            anchor_in_flight: None,
+            anchor_copy: 0,
+            stored_anchors: Default::default(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn current(&self) -> &SliceSuper {
+        &self.current
+    }
+
+    /// An opening has read the superblock.
+    pub(crate) fn adopt(&mut self, found: SliceSuper) {
+        self.current = found;
+    }
+
+    /// An opening has chosen the block of the spare.
+    pub(crate) fn place_spare(&mut self, block: u64) {
+        self.current.spare = block;
+    }
+
+    /// An opening has found no usable parity map.
+    pub(crate) fn forget_parity_map(&mut self) {
+        self.current.parity_map = ParityMapRef::default();
+    }
+
+    /// An opening has found the journal damaged.
+    pub(crate) fn forget_journal(&mut self) {
+        self.current.journal = JournalMaps::default();
+    }
+
     pub(crate) fn is_writing(&self) -> bool {
         self.next.is_some() || self.is_writing_anchor()
     }
@@ -57,16 +97,16 @@ impl SuperWriter {
         self.is_anchor_due && !self.is_writing()
     }
 
-    /// The write of an anchor that is due, if the log has come further than `current` knows.
-    fn begin_anchor(&mut self, current: &SliceSuper, anchor: Anchor) -> Option<CopyWrite> {
+    /// The write of an anchor that is due, if the log has come further than the superblock knows.
+    fn begin_anchor(&mut self, anchor: Anchor) -> Option<CopyWrite> {
         self.is_anchor_due = false;
-        if anchor.commit <= current.anchor.commit.max(current.checkpoint) {
+        if anchor.commit <= self.current.anchor.commit.max(self.current.checkpoint) {
             return None;
         }
 
         self.anchor_in_flight = Some(anchor);
         self.anchor_copy = (self.anchor_copy + 1) % SUPER_COPIES;
-        Some(CopyWrite { superblock: SliceSuper { anchor, ..*current }, block: self.anchor_copy })
+        Some(CopyWrite { superblock: SliceSuper { anchor, ..self.current }, block: self.anchor_copy })
     }
 
     fn begin(&mut self, next: SliceSuper) {
@@ -100,8 +140,8 @@ impl SliceStore {
     pub(crate) fn write_superblock(&mut self, env: &mut dyn Env, next: SliceSuper) {
         let spare = self.spare_block();
         let spare_count = self.spare_count_block();
-        self.super_writer.begin(SliceSuper {
-            number: self.superblock.number + 1,
+        self.superblock.begin(SliceSuper {
+            number: self.superblock.current.number + 1,
             anchor: self.log.anchor(),
             spare,
             spare_count,
@@ -112,33 +152,34 @@ impl SliceStore {
 
     /// The block of the spare, which is taken now if there is none yet. It is 0 if no place is free.
     pub(crate) fn spare_block(&mut self) -> u64 {
-        let mut places = spare::places(self.superblock.device_of(0).end);
+        let mut places = spare::places(self.superblock.current.device_of(0).end);
         self.superblock
+            .current
             .spare()
             .or_else(|| places.find(|place| self.space.take_at(*place, 1) == 1))
             .unwrap_or(0)
     }
 
     fn write_next_copy(&mut self, env: &mut dyn Env) {
-        if let Some(write) = self.super_writer.next_write() {
+        if let Some(write) = self.superblock.next_write() {
             self.submit_copy(env, OpKind::Super, &write);
         }
     }
 
     pub(crate) fn super_written(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
-        let is_opening = self.state == StoreState::Opening;
+        let is_opening = self.lifecycle.is_opening();
         match result {
             Err(error) if is_opening => return self.open_failed(OpenError::Disk(error)),
             Err(error) => return self.fail(StoreError::Failed(error)),
             // The store was closed while it opened.
-            Ok(()) if !is_opening && self.checkpoint.is_idle() => return,
+            Ok(()) if !is_opening && self.pages.checkpoint().is_idle() => return,
             Ok(()) => {}
         }
 
-        let Some(durable) = self.super_writer.copy_written() else { return self.write_next_copy(env) };
-        let has_count_moved = durable.spare_count != self.superblock.spare_count;
-        self.superblock = durable;
-        self.super_writer.stored_anchors.fill(durable.anchor.commit);
+        let Some(durable) = self.superblock.copy_written() else { return self.write_next_copy(env) };
+        let has_count_moved = durable.spare_count != self.superblock.current.spare_count;
+        self.superblock.current = durable;
+        self.superblock.stored_anchors.fill(durable.anchor.commit);
         if has_count_moved {
             self.rewrite_counts(env);
         }
@@ -151,19 +192,19 @@ impl SliceStore {
     }
 
     pub(crate) fn write_anchor(&mut self, env: &mut dyn Env) {
-        if let Some(write) = self.super_writer.begin_anchor(&self.superblock, self.log.anchor()) {
+        if let Some(write) = self.superblock.begin_anchor(self.log.anchor()) {
             self.submit_copy(env, OpKind::Anchor, &write);
         }
     }
 
     pub(crate) fn anchor_written(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
-        let Some(anchor) = self.super_writer.anchor_in_flight.take().or_bug() else { return };
+        let Some(anchor) = self.superblock.anchor_in_flight.take().or_bug() else { return };
         if let Err(error) = result {
             return self.fail(StoreError::Failed(error));
         }
 
-        self.superblock.anchor = anchor;
-        self.super_writer.stored_anchors[self.super_writer.anchor_copy as usize] = anchor.commit;
+        self.superblock.current.anchor = anchor;
+        self.superblock.stored_anchors[self.superblock.anchor_copy as usize] = anchor.commit;
         self.write_next_copy(env);
     }
 
@@ -174,7 +215,11 @@ impl SliceStore {
         };
         write.superblock.encode_copy(write.block, Self::bytes_of(&mut buf));
 
-        let bufs = self.vecs.take_with(buf);
-        self.submit(env, kind, DiskOp::Write { offset: self.offset_of(write.block), bufs, durable: true });
+        let bufs = self.scratch.take_vec_with(buf);
+        self.submit(
+            env,
+            kind,
+            DiskOp::Write { offset: self.device.offset_of(write.block), bufs, durable: true },
+        );
     }
 }

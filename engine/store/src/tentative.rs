@@ -9,10 +9,10 @@ use wire::shard::{Base, Marks, Shard, ShardNote, Stripe};
 use wire::{BLOCK_BYTES, Layer, ObjectId, Version};
 
 use crate::commit::{RecordKind, RecordRef, Runs, ShardPart};
+use crate::objects::since::Touched;
 use crate::page::{PagedState, page_of};
 use crate::planted::Bug;
 use crate::room::SpaceEffect;
-use crate::since::Touched;
 use crate::store::SliceStore;
 use crate::superblock::{FEATURE_SHARDS, FEATURES_OF_LAYERS};
 use crate::types::{Presence, StoreError, TENTATIVE_MAX};
@@ -93,7 +93,7 @@ impl ShardState {
     }
 
     /// The whole object's blocks that count as data.
-    fn data(self) -> u32 {
+    pub(crate) fn data(self) -> u32 {
         self.stripe.marks.map_or(0, |marks| marks.data | marks.lost)
     }
 }
@@ -172,11 +172,11 @@ impl SliceStore {
         let lost = if note.is_stable { LostBlocks::Allowed } else { LostBlocks::Refused };
         check_data(mask, data, crcs, lost)?;
 
-        let slot = self.index.find(object);
+        let slot = self.objects.index().find(object);
         let states = slot.map_or_else(ShardStates::default, |slot| self.states_of(slot));
         let old = states.newest();
         let base = states.base_of(&note).ok_or(StoreError::OtherVersion)?;
-        let has_tentative = slot.is_some_and(|slot| self.index.tags().is_tentative(slot));
+        let has_tentative = slot.is_some_and(|slot| self.objects.index().tags().is_tentative(slot));
 
         let mut part = ShardPart {
             live: note.marks.map(|marks| (note.shard, marks)),
@@ -210,14 +210,14 @@ impl SliceStore {
         self.make_room(env, crcs.len())?;
 
         let stable = slot.map_or_else(ShardState::default, |slot| self.logged_stable(slot));
-        let slot = slot.or_else(|| self.add_object(object)).ok_or(StoreError::NoSpace)?;
-        self.table.grow(page_of(slot) + 1);
+        let slot =
+            slot.or_else(|| self.objects.add(object, self.options.planted)).ok_or(StoreError::NoSpace)?;
+        self.pages.grow(page_of(slot) + 1);
 
         // `runs` is a scratch buffer, which has to go back on every path.
-        let mut runs = self.runs.take().unwrap_or_default();
-        runs.clear();
+        let mut runs = self.scratch.take_runs();
         if let Err(error) = self.place_data(slot, mask.trailing_zeros() as usize, data, &mut runs) {
-            self.runs = Some(runs);
+            self.scratch.recycle_runs(runs);
             return Err(error);
         }
 
@@ -240,17 +240,17 @@ impl SliceStore {
 
         let touched = if follows_newest { Touched::Blocks(note.changed) } else { Touched::Everything };
         let stability = if note.is_stable { Stability::Stable } else { Stability::Tentative };
-        self.index_shard(slot, object, new, stability);
-        self.count_shard(slot, object, old, new, touched);
+        self.objects.index_shard(slot, object, new, stability);
+        self.objects.count_shard(slot, object, old, new, touched);
 
-        self.runs = Some(runs);
+        self.scratch.recycle_runs(runs);
         Ok(())
     }
 
     /// Makes the tentative state of an object stable, if it has this version. It never fails or waits, and starts no commit:
     /// its record goes with the next one.
     pub fn make_stable(&mut self, _env: &mut dyn Env, object: ObjectId, version: Version) {
-        let Some(slot) = self.index.find(object) else { return };
+        let Some(slot) = self.objects.index().find(object) else { return };
         if self.state().is_err() {
             return;
         }
@@ -268,12 +268,12 @@ impl SliceStore {
 
     /// The states of a coded object on this slice, mutations not yet durable included.
     pub fn shard_states(&self, object: ObjectId) -> ShardStates {
-        self.index.find(object).map_or_else(ShardStates::default, |slot| self.states_of(slot))
+        self.objects.index().find(object).map_or_else(ShardStates::default, |slot| self.states_of(slot))
     }
 
     #[inline]
     fn states_of(&self, slot: u32) -> ShardStates {
-        let newest = self.index.held(slot);
+        let newest = self.objects.index().held(slot);
         match self.tentative_of(slot).filter(|state| !state.is_settled) {
             Some(state) => ShardStates { stable: state.stable, tentative: Some(newest) },
             None => ShardStates { stable: newest, tentative: None },
@@ -292,7 +292,7 @@ impl SliceStore {
             return 0;
         }
 
-        let base_slot = self.index.find(object.in_layer(Layer::BASE));
+        let base_slot = self.objects.index().find(object.in_layer(Layer::BASE));
         let slots = base_slot.into_iter().chain(self.undecided.above_base(object));
         slots
             .filter_map(|slot| self.tentative_of(slot))
@@ -302,7 +302,11 @@ impl SliceStore {
 
     /// The written blocks of a replicated object; of a shard those that its stable state stores.
     pub(crate) fn own_mask(&self, slot: u32) -> u32 {
-        if self.index.is_coded(slot) { self.logged_stable(slot).stored() } else { self.index.mask(slot) }
+        if self.objects.index().is_coded(slot) {
+            self.logged_stable(slot).stored()
+        } else {
+            self.objects.index().mask(slot)
+        }
     }
 
     /// Deletes or purges a coded object: both of its states go. No other mutation of replicated objects applies to it.
@@ -323,7 +327,7 @@ impl SliceStore {
         self.admit(SpaceEffect::Shrink, 0)?;
         self.make_room(env, 0)?;
 
-        let old = self.index.held(slot);
+        let old = self.objects.index().held(slot);
         let stable = self.logged_stable(slot);
         let part = ShardPart { gone: stable.stored(), is_stable: true, ..ShardPart::default() };
         let runs = &Runs::default();
@@ -331,56 +335,26 @@ impl SliceStore {
         self.note_shard(&record, &part, Some(ticket), stable, u32::MAX);
 
         let mut new = part.held(version);
-        self.index_shard(slot, object, new, Stability::Stable);
+        self.objects.index_shard(slot, object, new, Stability::Stable);
         if kind == RecordKind::Purge {
-            self.remove_object(slot);
+            self.objects.remove(slot, self.overlays.active_mut().purged_mut());
             new = ShardState::default();
         }
 
-        self.count_shard(slot, object, old, new, Touched::Everything);
+        self.objects.count_shard(slot, object, old, new, Touched::Everything);
         Ok(())
     }
 
     /// Logs a move of a shard's blocks: a stable change that leaves version and marks as they are.
     pub(crate) fn note_moved_shard(&mut self, record: RecordRef<'_>) -> Result<(), StoreError> {
-        if self.index.tags().is_tentative(record.slot) {
+        if self.objects.index().tags().is_tentative(record.slot) {
             return Err(StoreError::Busy);
         }
 
-        let stable = self.index.held(record.slot);
+        let stable = self.objects.index().held(record.slot);
         let part = ShardPart { live: stable.live(), is_stable: true, ..ShardPart::default() };
         let record = RecordRef { kind: RecordKind::Shard, shard: Some(&part), ..record };
         self.note_shard(&record, &part, None, stable, 0);
         Ok(())
-    }
-
-    /// Puts the newer state of a coded object into the index and the stacks.
-    pub(crate) fn index_shard(
-        &mut self,
-        slot: u32,
-        object: ObjectId,
-        state: ShardState,
-        stability: Stability,
-    ) {
-        self.index.set_held(slot, state, stability);
-        if object.layer() != Layer::BASE {
-            self.put_in_stack(object, slot, state.stripe.marks.unwrap_or_default().whiteouts);
-        }
-    }
-
-    /// Updates the digests and counts of the object's group.
-    fn count_shard(
-        &mut self,
-        slot: u32,
-        object: ObjectId,
-        old: ShardState,
-        new: ShardState,
-        touched: Touched,
-    ) {
-        let presences = [old.presence(), new.presence()];
-        self.groups.changed(&self.index, slot, object, presences, [old.data(), new.data()], touched);
-        if old.shard != new.shard {
-            self.groups.shard_changed(&self.index, slot, object, [old.shard, new.shard]);
-        }
     }
 }

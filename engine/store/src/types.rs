@@ -98,7 +98,7 @@ impl Default for StoreOptions {
             cluster: None,
             memory_bytes: 1 << 30,
             dirty_objects_max: 65_536,
-            history_changes: crate::groups::HISTORY_CHANGES,
+            history_changes: crate::objects::groups::HISTORY_CHANGES,
             discard: true,
             hard_disk: false,
             spare_catalog: false,

@@ -20,11 +20,11 @@ use wire::layers::blocks;
 use wire::{BlockCrcs, Layer, ObjectId, Version};
 
 use crate::commit::{RecordKind, RecordRef, Runs, ShardPart};
-use crate::index::mix;
 use crate::lists::{Lists, PackedChange};
+use crate::objects::index::mix;
 use crate::page::BlockRef;
 use crate::planted::Bug;
-use crate::store::{SliceStore, StoreState};
+use crate::store::SliceStore;
 use crate::tentative::ShardState;
 use crate::write::ChangeTarget;
 
@@ -234,13 +234,13 @@ impl Undecided {
 impl SliceStore {
     #[inline]
     pub(crate) fn tentative_of(&self, slot: u32) -> Option<&Tentative> {
-        if self.index.tags().is_tentative(slot) { self.undecided.get(slot).or_bug() } else { None }
+        if self.objects.index().tags().is_tentative(slot) { self.undecided.get(slot).or_bug() } else { None }
     }
 
     /// The state of a coded object that the overlays and its page hold.
     #[inline]
     pub(crate) fn logged_stable(&self, slot: u32) -> ShardState {
-        self.tentative_of(slot).map_or_else(|| self.index.held(slot), |state| state.stable)
+        self.tentative_of(slot).map_or_else(|| self.objects.index().held(slot), |state| state.stable)
     }
 
     /// Writes the record of a new state, and changes table and overlay as it says. `stable` is `logged_stable`; reads of the blocks of
@@ -256,7 +256,7 @@ impl SliceStore {
         self.log.add_record(record, ticket);
         let commit = self.log.last_begun();
         let head = self.touch_shard(record, stable, commit, pending);
-        if self.index.tags().is_tentative(record.slot)
+        if self.objects.index().tags().is_tentative(record.slot)
             && let Some(former) = self.undecided.take(record.slot).or_bug()
         {
             if part.settles {
@@ -279,13 +279,13 @@ impl SliceStore {
     }
 
     fn touch_shard(&mut self, record: &RecordRef<'_>, stable: ShardState, commit: u64, pending: u32) -> u32 {
-        self.active.touch(record, stable.paged(), commit, self.log.durable(), pending)
+        self.overlays.active_mut().touch(record, stable.paged(), commit, self.log.durable(), pending)
     }
 
     /// A state enters the overlay, by a record of the commit being built.
     fn enter_overlay(&mut self, head: u32, state: &Tentative) {
         if state.part.live.is_none() {
-            self.active.removals_mut().add(self.log.last_begun());
+            self.overlays.active_mut().removals_mut().add(self.log.last_begun());
         }
 
         if state.mask | state.part.gone == 0 {
@@ -319,7 +319,7 @@ impl SliceStore {
             && (self.log.building().is_some()
                 || self.undecided.is_urgent
                 || self.log.wants_space()
-                || self.state == StoreState::Closing)
+                || self.lifecycle.is_closing())
         {
             self.log_all_settled(env);
         }
@@ -328,8 +328,7 @@ impl SliceStore {
     fn log_all_settled(&mut self, env: &mut dyn Env) {
         self.undecided.is_urgent = false;
         self.prefetch_settled(&self.undecided.settling);
-        let mut runs = self.runs.take().unwrap_or_default();
-        runs.clear();
+        let runs = self.scratch.take_runs();
         while let Some(slot) = self.undecided.settling.pop() {
             // A later change may have taken the state along.
             let Some(state) = self.undecided.get(slot).filter(|state| state.is_settled).copied() else {
@@ -353,21 +352,21 @@ impl SliceStore {
             }
 
             // No read waits for this record.
-            let awaited = self.active.head(slot).map_or(0, |head| head.commit());
+            let awaited = self.overlays.active().head(slot).map_or(0, |head| head.commit());
             let head = self.touch_shard(&record, state.stable, awaited, 0);
             self.undecided.take(slot);
-            self.index.set_stable(slot);
+            self.objects.mark_stable(slot);
             self.enter_overlay(head, &state);
             if state.former() != 0 {
                 self.log.await_naming(self.log.last_begun());
             }
         }
-        self.runs = Some(runs);
+        self.scratch.recycle_runs(runs);
     }
 
     /// A checkpoint has just made its cut: all tentative records follow it, in commits of their own.
     pub(crate) fn repeat_tentative(&mut self, env: &mut dyn Env) {
-        self.frozen.adopt_log_blocks(&mut self.undecided.log_blocks);
+        self.overlays.adopt_frozen_log_blocks(&mut self.undecided.log_blocks);
         if self.options.planted.has(Bug::CheckpointForgetsTentative) {
             return;
         }
@@ -400,6 +399,6 @@ impl SliceStore {
         }
 
         self.seal_commit();
-        self.active.cede_log_blocks(&mut self.undecided.log_blocks);
+        self.overlays.active_mut().cede_log_blocks(&mut self.undecided.log_blocks);
     }
 }

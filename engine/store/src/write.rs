@@ -9,11 +9,11 @@ use wire::crc::{ZERO_BLOCK_CRC, is_as_written};
 use wire::{BLOCK_BYTES, BlockCrcs, Layer, OBJECT_BLOCKS, ObjectId, Version, block_crc};
 
 use crate::commit::{RecordKind, RecordRef, Runs};
+use crate::objects::since::Touched;
+use crate::objects::stacks::BlockMasks;
 use crate::page::{BlockRef, PagedState, SlotState, WHITEOUT, page_of};
 use crate::planted::Bug;
 use crate::room::SpaceEffect;
-use crate::since::Touched;
-use crate::stacks::BlockMasks;
 use crate::store::SliceStore;
 use crate::types::*;
 
@@ -242,8 +242,8 @@ impl SliceStore {
         }
 
         self.start_fresh(env);
-        match self.index.find(object) {
-            Some(slot) if self.index.is_coded(slot) => {
+        match self.objects.index().find(object) {
+            Some(slot) if self.objects.index().is_coded(slot) => {
                 self.remove_shard(env, kind, ticket, slot, object, version)
             }
             slot => self.mutate_replica(env, &mutation, slot, whiteouts),
@@ -261,8 +261,8 @@ impl SliceStore {
     ) -> Result<(), StoreError> {
         let object = mutation.object;
         let had = BlockMasks {
-            written: slot.map_or(0, |slot| self.index.mask(slot)),
-            whiteouts: self.stacks.whiteouts_of(object),
+            written: slot.map_or(0, |slot| self.objects.index().mask(slot)),
+            whiteouts: self.objects.stacks().whiteouts_of(object),
         };
 
         let brings = if mutation.kind.has_data() { mutation.mask & !whiteouts } else { 0 };
@@ -270,34 +270,27 @@ impl SliceStore {
         self.admit(mutation.space_effect(slot, had.data(), brings), data_blocks)?;
         self.make_room(env, mutation.crcs.len())?;
 
-        let before = slot.map_or(Presence::Absent, |slot| self.index.presence(slot));
-        let slot = slot.or_else(|| self.add_object(object)).ok_or(StoreError::NoSpace)?;
-        self.table.grow(page_of(slot) + 1);
+        let before = slot.map_or(Presence::Absent, |slot| self.objects.index().presence(slot));
+        let slot =
+            slot.or_else(|| self.objects.add(object, self.options.planted)).ok_or(StoreError::NoSpace)?;
+        self.pages.grow(page_of(slot) + 1);
 
-        // The scratch is boxed, so that one block costs no copy of half a kilobyte. After an error here the store has failed.
-        let mut runs = self.runs.take().unwrap_or_default();
-        runs.clear();
+        // After an error here the store has failed, and needs no scratch memory any more.
+        let mut runs = self.scratch.take_runs();
         match whiteouts {
             0 => self.place_data(slot, mutation.mask.trailing_zeros() as usize, mutation.data, &mut runs)?,
             _ => self.place_sparse(slot, mutation, whiteouts, &mut runs)?,
         }
 
         self.apply_record(&mutation.record(slot, &runs), Some(mutation.ticket), before, had);
-        self.runs = Some(runs);
+        self.scratch.recycle_runs(runs);
 
-        let has = self.index.mask(slot) & (had.data() & !mutation.mask | brings);
+        let has = self.objects.index().mask(slot) & (had.data() & !mutation.mask | brings);
         if object.layer() != Layer::BASE {
-            self.restack(object, slot, self.index.mask(slot) & !has);
+            self.objects.restack(object, slot, self.objects.index().mask(slot) & !has);
         }
 
-        self.groups.changed(
-            &self.index,
-            slot,
-            object,
-            [before, self.index.presence(slot)],
-            [had.data(), has],
-            mutation.touched(),
-        );
+        self.objects.count_replica(slot, object, before, [had.data(), has], mutation.touched());
         self.counters.written_data_bytes += data_blocks * BLOCK_BYTES as u64;
         Ok(())
     }
@@ -315,19 +308,21 @@ impl SliceStore {
         self.start_fresh(env);
         self.admit(SpaceEffect::Grow, 0)?;
         self.make_room(env, crcs.len())?;
-        let before = self.index.presence(slot);
-        let (Some(object), Presence::Live(version)) = (self.index.object(slot), before) else {
+        let before = self.objects.index().presence(slot);
+        let (Some(object), Presence::Live(version)) = (self.objects.index().object(slot), before) else {
             return Err(StoreError::Invalid);
         };
 
         let kind = RecordKind::Write;
         let crcs = crcs.as_slice();
         let record = RecordRef { kind, slot, object, version, mask, crcs, runs, shard: None };
-        if self.index.is_coded(slot) {
+        if self.objects.index().is_coded(slot) {
             self.note_moved_shard(record)?;
         } else {
-            let had =
-                BlockMasks { written: self.index.mask(slot), whiteouts: self.stacks.whiteouts_of(object) };
+            let had = BlockMasks {
+                written: self.objects.index().mask(slot),
+                whiteouts: self.objects.stacks().whiteouts_of(object),
+            };
             self.apply_record(&record, None, before, had);
         }
 
@@ -358,7 +353,8 @@ impl SliceStore {
         let changed = gone | if record.kind.has_data() && ticket.is_some() { record.mask } else { 0 };
         let slot = record.slot;
         let durable = self.log.durable();
-        let head = self.active.touch(record, PagedState::replica(before), commit, durable, changed);
+        let head =
+            self.overlays.active_mut().touch(record, PagedState::replica(before), commit, durable, changed);
         let target = ChangeTarget { head, slot, had: had.data() };
         record.each_block(|block, addr, crc| self.change_block(target, block, BlockRef { addr, crc }));
         let mut bits = gone;
@@ -369,9 +365,9 @@ impl SliceStore {
         }
 
         if record.kind == RecordKind::Purge {
-            self.remove_object(slot);
+            self.objects.remove(slot, self.overlays.active_mut().purged_mut());
         } else {
-            self.index.set(slot, state, record.version, mask);
+            self.objects.index_replica(slot, state, record.version, mask);
         }
     }
 
@@ -383,14 +379,14 @@ impl SliceStore {
             self.note_in_front(slot);
         }
 
-        let before = match self.active.replace(head, block, to) {
+        let before = match self.overlays.active_mut().replace(head, block, to) {
             Some(before) => before.addr,
             None => {
                 let beneath = match had >> block & 1 {
                     0 => Some(0),
                     _ => self.block_beneath(slot, block).map(|before| before.addr),
                 };
-                self.active.add(head, block, to, beneath.is_some());
+                self.overlays.active_mut().add(head, block, to, beneath.is_some());
                 beneath.unwrap_or(0)
             }
         };
