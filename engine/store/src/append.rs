@@ -49,7 +49,7 @@ impl SliceStore {
     }
 
     fn begin_commit(&mut self, env: &mut dyn Env) -> Result<(), StoreError> {
-        let buf = match self.log.take_spare_block() {
+        let buf = match self.log.take_recycled_block() {
             Some(buf) => buf,
             None => {
                 let mut buf = Self::buffer(env, BLOCK_BYTES).map_err(|_| StoreError::Busy)?;
@@ -86,9 +86,9 @@ impl SliceStore {
             return Ok(());
         }
 
-        let spares_long_runs = self.long_runs_are_scarce();
+        let avoids_long_runs = self.long_runs_are_scarce();
         let goes_to_back = self.is_on_hard_disk() && self.route_to_back(slot, block, total);
-        if !spares_long_runs && !goes_to_back && self.log.head().len < total {
+        if !avoids_long_runs && !goes_to_back && self.log.head().len < total {
             self.renew_head(total);
         }
 
@@ -100,7 +100,7 @@ impl SliceStore {
                 if place.len == 0 {
                     let apart = if goes_to_back {
                         self.space.take_back(left)
-                    } else if spares_long_runs {
+                    } else if avoids_long_runs {
                         self.take_apart(slot, block + (total - left) as usize, left)
                     } else {
                         None

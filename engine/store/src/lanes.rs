@@ -8,7 +8,7 @@
 
 use crate::alloc::{Extent, WORD_BITS};
 use crate::layout::TWIN_GAP_BLOCKS;
-use crate::placing::{EXTENT_BLOCKS, EXTENT_SHARE};
+use crate::placing::{EXTENT_BLOCKS, EXTENT_DIVISOR};
 use crate::replay::Replay;
 use crate::store::SliceStore;
 use crate::types::{OpenError, StoreError};
@@ -16,7 +16,7 @@ use crate::types::{OpenError, StoreError};
 /// Each lane holds at least one block.
 pub(crate) const LANES: u64 = 2;
 /// On a hard disk the lanes need no more distance than this part of the front. That matters only below 400 MiB.
-const FRONT_GAP_SHARE: u64 = 8;
+const FRONT_GAP_DIVISOR: u64 = 8;
 
 impl SliceStore {
     /// Gives the log of an opening its lanes, at the blocks that its last commit has announced. The spare superblock gets its block in
@@ -43,7 +43,7 @@ impl SliceStore {
 
     /// A block that is taken, with the free ones after it.
     fn grow_lane(&mut self, start: u64) -> Extent {
-        let want = (self.space.free_blocks() / EXTENT_SHARE).min(EXTENT_BLOCKS - 1);
+        let want = (self.space.free_blocks() / EXTENT_DIVISOR).min(EXTENT_BLOCKS - 1);
         Extent { start, len: 1 + self.space.take_at(start + 1, want) }
     }
 
@@ -51,7 +51,7 @@ impl SliceStore {
     fn lane_gap(&self) -> u64 {
         match self.space.front() {
             0 => TWIN_GAP_BLOCKS,
-            front => TWIN_GAP_BLOCKS.min(front / FRONT_GAP_SHARE),
+            front => TWIN_GAP_BLOCKS.min(front / FRONT_GAP_DIVISOR),
         }
     }
 

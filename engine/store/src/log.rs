@@ -133,8 +133,8 @@ pub(crate) struct Log {
     sealed: VecDeque<Commit>,
     in_flight: VecDeque<Commit>,
     /// The memory of commits that have ended, for reuse.
-    spare_commits: Vec<Commit>,
-    spare_blocks: Vec<IoBuf>,
+    recycled_commits: Vec<Commit>,
+    recycled_blocks: Vec<IoBuf>,
 
     /// In the order of their commits.
     superseded: VecDeque<Superseded>,
@@ -295,8 +295,8 @@ impl Log {
 
     /// The buffer of an earlier commit block, all zeroes again.
     #[inline]
-    pub(crate) fn take_spare_block(&mut self) -> Option<IoBuf> {
-        let mut block = self.spare_blocks.pop()?;
+    pub(crate) fn take_recycled_block(&mut self) -> Option<IoBuf> {
+        let mut block = self.recycled_blocks.pop()?;
         if let Some(bytes) = block.as_mut_slice() {
             commit::blank(bytes);
         }
@@ -304,7 +304,7 @@ impl Log {
     }
 
     pub(crate) fn recycle_block(&mut self, block: IoBuf) {
-        self.spare_blocks.push(block);
+        self.recycled_blocks.push(block);
     }
 
     /// Begins a commit, and returns its block. `bufs` has one block of zeroes.
@@ -314,7 +314,7 @@ impl Log {
         let block = self.detour.take().unwrap_or_else(|| self.head.take_first(1).start);
         self.last_begun += 1;
 
-        let Commit { mut pieces, tickets, .. } = self.spare_commits.pop().unwrap_or_default();
+        let Commit { mut pieces, tickets, .. } = self.recycled_commits.pop().unwrap_or_default();
         pieces.push(Piece { extent: Extent::block(block), bufs });
         self.building = Some(Commit { number: self.last_begun, block, pieces, tickets, ..Commit::default() });
         block
@@ -431,8 +431,8 @@ impl Log {
             self.anchor = Anchor { commit: commit.number, block: commit.block, next: commit.next };
         }
 
-        self.spare_commits.push(commit);
-        self.spare_commits.last_mut()
+        self.recycled_commits.push(commit);
+        self.recycled_commits.last_mut()
     }
 
     /// Drops all commits that are not durable, and passes their tickets to `fail`, in order.

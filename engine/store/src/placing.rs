@@ -21,11 +21,11 @@ pub(crate) const LARGE_BLOCKS: u64 = 16;
 /// Blocks taken from free space at a time for commits and their data to lie side by side: 4 MiB.
 pub(crate) const EXTENT_BLOCKS: u64 = 1024;
 /// An extent has at most this part of the free space.
-pub(crate) const EXTENT_SHARE: u64 = 32;
+pub(crate) const EXTENT_DIVISOR: u64 = 32;
 /// Long runs are scarce below half of the free space, or below this part of the slice if that is less.
-const LONG_SHARE: u64 = 8;
+const LONG_DIVISOR: u64 = 8;
 /// A slice is crowded when less than this part of it is free.
-const CROWDED_SHARE: u64 = 4;
+const CROWDED_DIVISOR: u64 = 4;
 
 /// The stretch of an object's length that has most of its blocks, from the first of them to the last; `None` when they are few.
 pub(crate) fn home_of(blocks: &[BlockRef; OBJECT_BLOCKS]) -> Option<Range<u64>> {
@@ -46,7 +46,7 @@ pub(crate) fn home_of(blocks: &[BlockRef; OBJECT_BLOCKS]) -> Option<Range<u64>> 
 impl SliceStore {
     /// Blocks in long runs that small writes leave alone.
     pub(crate) fn long_reserve(&self) -> u64 {
-        (self.space.free_blocks() / 2).min(self.device.blocks() / LONG_SHARE)
+        (self.space.free_blocks() / 2).min(self.device.blocks() / LONG_DIVISOR)
     }
 
     #[inline]
@@ -55,14 +55,14 @@ impl SliceStore {
     }
 
     fn is_crowded(&self) -> bool {
-        self.space.free_blocks() < self.device.blocks() / CROWDED_SHARE
+        self.space.free_blocks() < self.device.blocks() / CROWDED_DIVISOR
     }
 
     /// Takes a run for the log's head. On a crowded slice it is for commit blocks, which a checkpoint frees together.
     pub(crate) fn take_extent(&mut self, least: u64) -> Option<Extent> {
-        let want = EXTENT_BLOCKS.min(self.space.free_blocks() / EXTENT_SHARE).max(least);
+        let want = EXTENT_BLOCKS.min(self.space.free_blocks() / EXTENT_DIVISOR).max(least);
         if self.is_on_hard_disk() {
-            return self.space.take(want.min(self.front_share() / 2).max(least));
+            return self.space.take(want.min(self.front_reserve() / 2).max(least));
         }
         if self.long_runs_are_scarce() && !self.is_crowded() {
             return self.space.take_short(want);

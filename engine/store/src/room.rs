@@ -4,9 +4,9 @@ use crate::planted::Bug;
 use crate::store::SliceStore;
 use crate::types::StoreError;
 
-/// Share of a slice kept for log, checkpoints, overwrites and deletes (1/64), and its bounds: enough for a
+/// The part of a slice that is kept for log, checkpoints, overwrites and deletes (1/64), and its bounds: enough for a
 /// checkpoint's pages and all commits in flight on the smallest slice, 128 MiB on large ones.
-const RESERVE_SHARE: u64 = 64;
+const RESERVE_DIVISOR: u64 = 64;
 const RESERVE_BLOCKS_MIN: u64 = 768;
 const RESERVE_BLOCKS_MAX: u64 = 32_768;
 
@@ -27,7 +27,7 @@ pub(crate) enum SpaceEffect {
 impl SliceStore {
     /// Blocks kept for other things than new data.
     pub(crate) fn reserve(&self) -> u64 {
-        (self.device.blocks() / RESERVE_SHARE).clamp(RESERVE_BLOCKS_MIN, RESERVE_BLOCKS_MAX)
+        (self.device.blocks() / RESERVE_DIVISOR).clamp(RESERVE_BLOCKS_MIN, RESERVE_BLOCKS_MAX)
     }
 
     /// Blocks that can be used now.

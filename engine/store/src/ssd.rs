@@ -64,7 +64,7 @@ pub const SPARE_LABEL_BYTES: u64 = FIRST_SLICE_BYTES + COUNT_BLOCKS / 2 * BLOCK_
 pub const PATH_BYTES_MAX: usize = 510;
 /// What a share has for writes, and the part of a small disk that it has instead.
 const WRITES_BYTES: u64 = 8 << 30;
-const WRITES_SHARE: u64 = 8;
+const WRITES_DIVISOR: u64 = 8;
 /// Pages take this many thousandths of a disk that is full of whole objects.
 const PAGES_PER_THOUSAND: u64 = 3;
 
@@ -118,7 +118,7 @@ mod count {
 pub fn share_bytes(disk_bytes: u64, slices: usize, data_shards: u8) -> u64 {
     let pages = disk_bytes / 1000 * PAGES_PER_THOUSAND * u64::from(data_shards.max(1));
     let slices = slices.max(1) as u64;
-    let bytes = (pages + WRITES_BYTES.min(disk_bytes / WRITES_SHARE)).max(slices * SLICE_BYTES_MIN);
+    let bytes = (pages + WRITES_BYTES.min(disk_bytes / WRITES_DIVISOR)).max(slices * SLICE_BYTES_MIN);
     bytes.next_multiple_of(slices * SLICE_ALIGN_BYTES)
 }
 

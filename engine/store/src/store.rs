@@ -221,7 +221,7 @@ impl SliceStore {
         }
     }
 
-    /// Closes the group commit of what was submitted since the last call, and sends it out. Call once after
+    /// Seals the group commit of what was submitted since the last call, and sends it out. Call once after
     /// every batch of events.
     pub fn flush(&mut self, env: &mut dyn Env) {
         self.device.drain_backlog(env);

@@ -31,7 +31,7 @@ const UNIT_BLOCKS_MIN: u64 = 16;
 /// pieces gets no discards, as those are hardly ever free.
 const RUN_BLOCKS_MAX: u64 = 4096;
 /// A run has at most this part of the free space, since nobody can use it meanwhile.
-const RUN_SHARE: u64 = 32;
+const RUN_DIVISOR: u64 = 32;
 /// Ranges discarded in one turn, while the device has little else to do and while it has. A disk of eight slices gets a
 /// hundred a second, or sixteen.
 const RUNS_QUIET: u32 = 16;
@@ -169,7 +169,7 @@ impl SliceStore {
 
     /// Takes a run that is to be discarded.
     fn choose_discard(&mut self) -> Option<Extent> {
-        let max = RUN_BLOCKS_MAX.min(self.space.free_blocks() / RUN_SHARE);
+        let max = RUN_BLOCKS_MAX.min(self.space.free_blocks() / RUN_DIVISOR);
         let (run, next) = self.space.next_untrimmed(self.background.discards.cursor, max, SCAN_STEPS_MAX);
         self.background.discards.cursor = next;
         (run.len > 0 && self.space.mark(run)).then_some(run)

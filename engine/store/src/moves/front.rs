@@ -17,10 +17,10 @@ use crate::types::StoreEvent;
 use crate::write::range_mask;
 
 /// The front of a hard disk without an SSD: 2 %, at least 2 MiB, in whole words of the map of free space.
-const FRONT_SHARE: u64 = 50;
+const FRONT_DIVISOR: u64 = 50;
 const FRONT_BLOCKS_MIN: u64 = 512;
 /// Of the front's room, this part is kept from data, this much log makes a checkpoint due, and the log's two lanes take no more.
-const ROOM_SHARE: u64 = 8;
+const ROOM_DIVISOR: u64 = 8;
 /// A shorter log makes no checkpoint due, however small the front.
 const FRONT_LOG_BLOCKS_MIN: u64 = 64;
 /// A write of this many blocks is worth a seek: a whole shard of 4+2.
@@ -102,13 +102,13 @@ impl SliceStore {
     pub(crate) fn reserve_index_zone(&mut self) {
         if self.logs_to_hard_disk() {
             let pages = u64::from(self.pages.table().len());
-            self.space.set_index_zone((pages + pages / 2).min(self.space.front() - self.front_share()));
+            self.space.set_index_zone((pages + pages / 2).min(self.space.front() - self.front_reserve()));
         }
     }
 
     /// Where the front ends, or would on a hard disk.
     pub(crate) fn front_end(&self) -> u64 {
-        let own = (self.device.blocks() / FRONT_SHARE).max(FRONT_BLOCKS_MIN).next_multiple_of(WORD_BITS);
+        let own = (self.device.blocks() / FRONT_DIVISOR).max(FRONT_BLOCKS_MIN).next_multiple_of(WORD_BITS);
         self.pair_front().unwrap_or(own)
     }
 
@@ -135,12 +135,12 @@ impl SliceStore {
     /// Blocks of the front that pages leave to log and data.
     pub(crate) fn front_room(&self) -> u64 {
         let front = self.space.front();
-        front.saturating_sub(self.pages.table().len().into()).max(front / ROOM_SHARE)
+        front.saturating_sub(self.pages.table().len().into()).max(front / ROOM_DIVISOR)
     }
 
     /// Whether the index leaves less than the reserve of the slice's share of an SSD, so that writes go to the hard disk.
     pub fn ssd_share_is_full(&self) -> bool {
-        self.pair_front().is_some_and(|front| self.pages.table().stored() > front - front / ROOM_SHARE)
+        self.pair_front().is_some_and(|front| self.pages.table().stored() > front - front / ROOM_DIVISOR)
     }
 
     pub(crate) fn front_free(&self) -> u64 {
@@ -153,9 +153,9 @@ impl SliceStore {
         self.front_free().saturating_sub(self.pages.table().parity_blocks_max())
     }
 
-    /// See `ROOM_SHARE`.
-    pub(crate) fn front_share(&self) -> u64 {
-        self.front_room() / ROOM_SHARE
+    /// See `ROOM_DIVISOR`.
+    pub(crate) fn front_reserve(&self) -> u64 {
+        self.front_room() / ROOM_DIVISOR
     }
 
     /// Whether the front is more than half full, and has data to write back. The store then does that by itself.
@@ -168,7 +168,7 @@ impl SliceStore {
     pub(crate) fn log_fills_front(&self) -> bool {
         self.is_on_hard_disk()
             && self.overlays.active().log_blocks().len() as u64
-                >= self.front_share().max(FRONT_LOG_BLOCKS_MIN)
+                >= self.front_reserve().max(FRONT_LOG_BLOCKS_MIN)
     }
 
     /// Whether `len` blocks of an object, from `block` on, go straight to the back. If not, they are charged for.
@@ -184,7 +184,7 @@ impl SliceStore {
 
         let free = self.front_free();
         let half = self.front_room() / 2;
-        let reserve = self.front_share();
+        let reserve = self.front_reserve();
         let price = 2 * BLOCK_PAYS * half.saturating_sub(self.front_headroom().max(reserve))
             / (half - reserve).max(1);
         self.moves.front.owed += len * price;

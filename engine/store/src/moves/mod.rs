@@ -47,9 +47,9 @@ use write_back::{BATCH_OBJECTS, WriteBack};
 /// Slots examined in one step of clearing: some 20 microseconds.
 const CLEAR_SLOTS_STEP: u32 = 128;
 /// A stretch that is cleared has this part of the free space, so that its blocks find holes.
-const CLEAR_SHARE: u64 = 4;
+const CLEAR_DIVISOR: u64 = 4;
 /// Nothing is cleared on a slice of which less than this part is free: it would move much and gain little.
-const CLEAR_FREE_SHARE: u64 = 20;
+const CLEAR_FREE_DIVISOR: u64 = 20;
 /// How long nothing is cleared after clearing the whole slice did not help.
 const CLEAR_PAUSE_S: u32 = 3_600;
 /// What a device operation costs beside its bytes, and what examining a slot costs, in bytes that take as long to read.
@@ -131,11 +131,11 @@ impl Clearing {
             self.pause_s = CLEAR_PAUSE_S;
         }
 
-        if free < blocks / CLEAR_FREE_SHARE || self.pause_s > 0 {
+        if free < blocks / CLEAR_FREE_DIVISOR || self.pause_s > 0 {
             return None;
         }
 
-        let stretch = self.next_stretch..(self.next_stretch + free / CLEAR_SHARE).min(blocks);
+        let stretch = self.next_stretch..(self.next_stretch + free / CLEAR_DIVISOR).min(blocks);
         self.next_stretch = stretch.end % blocks;
         self.cleared += stretch.end - stretch.start;
         self.next_slot = Some(0);

@@ -104,7 +104,7 @@ pub(crate) struct WriteBack {
     phase: BatchPhase,
     has_failed: bool,
     /// Nothing could be done, and nothing is tried before the next commit or second.
-    is_stuck: bool,
+    is_paused: bool,
 }
 
 impl WriteBack {
@@ -114,12 +114,12 @@ impl WriteBack {
 
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
-        self.waiting() > 0 && !self.is_stuck
+        self.waiting() > 0 && !self.is_paused
     }
 
     /// Something has happened that may let a waiting object go.
     pub(crate) fn resume(&mut self) {
-        self.is_stuck = false;
+        self.is_paused = false;
     }
 
     fn mark_when_named(&mut self, entry: FrontWrite) {
@@ -219,7 +219,7 @@ impl SliceStore {
         {
             return Some(self.begin_row(slot).unwrap_or(0) + ROW_OBJECTS * SCAN_COST_BYTES);
         }
-        (!self.moves.write_back.is_stuck).then(|| self.begin_write_back())
+        (!self.moves.write_back.is_paused).then(|| self.begin_write_back())
     }
 
     fn begin_row(&mut self, slot: u32) -> Option<u64> {
@@ -259,7 +259,7 @@ impl SliceStore {
         }
 
         if batch.blocks == 0 && !batch.deferred.is_empty() {
-            self.moves.write_back.is_stuck = true;
+            self.moves.write_back.is_paused = true;
             if batch.needs_checkpoint {
                 self.log.request_space();
             }
@@ -508,6 +508,6 @@ impl SliceStore {
                 }
             }
         }
-        self.moves.write_back.is_stuck = self.moves.moved_blocks() == before;
+        self.moves.write_back.is_paused = self.moves.moved_blocks() == before;
     }
 }

@@ -30,7 +30,7 @@ const BUDGET_BYTES_MAX: usize = 48 << 20;
 const BUDGET_BYTES_PER_SLOTS: usize = 18;
 const BUDGET_SLOTS: usize = 8;
 /// Beyond the minimum they take at most this part of the slice's memory.
-const MEMORY_SHARE: usize = 4;
+const MEMORY_DIVISOR: usize = 4;
 
 /// Notes in a leaf at most: an insertion moves less than 4 KiB, and a million notes are freed in some 5,000 pieces.
 const LEAF_NOTES_MAX: usize = 256;
@@ -62,7 +62,8 @@ impl NoteBudget {
     /// Sets the limit for a slice with this many slots and this much memory. Notes beyond a lower limit stay.
     pub(crate) fn resize(&mut self, slots: u32, memory_bytes: usize) {
         let wanted = slots as usize / BUDGET_SLOTS * BUDGET_BYTES_PER_SLOTS;
-        self.limit_bytes = wanted.min(memory_bytes / MEMORY_SHARE).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX);
+        self.limit_bytes =
+            wanted.min(memory_bytes / MEMORY_DIVISOR).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX);
     }
 
     /// Counts again, after groups have been dropped with their notes. These are the ones left.

@@ -8,8 +8,8 @@ use crate::commit::SHARD_RECORDS_MIN;
 use crate::page::tree_shape;
 use crate::store::SliceStore;
 
-/// Commits that make a checkpoint due, as a share of the slice (1/32), and its bounds: replay reads that many blocks.
-const LOG_SHARE: u64 = 32;
+/// Commits that make a checkpoint due, as a part of the slice (1/32), and its bounds: replay reads that many blocks.
+const LOG_DIVISOR: u64 = 32;
 const LOG_BLOCKS_MIN: u64 = 256;
 const LOG_BLOCKS_MAX: u64 = 65_536;
 /// Changed objects per page before a checkpoint is worth its page writes: with 5 random changes per page
@@ -25,7 +25,7 @@ const ENTRIES_PER_OBJECT: u64 = 4;
 /// to what random writes write, on a slice of any size, and replay reads at most four times as much as the pages have.
 const LOGGED_PER_PAGE: u64 = 4;
 /// That wait ends when the changes take this part of the slice's memory, at this many bytes for an object.
-const CHANGES_SHARE: usize = 6;
+const CHANGES_DIVISOR: usize = 6;
 const CHANGE_BYTES: usize = 78;
 /// The wait also ends after this time: where writes are so few, their pages cost less than a long replay.
 const WAIT_S_MAX: u32 = 600;
@@ -37,7 +37,7 @@ const CLOSING_PAGES_MAX: u32 = 65_536;
 /// guest's discards add a sixteenth at most to what its random writes write. Otherwise they wait for `WAIT_S_MAX` at most.
 const LOGGED_PER_EARLY_PAGE: u64 = 16;
 /// Where space is short, a checkpoint is made once it gives back this part of the reserve.
-const RECLAIM_SHARE: u64 = 8;
+const RECLAIM_DIVISOR: u64 = 8;
 /// The part of `checkpoint_need` that is there even with nothing to write, beside the parity.
 const NEED_AT_REST: u64 = 2;
 
@@ -79,7 +79,7 @@ impl SliceStore {
 
     /// Changed objects that the memory has room for.
     fn changes_room(&self) -> u64 {
-        (self.options.memory_bytes / CHANGES_SHARE / CHANGE_BYTES) as u64
+        (self.options.memory_bytes / CHANGES_DIVISOR / CHANGE_BYTES) as u64
     }
 
     /// Changed objects that make a checkpoint due.
@@ -91,7 +91,7 @@ impl SliceStore {
     }
 
     fn log_limit(&self) -> u64 {
-        (self.device.blocks() / LOG_SHARE).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX)
+        (self.device.blocks() / LOG_DIVISOR).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX)
     }
 
     /// Whether the active overlay has reached this many times its limits.
@@ -174,7 +174,7 @@ impl SliceStore {
     fn checkpoint_frees_needed_space(&self) -> bool {
         let freed = self.overlays.active().log_blocks().len() as u64 + self.overlays.active().unsettled();
         let is_worth_it =
-            freed + u64::from(self.overlays.active().page_count()) >= self.reserve() / RECLAIM_SHARE;
+            freed + u64::from(self.overlays.active().page_count()) >= self.reserve() / RECLAIM_DIVISOR;
         self.is_short_of_space() && is_worth_it || self.log.wants_space() && freed > 0
     }
 }

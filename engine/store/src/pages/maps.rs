@@ -19,7 +19,7 @@ const UNITS: u32 = (CHUNK_BYTES / UNIT) as u32;
 /// The most that 32 bits can name: enough for 40 TB in order.
 const ALLOWANCE_MAX: usize = (u32::MAX - 64 * UNITS) as usize * UNIT;
 /// Gaps are closed when they take more than this part of what the maps take.
-const GAPS_SHARE: usize = 16;
+const GAPS_DIVISOR: usize = 16;
 /// Chunks swept for one map that is added: some 20 microseconds each.
 const SWEEPS_MAX: usize = 2;
 
@@ -76,7 +76,7 @@ fn length_at(bytes: &[u8], at: usize) -> usize {
 
 /// What maps of this many bytes take with their gaps.
 fn with_gaps(bytes: usize) -> usize {
-    bytes + bytes / GAPS_SHARE
+    bytes + bytes / GAPS_DIVISOR
 }
 
 impl Maps {
@@ -251,12 +251,13 @@ impl Maps {
     pub(crate) fn sweep(&mut self, chunks: usize) -> bool {
         for _ in 0..chunks {
             let drops = with_gaps(self.live) > self.allowance;
-            if !drops && self.gaps <= self.live / GAPS_SHARE + CHUNK_BYTES {
+            if !drops && self.gaps <= self.live / GAPS_DIVISOR + CHUNK_BYTES {
                 return false;
             }
 
-            let is_due =
-                |chunk: &Chunk| chunk.end > 0 && (drops || chunk.end - chunk.live > chunk.live / GAPS_SHARE);
+            let is_due = |chunk: &Chunk| {
+                chunk.end > 0 && (drops || chunk.end - chunk.live > chunk.live / GAPS_DIVISOR)
+            };
             let mut round = (1..=self.chunks.len()).map(|step| (self.hand + step) % self.chunks.len());
             let Some(next) = round.find(|at| self.chunks.get(*at).is_some_and(is_due)) else { return false };
             self.hand = next;
