@@ -143,6 +143,9 @@ impl SliceStore {
     /// A completion whose token lies in this store's range.
     pub fn on_event(&mut self, env: &mut dyn Env, token: Token, result: Result<(), DiskError>, op: DiskOp) {
         let Some(kind) = self.device.complete(token, env.now()) else { return };
+        if self.device.is_abandoned() {
+            return;
+        }
 
         if self.device.is_pair() {
             self.pair_completed(env, token, kind, result, op);

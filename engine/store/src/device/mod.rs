@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - Every operation passes through `Device::submit`, so each is counted once, and a `pair` looks like one device.
-//! - Once the device is abandoned, no completion reaches the store.
+//! - Once the device is abandoned, its backlog is gone, and `SliceStore::on_event` ignores its completions.
 
 mod pair;
 pub(crate) mod queue;
@@ -115,12 +115,10 @@ impl Device {
         }
     }
 
-    /// Frees the token of a completion, and returns what it was for. `None` if nobody waits for it.
+    /// Frees the token of a completion, and returns what it was for. `None` if it is of a store which had this range before.
     #[inline]
     pub(crate) fn complete(&mut self, token: Token, now: Mono) -> Option<OpKind> {
-        // The token may be that of a store which had this range before.
-        let kind = self.queue.complete(token, now)?;
-        if self.is_abandoned { None } else { Some(kind) }
+        self.queue.complete(token, now)
     }
 
     #[inline]
@@ -153,11 +151,12 @@ impl Device {
         DeviceUse { operations: self.queue.counters().completed, busy_ns: self.queue.busy_ns(env) }
     }
 
+    #[inline]
     pub(crate) fn is_abandoned(&self) -> bool {
         self.is_abandoned
     }
 
-    /// Drops the backlog, and ignores what is in flight from now on.
+    /// Drops the backlog. Nobody waits for what is in flight any more.
     pub(crate) fn abandon(&mut self) {
         self.is_abandoned = true;
 
