@@ -9,30 +9,26 @@
 //! - Any other is *kept*, as is a coded one with too few late shards. Clients go on with the current state, nothing overwrites
 //!   the member's, and so the member stays out of sync until a person chooses (`placement::late::Resolution`).
 //!
-//! The finding goes on record before the PG serves, since recovery destroys the proof. A member that catches up in the background is
-//! surveyed for that proof first (`backfill`). `docs/operate/late-copies.md` has the limits.
+//! This module finds the proof, gathers the facts of each object, and carries out the verdict. `late_verdict` decides, and has the
+//! invariants of that decision. `docs/internals/damage.md` has the limits.
+//!
+//! # Invariants
+//!
+//! - A state that a finding covers is overwritten on its member only after a verdict other than `Keep`, or with its image's removal.
+//! - The finding goes on record before the PG serves, since recovery destroys the proof. The PG waits only some seconds for that.
+//! - A member that catches up in the background is surveyed for the proof first (`backfill`).
 
+use super::late_verdict::{LateFacts, LateVerdict};
 use super::state::divergences::{Divergence, Winner, is_newer};
 use super::state::late::{Suspect, epoch_of, surplus};
-use super::{MemberState, PgContext, Primary};
+use super::{PgContext, Primary};
 use crate::member_set::MemberSet;
 use crate::msg::ToControl;
 use collections::SortedSet;
 use engine_store::{Presence, digest_of};
-use placement::late::{ConflictChoice, Resolution};
+use placement::late::ConflictChoice;
 use reactor::invariant::OrBug;
 use wire::{Epoch, Layer, OBJECT_BYTES, ObjectId, SliceId};
-
-/// What becomes of a late copy's state of an object.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LateVerdict {
-    Restore,
-    /// It wins because a person has chosen it.
-    Chosen,
-    Keep,
-    /// Recovery may overwrite it.
-    Release,
-}
 
 /// The changes by which a late copy is ahead.
 pub(super) struct ForgottenWrites {
@@ -59,7 +55,7 @@ fn first_unpurged_epoch(cx: &PgContext, slice: SliceId) -> Option<Epoch> {
     record.absentee(slice).and_then(|absentee| absentee.unpurged).or(record.whole_at)
 }
 
-/// Whether a snapshot reads an object, or this core cannot tell. Clones and incremental backups rely on snapshots never changing.
+/// Whether a snapshot reads an object, or this core cannot tell.
 fn may_be_in_snapshot(cx: &PgContext, object: ObjectId) -> bool {
     let settings = &cx.shared.cluster_settings;
     let layer = object.layer();
@@ -70,15 +66,9 @@ fn may_be_in_snapshot(cx: &PgContext, object: ObjectId) -> bool {
     layered.record().is_none_or(|record| !record.head.has(layer) || Some(layer) <= layered.frozen_top)
 }
 
-/// Whether a state may be the deletion that ends a compaction. That is right only together with the merged layer, which may be kept.
+/// Whether a state may be the deletion that ends a compaction.
 fn may_end_compaction(cx: &PgContext, Suspect { object, theirs }: Suspect) -> bool {
     matches!(theirs, Presence::Tombstone(_)) && cx.shared.cluster_settings.layers.of(object.image).is_some()
-}
-
-/// Whether an object belongs to a file system or a store. Its names and data are right only together, and its leader has gone on
-/// from the older state: files that it lists would lose their data to a forgotten removal.
-fn is_of_volume(cx: &PgContext, object: ObjectId) -> bool {
-    cx.shared.cluster_settings.images.is_volume(object.image)
 }
 
 /// Whether a member is merged after a restore of the metadata, and its state is from before the PG went on without it.
@@ -247,56 +237,31 @@ impl Primary {
         None
     }
 
-    fn late_verdict(&self, cx: &PgContext, member: &MemberState, suspect: Suspect) -> LateVerdict {
+    fn late_facts(&self, cx: &PgContext, slice: SliceId, suspect: Suspect) -> LateFacts {
         let Suspect { object, theirs } = suspect;
         let current = self.current_state(cx, object);
-        let is_ahead = is_newer(theirs, current);
-
-        // One epoch has one history, so the current state then contains the member's.
-        if !is_ahead && epoch_of(theirs) == epoch_of(current) {
-            return LateVerdict::Release;
-        }
-
-        // A rebuild weighs the member's shard too, unless the members in sync differ in what was written since.
-        let is_rebuilt = self.is_being_rebuilt(object);
         let own = cx.shared.comparable(self.at, self.shard, object);
-        if is_rebuilt && epoch_of(own).max(epoch_of(current)) <= epoch_of(theirs) {
-            return LateVerdict::Release;
-        }
+        let images = &cx.shared.cluster_settings.images;
+        let resolution = self.late.copies().get(&slice).and_then(|copy| copy.resolution.as_ref());
 
-        if self.late.was_restored_as(suspect, current) {
-            return LateVerdict::Release;
-        }
-
-        // Nobody can have opened an image since the metadata has forgotten it, so nothing conflicts with its objects.
-        let is_forgotten = cx.shared.cluster_settings.images.is_skipped(object.image.base());
-        if is_forgotten && is_ahead && !is_rebuilt && self.can_restore(cx, suspect) {
-            return LateVerdict::Restore;
-        }
-
-        let may_be_deleted = current == Presence::Absent && may_have_been_purged(cx, theirs);
-        if is_ahead
-            && !is_rebuilt
-            && !may_be_deleted
-            && !may_have_been_erased(cx, member.slice, object, current)
-            && !may_be_in_snapshot(cx, object)
-            && !may_end_compaction(cx, suspect)
-            && !is_of_volume(cx, object)
-            && !Self::has_image_moved_on(cx, suspect)
-            && self.can_restore(cx, suspect)
-        {
-            return LateVerdict::Restore;
-        }
-
-        match self.late.copies().get(&member.slice).and_then(|copy| copy.resolution.as_ref()) {
-            Some(resolution)
-                if resolution.chooses_late(object.into(), epoch_of(current))
-                    && !self.divergences.awaits(object) =>
-            {
-                LateVerdict::Chosen
-            }
-            Some(Resolution { choice: ConflictChoice::Current, .. }) => LateVerdict::Release,
-            Some(_) | None => LateVerdict::Keep,
+        LateFacts {
+            is_newer: is_newer(theirs, current),
+            is_same_epoch: epoch_of(theirs) == epoch_of(current),
+            was_restored: self.late.was_restored_as(suspect, current),
+            has_enough_shards: self.has_enough_shards(cx, suspect),
+            is_divergent: self.divergences.awaits(object),
+            is_coded: self.is_coded(),
+            has_later_epoch: epoch_of(own).max(epoch_of(current)) > epoch_of(theirs),
+            may_be_purged: current == Presence::Absent && may_have_been_purged(cx, theirs),
+            may_be_erased: may_have_been_erased(cx, slice, object, current),
+            has_image_moved_on: Self::has_image_moved_on(cx, suspect),
+            may_be_in_snapshot: may_be_in_snapshot(cx, object),
+            may_end_compaction: may_end_compaction(cx, suspect),
+            is_of_volume: images.is_volume(object.image),
+            is_of_unknown_image: images.is_skipped(object.image.base()),
+            is_late_chosen: resolution
+                .is_some_and(|made| made.chooses_late(object.into(), epoch_of(current))),
+            is_current_chosen: resolution.is_some_and(|made| made.choice == ConflictChoice::Current),
         }
     }
 
@@ -312,7 +277,7 @@ impl Primary {
     }
 
     /// Whether the late copies have enough shards of a state. A deletion needs none.
-    fn can_restore(&self, cx: &PgContext, Suspect { object, theirs }: Suspect) -> bool {
+    fn has_enough_shards(&self, cx: &PgContext, Suspect { object, theirs }: Suspect) -> bool {
         let scheme = cx.update.pool.scheme();
         let holders = self.members.iter().filter(|member| member.late.kept().get(&object) == Some(&theirs));
 
@@ -324,7 +289,9 @@ impl Primary {
         let Some(member) = self.members.get(index).or_bug() else { return };
         let slice = member.slice;
 
-        match self.late_verdict(cx, member, suspect) {
+        let facts = self.late_facts(cx, slice, suspect);
+
+        match facts.verdict() {
             LateVerdict::Keep => self.late.retract_restored(slice, suspect.object, cx.now()),
             LateVerdict::Release => self.members[index].late.release(suspect.object),
             LateVerdict::Chosen => self.nominate_late(cx, index, suspect),

@@ -9,7 +9,7 @@
 //! | the data path | `objects`, `order`, `append`, `commit`, `read`, `merge`, `dedup`, `stripe_query` |
 //! | snapshots and clones | `layered`, `seal`, `compact` |
 //! | from a record to serving | `epoch`, `activate`, `peering`, `listing`, `compat`, `reach`, `report` |
-//! | copies that differ or are bad | `newest`, `late`, `decision`, `fetch`, `damage`, `former` |
+//! | copies that differ or are bad | `newest`, `late`, `late_verdict`, `decision`, `fetch`, `damage`, `former` |
 //! | the background | `backfill`, `recovery`, `push`, `priority`, `purge`, `scrub` |
 //! | what erasure codes add to all of that | `coded` |
 //!
@@ -47,6 +47,7 @@ pub(crate) mod fetch;
 mod former;
 mod in_flight;
 mod late;
+mod late_verdict;
 mod layered;
 mod listing;
 pub(crate) mod merge;
