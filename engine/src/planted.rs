@@ -47,6 +47,8 @@ pub enum Bug {
     UncomparedCountsAsCopy,
     /// Tombstones are purged while a member's cursor has not passed them.
     PurgeBehindBackfill,
+    /// Forgotten writes come back from a late copy although a snapshot reads their objects.
+    RestoredIntoSnapshot,
     /// What a PG once left behind is erased although the PG has come back.
     EraseReturned,
     /// Of the blocks that a member needs of an object, the first is left out.
@@ -184,6 +186,7 @@ impl Bug {
         (Self::JoinBeforeCursorEnds, "backfill-join-before-cursor-ends"),
         (Self::UncomparedCountsAsCopy, "backfill-uncompared-counts-as-copy"),
         (Self::PurgeBehindBackfill, "backfill-purge-behind-cursor"),
+        (Self::RestoredIntoSnapshot, "late-restored-into-snapshot"),
         (Self::EraseReturned, "engine-erase-returned"),
         (Self::PushTooLittle, "engine-push-too-little"),
         (Self::StoppedStoreUnnoticed, "engine-stopped-store-unnoticed"),

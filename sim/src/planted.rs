@@ -227,7 +227,8 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         Planted::Engine(
             engine::planted::Bug::BackfillWithoutSurvey
             | engine::planted::Bug::SuspectOverwritten
-            | engine::planted::Bug::PurgeBehindBackfill,
+            | engine::planted::Bug::PurgeBehindBackfill
+            | engine::planted::Bug::RestoredIntoSnapshot,
         ) => Some("only a late copy with forgotten writes is harmed; engine's directed test sees it"),
         Planted::Engine(
             engine::planted::Bug::UncomparedCountsAsCopy | engine::planted::Bug::InSyncCatchesUpLater,

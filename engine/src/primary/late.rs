@@ -24,6 +24,7 @@ use super::state::late::{Suspect, epoch_of, surplus};
 use super::{PgContext, Primary};
 use crate::member_set::MemberSet;
 use crate::msg::ToControl;
+use crate::planted::Bug;
 use collections::SortedSet;
 use engine_store::{Presence, digest_of};
 use placement::late::ConflictChoice;
@@ -289,7 +290,10 @@ impl Primary {
         let Some(member) = self.members.get(index).or_bug() else { return };
         let slice = member.slice;
 
-        let facts = self.late_facts(cx, slice, suspect);
+        let mut facts = self.late_facts(cx, slice, suspect);
+        if cx.planted.has(Bug::RestoredIntoSnapshot) {
+            facts.may_be_in_snapshot = false;
+        }
 
         match facts.verdict() {
             LateVerdict::Keep => self.late.retract_restored(slice, suspect.object, cx.now()),

@@ -43,7 +43,11 @@ fn restart_all(c: &mut Cluster) {
 }
 
 fn replicated() -> (Cluster, ConnId) {
-    let mut c = Cluster::new(1);
+    replicated_with(Planted::none())
+}
+
+fn replicated_with(planted: Planted) -> (Cluster, ConnId) {
+    let mut c = Cluster::with(1, planted);
     c.decide(0, &ALL, &ALL);
     let conn = c.dial(0, 1);
     (c, conn)
@@ -272,15 +276,28 @@ fn a_write_that_only_the_second_late_copy_can_prove_is_kept() {
     assert_eq!(indexes(&c.late[&slice(2)].restored), [1, 2, 3]);
 }
 
+/// A snapshot is taken after the writes were forgotten, and then the late copy returns.
+fn return_after_snapshot(planted: Planted) -> (Cluster, ConnId) {
+    let (mut c, _) = forget(replicated_with(planted), &[0, 1], overwrite);
+    register(&mut c);
+    tell_layers(&mut c, 20, &snapshot());
+    settle(&mut c, 20);
+
+    let conn = lead(&mut c, &ALL, &[0, 1]);
+    (c, conn)
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn the_planted_bug_changes_a_snapshot() {
+    let (mut c, conn) = return_after_snapshot(Planted::with(crate::planted::Bug::RestoredIntoSnapshot));
+    assert_eq!(read_snapshot(&mut c, conn, SliceId(0)), Ok(FORGOTTEN));
+}
+
 #[test]
 fn a_snapshot_changes_only_if_a_person_chooses_the_late_state() {
     for (choice, expected) in [(ConflictChoice::Current, OLD), (ConflictChoice::Late, FORGOTTEN)] {
-        let (mut c, _) = forget(replicated(), &[0, 1], overwrite);
-        register(&mut c);
-        tell_layers(&mut c, 20, &snapshot());
-        settle(&mut c, 20);
-
-        let conn = lead(&mut c, &ALL, &[0, 1]);
+        let (mut c, conn) = return_after_snapshot(Planted::none());
         assert_eq!(read_snapshot(&mut c, conn, SliceId(0)), Ok(OLD));
         assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1, 2, 3]);
 

@@ -378,10 +378,13 @@ fn planted_bugs_are_noticed() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     // A member's read has to wait for a page while a change overtakes it, a checkpoint has to meet a bad page: the
-    // simulator meets these, and those of layers, full pools and splits. Coded pools, backfills and orphans have their own cases.
+    // simulator meets these, and those of layers, full pools and splits. Coded pools, backfills, late copies and orphans have their
+    // own cases.
     let elsewhere = [Bug::ScrubWithoutHold, Bug::StoppedStoreUnnoticed, Bug::EraseReturned];
     let has_scenario = |bug: &Bug| {
-        ["layers-", "full-", "coded-", "split-", "backfill-"].iter().any(|kind| bug.name().starts_with(kind))
+        ["layers-", "full-", "coded-", "split-", "backfill-", "late-"]
+            .iter()
+            .any(|kind| bug.name().starts_with(kind))
     };
     for bug in
         Bug::ALL.iter().map(|(bug, _)| bug).filter(|bug| !elsewhere.contains(bug) && !has_scenario(bug))
