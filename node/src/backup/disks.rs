@@ -4,7 +4,7 @@
 //! which repeat the records, and the audit log. What is left is compressed: some 15,000 images with ordinary names fit. Beyond that
 //! snapshots are left out, then labels, then the newest images; the journal and the files in the node's directory have all of them.
 
-use super::{Backup, FoundJournal, unpack_newest};
+use super::{Backup, FoundJournal, compat, unpack_newest};
 use crate::Error;
 use crate::disks::{open_as, peek, problem};
 use collections::{SortedMap, SortedSet};
@@ -37,8 +37,6 @@ const NEEDED: [&str; 10] = [
 ];
 /// The room that absent copies may take from snapshots and images. It is enough for over a thousand placement groups.
 const ABSENCES_BYTES_MAX: usize = CATALOG_BYTES_MAX / 8;
-/// Up to this size a catalogue is written for each change, and the disks have no journal.
-const SMALL_BYTES_MAX: usize = 64 << 10;
 /// Bytes of images' records that are tried for a catalogue. No more fit, even when most snapshots are left out.
 const IMAGE_BYTES_MAX: usize = 16 << 20;
 /// Largest text that is unpacked: far more than the metadata store can hold.
@@ -51,8 +49,8 @@ pub(super) struct PackedCatalogue {
     pub bytes: Arc<[u8]>,
     /// What did not fit.
     pub gaps: Option<CopyGaps>,
-    /// It has everything, and is cheap enough to be written for each change.
-    pub is_small: bool,
+    /// The next one follows the next change at once.
+    pub is_prompt: bool,
 }
 
 /// The part that disks are to remember, packed so that it fits. The number of images that did not is in it.
@@ -66,7 +64,7 @@ pub(super) fn pack_catalogue(backup: Backup) -> PackedCatalogue {
     let is_whole = is_whole && has_all_images;
 
     let gaps = (!is_whole).then(|| unpack(&packed)?.gaps()).flatten();
-    PackedCatalogue { is_small: is_whole && packed.len() <= SMALL_BYTES_MAX, gaps, bytes: packed.into() }
+    PackedCatalogue { is_prompt: compat::is_prompt(packed.len(), is_whole), gaps, bytes: packed.into() }
 }
 
 /// A journal's state without the newest images, for which a catalogue would have no room anyway.

@@ -1,8 +1,8 @@
 //! What a running node keeps of the metadata outside the metadata region: the newest state on each of its disks, and a file a
 //! day in its directory. All work is done beside the loops, in threads that do not wait for each other.
 //!
-//! The control core's parts become a journal. While the metadata is small, each state goes to the disks as a catalogue. Beyond that
-//! the disks get the journal, and a catalogue only now and then: for older releases, and in case that the journal is damaged.
+//! The control core's parts become a journal, which every disk gets. A catalogue follows now and then in case the journal is damaged,
+//! and for every change while no disk has the journal or `compat` asks for it.
 
 use super::daily::{keep_daily, kept_in};
 use super::disks::{PackedCatalogue, first_images, pack_catalogue};
@@ -193,14 +193,16 @@ impl Keeper {
 
         let (last, since) = self.catalogued;
         let Some(state) = self.state.clone().filter(|state| state.number > last) else { return };
-        let is_due = self.lacks_journal || state.urgent > last || since.elapsed() >= CATALOGUE_LAG;
+        let is_prompt = self.catalogue.as_ref().is_some_and(|catalogue| catalogue.packed.is_prompt);
+        let is_due =
+            self.lacks_journal || is_prompt || state.urgent > last || since.elapsed() >= CATALOGUE_LAG;
         if is_due && self.cataloguing.is_none() {
             self.catalogued = (state.number, Stopwatch::start());
             let node = self.node;
             self.cataloguing = spawn_or_log("keep-catalogue", move || {
                 let catalogue = Catalogue::of(node, &state);
                 // It was made through several copies of the first images' records.
-                if catalogue.as_ref().is_some_and(|catalogue| !catalogue.packed.is_small) {
+                if catalogue.as_ref().is_some_and(|catalogue| !catalogue.packed.is_prompt) {
                     reactor::backend::release_free_memory();
                 }
                 catalogue
@@ -211,7 +213,7 @@ impl Keeper {
     fn write_disks(&mut self, status: &ControlStatus, mut post: impl FnMut(ToControl)) {
         let Some((catalogue, state)) = self.catalogue.as_ref().zip(self.state.as_ref()) else { return };
         let failed: Vec<SliceId> = status.get().failed_slices.iter().map(|(slice, _)| *slice).collect();
-        let PackedCatalogue { bytes, gaps, is_small } = &catalogue.packed;
+        let PackedCatalogue { bytes, gaps, .. } = &catalogue.packed;
 
         let mut is_kept = true;
         let mut has_journal = false;
@@ -222,10 +224,8 @@ impl Keeper {
             let disk = self.disks.entry(*uuid).or_default();
             is_kept &= disk.keep_catalogue(*uuid, &place, catalogue.state, bytes);
 
-            // A journal is removed only when the catalogue has taken over.
-            if !is_small || disk.has_catalogue(catalogue.state) {
-                let wanted = (!is_small).then(|| (state.number, state.journal.segments()));
-                disk.keep_journal(&place, wanted).into_iter().for_each(&mut post);
+            if let Some(request) = disk.keep_journal(&place, state.number, state.journal.segments()) {
+                post(request);
             }
             has_journal |= disk.has_journal();
             is_awaited |= disk.is_awaited();
@@ -234,8 +234,8 @@ impl Keeper {
         if is_kept {
             status.kept_copy(catalogue.revision);
         }
-        if *is_small || has_journal || !is_awaited {
-            self.lacks_journal = *is_small || !has_journal;
+        if has_journal || !is_awaited {
+            self.lacks_journal = !has_journal;
             status.set_copy_gaps(gaps.filter(|_| self.lacks_journal));
         }
     }

@@ -30,8 +30,7 @@ pub(super) struct StateNumber(pub u64);
 
 /// A request to a store.
 struct Asked {
-    /// The state in it; `None` if it removes the journal.
-    state: Option<StateNumber>,
+    state: StateNumber,
     request: Arc<JournalRequest>,
     since: Stopwatch,
 }
@@ -44,11 +43,9 @@ impl Asked {
 
 #[derive(Default)]
 pub(super) struct KeptDisk {
-    /// Returns whether the catalogue is durable.
-    writing: Option<JoinHandle<bool>>,
-    /// The state of the last catalogue that it was given, and whether that has reached the disk.
+    writing: Option<JoinHandle<()>>,
+    /// The state of the last catalogue that it was given.
     given: StateNumber,
-    is_written: bool,
     asked: Option<Asked>,
     /// Both as of the last `keep_journal`, so that an answer never falls between them.
     has_journal: bool,
@@ -64,22 +61,18 @@ impl KeptDisk {
         state: StateNumber,
         packed: &Arc<[u8]>,
     ) -> bool {
-        if let Some(thread) = self.writing.take_if(|thread| thread.is_finished()) {
-            self.is_written = thread.join().unwrap_or(false);
-        }
+        self.writing.take_if(|thread| thread.is_finished());
         if self.writing.is_some() || self.given == state {
             return self.writing.is_none();
         }
 
         self.given = state;
-        self.is_written = false;
         let path = place.path.clone();
         let packed = packed.clone();
         self.writing = spawn_or_log("keep-on-disk", move || {
-            let written = note::write(&path, Note::Backup(disk, &packed));
-            written
-                .inspect_err(|error| tracing::warn!(%error, "a disk has no new copy of the metadata"))
-                .is_ok()
+            if let Err(error) = note::write(&path, Note::Backup(disk, &packed)) {
+                tracing::warn!(%error, "a disk has no new copy of the metadata");
+            }
         });
         false
     }
@@ -88,17 +81,13 @@ impl KeptDisk {
         self.writing.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
-    pub fn has_catalogue(&self, state: StateNumber) -> bool {
-        self.given == state && self.is_written
-    }
-
-    /// Returns the message that has the store keep the segments of this state, or no journal, if one is due.
+    /// Returns the message that has the store keep the segments of this state, if one is due.
     pub fn keep_journal(
         &mut self,
         place: &DiskPlace,
-        wanted: Option<(StateNumber, &[Arc<[u8]>])>,
+        state: StateNumber,
+        segments: &[Arc<[u8]>],
     ) -> Option<ToControl> {
-        let state = wanted.map(|(state, _)| state);
         if let Some(asked) = &self.asked {
             if asked.is_pending() {
                 self.is_awaited = asked.since.elapsed() < ANSWER_LIMIT;
@@ -108,14 +97,14 @@ impl KeptDisk {
 
             let is_stored = asked.request.outcome() == Some(JournalOutcome::Stored);
             self.is_awaited = false;
-            self.has_journal = is_stored && asked.state.is_some();
+            self.has_journal = is_stored;
             let is_due = if is_stored { asked.state != state } else { asked.since.elapsed() >= RETRY_PAUSE };
             if !is_due {
                 return None;
             }
         }
 
-        let request = JournalRequest::new(wanted.map_or(Vec::new(), |(_, segments)| segments.to_vec()));
+        let request = JournalRequest::new(segments.to_vec());
         self.asked = Some(Asked { state, request: request.clone(), since: Stopwatch::start() });
         self.is_awaited = true;
         Some(ToControl::KeepJournal { slice: place.first_slice, request })

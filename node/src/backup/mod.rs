@@ -4,9 +4,10 @@
 //! those that each node keeps in its directory, and, packed, on every disk (`disks`). `keeper` makes the last two while a node
 //! runs. `engine_control::restored` turns them into the first state of a new metadata group.
 //!
-//! A disk's catalogue lies between its superblocks, and has 508 KiB. Larger metadata is also kept as a journal in the disk's first
-//! slice. Both are readable when no slice opens, which objects of a reserved pool would not be.
+//! A disk has a journal with all of the metadata in its first slice, and a catalogue of up to 508 KiB between its superblocks.
+//! Both are readable when no slice opens, which objects of a reserved pool would not be.
 
+mod compat;
 mod daily;
 mod disks;
 mod diverged;
@@ -15,6 +16,7 @@ mod kept_disk;
 mod rotation;
 
 pub use crate::disks::journal::{FoundJournal, unpack_newest};
+pub use compat::PROMPT_CATALOGUE_BYTES_MAX;
 pub use daily::{kept_in, write_private};
 pub use disks::{offer, pack, read as read_disk, read_catalogue, unpack, write as write_disk};
 pub use diverged::DivergedFiles;

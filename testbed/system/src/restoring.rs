@@ -4,8 +4,8 @@ use crate::{LIMIT, TestCluster, failure, pattern, said, wait_until};
 use collections::{SortedMap, SortedSet};
 use drystone::OpenMode;
 use engine_store::superblock::FIRST_SLICE_BYTES;
-use engine_store::{CATALOG_OFFSETS, SliceSuper};
-use node::backup::{Backup, read_disk};
+use engine_store::{CATALOG_OFFSETS, JournalMaps, SliceSuper};
+use node::backup::{Backup, PROMPT_CATALOGUE_BYTES_MAX, pack, read_catalogue, read_disk};
 use placement::losses::{VOLUME_LOSSES, VolumeLosses};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -104,10 +104,17 @@ pub fn wait_for_catalogues_of(cluster: &TestCluster, nodes: Range<usize>) {
         let state = |backup: Backup| (backup.age().own.digest, backup.get::<VolumeLosses>(VOLUME_LOSSES));
         let now = state(Backup::decode(&cluster.ok(&["meta", "backup", "-"])).unwrap());
         let knows = |backup: Backup| state(backup) == now;
-        cluster.fleet.nodes[nodes.clone()]
-            .iter()
-            .all(|node| read_disk(&node.disk).unwrap().is_some_and(knows))
+        // The journal is written first. A catalogue that follows every change has to have the state too.
+        let is_settled = |catalogue: Backup| knows(catalogue.clone()) || may_lag(&catalogue);
+        cluster.fleet.nodes[nodes.clone()].iter().all(|node| {
+            read_disk(&node.disk).unwrap().is_some_and(knows)
+                && read_catalogue(&node.disk).unwrap().is_some_and(is_settled)
+        })
     });
+}
+
+fn may_lag(catalogue: &Backup) -> bool {
+    catalogue.gaps().is_some() || pack(catalogue).len() > PROMPT_CATALOGUE_BYTES_MAX
 }
 
 /// Confirms restored metadata as soon as that is possible.
@@ -180,8 +187,26 @@ pub fn assert_images(cluster: &TestCluster, expected: &SortedMap<&str, Vec<u8>>)
     }
 }
 
-/// Destroys both catalogues of a stopped node's disk, and their spare.
+/// Has a stopped node's disk forget its journal, as a release before 0.12.0 does when it opens the disk.
+pub fn lose_journal(disk: &std::path::Path) {
+    let file = std::fs::File::options().read(true).write(true).open(disk).unwrap();
+    let mut copies = [[0; BLOCK_BYTES]; 2];
+    file.read_exact_at(copies.as_flattened_mut(), FIRST_SLICE_BYTES).unwrap();
+
+    let mut superblock = SliceSuper::choose(&copies[0], &copies[1]).unwrap();
+    superblock.journal = JournalMaps::default();
+    let spare = Some(superblock.spare).filter(|block| *block != 0);
+    for place in [0, 1].into_iter().chain(spare) {
+        let mut block = [0; BLOCK_BYTES];
+        superblock.encode_copy(place, &mut block);
+        file.write_all_at(&block, FIRST_SLICE_BYTES + place * BLOCK_BYTES as u64).unwrap();
+    }
+}
+
+/// Destroys every copy of the metadata on a stopped node's disk: the journal, both catalogues, and their spare.
 pub fn lose_catalogues(disk: &std::path::Path) {
+    lose_journal(disk);
+
     let file = std::fs::File::options().read(true).write(true).open(disk).unwrap();
     let mut copies = [[0; BLOCK_BYTES]; 2];
     file.read_exact_at(copies.as_flattened_mut(), FIRST_SLICE_BYTES).unwrap();

@@ -34,6 +34,7 @@ fn lose_everything(cluster: &mut TestCluster) {
 /// A disk remembers no names, as one that an older version has written.
 fn forget_names(cluster: &TestCluster) {
     for node in &cluster.fleet.nodes {
+        lose_journal(&node.disk);
         let disk = OpenOptions::new().write(true).open(&node.disk).unwrap();
         CATALOG_OFFSETS.iter().for_each(|at| disk.write_all_at(&vec![0; CATALOG_GAP_BYTES], *at).unwrap());
     }

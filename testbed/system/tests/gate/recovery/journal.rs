@@ -1,4 +1,4 @@
-//! Metadata that has outgrown the disks' catalogues is in their journals.
+//! The disks' journals have all of the metadata, also where it has outgrown their catalogues.
 
 use collections::SortedSet;
 use engine_store::SliceSuper;
@@ -50,6 +50,24 @@ fn damage_journal(disk: &Path) {
     let mut first = [0; 8];
     file.read_exact_at(&mut first, offset_of(map)).unwrap();
     file.write_all_at(&[0; BLOCK_BYTES], offset_of(u64::from_le_bytes(first))).unwrap();
+}
+
+#[test]
+fn a_small_cluster_has_a_journal_and_a_catalogue_of_every_change() {
+    use_short_leases();
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let disk = &cluster.fleet.nodes[0].disk;
+
+    // The second change comes when the keeper knows that the disk has a journal.
+    for (old, new) in [("i", "renamed-once"), ("renamed-once", "renamed-twice")] {
+        cluster.run(&format!("image rename {old} {new}"));
+        let has_name = |backup: Backup| backup.below(key::IMAGES).any(|(_, record)| record.contains(new));
+        wait_until("the journal to have the name", || {
+            let journal = FoundJournal::read(disk).unwrap().journal;
+            journal.and_then(|journal| journal.catalogue()).is_some_and(has_name)
+        });
+        wait_until("the catalogue to have the name", || read_catalogue(disk).unwrap().is_some_and(has_name));
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use drystone::OpenMode;
 use node::disks::Device;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Output;
-use testbed_system::restoring::{lose_catalogues, lose_metadata, run, wait_for_catalogues_of};
+use testbed_system::restoring::{lose_catalogues, lose_journal, lose_metadata, run, wait_for_catalogues_of};
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const MIB: usize = 1 << 20;
@@ -127,11 +127,12 @@ fn a_disk_without_its_first_mib_is_rescued_by_name_and_repaired() {
         backup.is_some_and(|backup| backup.below(placement::key::IMAGES).next().is_some())
     });
     cluster.fleet.stop_all().unwrap();
+    lose_journal(&path);
     disk.0.write_all_at(&vec![0; MIB], 0).unwrap();
     assert!(exported(&cluster, &[0], "kept").1 == bytes);
 
     run(&cluster, &format!("disk check --repair {}", path.display()));
-    assert!(node::backup::read_disk(&path).unwrap().is_some());
+    assert!(node::backup::read_catalogue(&path).unwrap().is_some());
     cluster.fleet.start_all().unwrap();
     cluster.settle();
 }
