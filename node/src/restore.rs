@@ -8,7 +8,7 @@ use admin::access::new_secret;
 use admin::context::Context;
 use admin::error::at;
 use collections::{SortedMap, SortedSet};
-use engine_control::restored::{OmittedRecords, RestoredState, newest_of, restore};
+use engine_control::restored::{OmittedRecords, RestoredState, restore, state_to_rebuild};
 use engine_store::DiskLabel;
 use meta::date::date;
 use meta::txn::counted;
@@ -68,16 +68,8 @@ fn look(config: &NodeConfig) -> Result<DiskSurvey, Error> {
         }
     }
 
-    let is_own = |state: &Backup| state.cluster == config.cluster;
-    let of_journals = newest_of(backup::unpack_newest(journals).into_iter().filter(is_own));
-    found.newest = choose(of_journals, newest_of(catalogues.into_iter().filter(is_own)));
+    found.newest = state_to_rebuild(config.cluster, journals, catalogues);
     Ok(found)
-}
-
-/// A catalogue with gaps gives way to a journal even if it is newer. Its node adds what it knows when it starts, as other nodes do.
-fn choose(of_journals: Option<Backup>, catalogue: Option<Backup>) -> Option<Backup> {
-    let catalogue = catalogue.filter(|catalogue| of_journals.is_none() || catalogue.gaps().is_none());
-    newest_of(of_journals.into_iter().chain(catalogue))
 }
 
 /// Reads a backup's file.

@@ -6,6 +6,7 @@ use crate::apps::client::AppClient;
 use crate::apps::ledger::Ledger;
 use crate::check::history::History;
 use crate::check::primaries::{Primaries, Watcher};
+use crate::keeper::SimKeeper;
 use crate::keys::Files;
 use crate::layers::client::TreeClient;
 use crate::meta::client::MetaClient;
@@ -90,9 +91,8 @@ pub struct Node {
     starts: u64,
     /// What the last one says of itself.
     pub(crate) status: Arc<ControlStatus>,
-    /// The copy of the metadata on its disks.
-    pub(crate) catalogue: Option<Arc<MetaCopy>>,
-    copy_parts: crate::copy_parts::CopyParts,
+    /// What copies the metadata to its disks, in the last process.
+    pub(crate) keeper: SimKeeper,
     /// The metadata that it has saved because the other voters had forgotten it.
     pub diverged: Option<Arc<MetaCopy>>,
     /// When that one was seen to have ended by itself.
@@ -133,8 +133,6 @@ pub struct Cluster {
     pub lookout: Rc<RefCell<Lookout>>,
     /// From now on, clients that are started give up on operations after this long.
     pub patience_ms: Option<u64>,
-    /// No copy of the metadata reaches a disk.
-    pub(crate) catalogues_lag: bool,
     pub(crate) planted: Option<Planted>,
     pub(crate) files: Rc<Files>,
     rng: Stream,
@@ -215,7 +213,6 @@ impl Cluster {
             primaries,
             lookout,
             patience_ms: None,
-            catalogues_lag: false,
             planted,
             rng,
             counted: Vec::new(),
@@ -264,15 +261,18 @@ impl Cluster {
 
     /// Starts a node's process: a control core and its data cores.
     pub fn start_node(&mut self, index: usize) {
-        let Some(node) = self.nodes.get_mut(index) else { return };
-        node.state = NodeState::Running;
-        node.starts += 1;
-        if let Some((.., voters)) = node.status.get().label {
-            node.last_voters = voters;
+        if index >= self.nodes.len() {
+            return;
         }
         let status: Arc<ControlStatus> = Arc::default();
-        if let Some(backup) = node.catalogue.as_ref().and_then(|copy| Backup::of(copy, 0)) {
-            status.offer_catalogue(backup);
+        self.offer_copies(index, &status);
+
+        let node = &mut self.nodes[index];
+        node.state = NodeState::Running;
+        node.starts += 1;
+        node.keeper = SimKeeper::new(&self.options, node.id, node.starts);
+        if let Some((.., voters)) = node.status.get().label {
+            node.last_voters = voters;
         }
         let secrets = self.files.of_node(index);
         secrets.iter().for_each(|secrets| status.offer_secrets(secrets.clone()));
@@ -334,6 +334,7 @@ impl Cluster {
             session: None,
             lease_ttl_ms: LEASE_TTL_MS,
             lease_renew_ms: LEASE_RENEW_MS,
+            copy_bounds: self.options.copy_bounds,
             registry: Default::default(),
             status: status.clone(),
             version: "sim".to_owned(),
@@ -453,6 +454,7 @@ impl Cluster {
         let Some(node) = self.nodes.get_mut(index) else { return };
         node.state = NodeState::Dead;
         self.universe.kill(node.host);
+        self.tear_catalogue_writes(index);
     }
 
     /// Cuts a node's power.
@@ -462,6 +464,7 @@ impl Cluster {
         let mut disks = node.devices();
         disks.push(node.meta_disk);
         self.universe.power_off(node.host, &disks);
+        self.tear_catalogue_writes(index);
     }
 
     /// The disk on which a node keeps its part of the metadata.
@@ -496,11 +499,16 @@ impl Cluster {
     pub fn stop_node(&mut self, index: usize) {
         let Some(node) = self.nodes.get_mut(index) else { return };
         node.state = NodeState::Stopping;
-        let cores = self.universe.hosts.get(node.host).map(|host| host.cores.clone()).unwrap_or_default();
-        for core in cores {
-            if self.universe.cores.get(core).is_some_and(|core| core.id == CONTROL_CORE) {
-                self.universe.tell(core, CONTROL_CORE, Box::new(ToControl::Stop));
-            }
+        self.tell_control(index, ToControl::Stop);
+    }
+
+    /// Sends a message to a node's control core, if that runs.
+    pub(crate) fn tell_control(&mut self, index: usize, message: ToControl) {
+        let is_control =
+            |core: &usize| self.universe.cores.get(*core).is_some_and(|core| core.id == CONTROL_CORE);
+        let cores = &self.universe.hosts[self.nodes[index].host].cores;
+        if let Some(core) = cores.iter().copied().find(is_control) {
+            self.universe.tell(core, CONTROL_CORE, Box::new(message));
         }
     }
 
@@ -535,16 +543,9 @@ impl Cluster {
             self.keep_secrets(&mut rng);
         }
         for index in 0..self.nodes.len() {
+            self.poll_keeper(index);
+
             let Some(node) = self.nodes.get_mut(index) else { return };
-            while node.state == NodeState::Running
-                && !self.catalogues_lag
-                && let Some(part) = node.status.take_copy_part()
-            {
-                if let Some(copy) = node.copy_parts.push(&part) {
-                    node.status.kept_copy(copy.revision);
-                    node.catalogue = Some(Arc::new(copy));
-                }
-            }
             if let Some(copy) = node.status.diverged() {
                 if let Some(state) = Backup::of(&copy, 0) {
                     node.status.offer_diverged_state(state);
@@ -742,8 +743,7 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
         last_voters: Vec::new(),
         starts: 0,
         status: Arc::default(),
-        catalogue: None,
-        copy_parts: crate::copy_parts::CopyParts::default(),
+        keeper: SimKeeper::new(options, NodeId(index as u64 + 1), 0),
         diverged: None,
         ended_at: None,
     }

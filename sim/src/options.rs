@@ -4,6 +4,7 @@ use crate::apps::Mix;
 use crate::beyond::{Blow, Plan};
 use crate::faults::FaultWeights;
 use crate::meta::{self, Style};
+use engine_control::restored::CopyBounds;
 use placement::ScrubPlan;
 use sim_env::clock::{MS, Nanos, SEC, US};
 use sim_env::disk::DiskProfile;
@@ -152,6 +153,8 @@ pub struct Options {
     pub window_objects: usize,
     /// Each core's budget of memory. With 0 there is none, and most reads read their page.
     pub memory_bytes: usize,
+    /// The bounds of the metadata's copy on the disks: small ones reach appends, new bases and catalogues that lag.
+    pub copy_bounds: CopyBounds,
     /// How often PGs are scrubbed.
     pub scrub: ScrubPlan,
     /// Mean time between two things an administrator does that move copies; 0: nothing.
@@ -388,6 +391,7 @@ impl Options {
             window_objects: Stream::new(seed, "window")
                 .weighted((1, engine::WINDOW_OBJECTS), &[(3, 1), (2, 3)]),
             memory_bytes: rng.weighted((2, 64 << 20), &[(1, 0)]),
+            copy_bounds: crate::keeper::draw_bounds(seed),
             scrub: draw_scrub(seed),
             move_every_ns: draw_moves(seed),
             flags_every_ns: 0,

@@ -71,6 +71,13 @@ impl Cluster {
         }
     }
 
+    /// The bytes of a disk's journal of the metadata.
+    pub(crate) fn stored_journal(&self, disk: DiskId) -> Vec<u8> {
+        let device = &self.universe.disks[disk];
+        let devices = space::joined(device, self.front_of(disk));
+        engine_store::check::journal(&devices, device.info().size_bytes).unwrap_or_default().bytes
+    }
+
     /// `space::look` at a disk.
     pub(crate) fn look_at_space(&self, disk: DiskId) -> Result<Vec<SliceReport>, String> {
         space::look_behind(&self.universe.disks[disk], self.front_of(disk))

@@ -40,6 +40,7 @@
 //! | `observe` | the node's copy of the metadata, its slices, statistics, probes |
 //! | `restored` | copies of the metadata, and the way back from them |
 //! | `config` | the set-up, and the status that other threads read |
+//! | `keeper` | which copy of the metadata each disk gets, and when. It runs outside the loop |
 //! | `decide` | the decisions |
 //! | `route` | the way to the metadata store: the node's own voter, or another |
 //! | `server` | the connections of untrusted peers, and their rights |
@@ -58,6 +59,7 @@ mod core;
 mod decide;
 mod frames;
 mod identity;
+pub mod keeper;
 mod observe;
 pub mod periods;
 mod records;

@@ -70,11 +70,28 @@ pub fn write_private(path: &Path, text: &str) -> Result<(), Error> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
-    use crate::backup::disks::tests::sample;
     use crate::backup::rotation::FILES_KEPT;
+    use consensus::Group;
     use std::os::unix::fs::PermissionsExt;
+    use wire::{ClusterId, GroupId, Revision};
+
+    pub fn sample() -> Backup {
+        let keys = [
+            ("/cluster", r#"{"created_ms":5,"id":"00000000000000000000000000000007"}"#),
+            ("/group", r#"{"identity":"0000000000000000000000000000001f","succeeds":[]}"#),
+            ("/notes/a", r#""two\nlines""#),
+        ];
+        Backup {
+            cluster: ClusterId(7),
+            group: Some(Group::new(GroupId(0x1f))),
+            revision: Revision(44),
+            at_ms: 1_766_318_121_000,
+            left_out: 0,
+            keys: keys.into_iter().map(|(key, value)| (key.into(), value.into())).collect(),
+        }
+    }
 
     #[test]
     fn there_is_one_file_a_day_and_two_weeks_of_them() {

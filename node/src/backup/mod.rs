@@ -1,26 +1,23 @@
 //! Copies of the cluster's metadata, outside the metadata region.
 //!
 //! A `Backup` is the durable keys as of one revision. The same text lies in the file that `drystone meta backup` writes, in
-//! those that each node keeps in its directory, and, packed, on every disk (`disks`). `keeper` makes the last two while a node
-//! runs. `engine_control::restored` turns them into the first state of a new metadata group.
+//! those that each node keeps in its directory, and, packed, on every disk (`disks`). `keeper` writes the last two while a node
+//! runs. `engine_control::restored` decides when, and turns them into the first state of a new metadata group.
 //!
 //! A disk has a journal with all of the metadata in its first slice, and a catalogue of up to 508 KiB between its superblocks.
 //! Both are readable when no slice opens, which objects of a reserved pool would not be.
 
-mod compat;
 mod daily;
 mod disks;
 mod diverged;
 mod keeper;
-mod kept_disk;
 mod rotation;
 
-pub use crate::disks::journal::{FoundJournal, unpack_newest};
-pub use compat::PROMPT_CATALOGUE_BYTES_MAX;
+pub use crate::disks::journal::FoundJournal;
 pub use daily::{kept_in, write_private};
-pub use disks::{offer, pack, read as read_disk, read_catalogue, unpack, write as write_disk};
+pub use disks::{offer, read as read_disk, read_catalogue, write as write_disk};
 pub use diverged::DivergedFiles;
-pub use engine_control::restored::{Backup, BackupError};
+pub use engine_control::restored::{Backup, BackupError, CopyBounds, pack, unpack, unpack_newest};
 pub use keeper::{Keeper, OpenedAt};
 
 use admin::cluster::Cluster;

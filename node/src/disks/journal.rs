@@ -1,13 +1,12 @@
-//! Reading the journals that disks have where the metadata has outgrown their catalogues.
+//! Reading a disk's journal of the metadata.
 
 use super::pairs::{self, Search};
 use super::{Device, open_as, peek, size_of};
 use crate::Error;
-use engine_control::restored::{Backup, Journal};
+use engine_control::restored::Journal;
 use engine_store::{Joined, ReadAt};
 use std::fs::OpenOptions;
 use std::path::Path;
-use std::sync::Arc;
 
 /// What can be read of a disk's journal.
 #[derive(Default)]
@@ -38,13 +37,4 @@ impl FoundJournal {
             };
         Ok(Self::on(&device, size_of(path).unwrap_or_default()))
     }
-}
-
-/// The states of the newest journal of each metadata group. The others are not unpacked, as each takes seconds.
-pub fn unpack_newest(journals: impl IntoIterator<Item = Journal>) -> Vec<Backup> {
-    let mut newest: Vec<Arc<Journal>> = Vec::new();
-    for journal in journals {
-        journal.add_to(&mut newest);
-    }
-    newest.iter().filter_map(|journal| journal.catalogue()).collect()
 }

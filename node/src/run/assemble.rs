@@ -298,6 +298,7 @@ fn control_config(
         session: None,
         lease_ttl_ms: engine_control::LEASE_TTL_MS,
         lease_renew_ms: engine_control::LEASE_RENEW_MS,
+        copy_bounds: Default::default(),
         registry,
         status,
         version: env!("CARGO_PKG_VERSION").to_string(),

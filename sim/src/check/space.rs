@@ -13,10 +13,29 @@ struct Still<'a>(&'a SimDisk);
 
 impl ReadAt for Still<'_> {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
-        for (block, chunk) in (offset / BLOCK_BYTES as u64..).zip(buf.chunks_mut(BLOCK_BYTES)) {
-            self.0.peek(block, chunk);
-        }
+        peek(self.0, offset, buf);
         Ok(())
+    }
+}
+
+/// Whole blocks of a disk, without the damage that was done to them.
+pub(crate) fn read(disk: &SimDisk, offset: u64, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    peek(disk, offset, &mut bytes);
+    bytes
+}
+
+fn peek(disk: &SimDisk, offset: u64, buf: &mut [u8]) {
+    for (block, chunk) in (offset / BLOCK_BYTES as u64..).zip(buf.chunks_mut(BLOCK_BYTES)) {
+        disk.peek(block, chunk);
+    }
+}
+
+/// A disk and the SSD in front of it, as the offline tools read them.
+pub(crate) fn joined<'a>(disk: &'a SimDisk, front: Option<(&'a SimDisk, &DiskSuper)>) -> impl ReadAt + 'a {
+    match front {
+        Some((ssd, superblock)) => Joined::new(Still(disk), Still(ssd), superblock.clone()),
+        None => Joined::alone(Still(disk)),
     }
 }
 
@@ -32,11 +51,7 @@ pub fn look_behind(
     front: Option<(&SimDisk, &DiskSuper)>,
 ) -> Result<Vec<SliceReport>, String> {
     let options = CheckOptions { cluster: None, verify_data: true };
-    let devices = match front {
-        Some((ssd, superblock)) => Joined::new(Still(disk), Still(ssd), superblock.clone()),
-        None => Joined::alone(Still(disk)),
-    };
-    let report = engine_store::check::check(&devices, disk.info().size_bytes, options);
+    let report = engine_store::check::check(&joined(disk, front), disk.info().size_bytes, options);
     match report.findings.iter().find(|finding| finding.severity() >= Severity::Damage) {
         Some(finding) => Err(format!("space: the offline check finds: {finding}")),
         None => Ok(report.slices),

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, META_BYTES};
 use collections::SortedSet;
 use consensus::internals::{Geometry, SnapshotHeader, decode_log_block};
-use engine_store::{CheckOptions, Joined, ReadAt};
+use engine_store::{CheckOptions, Joined, ReadAt, SliceSuper};
 use sim_env::disk::SimDisk;
 use sim_env::universe::DiskId;
 use std::cell::RefCell;
@@ -102,7 +102,7 @@ impl ReadAt for Recorder<'_> {
     }
 }
 
-/// Those of a node's only slice.
+/// Those of a node's only slice, without its journal of the metadata and its spare catalogue.
 pub(super) fn of_slice(cluster: &Cluster, node: usize) -> SortedSet<Block> {
     let node = &cluster.nodes[node];
     let read = RefCell::default();
@@ -111,14 +111,19 @@ pub(super) fn of_slice(cluster: &Cluster, node: usize) -> SortedSet<Block> {
         Some(ssd) => Joined::new(recorder(node.disks[0]), recorder(ssd.id), node.layouts[0].clone()),
         None => Joined::alone(recorder(node.disks[0])),
     };
-    engine_store::check::check(
-        &devices,
-        node.layouts[0].disk_bytes,
-        CheckOptions { cluster: None, verify_data: true },
-    );
+    let disk_bytes = node.layouts[0].disk_bytes;
 
+    // No client's data depends on the disk's copies of the metadata, and no scrub reads them, so the judge has nothing to say on those.
+    engine_store::check::journal(&devices, disk_bytes);
+    engine_store::check::spare_catalog(&devices, disk_bytes);
+    let mut of_copies = read.take();
+    of_copies.retain(|(disk, number)| {
+        SliceSuper::decode(&contents(&cluster.universe.disks[*disk], *number)).is_err()
+    });
+
+    engine_store::check::check(&devices, disk_bytes, CheckOptions { cluster: None, verify_data: true });
     let mut blocks = Vec::new();
-    for (disk, number) in read.take() {
+    for (disk, number) in read.take().into_iter().filter(|block| !of_copies.contains(block)) {
         let role = match &contents(&cluster.universe.disks[disk], number)[..4] {
             b"DRYS" => Role::Superblock,
             b"DRYC" => Role::Log,

@@ -58,6 +58,7 @@ fn play(script: impl FnOnce(&mut Run<'_>) -> Result<(), Over>) {
         slices: 1,
         keys: false,
         net: Default::default(),
+        copy_bounds: Default::default(),
         ..Options::draw_ways_back(1)
     };
     let mut world = World::new(options, None, None);
@@ -107,6 +108,8 @@ impl Run<'_> {
         self.wait_for_catalogues()?;
         let disk = self.copy_disk(FORGETFUL);
         let region = self.world.cluster.region(FORGETFUL).contents();
+        // A primary's disk keeps the writes that follow, but gets no copy of their metadata.
+        self.world.cluster.nodes[FORGETFUL].keeper.is_stalled = witness == Witness::Primary;
 
         let mut findings = SortedMap::new();
         let snapshots = [busy, plain].map(|id| (id, (Command::Snapshot, Some(Forgotten::Change))));
@@ -126,9 +129,8 @@ impl Run<'_> {
 
         self.cut_power();
         self.world.cluster.region(FORGETFUL).put_back(&region);
-        match witness {
-            Witness::LateCopy => self.put_back(disk),
-            Witness::Primary => self.world.cluster.nodes[FORGETFUL].catalogue = disk.catalogue,
+        if witness == Witness::LateCopy {
+            self.put_back(disk);
         }
         self.world.cluster.start_admin();
         self.start_client();

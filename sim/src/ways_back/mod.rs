@@ -18,6 +18,7 @@ use engine_control::MetaCopy;
 use engine_control::restored::{self, Backup};
 use engine_control::txn::disks;
 use engine_control::view::View;
+use engine_store::CATALOG_BYTES_MAX;
 use hands::{Counter, Hands};
 use placement::{Retired, ScrubPlan, key, layers};
 use sim_env::clock::{MS, SEC};
@@ -25,9 +26,8 @@ use sim_env::disk::Contents;
 use sim_env::rng::Stream;
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
 use tree::{Command, Volume};
-use wire::control::{KeyValue, MetaReply, MetaRequest, VoterAddress};
+use wire::control::{MetaReply, MetaRequest, VoterAddress};
 use wire::{GroupId, ImageId, NodeId, SliceId};
 
 /// For anything that the cluster does by itself.
@@ -62,6 +62,7 @@ impl Options {
             images: 0,
             clients: 1,
             faults: Default::default(),
+            copy_bounds: crate::keeper::draw_bounds_for_rebuilds(seed),
             move_every_ns: 0,
             scrub: ScrubPlan { light_secs: 0, deep_secs: 0 },
             ..drawn
@@ -69,11 +70,16 @@ impl Options {
     }
 }
 
+/// The `RECORDS` of a state. They are parsed, because a catalogue does not keep the order of fields.
+fn records(state: Backup) -> Vec<(String, Option<serde_json::Value>)> {
+    let all = RECORDS.iter().flat_map(|prefix| state.below(prefix));
+    all.map(|(key, _)| (key.clone(), state.get(key))).collect()
+}
+
 /// A node's disk as `dd` copies it, with the metadata on it.
 struct DiskCopy {
     node: usize,
     contents: Contents,
-    catalogue: Option<Arc<MetaCopy>>,
 }
 
 struct Run<'a> {
@@ -203,19 +209,14 @@ impl<'a> Run<'a> {
 
     fn copy_disk(&self, node: usize) -> DiskCopy {
         let (cluster, own) = (&self.world.cluster, &self.world.cluster.nodes[node]);
-        DiskCopy {
-            node,
-            contents: cluster.universe.disks[own.disks[0]].contents(),
-            catalogue: own.catalogue.clone(),
-        }
+        DiskCopy { node, contents: cluster.universe.disks[own.disks[0]].contents() }
     }
 
-    fn put_back(&mut self, DiskCopy { node, contents, catalogue }: DiskCopy) {
+    fn put_back(&mut self, DiskCopy { node, contents }: DiskCopy) {
         self.note("disk put back", node + 1);
         let cluster = &mut self.world.cluster;
         cluster.power_off(node);
         cluster.universe.disks[cluster.nodes[node].disks[0]].put_back(&contents);
-        cluster.nodes[node].catalogue = catalogue;
     }
 
     /// With the restart the cluster hears how far a disk has come, and so knows earlier copies of it.
@@ -293,7 +294,6 @@ impl<'a> Run<'a> {
         self.world.change("retirement", |keys| Ok(disks::retire_disk(keys, disk, &how)?.1))?;
         self.world.cluster.power_off(node);
         self.world.cluster.exchange_disk(node, 0);
-        self.world.cluster.nodes[node].catalogue = None;
         Ok(())
     }
 
@@ -380,7 +380,7 @@ impl<'a> Run<'a> {
         if self.world.cluster.options.splits {
             self.split()?;
         }
-        if !std::mem::take(&mut self.world.cluster.catalogues_lag) {
+        if !self.world.cluster.nodes.iter().any(|node| node.keeper.is_stalled) {
             if self.rng.chance(750_000) {
                 let away =
                     if self.rng.chance(800_000) { host } else { self.rng.below(nodes as u64) as usize };
@@ -426,32 +426,61 @@ impl<'a> Run<'a> {
         let count = |run: &Self| run.view().pools().values().map(|pool| pool.pg_count).sum::<u32>();
         let (to, lags) = (count(self) * if count(self) < 8 { 8 } else { 2 }, self.rng.coin());
         self.note(if lags { "split that no disk hears of" } else { "split" }, to);
-        self.world.cluster.catalogues_lag = lags;
+        for node in &mut self.world.cluster.nodes {
+            node.keeper.is_stalled = lags;
+        }
         self.world.change("split", |keys| Ok(engine_control::split::ask(keys, crate::world::POOL, to)?.1))?;
         self.tend(|run| Ok((count(run) != to).then(|| "the pool has its old count".to_owned())))?;
         if lags { self.world.pass(12 * SEC) } else { self.rest() }
     }
 
-    /// Waits until the disks of all nodes that run know the present images: the last seconds are lost by design.
+    /// Waits until the disks of all nodes that run know the present images: the last seconds are lost by design. Where catalogues
+    /// follow every change, they have to know them too, as older releases read nothing else.
     fn wait_for_catalogues(&mut self) -> Result<(), Over> {
-        fn records<'a>(all: impl Iterator<Item = &'a KeyValue>) -> Vec<&'a KeyValue> {
-            all.filter(|item| RECORDS.iter().any(|prefix| item.key.starts_with(prefix))).collect()
-        }
-        self.world.until(LIMIT_NS, "copies of the metadata", |cluster| {
-            let board = cluster.board.borrow();
-            let now = records(board.keys.values());
-            let mut running = cluster.nodes.iter().filter(|node| node.state == NodeState::Running);
-            let old = running
-                .find(|node| node.catalogue.as_ref().is_none_or(|copy| records(copy.items.iter()) != now));
-            old.map(|node| format!("that of node {} is old", node.id))
+        let bounds = self.world.cluster.options.copy_bounds;
+        let is_prompt =
+            bounds.prompt_catalogue_bytes_max > 0 && bounds.catalogue_bytes_max == CATALOG_BYTES_MAX;
+
+        self.tend(|run| {
+            let present = run.metadata().map(records);
+            let cluster = &run.world.cluster;
+            for (index, node) in cluster.nodes.iter().enumerate() {
+                if node.state != NodeState::Running {
+                    continue;
+                }
+                if cluster.state_on_disks(index).map(records) != present {
+                    return Ok(Some(format!("the copy of the metadata on node {} is old", node.id)));
+                }
+                if is_prompt && restored::newest_of(cluster.catalogues(index)).map(records) != present {
+                    return Ok(Some(format!("the catalogue of node {} is old", node.id)));
+                }
+            }
+            Ok(None)
         })
+    }
+
+    /// Counts the rebuilds that only one of the two copies makes possible.
+    fn note_source(&mut self, host: usize) {
+        let journal = restored::unpack_newest(self.world.cluster.journals(host)).pop().map(records);
+        let catalogue = self.world.cluster.catalogues(host).pop().map(records);
+        if journal == catalogue {
+            return;
+        }
+
+        let is_of_journal = self.world.cluster.state_on_disks(host).map(records) == journal;
+        self.note(
+            if is_of_journal { "state only in the journal" } else { "state only in the catalogue" },
+            host + 1,
+        );
     }
 
     /// `meta rebuild` or `meta restore` on a host without power. Clients of the old group end.
     fn found_from(&mut self, host: usize, file: Option<Backup>) -> Result<(), Over> {
         self.note(if file.is_some() { "meta restore" } else { "meta rebuild" }, host + 1);
+        self.note_source(host);
+
         let own = &self.world.cluster.nodes[host];
-        let disks = own.catalogue.as_ref().and_then(|copy| Backup::of(copy, 0));
+        let disks = self.world.cluster.state_on_disks(host);
         let belongs = own.status.get().label.map(|(group, ..)| group).into_iter().collect();
         let identity = GroupId(self.rng.bits().max(1).into());
         let address = |node: &NodeId| VoterAddress {

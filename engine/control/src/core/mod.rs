@@ -82,7 +82,7 @@ impl ControlCore {
             route: MetaRoute::default(),
             requests: Requests::default(),
             incoming: Incoming::default(),
-            copies: MetaCopier::default(),
+            copies: MetaCopier::new(config.copy_bounds),
             laggards: Laggards::default(),
             suspects: Suspects::default(),
             spindles: Spindles::default(),

@@ -12,6 +12,7 @@
 //! While there is a base, or one is being read, each key that differs from what was handed out is in `changed`.
 
 use crate::observe::mirror::Mirror;
+use crate::restored::CopyBounds;
 use crate::view::{View, ViewChange};
 use collections::SortedSet;
 use placement::access::SECRETS;
@@ -24,14 +25,6 @@ use wire::{PgId, Revision};
 const SETTLE_MS: u64 = 1_000;
 /// Least time between two copies, in milliseconds: it bounds what disks are written.
 const PAUSE_MS: u64 = 2_000;
-/// Longest time between two bases, in milliseconds.
-const EVERY_MS: u64 = 3_600_000;
-/// Bytes of keys and values copied in one step: about a millisecond.
-const STEP_BYTES: usize = 512 << 10;
-/// What a part counts at least. It takes a whole block on the disks, which would hold about so much of a base.
-const PART_BYTES_MIN: usize = 32 << 10;
-/// Changed keys that are remembered. Beyond that, a new base is read.
-const CHANGED_MAX: usize = 1 << 17;
 /// Parts that wait to be taken.
 pub(crate) const PARTS_WAITING_MAX: usize = 16;
 
@@ -89,6 +82,7 @@ enum Scan {
 
 #[derive(Default)]
 pub struct MetaCopier {
+    bounds: CopyBounds,
     due: Option<Mono>,
     last: Option<Mono>,
     next_base: Mono,
@@ -104,12 +98,16 @@ pub struct MetaCopier {
 }
 
 impl MetaCopier {
+    pub fn new(bounds: CopyBounds) -> Self {
+        Self { bounds, ..Self::default() }
+    }
+
     /// Follows the change of a key.
     pub fn on_change(&mut self, view: &View, key: &str, change: ViewChange, now: Mono) {
         if (self.has_base || self.scan.is_some()) && !self.changed.contains(key) {
             self.changed.insert(key.to_owned());
         }
-        if self.changed.len() > CHANGED_MAX {
+        if self.changed.len() > self.bounds.changed_keys_max {
             self.forget_base();
             self.schedule(now);
         }
@@ -199,12 +197,12 @@ impl MetaCopier {
 
     fn begin_base(&mut self, now: Mono) {
         // A base of one step is there as soon as the changes would be.
-        if self.base_bytes <= STEP_BYTES {
+        if self.base_bytes <= self.bounds.step_bytes {
             self.forget_base();
         }
 
         self.scan = Some(Scan::Due);
-        self.next_base = now.plus_ms(EVERY_MS);
+        self.next_base = now.plus_ms(self.bounds.base_period_ms);
         self.base_bytes = 0;
         self.change_bytes = 0;
     }
@@ -213,7 +211,7 @@ impl MetaCopier {
         let mut items = mirror.between(from, None);
         let mut changes = Vec::new();
         let mut bytes = 0;
-        while bytes < STEP_BYTES
+        while bytes < self.bounds.step_bytes
             && let Some(item) = items.next()
         {
             bytes += item.key.len() + item.value.len();
@@ -229,7 +227,7 @@ impl MetaCopier {
     fn take_changes(&mut self, mirror: &Mirror, now: Mono, last: PartKind) -> CopyPart {
         let mut changes = Vec::new();
         let mut bytes = 0;
-        while bytes < STEP_BYTES
+        while bytes < self.bounds.step_bytes
             && let Some(key) = self.changed.pop_first()
         {
             let item = mirror.get(&key).filter(|item| is_copied(item));
@@ -237,7 +235,7 @@ impl MetaCopier {
             changes.push(item.map_or(Change::Delete { key }, |item| Change::Put(item.clone())));
         }
 
-        self.change_bytes += bytes.max(PART_BYTES_MIN);
+        self.change_bytes += bytes.max(self.bounds.part_bytes_min);
         if !self.changed.is_empty() {
             return CopyPart { kind: PartKind::Changes, changes };
         }
@@ -267,6 +265,10 @@ mod tests {
     use crate::restored::{Journal, JournalBuilder};
     use collections::SortedMap;
     use wire::{BLOCK_BYTES, PoolId};
+
+    const STEP_BYTES: usize = CopyBounds::DEFAULT.step_bytes;
+    const EVERY_MS: u64 = CopyBounds::DEFAULT.base_period_ms;
+    const CHANGED_MAX: usize = CopyBounds::DEFAULT.changed_keys_max;
 
     /// A copier, and the journals that its parts make.
     #[derive(Default)]

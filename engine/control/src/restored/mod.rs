@@ -13,9 +13,12 @@
 //!    each member's position, and placement begins with where they lie. Copies that were away are judged as late ones (`absences`).
 //! 5. None of them is let go, and nothing is erased as an orphan, until `/restored` is gone (`confirm`). A slice that comes
 //!    late, and may have what nobody else has, does not serve until then.
+//!
+//! The copies on the disks that all this begins with are the work of `crate::keeper`.
 
 mod absences;
 mod backup;
+mod bounds;
 mod catalogue;
 pub(crate) mod copies;
 mod fork;
@@ -23,6 +26,8 @@ mod inventory;
 mod journal;
 mod layers;
 mod merge;
+mod on_disk;
+pub(crate) mod packing;
 mod restore;
 mod settle;
 #[cfg(test)]
@@ -30,6 +35,7 @@ mod tests;
 mod text;
 
 pub use backup::{Backup, newest_of};
+pub use bounds::CopyBounds;
 pub(crate) use catalogue::Backlog;
 pub use catalogue::Catalogue;
 pub(crate) use fork::forgotten_changes;
@@ -37,6 +43,8 @@ pub use inventory::Inventories;
 pub(crate) use inventory::held;
 pub use journal::{Journal, JournalBuilder, JournalState};
 pub use layers::{Spare, spares, without};
+pub use on_disk::{CatalogueSlots, state_to_rebuild, unpack_newest};
+pub use packing::{pack, unpack};
 
 pub use meta::restored::{
     ConfirmBlocker, LEFT_OUT, OmittedRecords, PendingRestore, confirm, reads_confirm, unheard,

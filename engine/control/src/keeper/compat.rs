@@ -3,10 +3,10 @@
 //! Their `meta rebuild` and `disk rescue` expect a catalogue that is seconds old. So a catalogue follows every change for as long as
 //! that is cheap. It is then also a current copy where the journal cannot be read, as on a hard disk that has lost its SSD.
 
-/// The largest catalogue that is written for every change.
-pub const PROMPT_CATALOGUE_BYTES_MAX: usize = 64 << 10;
+use crate::restored::CopyBounds;
+use crate::restored::packing::PackedCatalogue;
 
-/// Whether the catalogue after one of this size is written at once, although the disks have journals.
-pub(super) fn is_prompt(bytes: usize, is_whole: bool) -> bool {
-    is_whole && bytes <= PROMPT_CATALOGUE_BYTES_MAX
+/// Whether the catalogue after this one is written at once, although a disk has the journal.
+pub(super) fn is_prompt(last: &PackedCatalogue, bounds: &CopyBounds) -> bool {
+    last.is_whole && last.bytes.len() <= bounds.prompt_catalogue_bytes_max
 }
