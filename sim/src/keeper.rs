@@ -8,7 +8,7 @@ use crate::cluster::{CLUSTER, Cluster, NodeState};
 use crate::options::Options;
 use engine::ToControl;
 use engine_control::ControlStatus;
-use engine_control::keeper::{CopyKeeper, KeeperTask, NodeCatalogue, StatePacker};
+use engine_control::keeper::{CopyKeeper, KeeperTask, NodeCatalogue, StatePacker, WriteOutcome};
 use engine_control::restored::{Backup, CatalogueSlots, CopyBounds, Journal, state_to_rebuild};
 use engine_store::{CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
 use sim_env::clock::{MS, Nanos, SEC};
@@ -105,20 +105,22 @@ impl SimKeeper {
         }
     }
 
-    fn end_tasks(&mut self, devices: &mut [SimDisk], now: Nanos) {
+    fn end_tasks(&mut self, devices: &mut [SimDisk], failure_ppm: u32, now: Nanos) {
         if let Some((catalogue, _)) = self.packing.take_if(|(_, ends_at)| *ends_at <= now) {
             self.core.on_catalogue_packed(catalogue);
         }
 
         for write in self.writes.extract_if(.., |write| write.ends_at <= now) {
             let device = &mut devices[write.device];
-            let has_failed = device.gone || self.rng.chance(device.transient_error_ppm);
-            if has_failed {
+            let has_failed = device.gone || self.rng.chance(device.transient_error_ppm.max(failure_ppm));
+            let outcome = if has_failed {
                 write.tear(device, &mut self.rng);
+                WriteOutcome::Failed
             } else {
                 device.preload(write.offset, &write.bytes);
-            }
-            self.core.on_catalogue_written(write.disk);
+                WriteOutcome::Stored
+            };
+            self.core.on_catalogue_written(write.disk, outcome);
         }
     }
 }
@@ -141,7 +143,7 @@ impl Cluster {
         keeper.next_poll = now + POLL_NS;
 
         let clock = &self.universe.hosts[node.host].clock;
-        keeper.end_tasks(&mut self.universe.disks, now);
+        keeper.end_tasks(&mut self.universe.disks, self.options.catalogue_failure_ppm, now);
         if let Some(state) = keeper.packer.pack_waiting(&node.status, clock.wall_ms(now)) {
             keeper.core.on_state(state);
         }

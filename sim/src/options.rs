@@ -155,6 +155,8 @@ pub struct Options {
     pub memory_bytes: usize,
     /// The bounds of the metadata's copy on the disks: small ones reach appends, new bases and catalogues that lag.
     pub copy_bounds: CopyBounds,
+    /// Writes of catalogues that fail on a healthy disk, parts per million.
+    pub catalogue_failure_ppm: u32,
     /// How often PGs are scrubbed.
     pub scrub: ScrubPlan,
     /// Mean time between two things an administrator does that move copies; 0: nothing.
@@ -392,6 +394,7 @@ impl Options {
                 .weighted((1, engine::WINDOW_OBJECTS), &[(3, 1), (2, 3)]),
             memory_bytes: rng.weighted((2, 64 << 20), &[(1, 0)]),
             copy_bounds: crate::keeper::draw_bounds(seed),
+            catalogue_failure_ppm: 0,
             scrub: draw_scrub(seed),
             move_every_ns: draw_moves(seed),
             flags_every_ns: 0,

@@ -8,7 +8,7 @@ use collections::SortedMap;
 use engine::ToControl;
 use engine_control::ControlStatus;
 use engine_control::keeper::{
-    CatalogueJob, CopyKeeper, JournaledState, KeeperTask, NodeCatalogue, StatePacker,
+    CatalogueJob, CopyKeeper, JournaledState, KeeperTask, NodeCatalogue, StatePacker, WriteOutcome,
 };
 use engine_control::restored::CopyBounds;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,7 @@ pub struct Keeper {
     filing: Option<JoinHandle<()>>,
     cataloguing: Option<JoinHandle<Option<NodeCatalogue>>>,
     /// Each waits for a process that writes a catalogue, because a drive may hang.
-    writing: Vec<(DiskUuid, JoinHandle<()>)>,
+    writing: Vec<(DiskUuid, JoinHandle<WriteOutcome>)>,
 }
 
 impl Keeper {
@@ -108,8 +108,8 @@ impl Keeper {
             self.core.on_catalogue_packed(thread.join().ok().flatten());
         }
 
-        for (disk, _) in self.writing.extract_if(.., |(_, thread)| thread.is_finished()) {
-            self.core.on_catalogue_written(disk);
+        for (disk, thread) in self.writing.extract_if(.., |(_, thread)| thread.is_finished()) {
+            self.core.on_catalogue_written(disk, thread.join().unwrap_or(WriteOutcome::Failed));
         }
     }
 
@@ -152,15 +152,19 @@ impl Keeper {
     fn write_catalogue(&mut self, disk: DiskUuid, packed: Arc<[u8]>) {
         let thread = self.opened.of(disk).and_then(|place| {
             spawn_or_log("keep-on-disk", move || {
-                if let Err(error) = note::write(&place.path, Note::Backup(disk, &packed)) {
-                    tracing::warn!(%error, "a disk has no new copy of the metadata");
+                match note::write(&place.path, Note::Backup(disk, &packed)) {
+                    Ok(()) => WriteOutcome::Stored,
+                    Err(error) => {
+                        tracing::warn!(%error, "a disk has no new copy of the metadata");
+                        WriteOutcome::Failed
+                    }
                 }
             })
         });
 
         match thread {
             Some(thread) => self.writing.push((disk, thread)),
-            None => self.core.on_catalogue_written(disk),
+            None => self.core.on_catalogue_written(disk, WriteOutcome::Failed),
         }
     }
 }

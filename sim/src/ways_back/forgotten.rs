@@ -59,6 +59,7 @@ fn play(script: impl FnOnce(&mut Run<'_>) -> Result<(), Over>) {
         keys: false,
         net: Default::default(),
         copy_bounds: Default::default(),
+        catalogue_failure_ppm: 0,
         ..Options::draw_ways_back(1)
     };
     let mut world = World::new(options, None, None);

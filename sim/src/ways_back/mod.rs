@@ -63,6 +63,7 @@ impl Options {
             clients: 1,
             faults: Default::default(),
             copy_bounds: crate::keeper::draw_bounds_for_rebuilds(seed),
+            catalogue_failure_ppm: Stream::new(seed, "catalogue failures").weighted((2, 0), &[(1, 200_000)]),
             move_every_ns: 0,
             scrub: ScrubPlan { light_secs: 0, deep_secs: 0 },
             ..drawn

@@ -9,6 +9,20 @@ use std::sync::Arc;
 pub(super) const ANSWER_LIMIT_MS: u64 = 30_000;
 /// The pause before a store is asked again that had no room, or did not run.
 pub(super) const RETRY_PAUSE_MS: u64 = 2_000;
+/// The pause before a catalogue is written again after a failure. It doubles with each further one, since every attempt starts a
+/// process and logs a warning.
+pub(super) const REWRITE_PAUSE_MS: u64 = 2_000;
+/// It stops growing at about 17 minutes.
+const REWRITE_DOUBLINGS_MAX: u32 = 9;
+
+/// How the write of a catalogue has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteOutcome {
+    /// The catalogue is durable.
+    Stored,
+    /// The disk has the one before, and perhaps a torn one beside it.
+    Failed,
+}
 
 /// Whether a disk has the journal.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -41,6 +55,9 @@ pub(super) struct KeptDisk {
     writing: Option<StateNumber>,
     /// The state of the last catalogue whose write has ended, with or without success.
     ended: StateNumber,
+    /// When the last write began, and how many in a row have failed.
+    began_at: Mono,
+    failures: u32,
     sent: Option<SentRequest>,
     /// As of the last `request_journal`, so that an answer cannot change it in the middle of a poll.
     journal: JournalStatus,
@@ -48,18 +65,28 @@ pub(super) struct KeptDisk {
 
 impl KeptDisk {
     /// Returns whether the catalogue of this state is to be written now.
-    pub fn begin_catalogue(&mut self, state: StateNumber) -> bool {
-        let is_due = self.writing.is_none() && self.ended != state;
+    pub fn begin_catalogue(&mut self, state: StateNumber, now: Mono) -> bool {
+        let is_due = self.writing.is_none() && (self.ended != state || self.is_rewrite_due(now));
         if is_due {
             self.writing = Some(state);
+            self.began_at = now;
         }
         is_due
     }
 
-    pub fn end_catalogue(&mut self) {
-        if let Some(state) = self.writing.take() {
-            self.ended = state;
-        }
+    /// The next state may be an hour away, and the catalogue may be the disk's only current copy.
+    fn is_rewrite_due(&self, now: Mono) -> bool {
+        let Some(doublings) = self.failures.checked_sub(1) else { return false };
+        now >= self.began_at.plus_ms(REWRITE_PAUSE_MS << doublings.min(REWRITE_DOUBLINGS_MAX))
+    }
+
+    pub fn end_catalogue(&mut self, outcome: WriteOutcome) {
+        let Some(state) = self.writing.take() else { return };
+        self.ended = state;
+        self.failures = match outcome {
+            WriteOutcome::Stored => 0,
+            WriteOutcome::Failed => self.failures.saturating_add(1),
+        };
     }
 
     /// Whether the write of this state's catalogue has ended, with or without success.

@@ -18,6 +18,7 @@ mod states;
 #[cfg(test)]
 mod tests;
 
+pub use disk::WriteOutcome;
 pub use states::{CatalogueJob, JournaledState, NodeCatalogue, StatePacker};
 
 use crate::config::ControlStatus;
@@ -94,10 +95,10 @@ impl CopyKeeper {
         }
     }
 
-    /// Ends `KeeperTask::WriteCatalogue`, also if the write has failed.
-    pub fn on_catalogue_written(&mut self, disk: DiskUuid) {
+    /// Ends `KeeperTask::WriteCatalogue`. A write that has failed is repeated, but holds up no split meanwhile.
+    pub fn on_catalogue_written(&mut self, disk: DiskUuid, outcome: WriteOutcome) {
         if let Some(disk) = self.disks.get_mut(&disk) {
-            disk.end_catalogue();
+            disk.end_catalogue(outcome);
         }
     }
 
@@ -121,7 +122,7 @@ impl CopyKeeper {
             let Some(slice) = first_slice(record.uuid).filter(|_| !has_failed) else { continue };
             let disk = self.disks.entry(record.uuid).or_default();
 
-            if disk.begin_catalogue(catalogue.state) {
+            if disk.begin_catalogue(catalogue.state, now) {
                 tasks.push(KeeperTask::WriteCatalogue {
                     disk: record.uuid,
                     packed: catalogue.packed.bytes.clone(),

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use super::disk::{ANSWER_LIMIT_MS, RETRY_PAUSE_MS};
+use super::disk::{ANSWER_LIMIT_MS, RETRY_PAUSE_MS, REWRITE_PAUSE_MS};
 use super::*;
 use crate::restored::Backup;
 use crate::restored::copies::{CopyPart, PartKind};
@@ -66,7 +66,7 @@ impl Rig {
     }
 
     fn end_write(&mut self, disk: DiskUuid) {
-        self.keeper.on_catalogue_written(disk);
+        self.keeper.on_catalogue_written(disk, WriteOutcome::Stored);
         self.poll_after(0);
     }
 }
@@ -97,6 +97,29 @@ fn a_disk_with_a_failed_slice_gets_nothing_and_is_not_awaited() {
     assert_eq!(rig.writes, [DISKS[0]]);
     assert_eq!(rig.requests.len(), 1);
     assert_eq!(rig.status.get().kept, Revision(5));
+}
+
+#[test]
+fn a_failed_catalogue_is_written_again_after_growing_pauses() {
+    let [working, failing] = DISKS;
+    let mut rig = Rig::new(CopyBounds::DEFAULT);
+    rig.keep(sample(), Revision(5));
+    rig.end_write(working);
+
+    for pause_ms in [REWRITE_PAUSE_MS, 2 * REWRITE_PAUSE_MS] {
+        rig.writes.clear();
+        rig.keeper.on_catalogue_written(failing, WriteOutcome::Failed);
+        rig.poll_after(pause_ms - 1);
+        assert!(rig.writes.is_empty());
+        assert_eq!(rig.status.get().kept, Revision(5));
+
+        rig.poll_after(1);
+        assert_eq!(rig.writes, [failing]);
+    }
+
+    rig.end_write(failing);
+    rig.poll_after(CopyBounds::DEFAULT.base_period_ms);
+    assert_eq!(rig.writes, [failing]);
 }
 
 #[test]
