@@ -57,7 +57,7 @@ pub struct ServiceDetails {
     /// The node on its host is excluded, or its own links to most nodes are faulty.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_excluded: bool,
-    /// Whether it has all its warm leaders, and takes further volumes only on demand: see `wanted`. `None` before release 0.12.0.
+    /// Whether it leaves volumes without a leader until they are needed: see `wanted`. `None` before release 0.12.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leads_on_demand: Option<bool>,
     /// The IDs of the master keys that its S3 has. `None` before release 0.12.0, without S3, and above [`LISTED_MASTER_KEYS_MAX`].

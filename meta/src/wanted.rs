@@ -1,5 +1,5 @@
-//! Leaders on demand. A service keeps a number of volumes led whether they are used or not: its *warm* leaders. Beyond those it leads
-//! a file system or a store only while that is needed.
+//! Leaders on demand. A service leads a file system or a store while that is needed, and keeps some idle leaders as a cache: its *warm*
+//! leaders. See the crate `serve_election`.
 //!
 //! A gateway whose calls find no leader says so to its node, which lists the volume in `/wanted/N` under its lease.
 

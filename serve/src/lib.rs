@@ -22,7 +22,6 @@ mod s3_server;
 mod s3_worker;
 mod space;
 mod supervisor;
-mod visits;
 
 pub use s3_server::{BUFFER_BYTES as S3_BUFFER_BYTES, DEFAULT_WORKERS_MAX as S3_DEFAULT_WORKERS_MAX};
 
@@ -30,6 +29,7 @@ use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
 use placement::files::Network;
+use serve_election::Bounds;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -40,8 +40,6 @@ const NFS_PORT: u16 = 2049;
 const PMAP_PORT: u16 = 111;
 /// The default of `Settings::migrate_after`, which is longer than a host takes to reboot.
 const MIGRATE_AFTER: Duration = Duration::from_secs(10 * 60);
-/// The default of `Settings::idle_after`.
-const IDLE_AFTER: Duration = Duration::from_secs(5 * 60);
 
 /// The configuration of a service. NFS, S3, the API and metrics each run only if they have an address.
 #[derive(Clone, Debug)]
@@ -76,9 +74,9 @@ pub struct Settings {
     pub api: Option<api::Settings>,
     /// How long no older service must have been seen before a volume is migrated to a newer format.
     pub migrate_after: Duration,
-    /// How many volumes the service leads whether they are used or not.
+    /// How many idle leaders the service keeps. While it has fewer leaders, it also takes volumes that nobody uses.
     pub warm_leaders: usize,
-    /// How long any further leader stays after its last use.
+    /// The time after its last use at which a leader counts as idle.
     pub idle_after: Duration,
 }
 
@@ -105,8 +103,8 @@ impl Default for Settings {
             s3_threads: None,
             api: None,
             migrate_after: MIGRATE_AFTER,
-            warm_leaders: placement::files::WARM_LEADERS,
-            idle_after: IDLE_AFTER,
+            warm_leaders: Bounds::DEFAULT.warm_max,
+            idle_after: Duration::from_millis(Bounds::DEFAULT.idle_after_ms),
         }
     }
 }

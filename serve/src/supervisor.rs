@@ -7,7 +7,6 @@ use crate::metrics::{MetricsSnapshot, VolumeStats};
 use crate::parts::Parts;
 use crate::readings::ClusterReadings;
 use crate::rechecks::Rechecks;
-use crate::visits::{Leadership, Visits};
 use crate::{Settings, client_error, locked, master_key, space};
 use admin::Error;
 use admin::cluster::Contact;
@@ -21,7 +20,7 @@ use placement::{Image, ImageState, SliceStat, access, key, layers};
 use reactor::backend::available_memory;
 use reactor::{ConnId, Env, Event, Mono, Planted};
 use serve_election::{
-    Demand, Election, Formats, Host, LEADS_MAX, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume,
+    Activity, Bounds, Election, Formats, Host, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume,
     Volumes,
 };
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -46,12 +45,11 @@ const NFS_DRAIN_MS: u64 = 2_000;
 const SPACE_POLL_MS: u64 = 3_000;
 /// How often a service that leads nothing reads the date.
 const DATE_POLL_MS: u64 = 60_000;
-/// How long a leader that nobody has used stays after its own work. In that time every service learns its store's master key.
-const UNUSED_IDLE_MS: u64 = master_key::ASK_INTERVAL.as_millis() as u64 + 1_000;
-/// While so many leaders beyond the warm ones are there only for their own work, no further store is visited.
-const UNUSED_LEADERS_MAX: usize = 64;
 /// The caches of all leaders together get the memory divided by this. A node on the same host counts on half of the memory.
 const CACHE_DIVISOR: u64 = 8;
+
+// Every service has to learn a store's master key before a leader that nobody uses can retire.
+const _: () = assert!(Bounds::DEFAULT.unused_idle_after_ms > master_key::ASK_INTERVAL.as_millis() as u64);
 
 const HTTP_OK: u16 = 200;
 const HTTP_NOT_FOUND: u16 = 404;
@@ -107,9 +105,6 @@ struct Supervisor {
     leaders: SortedMap<ImageId, LeaderThread>,
     rechecks: Rechecks,
     cache_budget_bytes: u64,
-    idle_after_ms: u64,
-    warm_leaders: usize,
-    visits: Visits,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
     renewals: SortedSet<AdminTicket>,
@@ -129,8 +124,13 @@ pub(crate) fn run(
     parts.maintain(&mut event_loop, &setup, &View::default());
 
     let migrate_after_ms = settings.migrate_after.as_millis() as u64;
-    let mut election = Election::new(event_loop.client().session(), migrate_after_ms, Planted::none());
-    election.set_warm_leaders(settings.warm_leaders);
+    let bounds = Bounds {
+        warm_max: settings.warm_leaders,
+        idle_after_ms: settings.idle_after.as_millis() as u64,
+        ..Bounds::DEFAULT
+    };
+    let mut election =
+        Election::new(event_loop.client().session(), migrate_after_ms, bounds, Planted::none());
 
     // Where the size of the memory is unknown, it sets no bound.
     let memory_bytes = available_memory(Path::new("/")).unwrap_or(u64::MAX);
@@ -149,9 +149,6 @@ pub(crate) fn run(
         parts,
         leaders: SortedMap::new(),
         rechecks: Rechecks::new(contact),
-        idle_after_ms: settings.idle_after.as_millis() as u64,
-        warm_leaders: settings.warm_leaders,
-        visits: Visits::default(),
         cache_budget_bytes: memory_bytes / CACHE_DIVISOR,
         address: ServiceAddress::default(),
         renewals: SortedSet::new(),
@@ -242,14 +239,14 @@ impl Supervisor {
         let now = self.event_loop.mono();
         let volumes = self.volumes(now);
         self.reconcile_stores(&volumes);
-        self.plan_visits(&volumes, now);
 
         // Starting a part takes time, and the lease must be judged by the time after that.
         let now = self.event_loop.mono();
         self.reap_leaders(now, election);
 
         let record = if self.has_metadata { Some(self.record()) } else { None };
-        election.step(now, record, &volumes, self);
+        let date_ms = self.readings.date.map(|date| date.at(now));
+        election.step(now, date_ms, record, &volumes, self);
         self.update_leaders(election);
         self.address.track_connections(&mut self.event_loop);
 
@@ -478,44 +475,25 @@ impl Supervisor {
 
             let lacks_date = kind == Kind::Store && self.readings.date.is_none();
             let can_lead = can_accept_gateways && !lacks_date && self.view.pools().contains_key(&image.pool);
-            let demand = self.demand(image.id, now);
-            volumes.insert(image.id, Volume { kind, options: self.options(image.id), can_lead, demand });
+            let volume = Volume {
+                kind,
+                options: self.options(image.id),
+                can_lead,
+                is_needed: self.view.is_needed(image.id),
+                work_due_ms: self.view.files.work_due_ms.get(&image.id).copied(),
+                activity: self.activity(image.id, now),
+            };
+            volumes.insert(image.id, volume);
         }
         volumes
     }
 
-    fn demand(&self, volume: ImageId, now: Mono) -> Demand {
-        let is_idle = |leader: &LeaderThread| {
-            let shared = locked(&leader.shared);
-            let idle_ms =
-                if shared.uses > 0 { self.idle_after_ms } else { self.idle_after_ms.min(UNUSED_IDLE_MS) };
-            shared.stats.is_some()
-                && now >= shared.used_at.plus_ms(idle_ms)
-                && !self.rechecks.is_pending(volume)
-        };
+    fn activity(&self, volume: ImageId, now: Mono) -> Option<Activity> {
+        let shared = locked(&self.leaders.get(&volume)?.shared);
 
-        if self.view.is_needed(volume) || self.visits.is_waiting(volume) {
-            Demand::Needed
-        } else if self.leaders.get(&volume).is_some_and(is_idle) {
-            Demand::Idle
-        } else {
-            Demand::Unknown
-        }
-    }
-
-    fn plan_visits(&mut self, volumes: &Volumes, now: Mono) {
-        let Some(date) = self.readings.date else { return };
-
-        let files = &self.view.files;
-        let leadership = |store| match files.work_due_ms.get(store) {
-            None if !files.leaders.contains_key(store) => Leadership::Vacant,
-            due_ms => Leadership::Led { work_due_ms: due_ms.copied().unwrap_or(0) },
-        };
-        let stores = volumes.iter().filter(|(_, it)| it.kind == Kind::Store && !it.options.stopped);
-
-        let unused = self.leaders.values().filter(|leader| locked(&leader.shared).uses == 0).count();
-        let has_room = unused < self.warm_leaders + UNUSED_LEADERS_MAX && self.leaders.len() < LEADS_MAX;
-        self.visits.step(stores.map(|(store, _)| (*store, leadership(store))), now, date.at(now), has_room);
+        // A check that is still to come needs the leader.
+        let used_at = if self.rechecks.is_pending(volume) { now } else { shared.used_at };
+        shared.stats.is_some().then_some(Activity { used_at, has_had_client: shared.uses > 0 })
     }
 
     fn reconcile_stores(&mut self, volumes: &Volumes) {
@@ -765,6 +743,11 @@ impl Host for Supervisor {
     fn note_handover(&mut self, image: ImageId, rival: &str) {
         let name = meta::problems::name_of(&self.view, image);
         tracing::warn!("giving up {name}: this host has faulty links, and {rival} may be reached better");
+    }
+
+    fn note_retirement(&mut self, image: ImageId) {
+        let name = meta::problems::name_of(&self.view, image);
+        tracing::info!("giving up {name}: it is idle, and the cache of leaders has no room for it");
     }
 
     fn select_link(&mut self, address: Network) -> Result<(), String> {

@@ -89,10 +89,10 @@ pub struct ServeArgs {
     /// Migrate volumes to a newer format once no older service was seen for this long [default: 10m]
     #[arg(long, env = "DRYSTONE_SERVE_MIGRATE_AFTER", value_name = "TIME")]
     migrate_after: Option<Seconds>,
-    /// Lead this many volumes whether they are used or not, and further file systems on demand [default: 64]
+    /// Keep this many idle leaders; a service with fewer leaders also takes volumes that nobody uses [default: 64]
     #[arg(long, env = "DRYSTONE_SERVE_WARM_LEADERS", value_name = "COUNT")]
     warm_leaders: Option<u8>,
-    /// Stop leading such a further file system when it has not been used for this long [default: 5m]
+    /// A leader counts as idle when it has not been used for this long [default: 5m]
     #[arg(long, env = "DRYSTONE_SERVE_IDLE_AFTER", value_name = "TIME")]
     idle_after: Option<Seconds>,
     /// What this host is called in lists and messages [default: its host name]

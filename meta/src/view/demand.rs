@@ -5,7 +5,7 @@ use placement::Feature;
 use wire::ImageId;
 
 impl View {
-    /// Whether a volume is to be led also by a service that has all its warm leaders.
+    /// Whether a volume is to be led also by a service whose cache of leaders is full.
     pub fn is_needed(&self, volume: ImageId) -> bool {
         // Its last leader has died, and may have left clients with locks and buffers.
         let is_abandoned = !self.files.leaders.contains_key(&volume)

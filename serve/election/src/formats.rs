@@ -106,11 +106,19 @@ mod tests {
         let volume = |(image, kind)| {
             (
                 image,
-                Volume { kind, options: Default::default(), can_lead: true, demand: crate::Demand::Needed },
+                Volume {
+                    kind,
+                    options: Default::default(),
+                    can_lead: true,
+                    is_needed: true,
+                    work_due_ms: None,
+                    activity: None,
+                },
             )
         };
         gate.step(&StepContext {
             now: Mono(0).plus_ms(now_ms),
+            date_ms: None,
             is_tick: true,
             has_lease: true,
             own: &record(true, json!({"formats": {"files": 4, "s3": 5}})),

@@ -1,20 +1,21 @@
 //! Who leads. A volume without a holder is tried by all services, the least busy first. Its exclusive hold admits one.
-//! Beyond its warm leaders a service tries only the volumes that are needed, and lets those go again when they are idle.
-//! A leader ends by itself if another service has a better `standing`, which then comes first.
+//!
+//! A service tries a volume that is needed, or whose own work is due (`visits`). It tries the others only to fill its `cache`.
+//! A leader ends when the cache evicts it, or if another service has a better `standing`, which then comes first.
 
+use crate::cache::LeaderCache;
 use crate::standing::{Cost, Standing};
-use crate::{Bug, Demand, Host, Record, STEP_MS, StepContext};
-use collections::{SortedMap, SortedSet};
-use placement::files::{Kind, WARM_LEADERS, service_key};
+use crate::visits::{Leadership, Visits};
+use crate::{Bounds, Bug, Host, Record, STEP_MS, StepContext, Volume};
+use collections::SortedMap;
+use placement::files::{Kind, service_key};
 use reactor::{Backoff, Mono, Retry};
 use wire::ImageId;
-
-pub use placement::files::LEADS_MAX;
 
 /// How long a service waits for each one that is less busy, in milliseconds.
 const RANK_MS: u64 = 200;
 /// The pause after a failure to lead.
-const RETRY_MS: u64 = 2_000;
+pub const RETRY_MS: u64 = 2_000;
 /// How long a service waits for those of a better standing, beside their rank: time to take the hold on a busy host.
 const STANDING_MS: u64 = 2_000;
 /// The pause before a service gives way again for the same volume. Each handover pauses all its clients.
@@ -38,34 +39,44 @@ struct Rank {
     is_behind_by_standing: bool,
 }
 
-#[derive(Default)]
 pub(crate) struct LeaderElection {
-    /// The leaders that were started and have not ended.
-    running: SortedSet<ImageId>,
-    /// Those of them that were started on demand. The others are warm.
-    on_demand: SortedSet<ImageId>,
-    pub warm_max: usize,
+    leaders_max: usize,
+    cache: LeaderCache,
+    visits: Visits,
     /// When each volume without a holder is tried.
     due: SortedMap<ImageId, Mono>,
     /// The volumes for which this service has given way lately.
     handovers: SortedMap<ImageId, Retry>,
-    /// A failure stays until some service leads the volume.
+    /// In the last step a volume was left without a leader, although the cache had room for it.
+    has_declined: bool,
+    /// A failure stays until some service leads the volume, or this one no longer tries it.
     pub failures: SortedMap<ImageId, String>,
 }
 
+fn is_eligible(volume: &Volume) -> bool {
+    volume.can_lead && !volume.options.stopped
+}
+
 impl LeaderElection {
-    pub(crate) fn new() -> Self {
-        Self { warm_max: WARM_LEADERS, ..Self::default() }
+    pub(crate) fn new(bounds: Bounds) -> Self {
+        Self {
+            leaders_max: bounds.leaders_max,
+            cache: LeaderCache::new(bounds),
+            visits: Visits::new(bounds.visit_retry_ms),
+            due: SortedMap::new(),
+            handovers: SortedMap::new(),
+            has_declined: false,
+            failures: SortedMap::new(),
+        }
     }
 
-    pub(crate) fn has_warm_slot(&self) -> bool {
-        self.running.len() - self.on_demand.len() < self.warm_max
+    /// Whether this service leaves volumes without a leader until they are needed. If all do, `status` calls those idle.
+    pub(crate) fn waits_for_demand(&self) -> bool {
+        self.cache.is_full() || self.has_declined
     }
 
     pub(crate) fn on_ended(&mut self, now: Mono, volume: ImageId, result: Result<(), String>) {
-        let was_running = self.running.remove(&volume);
-        assert!(was_running, "only a leader that was started can end");
-        self.on_demand.remove(&volume);
+        self.cache.remove(volume);
 
         match result {
             // The vacancy is ranked, or this service would be the first to fill it.
@@ -84,60 +95,134 @@ impl LeaderElection {
         self.failures.insert(volume, why);
     }
 
-    pub(crate) fn stop_all(&self, host: &mut dyn Host) {
-        for volume in &self.running {
-            host.stop_leader(*volume);
+    pub(crate) fn stop_all(&mut self, host: &mut dyn Host) {
+        for volume in self.cache.volumes() {
+            self.cache.stop(volume, host);
         }
     }
 
     pub(crate) fn step(&mut self, context: &StepContext<'_>, host: &mut dyn Host) {
-        let StepContext { peers, volumes, planted, .. } = context;
-        let is_wanted = |image: &ImageId| {
-            volumes.get(image).is_some_and(|volume| volume.can_lead && !volume.options.stopped)
-        };
+        self.plan_visits(context);
+        self.stop_leaders(context, host);
+        self.forget_past_attempts(context);
+        self.start_leaders(context, host);
+    }
 
-        for image in self.running.iter().filter(|image| !is_wanted(image)) {
-            if planted.has(Bug::StoppedVolumeLed) {
-                continue;
-            }
-            host.stop_leader(*image);
+    fn plan_visits(&mut self, context: &StepContext<'_>) {
+        let StepContext { now, date_ms, peers, volumes, planted, .. } = *context;
+        let Some(date_ms) = date_ms else { return };
+        if planted.has(Bug::StoresNeverVisited) {
+            return;
         }
 
-        // A failure with a volume that this service no longer tries would never end.
-        let has_warm_slot = self.has_warm_slot();
-        let is_tried = |image: &ImageId| {
-            has_warm_slot || volumes.get(image).is_some_and(|it| it.demand == Demand::Needed)
+        let leadership = |store: &ImageId, volume: &Volume| match volume.work_due_ms {
+            None if !peers.leader_hosts.contains_key(store) => Leadership::Vacant,
+            due_ms => Leadership::Led { work_due_ms: due_ms.unwrap_or(0) },
         };
-        self.failures.retain(|image, _| {
-            is_wanted(image) && is_tried(image) && !peers.leader_hosts.contains_key(image)
+        let stores = volumes.iter().filter(|(_, it)| it.kind == Kind::Store && !it.options.stopped);
+        let has_room = self.cache.admits_visit(context);
+        self.visits.step(stores.map(|(store, it)| (*store, leadership(store, it))), now, date_ms, has_room);
+    }
+
+    fn stop_leaders(&mut self, context: &StepContext<'_>, host: &mut dyn Host) {
+        for image in self.cache.volumes() {
+            match context.volumes.get(&image).filter(|volume| is_eligible(volume)) {
+                Some(volume) => self.give_way(image, volume.kind, context, host),
+                None if context.planted.has(Bug::StoppedVolumeLed) => {}
+                None => self.cache.stop(image, host),
+            }
+        }
+        self.cache.evict(context, host);
+    }
+
+    fn forget_past_attempts(&mut self, context: &StepContext<'_>) {
+        let StepContext { now, peers, volumes, planted, .. } = *context;
+        let eligible = |image: &ImageId| volumes.get(image).filter(|volume| is_eligible(volume));
+
+        // A failure with a volume that this service no longer tries would never end. But it outlasts its pause, or volumes that fail
+        // would take turns at the cache's last slot without any.
+        let mut failures = std::mem::take(&mut self.failures);
+        failures.retain(|image, _| {
+            let Some(volume) = eligible(image) else { return false };
+            let is_tried = self.is_demanded(*image, volume, context) || !self.cache.is_full();
+            let mut is_recent =
+                self.cache.contains(*image) || self.due.get(image).is_some_and(|due| now < *due);
+            if planted.has(Bug::FullCacheEndsPause) {
+                is_recent = false;
+            }
+            (is_tried || is_recent) && !peers.leader_hosts.contains_key(image)
         });
-        self.due.retain(|image, _| is_wanted(image));
-        self.handovers.retain(|_, retry| context.now < retry.due_at().plus_ms(HANDOVER_PAUSE.max_ms));
+        self.failures = failures;
 
-        for (image, volume) in volumes.iter().filter(|(image, _)| is_wanted(image)) {
-            if context.is_tick && context.has_lease && self.running.contains(image) {
-                self.give_way(*image, volume.kind, context, host);
-            }
+        self.due.retain(|image, _| eligible(image).is_some());
+        self.handovers.retain(|_, retry| now < retry.due_at().plus_ms(HANDOVER_PAUSE.max_ms));
+    }
 
-            if self.on_demand.contains(image) && volume.demand == Demand::Idle {
-                host.stop_leader(*image);
-            }
+    fn start_leaders(&mut self, context: &StepContext<'_>, host: &mut dyn Host) {
+        self.has_declined = false;
 
-            let is_tried = volume.demand == Demand::Needed || self.has_warm_slot();
-            if is_tried && !self.running.contains(image) && !peers.is_held(*image) {
-                self.compete(*image, volume.kind, context, host);
-            } else if !self.failures.contains_key(image) {
+        for (&image, volume) in context.volumes.iter().filter(|(_, volume)| is_eligible(volume)) {
+            let is_vacant = !self.cache.contains(image) && !context.peers.is_held(image);
+            if is_vacant
+                && (self.is_demanded(image, volume, context) || self.offer_to_cache(image, volume, context))
+            {
+                self.compete(image, volume.kind, context, host);
+            } else if !self.failures.contains_key(&image) {
                 // The next vacancy is ranked again. The pause after a failure has to outlast the failed leader's own hold.
-                self.due.remove(image);
+                self.due.remove(&image);
             }
         }
     }
 
+    fn is_demanded(&self, image: ImageId, volume: &Volume, context: &StepContext<'_>) -> bool {
+        if context.planted.has(Bug::DemandIgnored) {
+            return self.visits.is_waiting(image);
+        }
+        volume.is_needed || self.visits.is_waiting(image)
+    }
+
+    /// Returns whether the cache takes a volume that nobody needs.
+    fn offer_to_cache(&mut self, image: ImageId, volume: &Volume, context: &StepContext<'_>) -> bool {
+        if self.cache.is_full() || context.planted.has(Bug::CacheNeverFilled) {
+            return false;
+        }
+        if context.planted.has(Bug::FaultyHostFillsCache) {
+            return true;
+        }
+
+        // The leader would give way to a service that does not take it, and so be started and stopped for ever.
+        let is_declined = self.is_behind_waiting_rival(image, volume.kind, context);
+        self.has_declined |= is_declined;
+        !is_declined
+    }
+
+    /// Whether a service that waits for demand would come first by its standing. This is asked of all vacant volumes in each step, so it
+    /// does not compute their ranks.
+    fn is_behind_waiting_rival(&self, image: ImageId, kind: Kind, context: &StepContext<'_>) -> bool {
+        let peers = context.peers;
+        let own_cost = Standing::of(context.own, image, peers).cost;
+        if own_cost == Cost::default() {
+            return false;
+        }
+
+        let has_failed = self.failures.contains_key(&image);
+        peers.others.values().any(|rival| {
+            rival.may_lead(kind)
+                && rival.details.as_ref().is_some_and(|details| details.leads_on_demand == Some(true))
+                && (has_failed || !rival.service.failures.contains_key(&image))
+                && Standing::of(rival, image, peers).cost < own_cost
+        })
+    }
+
     fn give_way(&mut self, image: ImageId, kind: Kind, context: &StepContext<'_>, host: &mut dyn Host) {
-        let StepContext { now, own, peers, planted, .. } = *context;
+        let StepContext { now, is_tick, has_lease, own, peers, planted, .. } = *context;
+        if !is_tick || !has_lease {
+            return;
+        }
         if planted.has(Bug::MissedLeaderStays) {
             return;
         }
+
         let standing = Standing::of(own, image, peers);
         if standing.cost == Cost::default()
             || self.handovers.get(&image).is_some_and(|retry| !retry.is_due(now))
@@ -154,7 +239,7 @@ impl LeaderElection {
         let mut rivals = peers.others.values().filter(can_lead);
         if let Some(rival) = rivals.find(|rival| standing.gives_way_to(&Standing::of(rival, image, peers))) {
             self.handovers.entry(image).or_default().failed(now, HANDOVER_PAUSE);
-            host.stop_leader(image);
+            self.cache.stop(image, host);
             host.note_handover(image, &rival.service.host);
         }
     }
@@ -179,15 +264,13 @@ impl LeaderElection {
             return;
         }
 
-        if self.running.len() >= LEADS_MAX {
-            self.fail(now, image, format!("it leads {LEADS_MAX} file systems and stores already"));
-        } else if let Err(why) = host.start_leader(image) {
-            self.fail(now, image, why);
-        } else {
-            if !self.has_warm_slot() {
-                self.on_demand.insert(image);
+        if self.cache.has_free_slot() {
+            match host.start_leader(image) {
+                Ok(()) => self.cache.insert(image),
+                Err(why) => self.fail(now, image, why),
             }
-            self.running.insert(image);
+        } else if !self.cache.has_stopping_leader() {
+            self.fail(now, image, format!("it leads {} file systems and stores already", self.leaders_max));
         }
     }
 

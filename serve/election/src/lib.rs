@@ -2,21 +2,25 @@
 //!
 //! Each service publishes a [`Record`] under a lease, and follows those of the others (`peers`). From them it decides which volumes
 //! it tries to lead (`leaders`), how far those may be migrated (`formats`), and whether it holds the service address (`address`).
-//! Leaders and the address leave a host whose links are faulty (`standing`).
-//! The metadata settles every race. All else that it needs of the world is in [`Host`].
+//! Volumes are led on demand, and some idle leaders are kept (`cache`). Leaders and the address leave a host whose links are faulty
+//! (`standing`). The metadata settles every race. All else that it needs of the world is in [`Host`].
 
 #![forbid(unsafe_code)]
 
 mod address;
+mod bounds;
+mod cache;
 mod formats;
 mod leaders;
 mod peers;
 mod planted;
 mod standing;
 mod tickles;
+mod visits;
 
 pub use address::ADDRESS_LIFETIME_S;
-pub use leaders::LEADS_MAX;
+pub use bounds::Bounds;
+pub use leaders::RETRY_MS;
 pub use meta::services::{CoverageGaps, Formats, PartFailure, Record, ServiceDetails};
 pub use planted::Bug;
 pub use tickles::{Connection, TickleHost, Tickles};
@@ -55,6 +59,8 @@ pub trait Host {
     fn stop_leader(&mut self, volume: ImageId);
     /// Logs that a leader was stopped in favour of the service on another host.
     fn note_handover(&mut self, volume: ImageId, rival: &str);
+    /// Logs that a leader was stopped because it is idle.
+    fn note_retirement(&mut self, volume: ImageId);
     /// Selects an interface in the address's network that has a carrier. The calls below act on that address and interface.
     fn select_link(&mut self, address: Network) -> Result<(), String>;
     /// Asks the neighbours whether one of them has the address.
@@ -76,18 +82,21 @@ pub struct Volume {
     pub options: FsOptions,
     /// This service has all that it needs to lead the volume.
     pub can_lead: bool,
-    pub demand: Demand,
+    /// Somebody waits for it or has it mounted, or its last leader has died: see `meta::view::View::is_needed`.
+    pub is_needed: bool,
+    /// The date of a store's next work of its own in milliseconds, if it has a leader that says so.
+    pub work_due_ms: Option<u64>,
+    /// That of its leader in this service, from the leader's first turn on.
+    pub activity: Option<Activity>,
 }
 
-/// Whether a volume needs a leader: see `meta::wanted`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Demand {
-    /// Somebody waits for it or has it mounted, or it has work of its own.
-    Needed,
-    /// Nothing says that it is. A leader that it has here has been used lately.
-    Unknown,
-    /// Its leader here has had nothing to do for long.
-    Idle,
+/// What a leader has done lately.
+#[derive(Clone, Copy, Debug)]
+pub struct Activity {
+    /// When it last had a request, a client or work of its own.
+    pub used_at: Mono,
+    /// It has had a request since its start.
+    pub has_had_client: bool,
 }
 
 /// All volumes outside the trash.
@@ -96,6 +105,8 @@ pub type Volumes = SortedMap<ImageId, Volume>;
 /// What all decisions of one step are based on.
 struct StepContext<'a> {
     now: Mono,
+    /// The cluster's date in milliseconds, once the service has read it.
+    date_ms: Option<u64>,
     /// This step renews the lease.
     is_tick: bool,
     has_lease: bool,
@@ -121,10 +132,10 @@ pub struct Election {
 
 impl Election {
     /// `migrate_after_ms` is the longest absence of a service that still counts as a restart.
-    pub fn new(session: SessionId, migrate_after_ms: u64, planted: Planted<Bug>) -> Self {
+    pub fn new(session: SessionId, migrate_after_ms: u64, bounds: Bounds, planted: Planted<Bug>) -> Self {
         Self {
             peers: Peers::new(session),
-            leaders: LeaderElection::new(),
+            leaders: LeaderElection::new(bounds),
             formats: FormatGate::new(migrate_after_ms),
             address: AddressElection::default(),
             renewals: SortedMap::new(),
@@ -132,11 +143,6 @@ impl Election {
             leave_by: None,
             planted,
         }
-    }
-
-    /// Sets how many volumes this service leads whether they are used or not.
-    pub fn set_warm_leaders(&mut self, count: usize) {
-        self.leaders.warm_max = count;
     }
 
     /// Takes a change of any key of the metadata; `None` is a deletion.
@@ -188,7 +194,15 @@ impl Election {
     }
 
     /// Makes all decisions that are due. `own` is what the service knows of itself, or `None` until it has read the metadata.
-    pub fn step(&mut self, now: Mono, own: Option<Record>, volumes: &Volumes, host: &mut dyn Host) {
+    /// `date_ms` is the cluster's date, without which no store is visited.
+    pub fn step(
+        &mut self,
+        now: Mono,
+        date_ms: Option<u64>,
+        own: Option<Record>,
+        volumes: &Volumes,
+        host: &mut dyn Host,
+    ) {
         if self.leave_by.is_some() {
             return;
         }
@@ -207,6 +221,7 @@ impl Election {
         let has_lease = now < self.lease.valid_until();
         let context = StepContext {
             now,
+            date_ms,
             is_tick,
             has_lease,
             own: &own,
@@ -235,7 +250,7 @@ impl Election {
         own.service.address_failure = self.address.failure().cloned();
         if let Some(details) = &mut own.details {
             details.candidate_for = self.address.candidate_for();
-            details.leads_on_demand = Some(!self.leaders.has_warm_slot());
+            details.leads_on_demand = Some(self.leaders.waits_for_demand());
         }
 
         if self.peers.published.as_ref() != Some(&own)

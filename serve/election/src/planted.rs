@@ -31,6 +31,22 @@ pub enum Bug {
     MissedLeaderStays,
     /// The address stays on an excluded host.
     ExcludedHolderStays,
+    /// A volume that is needed gets a leader only if a cache has room.
+    DemandIgnored,
+    /// A store's own work brings it no leader.
+    StoresNeverVisited,
+    /// A volume that nobody needs gets no leader, even if a cache has room.
+    CacheNeverFilled,
+    /// Idle leaders stay beyond the size of the cache.
+    IdleLeaderStays,
+    /// The leader of a volume that is mounted but quiet counts as idle.
+    NeededLeaderRetires,
+    /// Idle leaders keep their slots while a volume that is needed finds none.
+    CacheNeverShrinks,
+    /// A service fills its cache with volumes that it will give away, although their better host would not take them.
+    FaultyHostFillsCache,
+    /// The pause after a failure ends as soon as the cache is full for a moment.
+    FullCacheEndsPause,
 }
 
 impl Bug {
@@ -49,5 +65,13 @@ impl Bug {
         Self::BlindTimeOverlooked,
         Self::MissedLeaderStays,
         Self::ExcludedHolderStays,
+        Self::DemandIgnored,
+        Self::StoresNeverVisited,
+        Self::CacheNeverFilled,
+        Self::IdleLeaderStays,
+        Self::NeededLeaderRetires,
+        Self::CacheNeverShrinks,
+        Self::FaultyHostFillsCache,
+        Self::FullCacheEndsPause,
     ];
 }

@@ -13,11 +13,10 @@ pub(crate) struct WantedLeaders {
 }
 
 impl WantedLeaders {
-    /// Notes a request. While some service has warm leaders to spare, it needs no telling.
+    /// Notes a request.
     pub(crate) fn add(&mut self, view: &View, volume: ImageId, now: Mono) {
         let has_room = self.until.len() < WANTED_MAX || self.until.contains_key(&volume);
-        if has_room && view.volume_images().contains(&volume) && view.files.leads_on_demand().any(|only| only)
-        {
+        if has_room && view.volume_images().contains(&volume) {
             self.until.insert(volume, now.plus_ms(WANTED_LASTS_MS));
         }
     }

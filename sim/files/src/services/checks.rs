@@ -5,17 +5,121 @@ use super::mounts::{Mount, leader_of};
 use crate::Checked;
 use collections::SortedMap;
 use placement::files::{ADDRESS_HOLDER, Kind, leader_key, service_key};
-use serve_election::Record;
+use placement::key;
+use serve_election::{RETRY_MS, Record};
 use std::net::IpAddr;
 use wire::ImageId;
 
-/// Each volume has a leader if it is to have one and some service can lead it.
-pub fn leaders(shared: &Shared, running: &[&Machine]) -> Checked {
+/// How long a service may take to act on what it has seen, in milliseconds.
+const REACTION_MS: u64 = 1_500;
+
+/// The services that know a volume's format, and have the right to lead.
+fn able_to_lead<'a>(shared: &Shared, running: &[&'a Machine], image: ImageId) -> Vec<&'a Machine> {
+    running.iter().copied().filter(|it| it.may_lead && it.release >= shared.formats[&image]).collect()
+}
+
+fn has_full_cache(machine: &Machine) -> bool {
+    machine.release != LEGACY && machine.leaders.len() >= machine.bounds.warm_max
+}
+
+/// Whether leaders that are in use have left a slot free, for long enough to try a volume again.
+fn has_free_slot(shared: &Shared, machine: &Machine) -> bool {
+    machine.release == LEGACY
+        || machine.saturated_at.is_none_or(|at| at.plus_ms(RETRY_MS + REACTION_MS) < shared.now)
+}
+
+fn is_sound(machine: &Machine, mounts: &[Mount]) -> bool {
+    !machine.is_excluded && mounts.iter().all(|mount| !mount.unreachable.contains(&machine.index))
+}
+
+/// Whether some service has to lead a volume: with any free slot if that is needed, and otherwise with room in its cache.
+fn must_be_led(shared: &Shared, running: &[&Machine], mounts: &[Mount], image: ImageId) -> bool {
+    let able = able_to_lead(shared, running, image);
+    let is_abandoned = shared.metadata.view.hold(image).is_some_and(|(_, is_free)| !is_free)
+        && shared.metadata.lease_of(&key::holder_alive(image)).is_none();
+    if shared.users.uses.contains_key(&image) || is_abandoned {
+        return able.iter().any(|it| has_free_slot(shared, it));
+    }
+
+    // A faulty host leaves the volume to a better one, even if that waits for demand.
+    let is_any_full = running.iter().any(|it| it.may_lead && has_full_cache(it));
+    able.iter().any(|it| !has_full_cache(it) && (is_sound(it, mounts) || !is_any_full))
+}
+
+/// Each volume has a leader if it is to have one and some service can lead it, and none has two.
+pub fn leaders(shared: &Shared, running: &[&Machine], mounts: &[Mount]) -> Checked {
     for (image, volume) in &shared.volumes {
-        let can_be_led = running.iter().any(|it| it.may_lead && it.release >= shared.formats[image]);
+        let must_be_led = must_be_led(shared, running, mounts, *image);
         let is_led = shared.metadata.lease_of(&leader_key(*image)).is_some();
-        ensure!(is_led || !can_be_led || volume.options.stopped, "volume {image} has no leader");
+        ensure!(is_led || !must_be_led || volume.options.stopped, "volume {image} has no leader");
         ensure!(!is_led || !volume.options.stopped, "volume {image} is stopped, and has a leader");
+
+        let threads = running.iter().filter_map(|it| it.leaders.get(image));
+        let serving = threads.filter(|thread| thread.activity.is_some()).count();
+        ensure!(serving <= 1, "volume {image} has {serving} leaders");
+    }
+    Ok(())
+}
+
+/// Each volume that is in use has a leader, if all services know its format and one has a free slot.
+pub fn wanted_leaders(shared: &Shared, running: &[&Machine]) -> Checked {
+    for image in shared.users.uses.keys().filter(|image| !shared.volumes[*image].options.stopped) {
+        // A service that is too old takes the hold for a moment, and so may delay the others.
+        let is_contested = running.iter().any(|it| it.may_lead && it.release < shared.formats[image]);
+        let is_led = leader_of(&shared.metadata, *image).is_some();
+        ensure!(
+            is_led || is_contested || !must_be_led(shared, running, &[], *image),
+            "the users of volume {image} wait for a leader"
+        );
+    }
+    Ok(())
+}
+
+/// No service keeps more idle leaders than its cache holds.
+pub fn retirement(shared: &Shared, running: &[&Machine]) -> Checked {
+    for machine in running.iter().filter(|it| it.release != LEGACY) {
+        let idle_since = machine.leaders.values().filter_map(|thread| thread.idle_since);
+        let idle = idle_since.filter(|since| since.plus_ms(REACTION_MS) < shared.now).count();
+        ensure!(idle <= machine.bounds.warm_max, "host {} keeps {idle} idle leaders", machine.index);
+    }
+    Ok(())
+}
+
+/// Each store has done its own work, if a service had a slot for it.
+pub fn background_work(shared: &Shared, running: &[&Machine]) -> Checked {
+    for image in shared.users.work_due.keys().filter(|image| !shared.volumes[*image].options.stopped) {
+        let has_slot = able_to_lead(shared, running, *image).iter().any(|it| has_free_slot(shared, it));
+        ensure!(!has_slot, "store {image} has not done its own work");
+    }
+    Ok(())
+}
+
+/// `status` calls a volume idle, and not unserved, if it lacks a leader only because nobody uses it.
+pub fn status(shared: &Shared, running: &[&Machine]) -> Checked {
+    let leading = running.iter().filter(|it| it.may_lead).count();
+    let newest_format = shared.formats.values().max().copied().unwrap_or(LEGACY);
+    if leading == 0 || running.iter().any(|it| it.may_lead && it.release < newest_format) {
+        return Ok(());
+    }
+
+    let view = &shared.metadata.view;
+    let has_slots = running.iter().all(|it| has_free_slot(shared, it));
+    for (image, _) in shared.volumes.iter().filter(|(_, volume)| !volume.options.stopped) {
+        let is_served = view.files.leaders.contains_key(image) || view.is_idle(*image);
+        ensure!(is_served || !has_slots, "status calls volume {image} unserved");
+    }
+    Ok(())
+}
+
+/// No service has tried a volume without the pause after a failure, in a time of this length.
+pub fn retries(running: &[&Machine], duration_ms: u64) -> Checked {
+    for machine in running.iter().filter(|it| it.release != LEGACY) {
+        let most = machine.failures.values().max().copied().unwrap_or(0);
+        ensure!(
+            most <= duration_ms / RETRY_MS + 1,
+            "host {} fails with a volume {most} times",
+            machine.index
+        );
     }
     Ok(())
 }
@@ -27,12 +131,14 @@ pub fn reach(
     mounts: &[Mount],
     before: &SortedMap<ImageId, usize>,
 ) -> Checked {
-    let is_sound =
-        |it: &Machine| !it.is_excluded && mounts.iter().all(|mount| !mount.unreachable.contains(&it.index));
+    let is_sound = |it: &Machine| is_sound(it, mounts);
     let has_sound_host = running.iter().any(|it| it.may_lead && is_sound(it));
 
     for (image, former) in before {
-        let host = leader_of(&shared.metadata, *image).ok_or("a volume has lost its leader")?;
+        let Some(host) = leader_of(&shared.metadata, *image) else {
+            ensure!(!must_be_led(shared, running, mounts, *image), "volume {image} has lost its leader");
+            continue;
+        };
         let is_on_sound_host = running.iter().any(|it| it.index == host && is_sound(it));
         ensure!(
             is_on_sound_host || !has_sound_host,
@@ -56,7 +162,8 @@ pub fn formats(shared: &Shared, running: &[&Machine]) -> Checked {
         let is_file_system = shared.volumes[image].kind == Kind::FileSystem;
         let counted = running.iter().filter(|it| it.may_lead || (is_file_system && it.nfs.is_some()));
         let least = counted.map(|it| it.release).min().unwrap_or(LEGACY);
-        ensure!(shared.volumes[image].options.stopped || *format >= least, "volume {image} is not migrated");
+        let is_led = leader_of(&shared.metadata, *image).is_some();
+        ensure!(!is_led || *format >= least, "volume {image} is not migrated");
     }
     Ok(())
 }

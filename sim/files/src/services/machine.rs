@@ -1,13 +1,16 @@
 //! A host as its service sees it: the way to the metadata, the kernel's address, and the threads of leaders.
 
 use super::metadata::Metadata;
+use super::users::{Use, Users, date_ms};
 use crate::world::Counts;
 use collections::SortedMap;
 use placement::files::{ADDRESS_HOLDER, Network, S3Service, Service, leader_key};
 use placement::key;
 use reactor::Mono;
 use serde_json::json;
-use serve_election::{ADDRESS_LIFETIME_S, Election, Formats, Host, Record, ServiceDetails, Ticket, Volumes};
+use serve_election::{
+    ADDRESS_LIFETIME_S, Activity, Bounds, Election, Formats, Host, Record, ServiceDetails, Ticket, Volumes,
+};
 use sim_env::rng::Stream;
 use std::net::{IpAddr, Ipv4Addr};
 use wire::control::{MetaReply, MetaRequest};
@@ -26,6 +29,11 @@ pub const NOTICE_MS: u64 = 4_000;
 /// How late the kernel notices the end of an address's lifetime.
 const EXPIRY_SLACK_MS: u64 = 900;
 
+// The steps that checks count.
+pub const LEADS: &str = "leads a volume";
+pub const GIVES_WAY: &str = "gives way";
+pub const REMOVES_ADDRESS: &str = "removes the address";
+
 /// All that is outside the hosts.
 pub struct Shared {
     pub now: Mono,
@@ -33,6 +41,7 @@ pub struct Shared {
     pub metadata: Metadata,
     pub address: Option<IpAddr>,
     pub volumes: Volumes,
+    pub users: Users,
     pub formats: SortedMap<ImageId, u32>,
     /// When a service of each release that may lead was last on record, and had been for `NOTICE_MS`.
     pub last_seen: SortedMap<u32, Mono>,
@@ -50,12 +59,26 @@ impl Shared {
         self.steps.push(format!("{} ms, host {host}: {what}", self.now.0 / 1_000_000));
         *self.counts.entry(what).or_default() += 1;
     }
+
+    pub fn note_volume(&mut self, host: usize, volume: ImageId, what: &'static str) {
+        self.steps.push(format!("{} ms, host {host}, volume {volume}: {what}", self.now.0 / 1_000_000));
+        *self.counts.entry(what).or_default() += 1;
+    }
+
+    pub fn note_use(&mut self, volume: ImageId, what: &'static str) {
+        self.steps.push(format!("{} ms, volume {volume}: {what}", self.now.0 / 1_000_000));
+        *self.counts.entry(what).or_default() += 1;
+    }
 }
 
 #[derive(Default)]
 pub struct LeaderThread {
     has_hold: bool,
     is_stopping: bool,
+    /// `None` until it serves.
+    pub activity: Option<Activity>,
+    /// Since when it has been idle, by what its users really do.
+    pub idle_since: Option<Mono>,
 }
 
 pub enum Message {
@@ -71,6 +94,7 @@ pub struct Machine {
     pub session: SessionId,
     pub release: u32,
     pub may_lead: bool,
+    pub bounds: Bounds,
     /// The kernel lets the service add addresses.
     pub may_add: bool,
     pub nfs: Option<IpAddr>,
@@ -88,6 +112,10 @@ pub struct Machine {
     pub selected: Option<IpAddr>,
     pub is_probe_answered: bool,
     pub leaders: SortedMap<ImageId, LeaderThread>,
+    /// When it last had `leaders_max` leaders, none of which was idle.
+    pub saturated_at: Option<Mono>,
+    /// How often it has failed to lead each volume, since a check has last cleared this.
+    pub failures: SortedMap<ImageId, u64>,
     /// Each with the time of its arrival. They overtake each other, as they do when a client changes its node.
     pub in_flight: Vec<(Mono, Message)>,
     pub tickets: u64,
@@ -159,11 +187,19 @@ impl Environment<'_> {
 
             if self.shared.metadata.lease_of(&key::holder_alive(image)) == Some(self.machine.session.0) {
                 self.shared.metadata.delete(&leader_key(image));
-                self.shared.metadata.delete(&key::holder_alive(image));
+                self.shared.metadata.set_holder(image, None);
+            }
+            if result.is_err() {
+                *self.machine.failures.entry(image).or_default() += 1;
             }
             if let Some(election) = &mut election {
                 election.on_leader_ended(self.shared.now, image, result);
             }
+        }
+
+        let in_use = self.machine.leaders.values().filter(|thread| thread.idle_since.is_none());
+        if in_use.count() >= self.machine.bounds.leaders_max {
+            self.machine.saturated_at = Some(self.shared.now);
         }
     }
 
@@ -182,7 +218,7 @@ impl Environment<'_> {
         if !thread.has_hold {
             thread.has_hold = self.shared.metadata.has_lease(lease);
             if thread.has_hold {
-                self.shared.metadata.put(key::holder_alive(image), String::new(), Some(lease));
+                self.shared.metadata.set_holder(image, Some(self.machine.session));
             }
             return None;
         }
@@ -192,14 +228,52 @@ impl Environment<'_> {
             return Some(Err("it cannot open the volume".to_owned()));
         }
         if self.shared.metadata.lease_of(&leader_key(image)).is_none() {
-            let record = json!({"host": self.machine.index.to_string(), "address": "192.0.2.1:1"});
-            self.shared.metadata.put(leader_key(image), record.to_string(), Some(lease));
-            self.shared.note(self.machine.index, "leads a volume");
+            self.shared.note_volume(self.machine.index, image, LEADS);
         }
+        self.serve(image, thread);
+        self.publish(image);
         if allowed > format {
             self.migrate(image, allowed);
         }
         None
+    }
+
+    /// Answers calls, and does the store's own work if that is due.
+    fn serve(&mut self, image: ImageId, thread: &mut LeaderThread) {
+        let now = self.shared.now;
+        let activity = thread.activity.get_or_insert(Activity { used_at: now, has_had_client: false });
+        if self.shared.users.uses.get(&image) == Some(&Use::Calls) {
+            *activity = Activity { used_at: now, has_had_client: true };
+        }
+        if self.shared.users.work_due.get(&image).is_some_and(|due| *due <= now) {
+            self.shared.users.work_due.remove(&image);
+            self.shared.note_volume(self.machine.index, image, "does a store's own work");
+            activity.used_at = now;
+        }
+
+        let Bounds { idle_after_ms, unused_idle_after_ms, .. } = self.machine.bounds;
+        let wait_ms = if activity.has_had_client { idle_after_ms } else { unused_idle_after_ms };
+        if now < activity.used_at.plus_ms(wait_ms) || self.shared.users.keep_awake(image) {
+            thread.idle_since = None;
+        } else {
+            thread.idle_since.get_or_insert(now);
+        }
+    }
+
+    /// Keeps the leader's record up to date.
+    fn publish(&mut self, image: ImageId) {
+        let mut record = json!({"host": self.machine.index.to_string(), "address": "192.0.2.1:1"});
+        let work_due_ms = self.shared.users.work_due.get(&image).map_or(u64::MAX, |due| date_ms(*due));
+        let tells_of_work = self.machine.release != LEGACY;
+        if tells_of_work {
+            record["work_due_ms"] = json!(work_due_ms);
+        }
+
+        let files = &self.shared.metadata.view.files;
+        let is_outdated = tells_of_work && files.work_due_ms.get(&image) != Some(&work_due_ms);
+        if is_outdated || !files.leaders.contains_key(&image) {
+            self.shared.metadata.put(leader_key(image), record.to_string(), Some(self.machine.session.0));
+        }
     }
 
     fn migrate(&mut self, image: ImageId, format: u32) {
@@ -225,6 +299,10 @@ impl Host for Environment<'_> {
         let is_first = self.machine.leaders.insert(volume, LeaderThread::default()).is_none();
         self.require(is_first, "starts a second leader of one volume");
         self.require(self.machine.may_lead, "starts a leader without the right");
+        self.require(
+            self.machine.leaders.len() <= self.machine.bounds.leaders_max,
+            "starts too many leaders",
+        );
         self.require(!self.shared.volumes[&volume].options.stopped, "starts a leader of a stopped volume");
         Ok(())
     }
@@ -235,8 +313,12 @@ impl Host for Environment<'_> {
         }
     }
 
-    fn note_handover(&mut self, _volume: ImageId, _rival: &str) {
-        self.shared.note(self.machine.index, "gives way");
+    fn note_handover(&mut self, volume: ImageId, _rival: &str) {
+        self.shared.note_volume(self.machine.index, volume, GIVES_WAY);
+    }
+
+    fn note_retirement(&mut self, volume: ImageId) {
+        self.shared.note_volume(self.machine.index, volume, "retires an idle leader");
     }
 
     fn select_link(&mut self, address: Network) -> Result<(), String> {
@@ -280,7 +362,7 @@ impl Host for Environment<'_> {
 
     fn remove_address(&mut self) {
         if self.machine.added.take().is_some() {
-            self.shared.note(self.machine.index, "removes the address");
+            self.shared.note(self.machine.index, REMOVES_ADDRESS);
         }
     }
 }

@@ -1,29 +1,61 @@
 //! The metadata: keys, leases, transactions, and the log that watches follow.
 
 use collections::SortedMap;
+use meta::view::View;
+use placement::{Hold, Program, key};
 use reactor::Mono;
-use wire::Revision;
-use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
+use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
+use wire::{HoldNumber, ImageId, Revision, SessionId};
 
 #[derive(Default)]
 pub struct Metadata {
     pub items: SortedMap<String, KeyValue>,
     /// Every change, in order; `None` is a deletion.
     pub log: Vec<(String, Option<KeyValue>)>,
+    /// The items as a node or `status` parses them, without any delay.
+    pub view: View,
     leases: SortedMap<u64, Mono>,
+}
+
+/// Applies an entry of the log to a view.
+pub fn apply(view: &mut View, key: &str, item: Option<&KeyValue>) {
+    let change = match item {
+        Some(item) => Change::Put(item.clone()),
+        None => Change::Delete { key: key.to_owned() },
+    };
+    view.apply(&change);
 }
 
 impl Metadata {
     pub fn put(&mut self, key: String, value: String, lease: Option<u64>) {
         let mod_revision = Revision(self.log.len() as u64 + 1);
         let item = KeyValue { key: key.clone(), value, mod_revision, lease };
+        apply(&mut self.view, &key, Some(&item));
         self.log.push((key.clone(), Some(item.clone())));
         self.items.insert(key, item);
     }
 
     pub fn delete(&mut self, key: &str) {
         if self.items.remove(key).is_some() {
+            apply(&mut self.view, key, None);
             self.log.push((key.to_owned(), None));
+        }
+    }
+
+    /// Writes a volume's hold as taken by a session, or as given back. One whose lease expires is never given back.
+    pub fn set_holder(&mut self, volume: ImageId, holder: Option<SessionId>) {
+        let hold = Hold {
+            number: HoldNumber(1),
+            free: holder.is_none(),
+            since_ms: 0,
+            session: holder.unwrap_or_default(),
+            program: Program { host: String::new(), pid: 0, program: String::new() },
+        };
+        self.put(key::hold(volume), serde_json::json!(hold).to_string(), None);
+
+        match holder {
+            Some(session) => self.put(key::holder_alive(volume), String::new(), Some(session.0)),
+            None => self.delete(&key::holder_alive(volume)),
         }
     }
 

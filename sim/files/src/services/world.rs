@@ -1,19 +1,25 @@
 //! One seed: rounds of faults, each followed by a calm time in which the services have to settle.
 
-use super::machine::{Environment, GRACE_MS, LEGACY, Machine, Message, NEIGHBOUR, NOTICE_MS, OWN, Shared};
+use super::machine::{
+    Environment, GIVES_WAY, GRACE_MS, LEADS, LEGACY, Machine, Message, NEIGHBOUR, NOTICE_MS, OWN,
+    REMOVES_ADDRESS, Shared,
+};
 use super::mounts::{Mount, leader_of};
-use super::{PERCENT, checks, legacy};
+use super::users::{LISTED_MS, Use, date_ms};
+use super::{PERCENT, checks, legacy, metadata};
 use crate::world::Counts;
 use crate::{Checked, Simulation};
+use meta::view::View;
 use placement::files::{ADDRESS, Export, FsOptions, Kind, service_key};
 use reactor::Mono;
 use reactor::Planted;
-use serve_election::{Bug, Election, Host, STEP_MS, Volume};
+use serve_election::{Bounds, Bug, Election, Host, STEP_MS, Volume};
 use sim_env::rng::Stream;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use wire::{ImageId, SessionId};
 
 const ROUNDS: u32 = 3;
+/// One in so many volumes is a file system. No seed has fewer volumes.
 const VOLUMES: u64 = 3;
 const NEWEST_RELEASE: u32 = 3;
 /// The longest time of faults, and the longest single fault, in milliseconds.
@@ -25,6 +31,12 @@ const SETTLE_MS: u64 = FAULT_MS + 10_000;
 const STABLE_MS: u64 = GRACE_MS;
 /// From an exclusion until the leaders have left.
 const EXCLUSION_MS: u64 = 3_000;
+/// From the first call or a mount until the volume has a leader, without faults.
+const WAKE_MS: u64 = 2_000;
+/// From the last use of a volume until its leader has retired, and the stores that waited for its slot have been visited.
+const DRAIN_MS: u64 = LISTED_MS + 10_000;
+/// How often users come or go in the time without faults.
+const USE_CHANGES: u32 = 6;
 
 const FREE_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50));
 const FREE_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x50));
@@ -37,6 +49,7 @@ const BINDINGS: [Option<IpAddr>; 6] =
 struct Process {
     /// `None` in the legacy release.
     election: Option<Election>,
+    view: View,
     /// How much of the metadata's log was sent to it, and how much has arrived.
     sent: usize,
     heard: usize,
@@ -50,7 +63,24 @@ pub struct World {
     processes: Vec<Option<Process>>,
     mounts: [Mount; 2],
     sessions: u64,
+    /// Draws users and bounds. It is `None` in a seed without users, whose services have the default bounds and so lead all volumes.
+    demand: Option<Stream>,
+    /// Each service that starts gets these, with a smaller cache.
+    bounds: Bounds,
     planted: Planted<Bug>,
+}
+
+/// Bounds that a few volumes reach within seconds.
+fn draw_bounds(rng: &mut Stream) -> Bounds {
+    let warm_max = rng.between(0, 3) as usize;
+    Bounds {
+        leaders_max: warm_max + rng.between(1, 3) as usize,
+        warm_max,
+        visits_max: rng.between(1, 2) as usize,
+        idle_after_ms: rng.between(1_500, 3_000),
+        unused_idle_after_ms: rng.between(500, 1_500),
+        visit_retry_ms: rng.between(500, 2_000),
+    }
 }
 
 fn pick<T: Copy>(rng: &mut Stream, all: &[T]) -> T {
@@ -83,8 +113,11 @@ fn deliver(env: &mut Environment<'_>, mut process: Option<&mut Process>) {
             {
                 election.on_reply(now, ticket, &reply);
             }
-            (Message::Watch(end), Some(Process { election: Some(election), heard, .. })) if end > *heard => {
+            (Message::Watch(end), Some(Process { election: Some(election), view, heard, .. }))
+                if end > *heard =>
+            {
                 for (key, item) in &env.shared.metadata.log[*heard..end] {
+                    metadata::apply(view, key, item.as_ref());
                     election.on_change(key, item.as_ref());
                 }
                 *heard = end;
@@ -105,11 +138,14 @@ impl Process {
             }
 
             let mut volumes = env.shared.volumes.clone();
-            for volume in volumes.values_mut() {
+            for (image, volume) in &mut volumes {
                 volume.can_lead = env.machine.may_lead;
+                volume.is_needed = self.view.is_needed(*image);
+                volume.work_due_ms = self.view.files.work_due_ms.get(image).copied();
+                volume.activity = env.machine.leaders.get(image).and_then(|thread| thread.activity);
             }
             let own = (self.heard > 0).then(|| env.machine.record(&volumes));
-            election.step(now, own, &volumes, env);
+            election.step(now, Some(date_ms(now)), own, &volumes, env);
         } else if env.is_connected() {
             legacy::step(env);
         }
@@ -138,6 +174,43 @@ impl Process {
 }
 
 impl World {
+    fn with_demand(seed: u64, bug: Option<Bug>, mut demand: Option<Stream>) -> Self {
+        let mut rng = Stream::new(seed, "services");
+        let hosts = rng.between(2, 4) as usize;
+        let machine = |index| {
+            let release = LEGACY + u32::from(rng.chance(70 * PERCENT));
+            Machine { index, release, has_carrier: true, ..Machine::default() }
+        };
+        let machines = (0..hosts).map(machine).collect();
+        let shared = Shared {
+            now: Mono(0),
+            rng,
+            metadata: Default::default(),
+            address: None,
+            volumes: Default::default(),
+            users: Default::default(),
+            formats: Default::default(),
+            last_seen: Default::default(),
+            answering: Vec::new(),
+            cached: None,
+            violation: None,
+            steps: Vec::new(),
+            counts: Counts::new(),
+        };
+        let processes = (0..hosts).map(|_| None).collect();
+        let bounds = demand.as_mut().map_or(Bounds::DEFAULT, draw_bounds);
+        Self {
+            shared,
+            machines,
+            processes,
+            mounts: Default::default(),
+            sessions: 0,
+            demand,
+            bounds,
+            planted: bug.into(),
+        }
+    }
+
     /// Starts a service with new flags, and sometimes in the next release.
     fn start(&mut self, index: usize) {
         let rng = &mut self.shared.rng;
@@ -149,13 +222,25 @@ impl World {
         machine.may_add = rng.chance(90 * PERCENT);
         machine.nfs = pick(rng, &BINDINGS);
         machine.s3 = pick(rng, &BINDINGS);
+        machine.bounds = self.bounds;
+        if let Some(demand) = &mut self.demand
+            && demand.chance(30 * PERCENT)
+        {
+            machine.bounds.warm_max = demand.between(0, self.bounds.warm_max as u64) as usize;
+        }
         machine.leaders.clear();
         machine.in_flight.retain(|(_, message)| !matches!(message, Message::Watch(_)));
 
-        let election =
-            (machine.release != LEGACY).then(|| Election::new(machine.session, GRACE_MS, self.planted));
-        self.processes[index] =
-            Some(Process { election, sent: 0, heard: 0, on_record_since: None, is_leaving: false });
+        let election = (machine.release != LEGACY)
+            .then(|| Election::new(machine.session, GRACE_MS, machine.bounds, self.planted));
+        self.processes[index] = Some(Process {
+            election,
+            view: View::default(),
+            sent: 0,
+            heard: 0,
+            on_record_since: None,
+            is_leaving: false,
+        });
         self.shared
             .note(index, if machine.release == LEGACY { "starts in the legacy release" } else { "starts" });
     }
@@ -170,7 +255,7 @@ impl World {
     }
 
     fn set_volume(&mut self, number: u64) -> Checked {
-        let kind = if number == 0 { Kind::FileSystem } else { Kind::Store };
+        let kind = if number.is_multiple_of(VOLUMES) { Kind::FileSystem } else { Kind::Store };
         let mut options = FsOptions { stopped: self.shared.rng.chance(20 * PERCENT), ..FsOptions::default() };
         if self.shared.rng.chance(75 * PERCENT) {
             match kind {
@@ -180,9 +265,38 @@ impl World {
         }
         self.shared.volumes.insert(
             ImageId(number),
-            Volume { kind, options, can_lead: false, demand: serve_election::Demand::Unknown },
+            Volume { kind, options, can_lead: false, is_needed: false, work_due_ms: None, activity: None },
         );
         Ok(())
+    }
+
+    /// A user of some volume comes or goes.
+    fn change_use(&mut self) {
+        let Some(demand) = &mut self.demand else { return };
+        let image = ImageId(demand.below(self.shared.volumes.len() as u64));
+        let can_be_mounted = self.shared.volumes[&image].kind == Kind::FileSystem;
+
+        let uses = &mut self.shared.users.uses;
+        let what = if uses.remove(&image).is_some() {
+            "a user leaves"
+        } else if can_be_mounted && demand.chance(60 * PERCENT) {
+            uses.insert(image, Use::QuietMount);
+            "a volume is mounted"
+        } else {
+            uses.insert(image, Use::Calls);
+            "a gateway begins to call"
+        };
+        self.shared.note_use(image, what);
+    }
+
+    /// Gives a store work of its own, which is due within this time.
+    fn schedule_work(&mut self, image: ImageId, within_ms: u64) {
+        if let Some(demand) = &mut self.demand
+            && self.shared.volumes[&image].kind == Kind::Store
+        {
+            let due = self.shared.now.plus_ms(demand.below(within_ms));
+            self.shared.users.work_due.entry(image).or_insert(due);
+        }
     }
 
     fn inject_fault(&mut self) -> Checked {
@@ -238,7 +352,7 @@ impl World {
                 "has a part that fails or starts"
             }
             13 => {
-                let number = rng.below(VOLUMES);
+                let number = rng.below(self.shared.volumes.len() as u64);
                 self.set_volume(number)?;
                 "changes a volume"
             }
@@ -280,6 +394,10 @@ impl World {
             if self.shared.rng.chance(fault_percent * PERCENT) {
                 self.inject_fault()?;
             }
+            if self.demand.as_mut().is_some_and(|demand| demand.chance(fault_percent * PERCENT / 2)) {
+                self.change_use();
+            }
+            self.shared.users.step(now, &mut self.shared.metadata);
             self.step_segment();
             for (number, mount) in (1..).zip(&mut self.mounts) {
                 mount.step(number, self.shared.volumes.keys().copied(), &mut self.shared.metadata);
@@ -311,14 +429,72 @@ impl World {
         self.run_for(storm_ms, fault_percent)?;
 
         self.run_for(SETTLE_MS, 0)?;
-        checks::leaders(&self.shared, &self.running())?;
+        checks::leaders(&self.shared, &self.running(), &self.mounts)?;
         checks::address(&self.shared, &self.running())?;
-        self.expect_stability()?;
+        self.drain()?;
+        self.expect_stability(&[LEADS, REMOVES_ADDRESS])?;
         checks::formats(&self.shared, &self.running())
+    }
+
+    /// Lets idle leaders retire, and stores do their own work.
+    fn drain(&mut self) -> Checked {
+        if self.demand.is_some() {
+            self.run_for(DRAIN_MS, 0)?;
+        }
+        checks::retirement(&self.shared, &self.running())?;
+        checks::background_work(&self.shared, &self.running())
+    }
+
+    /// Without faults users come and go. They leave work in the stores that is due after their leaders have retired.
+    fn run_demand(&mut self) -> Checked {
+        for _ in 0..USE_CHANGES {
+            self.change_use();
+            self.run_for(WAKE_MS, 0)?;
+            checks::wanted_leaders(&self.shared, &self.running())?;
+
+            for image in Vec::from_iter(self.shared.users.uses.keys().copied()) {
+                if leader_of(&self.shared.metadata, image).is_some() {
+                    self.schedule_work(image, DRAIN_MS);
+                }
+            }
+        }
+
+        self.shared.users.uses.clear();
+        self.run_for(DRAIN_MS, 0)?;
+        self.drain()?;
+        self.expect_stability(&[LEADS, REMOVES_ADDRESS])?;
+
+        for _ in 0..VOLUMES {
+            self.change_use();
+        }
+        Ok(())
+    }
+
+    /// For a while no service can open any volume, so that more volumes fail than a cache holds.
+    fn run_failures(&mut self) -> Checked {
+        for machine in &mut self.machines {
+            machine.leaders_fail_until = self.shared.now.plus_ms(WAKE_MS + STABLE_MS);
+        }
+        self.run_for(WAKE_MS, 0)?;
+
+        self.clear_failures();
+        self.run_for(STABLE_MS, 0)?;
+        checks::retries(&self.running(), STABLE_MS)?;
+
+        self.run_for(SETTLE_MS, 0)?;
+        checks::leaders(&self.shared, &self.running(), &self.mounts)
+    }
+
+    fn clear_failures(&mut self) {
+        for machine in &mut self.machines {
+            machine.failures.clear();
+        }
     }
 
     /// After all services were upgraded, some hosts are excluded or missed by mounts. Nothing moves back after the repair.
     fn run_network_fault(&mut self) -> Checked {
+        // A service takes it that its rivals have the slots of their release.
+        self.bounds.leaders_max = Bounds::DEFAULT.leaders_max;
         for index in 0..self.machines.len() {
             self.machines[index].release = NEWEST_RELEASE;
             self.start(index);
@@ -346,19 +522,25 @@ impl World {
         checks::reach(&self.shared, &self.running(), &self.mounts, &before)?;
         self.run_for(SETTLE_MS, 0)?;
         checks::address(&self.shared, &self.running())?;
-        self.expect_stability()?;
+        self.expect_stability(&[LEADS, REMOVES_ADDRESS])?;
 
+        // A repaired host may fill its cache, which moves nothing.
         self.mounts = Default::default();
-        self.expect_stability()
+        let moves = if self.demand.is_some() { GIVES_WAY } else { LEADS };
+        self.expect_stability(&[moves, REMOVES_ADDRESS])
     }
 
-    fn expect_stability(&mut self) -> Checked {
-        let moves =
-            |counts: &Counts| ["leads a volume", "removes the address"].map(|it| counts.get(it).copied());
-        let before = moves(&self.shared.counts);
+    /// For a while none of these may happen, and then each volume has to be as it should.
+    fn expect_stability(&mut self, moves: &[&str]) -> Checked {
+        let count = |counts: &Counts| Vec::from_iter(moves.iter().map(|it| counts.get(it).copied()));
+        let before = count(&self.shared.counts);
+        self.clear_failures();
+
         self.run_for(STABLE_MS, 0)?;
-        ensure!(moves(&self.shared.counts) == before, "a leader or the address moves without a fault");
-        Ok(())
+        ensure!(count(&self.shared.counts) == before, "a leader or the address moves without a fault");
+        checks::retries(&self.running(), STABLE_MS)?;
+        checks::leaders(&self.shared, &self.running(), &self.mounts)?;
+        checks::status(&self.shared, &self.running())
     }
 }
 
@@ -367,37 +549,19 @@ impl Simulation for World {
     const BUGS: &[Bug] = Bug::ALL;
 
     fn new(seed: u64, bug: Option<Bug>) -> Self {
-        let mut rng = Stream::new(seed, "services");
-        let hosts = rng.between(2, 4) as usize;
-        let machine = |index| {
-            let release = LEGACY + u32::from(rng.chance(70 * PERCENT));
-            Machine { index, release, has_carrier: true, ..Machine::default() }
-        };
-        let machines = (0..hosts).map(machine).collect();
-        let shared = Shared {
-            now: Mono(0),
-            rng,
-            metadata: Default::default(),
-            address: None,
-            volumes: Default::default(),
-            formats: Default::default(),
-            last_seen: Default::default(),
-            answering: Vec::new(),
-            cached: None,
-            violation: None,
-            steps: Vec::new(),
-            counts: Counts::new(),
-        };
-        let processes = (0..hosts).map(|_| None).collect();
-        Self { shared, machines, processes, mounts: Default::default(), sessions: 0, planted: bug.into() }
+        let mut demand = Stream::new(seed, "demand");
+        let has_demand = demand.chance(75 * PERCENT);
+        Self::with_demand(seed, bug, has_demand.then_some(demand))
     }
 
     fn run(&mut self) -> Checked {
         self.set_address();
-        for number in 0..VOLUMES {
+        let further = self.demand.as_mut().map_or(0, |demand| demand.between(0, VOLUMES));
+        for number in 0..VOLUMES + further {
             self.set_volume(number)?;
             self.shared.formats.insert(ImageId(number), LEGACY);
-            self.shared.metadata.put(placement::key::hold(ImageId(number)), String::new(), None);
+            self.shared.metadata.set_holder(ImageId(number), None);
+            self.schedule_work(ImageId(number), SETTLE_MS);
         }
         for index in 0..self.machines.len() {
             self.start(index);
@@ -405,6 +569,10 @@ impl Simulation for World {
 
         for _ in 0..ROUNDS {
             self.run_round()?;
+        }
+        if self.demand.is_some() {
+            self.run_demand()?;
+            self.run_failures()?;
         }
         self.run_network_fault()
     }
@@ -436,9 +604,9 @@ mod tests {
     fn leaders_that_gave_way_come_back_soon_if_all_hosts_are_excluded() {
         const ALL_EXCLUDED_SEED: u64 = 436;
 
-        let mut world = World::new(ALL_EXCLUDED_SEED, None);
+        let mut world = World::with_demand(ALL_EXCLUDED_SEED, None, None);
         world.run().unwrap();
         assert!(world.machines.iter().all(|machine| machine.is_excluded));
-        assert!(world.shared.counts.contains_key("gives way"));
+        assert!(world.shared.counts.contains_key(GIVES_WAY));
     }
 }

@@ -5,15 +5,13 @@
 
 use collections::SortedMap;
 use reactor::Mono;
-use s3_protocol::DAY_MS;
 use wire::ImageId;
 
+const DAY_MS: u64 = 86_400_000;
 /// The shortest time between two visits. At midnight all stores with lifecycle rules are due.
 const PAUSE_MS: u64 = 250;
 /// How long a visit waits for a leader.
 const WAIT_MS: u64 = 10_000;
-/// The pause after a visit that has got none.
-const RETRY_MS: u64 = 600_000;
 
 /// What the metadata says about a store that is not stopped.
 #[derive(Clone, Copy)]
@@ -32,13 +30,18 @@ struct Visit {
     waits_until: Option<Mono>,
 }
 
-#[derive(Default)]
 pub(crate) struct Visits {
+    retry_ms: u64,
     stores: SortedMap<ImageId, Visit>,
     next_at: Mono,
 }
 
 impl Visits {
+    /// `retry_ms` is the pause after a visit that has got no leader.
+    pub(crate) fn new(retry_ms: u64) -> Self {
+        Self { retry_ms, stores: SortedMap::new(), next_at: Mono(0) }
+    }
+
     /// Whether a store is to get a leader now.
     pub(crate) fn is_waiting(&self, store: ImageId) -> bool {
         self.stores.get(&store).is_some_and(|visit| visit.waits_until.is_some())
@@ -60,7 +63,7 @@ impl Visits {
             if let Leadership::Led { work_due_ms } = leadership {
                 visit = Visit { due_ms: work_due_ms.min(date_ms + DAY_MS), waits_until: None };
             } else if visit.waits_until.is_some_and(|until| now >= until) {
-                visit = Visit { due_ms: date_ms + RETRY_MS, waits_until: None };
+                visit = Visit { due_ms: date_ms + self.retry_ms, waits_until: None };
             } else if visit.waits_until.is_none() && is_due(visit.due_ms, date_ms) {
                 most_overdue = most_overdue.into_iter().chain([(visit.due_ms, store)]).min();
             }
@@ -88,6 +91,7 @@ mod tests {
     use super::*;
 
     const TODAY_MS: u64 = 1000 * DAY_MS;
+    const RETRY_MS: u64 = crate::Bounds::DEFAULT.visit_retry_ms;
 
     /// Takes a step at this time after the start, and returns the stores that wait.
     fn step(visits: &mut Visits, stores: &[Leadership], after_ms: u64) -> Vec<usize> {
@@ -98,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_store_is_visited_when_its_work_is_due_and_otherwise_daily() {
-        let mut visits = Visits::default();
+        let mut visits = Visits::new(RETRY_MS);
         let resting = Led { work_due_ms: u64::MAX };
         step(&mut visits, &[resting, Led { work_due_ms: TODAY_MS + 5_000 }], 0);
 
@@ -111,7 +115,7 @@ mod tests {
 
     #[test]
     fn unknown_stores_take_turns_and_one_without_a_leader_is_tried_again() {
-        let mut visits = Visits::default();
+        let mut visits = Visits::new(RETRY_MS);
         assert_eq!(step(&mut visits, &[Vacant, Vacant], 0), [0]);
         assert_eq!(step(&mut visits, &[Vacant, Vacant], PAUSE_MS - 1), [0]);
         assert_eq!(step(&mut visits, &[Vacant, Vacant], PAUSE_MS), [0, 1]);
@@ -122,7 +126,7 @@ mod tests {
 
     #[test]
     fn unfinished_work_a_stop_and_a_jump_of_the_date_bring_a_visit() {
-        let mut visits = Visits::default();
+        let mut visits = Visits::new(RETRY_MS);
         step(&mut visits, &[Led { work_due_ms: 0 }], 0);
         assert_eq!(step(&mut visits, &[Vacant], 1_000), [0]);
 
