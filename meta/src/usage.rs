@@ -5,15 +5,19 @@
 
 mod accounts;
 mod admission;
+mod compat;
 mod report;
 mod shards;
 mod stored;
+#[cfg(test)]
+mod tests;
 
 pub use accounts::Accounts;
 pub use admission::{DEFAULT_VOLUMES_MAX, Demand, share_workers};
 pub use report::{KeyScope, UsageQuery};
 
 use crate::rights::image_of_key;
+use placement::access::FEW_KEYS_MAX;
 use placement::files::VOLUME_BYTES;
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::quotas::Quota;
@@ -26,6 +30,21 @@ use wire::ImageId;
 const KEY_OVERHEAD_BYTES: usize = 24;
 /// From this share of a quota on, it is a problem.
 const QUOTA_PERCENT: u128 = 90;
+
+/// How many keys fit into one value. Other releases count on the defaults, so only tests shrink them.
+#[derive(Clone, Copy, Debug)]
+struct Bounds {
+    /// In a node's record, where it names them for older nodes.
+    named_keys_max: usize,
+    /// In one page of a report.
+    page_keys_max: usize,
+}
+
+impl Default for Bounds {
+    fn default() -> Self {
+        Self { named_keys_max: FEW_KEYS_MAX, page_keys_max: FEW_KEYS_MAX }
+    }
+}
 
 /// The used share of a limit, if it has reached [`QUOTA_PERCENT`].
 pub(crate) fn critical_percent(used: u64, limit: Option<u64>) -> Option<u128> {

@@ -1,7 +1,7 @@
 //! The sums of each account. They follow every change, so that no check has to go over all images.
 
 use super::stored::Stored;
-use super::{Usage, needs_leader};
+use super::{Bounds, Usage, needs_leader};
 use crate::owners::OwnerIndex;
 use crate::view::{View, parse};
 use collections::{SortedMap, SortedSet};
@@ -41,6 +41,7 @@ pub struct Accounts {
     /// Rises whenever an image gets other accounts.
     generation: u64,
     pub(super) stored: Stored,
+    pub(super) bounds: Bounds,
 }
 
 impl Accounts {
@@ -62,7 +63,7 @@ impl Accounts {
         } else if let Some(key) = name.strip_prefix(KEYS) {
             let rights = new.and_then(parse::<KeyRecord>).map(|record| record.rights);
             self.are_all_stale |= self.keys.set(key, rights.as_ref());
-            self.stored.shards.set_member(key, self.keys.contains(key));
+            self.stored.set_member(key, self.keys.contains(key));
         } else if name.starts_with(key::POOL_NAMES) {
             self.are_all_stale = true;
         } else if let Some((node, index)) = UsageShard::parse_key(name) {

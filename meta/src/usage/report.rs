@@ -1,10 +1,9 @@
 //! Reports of usage, in pages. A query names the keys that it is about, so that no reply grows with the number of all keys.
 
 use super::critical_percent;
-use super::{AccountUsage, Accounts, Resource, UsageReport};
+use super::{AccountUsage, Accounts, Bounds, Resource, UsageReport};
 use crate::view::View;
 use collections::SortedSet;
-use placement::access::FEW_KEYS_MAX;
 use placement::quotas::{Account, QuotaRecord};
 use serde::{Deserialize, Serialize};
 use wire::access::NamedRights;
@@ -38,7 +37,11 @@ impl UsageQuery {
 
     /// The query that follows this one, if its page is full.
     pub fn next(&self, page: &UsageReport) -> Option<Self> {
-        let last = page.keys.get(FEW_KEYS_MAX - 1)?;
+        self.next_within(page, Bounds::default())
+    }
+
+    pub(super) fn next_within(&self, page: &UsageReport, bounds: Bounds) -> Option<Self> {
+        let last = page.keys.get(bounds.page_keys_max - 1)?;
         Some(Self { scope: self.scope.clone(), after: last.name.clone() })
     }
 
@@ -61,15 +64,16 @@ impl Accounts {
     /// The answer to a range, if that is `Query::Usage` or a [`UsageQuery`].
     pub fn answer(&self, view: &View, caller: Option<&NamedRights>, prefix: &str) -> Option<UsageReport> {
         let text = Query::Usage.argument_in(prefix)?;
+        let keys_max = self.bounds.page_keys_max;
         if !text.is_empty() {
             let query = serde_json::from_str(text.strip_prefix('/')?).ok()?;
-            return Some(self.page(view, caller, &query, FEW_KEYS_MAX));
+            return Some(self.page(view, caller, &query, keys_max));
         }
 
         // An older program asks for no further page, and has to know that keys are missing.
-        let mut report = self.page(view, caller, &UsageQuery::first(KeyScope::All), FEW_KEYS_MAX + 1);
-        report.complete &= report.keys.len() <= FEW_KEYS_MAX;
-        report.keys.truncate(FEW_KEYS_MAX);
+        let mut report = self.page(view, caller, &UsageQuery::first(KeyScope::All), keys_max + 1);
+        report.complete &= report.keys.len() <= keys_max;
+        report.keys.truncate(keys_max);
         Some(report)
     }
 

@@ -1,4 +1,4 @@
-//! The stored bytes of many keys. Nodes publish them in shards without names, so that a record stays small, and a change costs little.
+//! The stored bytes of keys. Nodes publish them in shards without names, so that a record stays small, and a change costs little.
 //!
 //! All nodes apply the changes of keys and of shards in the same order, so a reader has the names that the writer had, unless a key was
 //! created or removed in between. The reader then keeps the shard before it, and the writer sends another at once.
@@ -57,11 +57,14 @@ impl Shards {
         }
     }
 
-    /// Gives a shard its names; `None` if it was written for other keys.
-    pub fn decode(&self, index: usize, shard: UsageShard) -> Option<NamedShard> {
-        let members = self.members.get(index)?;
-        let fits = shard.names == members.checksum && shard.blocks.len() == members.names.len();
-        fits.then(|| NamedShard { members: members.clone(), blocks: shard.blocks })
+    /// Gives a shard its names, or returns it if it was written for other keys.
+    pub fn decode(&self, index: usize, shard: UsageShard) -> Result<NamedShard, UsageShard> {
+        match self.members.get(index) {
+            Some(members) if shard.names == members.checksum && shard.blocks.len() == members.names.len() => {
+                Ok(NamedShard { members: members.clone(), blocks: shard.blocks })
+            }
+            _ => Err(shard),
+        }
     }
 
     /// All shards for these bytes by key.

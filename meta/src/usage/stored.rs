@@ -4,7 +4,6 @@ use super::shards::{NamedShard, Shards};
 use super::{Accounts, Usage};
 use crate::view::View;
 use collections::SortedMap;
-use placement::access::FEW_KEYS_MAX;
 use placement::quotas::{Account, NodeUsage, USAGE_SHARDS, UsageShard};
 use std::cmp::Ordering;
 use wire::{BLOCK_BYTES, ImageId, NodeId, PgId};
@@ -18,7 +17,10 @@ pub(super) struct Stored {
     /// The blocks of each image in the PGs that this node leads, ordered by image.
     pgs: SortedMap<PgId, Vec<(ImageId, u64)>>,
     nodes: SortedMap<NodeId, NodeUsage>,
-    pub shards: Shards,
+    shards: Shards,
+    /// The published shards that were written for other keys than there are now, by index and node. Those keys may be created again,
+    /// and then the writer has nothing new to send.
+    unmatched: SortedMap<usize, SortedMap<NodeId, UsageShard>>,
     /// The sums over `nodes` and `shards`.
     published: SortedMap<Account, u64>,
     /// The cluster's bytes, as of the last `sum_up`.
@@ -61,10 +63,27 @@ impl Stored {
         self.nodes.extend(usage.map(|usage| (node, usage)));
     }
 
+    /// Follows the creation or the removal of a tenant's key.
+    pub fn set_member(&mut self, name: &str, is_member: bool) {
+        self.shards.set_member(name, is_member);
+
+        let index = UsageShard::index_of(name);
+        for (node, shard) in self.unmatched.remove(&index).unwrap_or_default() {
+            self.published_shard(node, index, Some(shard));
+        }
+    }
+
     pub fn published_shard(&mut self, node: NodeId, index: usize, shard: Option<UsageShard>) {
+        let unmatched = self.unmatched.entry(index).or_default();
+        unmatched.remove(&node);
+
         let new = match shard.map(|shard| self.shards.decode(index, shard)) {
-            Some(None) => return,
-            decoded => decoded.flatten(),
+            Some(Ok(named)) => Some(named),
+            Some(Err(shard)) => {
+                unmatched.insert(node, shard);
+                return;
+            }
+            None => None,
         };
 
         add(&mut self.published, new.iter().flat_map(shard_entries));
@@ -129,9 +148,9 @@ impl Accounts {
         self.stored.part_of(node).collect()
     }
 
-    /// Takes the keys out of a node's part and returns their shards, if the cluster has too many keys for one record.
-    pub fn take_shards(&self, own: &mut NodeUsage) -> Vec<UsageShard> {
-        if self.tenant_count() <= FEW_KEYS_MAX {
+    /// Takes the keys out of a node's part, and returns all their shards. Beside an older node they stay, and there are no shards.
+    pub fn take_shards(&self, view: &View, own: &mut NodeUsage) -> Vec<UsageShard> {
+        if self.must_publish_names(view) {
             return Vec::new();
         }
         self.stored.shards.encode(&std::mem::take(&mut own.keys)).collect()

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `/quotas/keys/NAME`, `/quotas/pools/ID` | [`QuotaRecord`] | the commands that create and change keys and pools |
 //! | `/usage/NODE` | [`NodeUsage`] | that node, under its lease |
-//! | `/usage/NODE/shard-N` | [`UsageShard`], in a cluster with many keys | the same |
+//! | `/usage/NODE/shard-N` | [`UsageShard`], unless a node is older than 0.12.0 | the same |
 //! | `/over-quota/NODE` | the file systems and stores that it gives no more space | the same |
 
 use super::map::Limits;
@@ -96,7 +96,7 @@ pub struct QuotaRecord {
 pub struct NodeUsage {
     /// How many PGs it has counted, as their primary.
     pub pgs: usize,
-    /// The stored bytes in those PGs, by key. In a cluster with many keys they are in the shards instead.
+    /// The stored bytes in those PGs, by key, if the node publishes no shards. Up to 0.13.0 it does so only among many keys.
     pub keys: SortedMap<String, u64>,
     /// The same by pool.
     pub pools: SortedMap<PoolId, u64>,

@@ -78,7 +78,7 @@ impl Quotas {
         let session = node.registrar.session();
         let accounts = &node.mirror.accounts;
         let urgent = urgent_accounts(node, &own);
-        let shards = accounts.take_shards(&mut own);
+        let shards = accounts.take_shards(&node.view, &mut own);
 
         let published = accounts.published().get(&id);
         let is_due = now >= self.published_at.plus_ms(USAGE_IDLE_MS * quota_pace(node));
@@ -86,9 +86,6 @@ impl Quotas {
         let is_whole = is_due
             || published.is_none_or(|it| it.pgs != own.pgs || it.keys.is_empty() != own.keys.is_empty());
         let has_other_leases = published.is_some_and(|it| it.leases != own.leases);
-        if !is_whole && !has_other_leases && urgent.is_empty() && shards.is_empty() {
-            return (Vec::new(), false);
-        }
 
         let urgent_shards = SortedSet::from_iter(urgent.iter().filter_map(|account| match account {
             Account::Key(name) => Some(UsageShard::index_of(name)),
