@@ -1,6 +1,8 @@
-//! A client of S3 that takes little of the processors that it shares with the servers. It signs headers and no bodies.
+//! The benchmarks' requests, on a connection that takes little of the processors that it shares with the servers. Bodies are streamed,
+//! and are not signed.
 
-use ring::{digest, hmac};
+use ring::digest;
+use s3_client::{Request, ResponseHead, Signer, UNSIGNED_PAYLOAD, percent_encode};
 use std::io::{Error, ErrorKind, Result};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -9,6 +11,7 @@ use tokio::net::TcpStream;
 
 pub const ACCESS_KEY: &str = "benchbenchbenchbench";
 pub const SECRET: &str = "only-for-servers-that-bench-has-started";
+const REGION: &str = "us-east-1";
 /// Objects repeat after this many bytes. It is a prime, so that a block in the wrong place is seen.
 const PERIOD: usize = 262_139;
 const BUFFER_BYTES: usize = 256 << 10;
@@ -18,11 +21,8 @@ const ENCRYPTION: Header = ("x-amz-server-side-encryption", "AES256");
 /// A name in lower case, and its value.
 type Header<'a> = (&'a str, &'a str);
 
-/// Formats seconds since 1970 as `20310131T235959Z`.
-fn stamp(seconds: u64) -> String {
-    let epoch = jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0);
-    let time = epoch.saturating_add(std::time::Duration::from_secs(seconds));
-    time.strftime("%Y%m%dT%H%M%SZ").to_string()
+fn now_s() -> u64 {
+    support_os::deadline::wall_ms() / 1000
 }
 
 /// What all objects are cut from. It cannot be compressed.
@@ -67,11 +67,6 @@ fn texts<'a>(xml: &'a str, tag: &'a str) -> impl Iterator<Item = &'a str> {
     xml.split(tag).skip(1).filter_map(|rest| rest.split('<').next())
 }
 
-fn encoded(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-    text.bytes().map(|it| if is_plain(it) { char::from(it).into() } else { format!("%{it:02X}") }).collect()
-}
-
 /// Where a page of a listing begins.
 pub enum From {
     Key(u64),
@@ -82,8 +77,7 @@ pub struct Connection {
     stream: BufReader<TcpStream>,
     host: String,
     pattern: Pattern,
-    /// The day's scope, and its key.
-    signer: Option<(String, hmac::Key)>,
+    signer: Signer,
 }
 
 impl Connection {
@@ -91,7 +85,8 @@ impl Connection {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let stream = BufReader::with_capacity(BUFFER_BYTES, stream);
-        Ok(Self { stream, host: address.to_string(), pattern, signer: None })
+        let signer = Signer::new(ACCESS_KEY, SECRET, REGION, now_s());
+        Ok(Self { stream, host: address.to_string(), pattern, signer })
     }
 
     /// Keeps the kernel from growing the send buffer.
@@ -99,36 +94,17 @@ impl Connection {
         Ok(rustix::net::sockopt::set_socket_send_buffer_size(self.stream.get_ref(), bytes)?)
     }
 
-    /// The query has to be sorted and encoded.
-    fn head(&mut self, method: &str, path: &str, query: &str, extra: Option<Header>, size: usize) -> Vec<u8> {
-        let (host, now) = (&self.host, stamp(support_os::deadline::wall_ms() / 1000));
-        self.signer.take_if(|(scope, _)| scope[..8] != now[..8]);
-        let (scope, key) = self.signer.get_or_insert_with(|| {
-            let scope = format!("{}/us-east-1/s3/aws4_request", &now[..8]);
-            let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
-            let next = |last, part: &str| key(hmac::sign(&last, part.as_bytes()).as_ref());
-            let derived = scope.split('/').fold(key(format!("AWS4{SECRET}").as_bytes()), next);
-            (scope, derived)
-        });
+    /// The head of a request whose body has this size.
+    fn head(&mut self, method: &str, target: String, extra: Option<Header>, size: usize) -> Vec<u8> {
+        let mut request = Request::new(method, &self.host, target)
+            .with("content-length", size.to_string())
+            .with("x-amz-content-sha256", UNSIGNED_PAYLOAD);
+        if let Some((name, value)) = extra {
+            request = request.with(name, value);
+        }
 
-        let usual = [("host", &**host), ("x-amz-content-sha256", "UNSIGNED-PAYLOAD"), ("x-amz-date", &*now)];
-        let mut headers = Vec::from_iter(usual.into_iter().chain(extra));
-        headers.sort_unstable();
-        let signed = Vec::from_iter(headers.iter().map(|(name, _)| *name)).join(";");
-        let lines =
-            |end| headers.iter().flat_map(|(name, value)| [*name, ":", *value, end]).collect::<String>();
-
-        let canonical = format!("{method}\n{path}\n{query}\n{}\n{signed}\nUNSIGNED-PAYLOAD", lines("\n"));
-        let hashed = hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
-        let signature = hmac::sign(key, format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{hashed}").as_bytes());
-        let signature = hex::encode(signature);
-        let mark = if query.is_empty() { "" } else { "?" };
-        let head = format!(
-            "{method} {path}{mark}{query} HTTP/1.1\r\n{}Content-Length: {size}\r\nAuthorization: AWS4-HMAC-SHA256 \
-             Credential={ACCESS_KEY}/{scope}, SignedHeaders={signed}, Signature={signature}\r\n\r\n",
-            lines("\r\n")
-        );
-        head.into_bytes()
+        self.signer.set_time(now_s());
+        request.signed(&self.signer).head().into_bytes()
     }
 
     async fn pass(&mut self, mut left: usize, sink: &mut impl FnMut(&[u8])) -> Result<()> {
@@ -145,18 +121,20 @@ impl Connection {
         Ok(())
     }
 
-    /// Reads an answer, and returns its head in lower case. Any status but 200 is an error, and 503 is `ResourceBusy`.
+    /// Reads an answer, and returns the text of its head. Any status but 200 is an error, and 503 is `ResourceBusy`.
     async fn answer(&mut self, mut sink: impl FnMut(&[u8])) -> Result<String> {
-        let mut head = String::with_capacity(1024);
-        while !head.ends_with("\r\n\r\n") {
-            if self.stream.read_line(&mut head).await? == 0 || head.len() > HEAD_BYTES_MAX {
+        let mut text = String::with_capacity(1024);
+        while !ResponseHead::is_complete(&text) {
+            if self.stream.read_line(&mut text).await? == 0 || text.len() > HEAD_BYTES_MAX {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
-        head.make_ascii_lowercase();
-        let (is_good, mut complaint) = (head.starts_with("http/1.1 200"), Vec::new());
+
+        let head = ResponseHead::parse(&text)?;
+        let is_good = head.status == 200;
+        let mut complaint = Vec::new();
         let mut sink = |bytes: &[u8]| if is_good { sink(bytes) } else { complaint.extend_from_slice(bytes) };
-        if let Some(length) = head.lines().find_map(|line| line.strip_prefix("content-length: ")) {
+        if let Some(length) = head.header("content-length") {
             self.pass(length.parse().map_err(Error::other)?, &mut sink).await?;
         } else {
             let mut length = 1;
@@ -169,16 +147,15 @@ impl Connection {
             }
         }
         if is_good {
-            return Ok(head);
+            return Ok(text);
         }
-        let kind =
-            if head.starts_with("http/1.1 503") { ErrorKind::ResourceBusy } else { ErrorKind::InvalidData };
-        let status = head.lines().next().unwrap_or_default();
-        Err(Error::new(kind, format!("{status}: {}", String::from_utf8_lossy(&complaint))))
+
+        let kind = if head.status == 503 { ErrorKind::ResourceBusy } else { ErrorKind::InvalidData };
+        Err(Error::new(kind, format!("status {}: {}", head.status, String::from_utf8_lossy(&complaint))))
     }
 
     pub async fn create_bucket(&mut self, bucket: &str) -> Result<()> {
-        let head = self.head("PUT", &format!("/{bucket}"), "", None, 0);
+        let head = self.head("PUT", format!("/{bucket}"), None, 0);
         self.stream.write_all(&head).await?;
         self.answer(|_| {}).await.map(drop)
     }
@@ -190,14 +167,16 @@ impl Connection {
     /// Fails unless the server confirms that it has encrypted the object.
     pub async fn put_encrypted(&mut self, bucket: &str, object: u64, size: usize) -> Result<()> {
         let head = self.upload(bucket, object, size, Some(ENCRYPTION)).await?;
-        if head.contains(ENCRYPTION.0) { Ok(()) } else { Err(Error::other("an object was not encrypted")) }
+        match ResponseHead::parse(&head)?.header(ENCRYPTION.0) {
+            Some(_) => Ok(()),
+            None => Err(Error::other("an object was not encrypted")),
+        }
     }
 
     /// Copies an object to another key of its bucket.
     pub async fn copy(&mut self, bucket: &str, object: u64, to_key: &str) -> Result<()> {
         let source = format!("/{bucket}/{}", key_of(object));
-        let head =
-            self.head("PUT", &format!("/{bucket}/{to_key}"), "", Some(("x-amz-copy-source", &source)), 0);
+        let head = self.head("PUT", format!("/{bucket}/{to_key}"), Some(("x-amz-copy-source", &source)), 0);
         self.stream.write_all(&head).await?;
 
         // A copy can fail after its status has been sent.
@@ -214,7 +193,7 @@ impl Connection {
         size: usize,
         extra: Option<Header<'_>>,
     ) -> Result<String> {
-        let mut first = self.head("PUT", &format!("/{bucket}/{}", key_of(object)), "", extra, size);
+        let mut first = self.head("PUT", format!("/{bucket}/{}", key_of(object)), extra, size);
         let piece = self.pattern.piece(object, 0, size.min(4096));
         let mut sent = piece.len();
         first.extend_from_slice(piece);
@@ -236,7 +215,7 @@ impl Connection {
 
     /// The same for a key that holds a copy of the object.
     pub async fn get_key(&mut self, bucket: &str, key: &str, object: u64, size: usize) -> Result<()> {
-        let head = self.head("GET", &format!("/{bucket}/{key}"), "", None, 0);
+        let head = self.head("GET", format!("/{bucket}/{key}"), None, 0);
         self.stream.write_all(&head).await?;
         let (pattern, mut offset, mut is_same) = (self.pattern.clone(), 0, true);
         let compare = |bytes: &[u8]| {
@@ -260,12 +239,16 @@ impl Connection {
         let query = match from {
             From::Key(0) => "list-type=2&max-keys=1000".to_owned(),
             From::Key(number) => {
-                format!("list-type=2&max-keys=1000&start-after={}", encoded(&key_of(number - 1)))
+                format!("list-type=2&max-keys=1000&start-after={}", percent_encode(&key_of(number - 1), ""))
             }
-            From::Token(token) => format!("continuation-token={}&list-type=2&max-keys=1000", encoded(&token)),
+            From::Token(token) => {
+                format!("continuation-token={}&list-type=2&max-keys=1000", percent_encode(&token, ""))
+            }
         };
-        let (head, mut body) = (self.head("GET", &format!("/{bucket}"), &query, None, 0), Vec::new());
+        let head = self.head("GET", format!("/{bucket}?{query}"), None, 0);
         self.stream.write_all(&head).await?;
+
+        let mut body = Vec::new();
         self.answer(|bytes| body.extend_from_slice(bytes)).await?;
         let (xml, mut expected, mut count) = (String::from_utf8(body).map_err(Error::other)?, expected, 0);
         for key in texts(&xml, "<Key>") {
@@ -282,12 +265,6 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn dates_are_those_of_the_calendar() {
-        let stamps = [0, 1_709_251_199, 1_798_761_600].map(stamp);
-        assert_eq!(stamps, ["19700101T000000Z", "20240229T235959Z", "20270101T000000Z"]);
-    }
 
     #[test]
     fn bytes_of_another_object_or_place_are_seen() {

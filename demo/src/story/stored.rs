@@ -1,19 +1,20 @@
-//! A scene of the demonstration: objects in a store whose leader dies. The requests are S3's own, signed here, so it needs no
+//! A scene of the demonstration: objects in a store whose leader dies. The requests come from `s3_client`, so it needs no
 //! client to be installed.
 
 use super::served::said;
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
 use admin::Error;
 use admin::files::StoreDetails;
-use ring::{digest, hmac};
+use s3_client::{Request, Signer};
 use serde::Deserialize;
 use std::fmt::Display;
-use std::io::{Read, Write};
+use std::io::BufReader;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use support_os::child::Child;
 use support_os::deadline::{Stopwatch, wall_ms};
 
 const NAME: &str = "main";
+const REGION: &str = "us-east-1";
 const BUCKET: &str = "/photos";
 /// Both listen at the store's port, so each has an address of its own.
 const GATEWAYS: [(&str, Ipv4Addr); 2] =
@@ -38,40 +39,20 @@ struct Key {
 }
 
 impl Key {
-    /// The head of a request, with a signature of version 4.
-    fn head(&self, to: SocketAddr, method: &str, path: &str, body: &[u8]) -> String {
-        let sha = |bytes: &[u8]| hex::encode(digest::digest(&digest::SHA256, bytes));
-        let mac = |key: Vec<u8>, text: &str| {
-            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
-        };
-        let digits = meta::date::date(wall_ms()).replace(|c: char| !c.is_ascii_digit(), "");
-        let (day, time) = digits.split_at_checked(8).unwrap_or_default();
-        let (now, scope, hash) =
-            (format!("{day}T{time}Z"), format!("{day}/us-east-1/s3/aws4_request"), sha(body));
-        let headers = format!("host:{to}\nx-amz-content-sha256:{hash}\nx-amz-date:{now}\n");
-        let names = "host;x-amz-content-sha256;x-amz-date";
-        let request = sha(format!("{method}\n{path}\n\n{headers}\n{names}\n{hash}").as_bytes());
-        let key = scope.split('/').fold(format!("AWS4{}", self.secret_key).into_bytes(), mac);
-        let signature = hex::encode(mac(key, &format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{request}")));
-        let proof = format!(
-            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
-            self.access_key
-        );
-        let rest = format!("authorization:{proof}\ncontent-length:{}\nconnection:close\n", body.len());
-        format!("{method} {path} HTTP/1.1\n{headers}{rest}\n").replace('\n', "\r\n")
-    }
-
-    /// The body of an answer that says 200.
+    /// Sends a request, and returns the body of a response that says 200.
     fn ask(&self, to: SocketAddr, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>, Error> {
-        let (mut stream, mut answer) =
-            (TcpStream::connect_timeout(&to, STEP_LIMIT).map_err(failed)?, Vec::new());
+        let signer = Signer::new(&self.access_key, &self.secret_key, REGION, wall_ms() / 1000);
+        let request = Request::new(method, &to.to_string(), path).with_body(body).signed(&signer);
+
+        let stream = TcpStream::connect_timeout(&to, STEP_LIMIT).map_err(failed)?;
         stream.set_read_timeout(Some(STEP_LIMIT)).map_err(failed)?;
-        stream.write_all(&[self.head(to, method, path, body).as_bytes(), body].concat()).map_err(failed)?;
-        stream.read_to_end(&mut answer).map_err(failed)?;
-        match answer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
-            Some(at) if answer.starts_with(b"HTTP/1.1 200") => Ok(answer.split_off(at + 4)),
-            _ => Err(failed(format!("{method} {path}: {}", String::from_utf8_lossy(&answer)))),
+        stream.set_nodelay(true).map_err(failed)?;
+
+        let response = request.send(&mut BufReader::new(stream)).map_err(failed)?;
+        if response.status != 200 {
+            return Err(failed(format!("{method} {path}: {} {}", response.status, response.text())));
         }
+        Ok(response.body)
     }
 }
 

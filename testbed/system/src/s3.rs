@@ -1,4 +1,4 @@
-//! S3 stores: a cluster with gateways, a client of our own, and a user with the usual programs.
+//! S3 stores: a cluster with gateways, requests of our own, and a user with the usual programs.
 
 pub mod http_client;
 pub mod rig;

@@ -1,16 +1,20 @@
-//! An S3 client of the tests' own, over plain TCP, that sends whatever it is told to. It shares no code with the service.
+//! `s3_client` as the tests use it: over plain TCP to a rig's services, with short forms that panic where a connection fails.
 
 use super::rig::S3Rig;
 use crate::{LIMIT, TestCluster};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use collections::SortedMap;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
-use ring::hmac;
+use s3_client::{ChunkSigning, Signer};
 use s3_protocol::AccessKey;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::ops::{Deref, DerefMut};
 
-pub const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
+pub use s3_client::{Response, UNSIGNED_PAYLOAD as UNSIGNED, percent_encode as escape};
+
+/// The service accepts any region.
+const REGION: &str = "moon";
+
 pub const CHECKSUMS: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
 
 /// One node with one copy, and the owner's client of the first service with its bucket `box`.
@@ -33,10 +37,6 @@ pub fn small_cluster() -> TestCluster {
     cluster
 }
 
-pub fn sha256(bytes: impl AsRef<[u8]>) -> String {
-    hex::encode(digest(&SHA256, bytes.as_ref()))
-}
-
 pub fn base64(bytes: impl AsRef<[u8]>) -> String {
     BASE64_STANDARD.encode(bytes)
 }
@@ -56,34 +56,14 @@ pub fn checksum(name: &str, bytes: &[u8]) -> Vec<u8> {
     crc.to_be_bytes()[8 - width..].to_vec()
 }
 
-/// All but letters, digits, `-._~` and what is to be kept.
-pub fn escape(text: &str, kept: &str) -> String {
-    let is_plain =
-        |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || kept.as_bytes().contains(&byte);
-    text.bytes()
-        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
-        .collect()
+/// The time this many seconds from now, in seconds since 1970.
+fn time_s(ahead_s: i64) -> u64 {
+    (support_os::deadline::wall_ms() / 1000).saturating_add_signed(ahead_s)
 }
 
 /// The time this many seconds from now, as `20130524T000000Z`.
-#[allow(clippy::disallowed_methods, reason = "signatures carry the date")]
 pub fn stamp(ahead_s: i64) -> String {
-    let at = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64 + ahead_s;
-    let (mut year, mut month, mut day) = (1970, 0, at / 86400);
-    loop {
-        let days = [31, 28 + i64::from(year % 4 == 0), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31][month];
-        if day < days {
-            return format!(
-                "{year}{:02}{:02}T{:02}{:02}{:02}Z",
-                month + 1,
-                day + 1,
-                at / 3600 % 24,
-                at / 60 % 60,
-                at % 60
-            );
-        }
-        (year, month, day) = (year + month / 11, (month + 1) % 12, day - days);
-    }
+    s3_client::timestamp(time_s(ahead_s))
 }
 
 #[derive(Clone)]
@@ -99,15 +79,8 @@ impl S3 {
 
     /// The target is sent as it is.
     pub fn request(&self, method: &str, target: &str) -> Request {
-        let headers = [("host".to_owned(), self.address.to_string())].into();
-        Request {
-            s3: self.clone(),
-            method: method.into(),
-            target: target.into(),
-            headers,
-            body: Vec::new(),
-            stamp: stamp(0),
-        }
+        let unsigned = s3_client::Request::new(method, &self.address.to_string(), target);
+        Request { s3: self.clone(), unsigned, time_s: time_s(0) }
     }
 
     pub fn get(&self, target: &str) -> Request {
@@ -177,20 +150,31 @@ impl S3 {
     }
 }
 
+/// A request that is signed when it is sent, if its client has a key.
 #[derive(Clone)]
 pub struct Request {
     s3: S3,
-    method: String,
-    target: String,
-    headers: SortedMap<String, String>,
-    pub body: Vec<u8>,
-    stamp: String,
+    unsigned: s3_client::Request,
+    time_s: u64,
+}
+
+impl Deref for Request {
+    type Target = s3_client::Request;
+
+    fn deref(&self) -> &Self::Target {
+        &self.unsigned
+    }
+}
+
+impl DerefMut for Request {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.unsigned
+    }
 }
 
 impl Request {
-    pub fn with(mut self, name: &str, value: impl ToString) -> Self {
-        self.headers.insert(name.into(), value.to_string());
-        self
+    pub fn with(self, name: &str, value: impl ToString) -> Self {
+        Self { unsigned: self.unsigned.with(name, value.to_string()), ..self }
     }
 
     pub fn with_all(self, headers: &[(&str, &str)]) -> Self {
@@ -198,112 +182,37 @@ impl Request {
     }
 
     pub fn body(self, bytes: impl AsRef<[u8]>) -> Self {
-        Self { body: bytes.as_ref().to_vec(), ..self }
+        Self { unsigned: self.unsigned.with_body(bytes.as_ref()), ..self }
     }
 
+    /// Dates the signature this many seconds from now.
     pub fn at(self, ahead_s: i64) -> Self {
-        Self { stamp: stamp(ahead_s), ..self }
+        Self { time_s: time_s(ahead_s), ..self }
     }
 
-    fn scope(&self) -> String {
-        format!("{}/moon/s3/aws4_request", &self.stamp[..8])
-    }
-
-    pub fn credential(&self) -> String {
-        format!("{}/{}", self.s3.key.as_ref().unwrap().id, self.scope())
-    }
-
-    pub fn sign(&self, text: &str) -> String {
-        let step = |key: Vec<u8>, text: &str| {
-            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
-        };
-        let secret = format!("AWS4{}", self.s3.key.as_ref().unwrap().secret);
-        hex::encode(step(self.scope().split('/').fold(secret.into_bytes(), step), text))
-    }
-
-    fn sign_as(&self, kind: &str, rest: &str) -> String {
-        self.sign(&format!("AWS4-HMAC-SHA256{kind}\n{}\n{}\n{rest}", self.stamp, self.scope()))
-    }
-
-    /// The headers' names and the signature. The body's length is not signed.
-    fn signature(&self, payload: &str) -> (String, String) {
-        let (path, query) = self.target.split_once('?').unwrap_or((&self.target, ""));
-        let mut query: Vec<_> =
-            query.split_terminator('&').map(|it| it.split_once('=').unwrap_or((it, ""))).collect();
-        query.sort_unstable();
-        let query = query.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&");
-        let signed = || self.headers.iter().filter(|(name, _)| *name != "content-length");
-        let names = signed().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(";");
-        let lines: String = signed().map(|(name, value)| format!("{name}:{value}\n")).collect();
-        let signature =
-            self.sign_as("", &sha256([&self.method, path, &query, &lines, &names, payload].join("\n")));
-        (names, signature)
+    pub fn signer(&self) -> Signer {
+        let key = self.s3.key.as_ref().expect("the client has a key");
+        Signer::new(&key.id, &key.secret, REGION, self.time_s)
     }
 
     /// Its target, for anybody.
-    pub fn presign(mut self, seconds: u64) -> String {
-        let (mark, credential) =
-            (if self.target.contains('?') { '&' } else { '?' }, escape(&self.credential(), ""));
-        self.target += &format!(
-            "{mark}X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={credential}&X-Amz-Date={}",
-            self.stamp
-        );
-        self.target += &format!("&X-Amz-Expires={seconds}&X-Amz-SignedHeaders=host");
-        format!("{}&X-Amz-Signature={}", self.target, self.signature(UNSIGNED).1)
-    }
-
-    fn dated(mut self) -> Self {
-        if self.s3.key.is_some() {
-            self.headers.insert("x-amz-date".into(), self.stamp.clone());
-            self.headers.entry("x-amz-content-sha256".into()).or_insert_with(|| sha256(&self.body));
-        }
-        self
+    pub fn presign(self, seconds: u64) -> String {
+        let signer = self.signer();
+        self.unsigned.presigned_target(&signer, seconds)
     }
 
     /// Frames the body in chunks of 64 KiB. Headers have to be set before.
-    pub fn chunked(mut self, is_signed: bool, trailer: Option<(&str, &str)>) -> Self {
-        let data = std::mem::take(&mut self.body);
-        let kind = if is_signed { "AWS4-HMAC-SHA256" } else { "UNSIGNED" };
-        let payload = format!(
-            "STREAMING-{kind}-PAYLOAD{}",
-            if trailer.is_some() || !is_signed { "-TRAILER" } else { "" }
-        );
-        self.headers.entry("x-amz-decoded-content-length".into()).or_insert(data.len().to_string());
-        self.headers.extend(trailer.map(|(name, _)| ("x-amz-trailer".into(), name.into())));
-        let mut all =
-            self.with("content-encoding", "aws-chunked").with("x-amz-content-sha256", &payload).dated();
-        let mut last = all.signature(&payload).1;
-        for chunk in data.chunks(64 << 10).chain([&[][..]]) {
-            last = all.sign_as("-PAYLOAD", &format!("{last}\n{}\n{}", sha256(""), sha256(chunk)));
-            let signature = if is_signed { format!(";chunk-signature={last}") } else { String::new() };
-            let end = if chunk.is_empty() { "" } else { "\r\n" };
-            all.body.extend(
-                [format!("{:x}{signature}\r\n", chunk.len()).as_bytes(), chunk, end.as_bytes()].concat(),
-            );
-        }
-        if let Some((name, value)) = trailer {
-            all.body.extend(format!("{name}:{value}\r\n").bytes());
-            let signature =
-                all.sign_as("-TRAILER", &format!("{last}\n{}", sha256(format!("{name}:{value}\n"))));
-            all.body.extend(format!("x-amz-trailer-signature:{signature}\r\n").bytes().filter(|_| is_signed));
-        }
-        all.body.extend(b"\r\n");
-        all
+    pub fn chunked(self, is_signed: bool, trailer: Option<(&str, &str)>) -> Self {
+        let signer = self.signer();
+        let signing = if is_signed { ChunkSigning::Signed } else { ChunkSigning::Unsigned };
+        Self { unsigned: self.unsigned.chunked(&signer, signing, trailer), ..self }
     }
 
     pub fn head(&self) -> String {
-        let mut all = self.clone().dated();
-        if all.s3.key.is_some() {
-            let (names, signature) = all.signature(&all.headers["x-amz-content-sha256"]);
-            let value = format!(
-                "AWS4-HMAC-SHA256 Credential={}, SignedHeaders={names}, Signature={signature}",
-                all.credential()
-            );
-            all = all.with("authorization", value);
+        match self.s3.key {
+            Some(_) => self.unsigned.clone().signed(&self.signer()).head(),
+            None => self.unsigned.head(),
         }
-        all.headers.entry("content-length".into()).or_insert(self.body.len().to_string());
-        let lines: String = all.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        format!("{} {} HTTP/1.1\r\n{lines}\r\n", all.method, all.target)
     }
 
     /// Sends no body yet.
@@ -351,19 +260,12 @@ impl<S: Read + Write> Connection<S> {
     }
 
     pub fn head(&mut self) -> Response {
-        let mut lines = (&mut self.0).lines().map(Result::unwrap).take_while(|line| !line.is_empty());
-        let status = lines.next().expect("an answer")[9..12].parse().unwrap();
-        let pair = |line: String| {
-            line.split_once(": ").map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
-        };
-        Response { status, headers: lines.filter_map(pair).collect(), body: Vec::new() }
+        Response::read_head(&mut self.0).expect("an answer")
     }
 
     /// As much of the announced body as comes.
     pub fn rest(&mut self, mut response: Response) -> Response {
-        let _ = (&mut self.0)
-            .take(response.header("content-length").parse().unwrap_or(0))
-            .read_to_end(&mut response.body);
+        let _ = response.read_body(&mut self.0);
         response
     }
 
@@ -374,38 +276,5 @@ impl<S: Read + Write> Connection<S> {
 
     pub fn is_closed(&mut self) -> bool {
         self.0.fill_buf().is_ok_and(<[u8]>::is_empty)
-    }
-}
-
-pub struct Response {
-    pub status: u16,
-    pub headers: SortedMap<String, String>,
-    pub body: Vec<u8>,
-}
-
-impl std::fmt::Debug for Response {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {:?} {:.2000}", self.status, self.headers, self.text())
-    }
-}
-
-impl Response {
-    pub fn header(&self, name: &str) -> &str {
-        self.headers.get(name).map_or("", String::as_str)
-    }
-
-    pub fn text(&self) -> String {
-        String::from_utf8_lossy(&self.body).into_owned()
-    }
-
-    /// What is in the elements of this name, still escaped.
-    pub fn all(&self, name: &str) -> Vec<String> {
-        let inside = |rest: &str| rest.split_once(&format!("</{name}>")).unwrap().0.to_owned();
-        self.text().split(&format!("<{name}>")).skip(1).map(inside).collect()
-    }
-
-    /// Of its first error, or else its status.
-    pub fn code(&self) -> String {
-        self.all("Code").into_iter().next().unwrap_or_else(|| self.status.to_string())
     }
 }
