@@ -5,6 +5,8 @@
 //! happens. It knows `wire` and `reactor` only, so any room may use it in its own tests; whole clusters,
 //! workloads and checkers are in `sim`.
 //!
+//! A test that plays the world itself uses `scripted` in place of the universe.
+//!
 //! Start reading at `universe`.
 
 #![forbid(unsafe_code)]
@@ -14,9 +16,11 @@ pub mod disk;
 pub mod env;
 pub mod net;
 pub mod rng;
+pub mod scripted;
 pub mod steps;
 pub mod trace;
 pub mod universe;
 
 pub use env::SimEnv;
+pub use scripted::ScriptedEnv;
 pub use universe::{CoreSpec, StepOutcome, Universe};
