@@ -93,6 +93,15 @@ impl Stream {
         mean / 2 + self.below(spread.max(1))
     }
 
+    /// A wait of at most `longest`, and of a quarter of that on average. Zero draws nothing.
+    pub fn wait(&mut self, longest: u64) -> u64 {
+        const STEPS: u64 = 1_000;
+        if longest == 0 {
+            return 0;
+        }
+        (u128::from(longest) * u128::from(self.below(STEPS).pow(3)) / u128::from(STEPS.pow(3))) as u64
+    }
+
     /// Shuffles a slice.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for at in (1..items.len()).rev() {

@@ -203,6 +203,9 @@ impl SimDisk {
         self.slow = (0, 1);
         (self.transient_error_ppm, self.read_error_ppm) = (0, 0);
         (self.hangs_until, self.gone) = (0, false);
+        self.no_space_ppm = 0;
+        self.delay_ns = 0;
+        self.jitter_ns = 0;
     }
 
     /// Lifts every injected fault: damage at rest, armed faults, and how the drive works.

@@ -133,6 +133,8 @@ enum Keep {
     Everything,
     /// Each atomic unit by itself.
     Units,
+    /// Likewise, with this chance in parts per million.
+    UnitsByChance(u32),
 }
 
 /// Counters, for the run's summary.
@@ -159,8 +161,17 @@ pub struct SimDisk {
     pub transient_error_ppm: u32,
     /// The same for reads alone.
     pub read_error_ppm: u32,
+    /// Chance per write that it fails for lack of space, parts per million. It is then torn like a write that was cut short.
+    pub no_space_ppm: u32,
+    /// If there are any, each write that is cut short draws one of these as the chance of its atomic units to land, in parts per
+    /// million. That tears more writes, and in more ways, than the default does.
+    pub landing_ppm: &'static [u32],
     /// Until then, and by how much, operations are slower.
     pub slow: (Nanos, u64),
+    /// Every operation takes this much longer.
+    pub delay_ns: Nanos,
+    /// The longest further wait of an operation, which is drawn for each.
+    pub jitter_ns: Nanos,
     /// What is submitted before then ends after it: the drive, or the way to it, hangs.
     pub hangs_until: Nanos,
     /// The drive has been pulled out: nothing reaches it.
@@ -202,7 +213,11 @@ impl SimDisk {
             profile,
             transient_error_ppm: 0,
             read_error_ppm: 0,
+            no_space_ppm: 0,
+            landing_ppm: &[],
             slow: (0, 1),
+            delay_ns: 0,
+            jitter_ns: 0,
             hangs_until: 0,
             gone: false,
             transfer_ns: 0,
@@ -259,6 +274,7 @@ impl SimDisk {
         if now < self.slow.0 {
             took = took.saturating_mul(self.slow.1);
         }
+        took += self.delay_ns + self.rng.wait(self.jitter_ns);
         took += self.hangs_until.saturating_sub(now);
         let id = self.next_op;
         self.next_op += 1;
@@ -349,6 +365,13 @@ impl SimDisk {
                 let len = total_len(bufs);
                 check_range(&self.info, *offset, len)?;
                 let cells: Vec<(u64, Cell)> = cells_of(*offset / BLOCK, bufs, &mut self.next_seq);
+                if self.rng.chance(self.no_space_ppm) {
+                    self.counters.errors += 1;
+                    let keep = self.draw_keep();
+                    flight.applied = self.apply_torn(keep, cells);
+                    return Err(DiskError::NoSpace);
+                }
+
                 self.record_write(*offset / BLOCK, &cells);
                 for (block, cell) in &cells {
                     let before = self.visible.insert(*block, cell.clone());
@@ -441,15 +464,7 @@ impl SimDisk {
             let Some(flight) = self.in_flight.remove(&id) else { continue };
             let cells = self.writes_of(&flight);
             let keep = if flight.early.is_some() { Keep::Everything } else { self.draw_keep() };
-            let mut kept = Vec::new();
-            for (block, cell) in cells {
-                let base = self.visible.get(&block).cloned();
-                if let Some(cell) = self.cut_cell(keep, base.as_ref(), cell) {
-                    self.visible.insert(block, cell.clone());
-                    self.lift_overlay(block);
-                    kept.push((block, cell));
-                }
-            }
+            let kept = self.apply_torn(keep, cells);
             if self.info.write_through {
                 self.make_durable(kept);
             } else if !kept.is_empty() {
@@ -457,6 +472,19 @@ impl SimDisk {
                 self.pending.push(Pending { completion: self.completions, blocks: kept });
             }
         }
+    }
+
+    /// Makes a part of a write visible, and returns that part.
+    fn apply_torn(&mut self, keep: Keep, cells: Vec<(u64, Cell)>) -> Vec<(u64, Cell)> {
+        let mut kept = Vec::new();
+        for (block, cell) in cells {
+            let base = self.visible.get(&block).cloned();
+            if let Some(cell) = self.cut_cell(keep, base.as_ref(), cell) {
+                self.show(block, Some(cell.clone()));
+                kept.push((block, cell));
+            }
+        }
+        kept
     }
 
     /// The power went: of everything not durable, any part may be gone, torn or reordered.
@@ -473,8 +501,8 @@ impl SimDisk {
         }
         for list in lists {
             let keep = match mode {
-                0 => Keep::Nothing,
-                1 => Keep::Everything,
+                0 if self.landing_ppm.is_empty() => Keep::Nothing,
+                1 if self.landing_ppm.is_empty() => Keep::Everything,
                 _ => self.draw_keep(),
             };
             cut.extend(list.into_iter().map(|(block, cell)| (block, cell, keep)));
@@ -504,6 +532,10 @@ impl SimDisk {
     }
 
     fn draw_keep(&mut self) -> Keep {
+        if !self.landing_ppm.is_empty() {
+            let drawn = self.rng.below(self.landing_ppm.len() as u64);
+            return Keep::UnitsByChance(self.landing_ppm[drawn as usize]);
+        }
         self.rng.weighted((3, Keep::Nothing), &[(3, Keep::Everything), (4, Keep::Units)])
     }
 
@@ -523,20 +555,24 @@ impl SimDisk {
     /// The block after `cell` was written over `base` and cut short; `None` when nothing of it arrived.
     fn cut_cell(&mut self, keep: Keep, base: Option<&Cell>, cell: Cell) -> Option<Cell> {
         match keep {
-            Keep::Nothing => None,
+            Keep::Nothing | Keep::UnitsByChance(0) => None,
             Keep::Everything => Some(cell),
-            Keep::Units => {
+            Keep::Units | Keep::UnitsByChance(_) => {
                 self.counters.torn += 1;
+                let mut lands = || match keep {
+                    Keep::UnitsByChance(ppm) => self.rng.chance(ppm),
+                    _ => self.rng.coin(),
+                };
                 let unit = (self.profile.atomic_bytes as usize).clamp(512, BLOCK_BYTES);
                 if unit == BLOCK_BYTES {
-                    return self.rng.coin().then_some(cell);
+                    return lands().then_some(cell);
                 }
                 let mut mixed = [0u8; BLOCK_BYTES];
                 copy_block(base.and_then(|base| base.data.as_deref()), &mut mixed);
                 let mut new = [0u8; BLOCK_BYTES];
                 copy_block(cell.data.as_deref(), &mut new);
                 for (into, from) in mixed.chunks_mut(unit).zip(new.chunks(unit)) {
-                    if self.rng.coin() {
+                    if lands() {
                         into.copy_from_slice(from);
                     }
                 }

@@ -230,3 +230,33 @@ fn past_writes_can_be_lost_misdirected_and_rolled_back() {
     assert_eq!(after(|disk| disk.roll_back_to(1)), [1, 1, 1, 0]);
     assert_eq!(after(|disk| disk.roll_back_to(0)), [0; 4]);
 }
+
+#[test]
+fn a_write_without_space_fails_and_lands_by_the_chosen_chances() {
+    const SECTORS: usize = BLOCK_BYTES / 512;
+    let landed_sectors = |seed, landing_ppm: &'static [u32]| {
+        let mut disk = disk(seed, 512, true);
+        disk.no_space_ppm = 1_000_000;
+        disk.landing_ppm = landing_ppm;
+
+        let id = start_write(&mut disk, 0, 1, 1, true);
+        assert_eq!(disk.complete(id).unwrap().2, Err(DiskError::NoSpace));
+        read(&mut disk, 0).unwrap().chunks(512).filter(|sector| sector[0] == 1).count()
+    };
+    let in_100_writes = |landing_ppm| (0..100).map(|seed| landed_sectors(seed, landing_ppm)).sum::<usize>();
+
+    assert_eq!(in_100_writes(&[0]), 0);
+    assert_eq!(in_100_writes(&[1_000_000]), 100 * SECTORS);
+    assert!((85 * SECTORS..95 * SECTORS).contains(&in_100_writes(&[900_000])));
+}
+
+#[test]
+fn a_delay_and_a_jitter_add_to_the_latency() {
+    let mut disk = disk(1, 4096, true);
+    disk.delay_ns = 1_000_000;
+    disk.jitter_ns = 1_000_000;
+
+    let took = Vec::from_iter((0..50).map(|_| disk.submit(FROM, DiskOp::Flush, 0).unwrap().1.unwrap()));
+    assert!(took.iter().all(|ns| (1_000_000..2_001_000).contains(ns)), "{took:?}");
+    assert!(took.iter().any(|ns| *ns > 1_500_000), "{took:?}");
+}
