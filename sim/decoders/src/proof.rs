@@ -1,73 +1,20 @@
 //! The proof of a secret, between a real link and a real gate. The input changes one of its four frames on the way: its first byte
 //! says which, and the rest is added to the frame's bytes, whose checksums are then made right. It is also read as a key.
 use reactor::session::{Gate, HandshakeEvent, Identity, Link};
-use reactor::*;
+use reactor::{Arena, Frame, frames};
+use sim_env::scripted::{Call, ScriptedEnv};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use wire::access::{Key, Keyring, NodeSecrets, Secret, Verifier};
 use wire::control::Role;
-use wire::{BlockCrcs, ClusterId, CoreId, HEADER_BYTES, Header, NodeId, SessionId, block_crc};
+use wire::{BlockCrcs, ClusterId, HEADER_BYTES, Header, NodeId, SessionId, block_crc};
 
-/// An environment that only keeps what is sent.
-struct Wire {
-    sent: Option<Frame>,
-    count: u64,
-    arena: Arena,
-}
-
-impl Clock for Wire {
-    fn now(&self) -> Mono {
-        Mono(0)
-    }
-    fn wall(&self) -> WallMs {
-        WallMs(0)
-    }
-}
-impl Rng for Wire {
-    fn random(&mut self) -> u64 {
-        self.count += 0x0101_0101;
-        self.count
-    }
-}
-impl Timers for Wire {
-    fn set_timer(&mut self, _: Mono, _: Token) {}
-}
-impl Disk for Wire {
-    fn disk_info(&self, _: DiskIndex) -> Option<DiskInfo> {
-        None
-    }
-    fn submit(&mut self, _: DiskIndex, op: DiskOp, _: Token) -> Result<(), (Full, DiskOp)> {
-        Err((Full, op))
-    }
-}
-impl Net for Wire {
-    fn listen(&mut self, _: SocketAddr, _: Framing, _: Token) -> Result<SocketAddr, NetError> {
-        Err(NetError::InUse)
-    }
-    fn connect(&mut self, _: SocketAddr, _: Framing) -> ConnId {
-        ConnId(1)
-    }
-    fn send(&mut self, _: ConnId, frame: Frame) -> Result<(), Full> {
-        self.sent = Some(frame);
-        Ok(())
-    }
-    fn send_bytes(&mut self, _: ConnId, _: IoBuf) -> Result<(), Full> {
-        Err(Full)
-    }
-    fn close(&mut self, _: ConnId, _: bool) {}
-}
-impl Mesh for Wire {
-    fn core(&self) -> CoreId {
-        CoreId(0)
-    }
-    fn post(&mut self, _: CoreId, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
-        Err((Full, msg))
-    }
-}
-impl Buffers for Wire {
-    fn arena(&self) -> &Arena {
-        &self.arena
-    }
+/// The last frame that was sent since the previous call.
+fn take_sent(env: &mut ScriptedEnv) -> Option<Frame> {
+    env.calls.drain(..).rev().find_map(|call| match call {
+        Call::Send { frame, .. } => Some(frame),
+        _ => None,
+    })
 }
 
 /// The frame with `change` added from its kind on; a longer change makes the payload longer.
@@ -99,7 +46,7 @@ pub fn run(bytes: &[u8]) {
     let node = Identity::new(Some(cluster), Role::Node(NodeId(1)), SessionId(1));
     let caller =
         Identity { key: secrets.key(), encrypts: true, ..Identity::new(None, Role::Client, SessionId(2)) };
-    let env = &mut Wire { sent: None, count: 0, arena: Arena::new(0).unwrap() };
+    let env = &mut ScriptedEnv::new(0, Arena::new(0).unwrap());
     let (mut gate, mut link) = (Gate::new(Arc::new(Keyring::of(Some(&secrets)))), Link::default());
     let conn = link.connect(env, from);
     let (mut accepted, _) = gate.accept(env, conn, from);
@@ -107,7 +54,7 @@ pub fn run(bytes: &[u8]) {
 
     let (mut is_same, mut is_forged) = (true, false);
     for step in 0..4 {
-        let Some(mut frame) = env.sent.take() else { break };
+        let Some(mut frame) = take_sent(env) else { break };
         if step == which % 4 {
             let Some(other) = changed(&frame, change) else { return };
             is_forged = frames::bytes_of(&other) != frames::bytes_of(&frame);
