@@ -140,9 +140,9 @@ fn requests_survive_what_can_be_survived() {
     assert_eq!(meta(&mut world, txn()), Err(AdminError::OutcomeUnknown));
     // The connection ends with one of each in flight.
     world.control_answering = false;
+    let conn = world.conns_to(|to| to.port() < 200)[0];
     let read = world.client.meta(&mut world.env, range(key::POOLS));
     let write = world.client.meta(&mut world.env, txn());
-    let conn = world.conns_to(|to| to.port() < 200)[0];
     world.cut(conn);
     assert!(matches!(
         world.wait_admin(),

@@ -34,14 +34,6 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Runs the environment's own work without counting it.
-pub fn uncounted<R>(work: impl FnOnce() -> R) -> R {
-    let before = COUNTING.replace(false);
-    let result = work();
-    COUNTING.set(before);
-    result
-}
-
 pub fn allocations_of(work: impl FnOnce()) -> u64 {
     COUNT.set(0);
     counted(work);
@@ -77,13 +69,11 @@ fn round(world: &mut World, image: client::ImageHandle, memory: &mut [u8], turn:
     }
     let mut done = 0;
     while done < DEPTH + DEPTH.div_ceil(16) {
-        let sent = std::mem::take(&mut world.env.black);
-        for (conn, request, header) in sent.iter().copied() {
+        for (conn, header) in world.intercept() {
             if !matches!(header.kind, FrameKind::Read | FrameKind::Write) {
                 continue;
             }
             let kind = if reads { FrameKind::ReadReply } else { FrameKind::WriteReply };
-            assert_eq!(header.request, request);
             let mut header = header.reply(kind, Status::Ok);
             let mut frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
             if reads {
@@ -114,7 +104,6 @@ fn no_operation_of_a_shared_client_allocates_in_steady_state() {
 
 fn assert_no_allocations(mut world: World, image: client::ImageHandle) {
     world.warm_up(image);
-    world.env.blackhole = true;
     let mut memory = vec![0u8; DEPTH * BLOCK_BYTES];
     for turn in 0..20 {
         round(&mut world, image, &mut memory, turn);

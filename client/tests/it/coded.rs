@@ -179,12 +179,12 @@ fn a_read_that_is_given_up_ends_only_when_all_its_connections_have() {
 #[test]
 fn a_spread_read_allocates_nothing_in_steady_state() {
     let (mut world, image) = coded(Options::default());
-    world.env.blackhole = true;
     let counts = [(); 3].map(|()| {
         let op = Op::Read { offset: 0, buf: empty(32) };
-        let mut count = allocations_of(|| assert!(world.submit(image, op, 0).is_ok()));
-        assert_eq!(world.env.black.len(), 4);
-        for (conn, _, header) in std::mem::take(&mut world.env.black) {
+        let mut count = allocations_of(|| assert!(world.client.submit(&mut world.env, image, op, 0).is_ok()));
+        let sent = world.intercept();
+        assert_eq!(sent.len(), 4);
+        for (conn, header) in sent {
             let (header, payload) = (header.reply(FrameKind::ReadReply, Status::Ok), filled(8, 1));
             let frame = Frame { header, crcs: BlockCrcs::of(payload.as_slice()), payload: Some(payload) };
             count += allocations_of(|| world.hand_over(conn, frame));

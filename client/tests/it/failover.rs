@@ -107,7 +107,7 @@ fn damaged_bytes_are_read_again_and_never_delivered() {
     let (mut world, image) = World::opened(4, Options::default(), MIB);
     assert_eq!(write(&mut world, image, 5), Ok(()));
     for in_place in [true, false] {
-        world.env.deliver_in_place = in_place;
+        world.deliver_in_place = in_place;
         let tries = usize::from(FAULT_TRIES_MAX);
         world.cluster.misdeeds = vec![Misdeed::FlipBit; tries - 1];
         assert_eq!(read(&mut world, image), Ok(5));
@@ -119,18 +119,18 @@ fn damaged_bytes_are_read_again_and_never_delivered() {
 #[test]
 fn the_callers_memory_is_used_in_place_until_a_checksum_does_not_match() {
     let (mut world, image) = World::opened(4, Options::default(), MIB);
-    world.env.deliver_in_place = true;
+    world.deliver_in_place = true;
     let mut memory = vec![0u8; BLOCK_BYTES];
     let ptr = NonNull::new(memory.as_mut_ptr()).unwrap();
     // SAFETY: `memory` outlives the operations, and is not touched.
     let buf = || unsafe { IoBuf::foreign(ptr, BLOCK_BYTES) };
     for mismatches in [0, 1] {
-        world.env.sent_in_place = 0;
+        world.sent_in_place = 0;
         world.cluster.misdeeds = vec![Misdeed::Refuse(Status::Corrupt); mismatches];
         assert_eq!(world.perform(image, Op::Write { offset: 0, buf: buf() }).result, Ok(()));
         world.cluster.misdeeds = vec![Misdeed::FlipBit; mismatches];
         assert_eq!(world.perform(image, Op::Read { offset: 0, buf: buf() }).result, Ok(()));
-        assert_eq!((world.env.sent_in_place, world.client.counters().copied), (1, mismatches as u64));
+        assert_eq!((world.sent_in_place, world.client.counters().copied), (1, mismatches as u64));
     }
 }
 
@@ -269,13 +269,13 @@ fn a_metadata_store_that_answers_nobody_is_not_run_after() {
     assert_eq!(write(&mut world, image, 1), Ok(()));
     world.answering = false;
     world.submit(image, Op::Write { offset: 0, buf: filled(1, 2) }, 0).unwrap();
-    world.env.dialled.clear();
+    world.dialled.clear();
     let before = world.env.now();
     while world.env.now() < before.plus_ms(60_000) {
         world.cluster.deaf = world.client.connected_to();
         world.step();
     }
-    let tried = world.env.dialled.iter().filter(|(_, to)| to.port() < 200).count();
+    let tried = world.dialled.iter().filter(|(_, to)| to.port() < 200).count();
     assert!((NODES..15).contains(&tried), "{tried} connections in a minute");
 }
 
@@ -343,7 +343,13 @@ fn a_client_that_was_not_polled_does_not_blame_the_cluster() {
     let jumps = 20;
     for tag in 0..jumps {
         world.sleep_ms(10_000);
+
+        // Each ping stays unanswered through one sleep. A client forgives that, and not a second one.
+        world.control_answering = tag % 2 == 1;
         assert_eq!(write(&mut world, image, tag), Ok(()));
+        if world.control_answering {
+            world.settle();
+        }
     }
     assert_eq!(world.client.connected_to(), at);
     assert_eq!(world.client.counters().disconnects, 0);
@@ -385,11 +391,11 @@ fn clients_that_lose_their_cluster_together_do_not_come_back_together() {
         let lost = world.env.now();
         (0..NODES).for_each(|node| world.kill(node));
         world.submit(image, Op::Write { offset: 0, buf: filled(1, 2) }, 0).unwrap();
-        world.env.dialled.clear();
+        world.dialled.clear();
         while world.env.now() < lost.plus_ms(3000) {
             world.step();
         }
-        let dialled = world.env.dialled.iter().map(|(at, to)| (at.since(lost), to.port() >= 200));
+        let dialled = world.dialled.iter().map(|(at, to)| (at.since(lost), to.port() >= 200));
         let first = dialled.clone().find(|(_, is_core)| *is_core).unwrap().0;
         assert!(first < 5_000_000, "the first try came after {first} ns: failover takes that much longer");
         // In the third second every pause has reached its full length.

@@ -51,7 +51,7 @@ impl Run {
     }
 
     fn draw(&mut self, below: u64) -> u64 {
-        self.world.env.draw(below)
+        self.world.env.rng.below(below)
     }
 
     fn range(&mut self) -> (u64, u64) {
@@ -244,8 +244,8 @@ fn every_read_sees_exactly_what_was_submitted_before_it() {
     let mut retried = 0;
     for seed in 0..40 {
         let mut run = Run::new(seed, Options::default());
-        run.world.env.queue_frames = if seed % 3 == 0 { 4 } else { 4096 };
-        run.world.env.deliver_in_place = seed % 4 != 0;
+        run.world.env.send_queue_frames = if seed % 3 == 0 { 4 } else { 4096 };
+        run.world.deliver_in_place = seed % 4 != 0;
         if let Err(why) = run.run() {
             panic!("seed {seed}: {why}");
         }
@@ -260,8 +260,8 @@ fn reads_of_shards_see_the_same() {
     for seed in 0..28 {
         let mut run = Run::new(seed, Options::default());
         run.world.cluster.set_code(wire::shard::Code::new(2 + seed as u8 % 7, 2).unwrap());
-        run.world.env.queue_frames = if seed % 3 == 0 { 4 } else { 4096 };
-        run.world.env.deliver_in_place = seed % 4 != 0;
+        run.world.env.send_queue_frames = if seed % 3 == 0 { 4 } else { 4096 };
+        run.world.deliver_in_place = seed % 4 != 0;
         if let Err(why) = run.run() {
             panic!("seed {seed}: {why}");
         }

@@ -1,16 +1,18 @@
 //! A client, its environment and a cluster in one thread. Nothing happens by itself: `step` makes one thing
 //! happen, drawn from the seed; time moves only when nothing else can.
 
-use crate::allocations;
 use crate::cluster::{FakeCluster, Packet};
 use client::{
     AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, SubmitError, Ticket,
 };
 use collections::SortedMap;
 use reactor::*;
+use sim_env::scripted::{Backlog, Call, ScriptedEnv};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use wire::CoreId;
+
+/// More calls than the client makes between two steps, so that recording them allocates nothing.
+const CALLS_MAX: usize = 1024;
 
 pub fn addr(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
@@ -32,135 +34,18 @@ pub struct Pipe {
     expected: SortedMap<u64, IoBuf>,
 }
 
-pub struct TestEnv {
-    now: Mono,
-    random: u64,
-    arena: Arena,
-    timers: Vec<(Mono, Token)>,
-    pub pipes: SortedMap<u64, Pipe>,
-    next_conn: u64,
-    /// The transport uses what `expect` offers.
-    pub deliver_in_place: bool,
-    /// Frames a connection holds before it refuses more.
-    pub queue_frames: usize,
-    /// Frames vanish instead of being stored: for counting the client's own allocations.
-    pub blackhole: bool,
-    pub shortage: Option<reactor::Shortage>,
-    /// Payloads that were sent from the caller's own memory.
-    pub sent_in_place: u32,
-    pub black: Vec<(u64, u64, wire::Header)>,
-    /// Every attempt to connect.
-    pub dialled: Vec<(Mono, SocketAddr)>,
-}
-
-impl TestEnv {
-    pub fn draw(&mut self, below: u64) -> u64 {
-        self.random = self.random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.random >> 33) % below.max(1)
-    }
-}
-
-impl Clock for TestEnv {
-    fn now(&self) -> Mono {
-        self.now
-    }
-    fn wall(&self) -> WallMs {
-        WallMs(0)
-    }
-}
-impl Rng for TestEnv {
-    fn random(&mut self) -> u64 {
-        self.draw(1 << 31) << 31 | self.draw(1 << 31)
-    }
-}
-impl Timers for TestEnv {
-    fn set_timer(&mut self, at: Mono, token: Token) {
-        allocations::uncounted(|| self.timers.push((at, token)));
-    }
-}
-impl Disk for TestEnv {
-    fn disk_info(&self, _: DiskIndex) -> Option<DiskInfo> {
-        None
-    }
-    fn submit(&mut self, _: DiskIndex, op: DiskOp, _: Token) -> Result<(), (Full, DiskOp)> {
-        Err((Full, op))
-    }
-}
-impl Net for TestEnv {
-    fn shortage(&self) -> Option<reactor::Shortage> {
-        self.shortage
-    }
-
-    fn listen(&mut self, _: SocketAddr, _: Framing, _: Token) -> Result<SocketAddr, NetError> {
-        Err(NetError::InUse)
-    }
-    fn connect(&mut self, to: SocketAddr, framing: Framing) -> ConnId {
-        assert_eq!(framing, Framing::Frames);
-        self.next_conn += 1;
-        self.dialled.push((self.now, to));
-        let pipe = Pipe {
-            to,
-            inbox: Vec::new(),
-            outbox: VecDeque::new(),
-            open: true,
-            fresh: true,
-            closing: None,
-            expected: SortedMap::new(),
-        };
-        self.pipes.insert(self.next_conn, pipe);
-        ConnId(self.next_conn)
-    }
-    fn send(&mut self, conn: ConnId, frame: Frame) -> Result<(), Full> {
-        allocations::uncounted(|| {
-            if self.blackhole {
-                self.black.push((conn.0, frame.header.request, frame.header));
-                return Ok(());
-            }
-            let Some(pipe) = self.pipes.get_mut(&conn.0).filter(|pipe| pipe.open) else { return Ok(()) };
-            if pipe.inbox.len() >= self.queue_frames {
-                return Err(Full);
-            }
-            self.sent_in_place += u32::from(frame.payload.as_ref().is_some_and(IoBuf::is_foreign));
-            let payload = frame.payload.as_ref().map_or(Vec::new(), |p| p.as_slice().to_vec());
-            assert_eq!(frame.header.payload_len as usize, payload.len());
-            pipe.inbox.push(Packet { header: frame.header, crcs: frame.crcs, payload }.encode());
-            Ok(())
-        })
-    }
-    fn send_bytes(&mut self, _: ConnId, _: IoBuf) -> Result<(), Full> {
-        Err(Full)
-    }
-    fn close(&mut self, conn: ConnId, _: bool) {
-        if let Some(pipe) = self.pipes.get_mut(&conn.0).filter(|pipe| pipe.open) {
-            pipe.closing.get_or_insert(CloseReason::Local);
-        }
-    }
-    fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf) {
-        if self.deliver_in_place
-            && !self.blackhole
-            && let Some(pipe) = self.pipes.get_mut(&conn.0)
-        {
-            pipe.expected.insert(request, into);
-        }
-    }
-}
-impl Mesh for TestEnv {
-    fn core(&self) -> CoreId {
-        CoreId(0)
-    }
-    fn post(&mut self, _: CoreId, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
-        Err((Full, msg))
-    }
-}
-impl Buffers for TestEnv {
-    fn arena(&self) -> &Arena {
-        &self.arena
-    }
-}
-
 pub struct World {
     pub client: ClientCore,
-    pub env: TestEnv,
+    /// Its calls take effect in `take_calls`, with which every change of the world begins.
+    pub env: ScriptedEnv,
+    timers: Vec<(Mono, Token)>,
+    pipes: SortedMap<u64, Pipe>,
+    /// The transport uses what `expect` offers.
+    pub deliver_in_place: bool,
+    /// Payloads that were sent from the caller's own memory.
+    pub sent_in_place: u32,
+    /// Every attempt to connect.
+    pub dialled: Vec<(Mono, SocketAddr)>,
     pub cluster: FakeCluster,
     /// The cluster answers data requests; when false they stay unanswered.
     pub answering: bool,
@@ -185,21 +70,12 @@ impl World {
         let control = addrs.iter().map(|(control, _)| *control).collect();
         let mut world = Self {
             client: ClientCore::new(control, options),
-            env: TestEnv {
-                now: Mono(1_000_000),
-                random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678,
-                arena: Arena::new(64 << 20).unwrap(),
-                timers: Vec::new(),
-                pipes: SortedMap::new(),
-                next_conn: 0,
-                deliver_in_place: true,
-                queue_frames: 4096,
-                blackhole: false,
-                shortage: None,
-                sent_in_place: 0,
-                black: Vec::new(),
-                dialled: Vec::new(),
-            },
+            env: ScriptedEnv::new(seed, Arena::new(64 << 20).unwrap()),
+            timers: Vec::new(),
+            pipes: SortedMap::new(),
+            deliver_in_place: true,
+            sent_in_place: 0,
+            dialled: Vec::new(),
             cluster,
             answering: true,
             silent: Vec::new(),
@@ -208,7 +84,10 @@ impl World {
             unreachable: Vec::new(),
             other_version: None,
         };
+        world.env.now = Mono(1_000_000);
+        world.env.calls.reserve(CALLS_MAX);
         world.client.start(&mut world.env);
+        world.take_calls();
         world
     }
 
@@ -248,7 +127,9 @@ impl World {
     }
 
     pub fn submit(&mut self, image: ImageHandle, op: Op, user: u64) -> Result<Ticket, SubmitError> {
-        self.client.submit(&mut self.env, image, op, user).map_err(|(error, _)| error)
+        let submitted = self.client.submit(&mut self.env, image, op, user);
+        self.take_calls();
+        submitted.map_err(|(error, _)| error)
     }
 
     /// Connects the client to every primary.
@@ -275,19 +156,81 @@ impl World {
     fn event(&mut self, event: Event) {
         self.client.event(&mut self.env, event);
         self.client.flush(&mut self.env);
+        self.take_calls();
+    }
+
+    /// Carries out what the client has asked of its environment.
+    fn take_calls(&mut self) {
+        while let Some(call) = self.env.calls.pop_front() {
+            match call {
+                Call::SetTimer { at, token } => self.timers.push((at, token)),
+                Call::Connect { conn, to, framing: Framing::Frames } => self.dial(conn, to),
+                Call::Send { conn, frame } => self.send(conn, frame),
+                Call::Close { conn, .. } => self.end(conn.0, CloseReason::Local),
+                Call::Expect { conn, request, into } => {
+                    if let Some(pipe) = self.pipes.get_mut(&conn.0).filter(|_| self.deliver_in_place) {
+                        pipe.expected.insert(request, into);
+                    }
+                }
+                other => panic!("a client has no use for {other:?}"),
+            }
+        }
+
+        // A frame counts against its connection's queue until the cluster has handled it.
+        let open = self.pipes.iter().filter(|(_, pipe)| pipe.open);
+        let backlog = |pipe: &Pipe| Backlog { frames: pipe.inbox.len(), payload_bytes: 0 };
+        self.env.backlogs = open.map(|(conn, pipe)| (ConnId(*conn), backlog(pipe))).collect();
+    }
+
+    fn dial(&mut self, conn: ConnId, to: SocketAddr) {
+        self.dialled.push((self.env.now, to));
+        let pipe = Pipe {
+            to,
+            inbox: Vec::new(),
+            outbox: VecDeque::new(),
+            open: true,
+            fresh: true,
+            closing: None,
+            expected: SortedMap::new(),
+        };
+        self.pipes.insert(conn.0, pipe);
+    }
+
+    fn send(&mut self, conn: ConnId, frame: Frame) {
+        let Some(pipe) = self.pipes.get_mut(&conn.0).filter(|pipe| pipe.open) else { return };
+        self.sent_in_place += u32::from(frame.payload.as_ref().is_some_and(IoBuf::is_foreign));
+
+        let payload = frame.payload.as_ref().map_or(Vec::new(), |payload| payload.as_slice().to_vec());
+        pipe.inbox.push(Packet { header: frame.header, crcs: frame.crcs, payload }.encode());
+    }
+
+    fn end(&mut self, conn: u64, reason: CloseReason) {
+        if let Some(pipe) = self.pipes.get_mut(&conn).filter(|pipe| pipe.open) {
+            pipe.closing.get_or_insert(reason);
+        }
+    }
+
+    /// The headers of the frames that the client has just sent, which the cluster then never sees. Other calls are dropped.
+    pub fn intercept(&mut self) -> Vec<(u64, wire::Header)> {
+        self.env.backlogs.clear();
+        let sent = self.env.calls.drain(..).filter_map(|call| match call {
+            Call::Send { conn, frame } => Some((conn.0, frame.header)),
+            _ => None,
+        });
+        sent.collect()
     }
 
     /// Breaks a connection: the client hears of it, and what the cluster has of it may still be performed.
     pub fn cut(&mut self, conn: u64) {
-        if let Some(pipe) = self.env.pipes.get_mut(&conn).filter(|pipe| pipe.open) {
-            pipe.closing.get_or_insert(CloseReason::Broken(104));
-        }
+        self.take_calls();
+        self.end(conn, CloseReason::Broken(104));
     }
 
     /// A node's process dies, with all its connections and whatever it had received.
     pub fn kill(&mut self, node: usize) {
+        self.take_calls();
         let (control, core) = (self.cluster.nodes[node].control, self.cluster.nodes[node].core);
-        for pipe in self.env.pipes.values_mut().filter(|pipe| pipe.to == control || pipe.to == core) {
+        for pipe in self.pipes.values_mut().filter(|pipe| pipe.to == control || pipe.to == core) {
             pipe.inbox.clear();
             if pipe.open {
                 pipe.closing.get_or_insert(CloseReason::Broken(104));
@@ -296,22 +239,40 @@ impl World {
         self.cluster.kill(node);
     }
 
+    fn current_pipes(&self) -> &SortedMap<u64, Pipe> {
+        assert!(self.env.calls.is_empty(), "these calls have not taken effect: {:?}", self.env.calls);
+        &self.pipes
+    }
+
     /// Open connections to an address.
     pub fn conns_to(&self, to: impl Fn(SocketAddr) -> bool) -> Vec<u64> {
-        let open = self.env.pipes.iter().filter(|(_, pipe)| pipe.open && to(pipe.to));
+        let open = self.current_pipes().iter().filter(|(_, pipe)| pipe.open && to(pipe.to));
         open.map(|(conn, _)| *conn).collect()
     }
 
     /// Data frames that the cluster has and has not answered.
     pub fn pending_data(&self) -> usize {
         let data = |pipe: &&Pipe| (200..300).contains(&pipe.to.port());
-        self.env.pipes.values().filter(data).map(|pipe| pipe.inbox.len()).sum()
+        self.current_pipes().values().filter(data).map(|pipe| pipe.inbox.len()).sum()
     }
 
     /// Makes one thing happen.
     pub fn step(&mut self) {
+        if !self.step_network() {
+            self.pass_time();
+        }
+    }
+
+    /// Lets the cluster answer all that it has been sent, and the client read the answers.
+    pub fn settle(&mut self) {
+        while self.step_network() {}
+    }
+
+    /// Makes one thing happen on a connection; false if nothing can.
+    fn step_network(&mut self) -> bool {
+        self.take_calls();
         for (conn, packet) in std::mem::take(&mut self.cluster.pushed) {
-            if let Some(pipe) = self.env.pipes.get_mut(&conn) {
+            if let Some(pipe) = self.pipes.get_mut(&conn) {
                 pipe.outbox.push_back(packet.encode());
             }
         }
@@ -323,7 +284,7 @@ impl World {
             Deliver(u64),
         }
         let mut acts = Vec::new();
-        for (conn, pipe) in &self.env.pipes {
+        for (conn, pipe) in &self.pipes {
             let control = (100..200).contains(&pipe.to.port());
             let answers = if control { self.control_answering } else { self.answering };
             if pipe.closing.is_some() {
@@ -340,44 +301,48 @@ impl World {
             }
         }
         if acts.is_empty() {
-            return self.pass_time();
+            return false;
         }
-        let choice = self.env.draw(acts.len() as u64) as usize;
+        let choice = self.env.rng.below(acts.len() as u64) as usize;
         match acts[choice] {
             Act::Close(conn) => self.close(conn),
             Act::Connected(conn) => self.connect(conn),
             Act::Serve(conn) => self.serve(conn),
             Act::Deliver(conn) => self.deliver(conn),
         }
-        if self.env.draw(8) == 0 {
-            self.env.now = self.env.now.plus_ns(self.env.random % 300_000);
+        self.take_calls();
+
+        if self.env.rng.below(8) == 0 {
+            self.env.now = self.env.now.plus_ns(self.env.rng.below(300_000));
             self.fire_timers();
         }
+        true
     }
 
     /// Lets the next timer fire.
     fn pass_time(&mut self) {
-        let next = self.env.timers.iter().map(|(at, _)| *at).min().expect("the client keeps a timer");
+        let next = self.timers.iter().map(|(at, _)| *at).min().expect("the client keeps a timer");
         self.env.now = self.env.now.max(next.plus_ms(self.behind_ms));
         self.fire_timers();
     }
 
     /// Nobody polls the client for a while.
     pub fn sleep_ms(&mut self, ms: u64) {
+        self.take_calls();
         self.env.now = self.env.now.plus_ms(ms);
         self.fire_timers();
     }
 
     fn fire_timers(&mut self) {
         let now = self.env.now;
-        while let Some(place) = self.env.timers.iter().position(|(at, _)| *at <= now) {
-            let (_, token) = self.env.timers.swap_remove(place);
+        while let Some(place) = self.timers.iter().position(|(at, _)| *at <= now) {
+            let (_, token) = self.timers.swap_remove(place);
             self.event(Event::Timer { token });
         }
     }
 
     fn close(&mut self, conn: u64) {
-        let pipe = self.env.pipes.get_mut(&conn).unwrap();
+        let pipe = self.pipes.get_mut(&conn).unwrap();
         let reason = pipe.closing.take().unwrap();
         pipe.outbox.clear();
         pipe.expected.clear();
@@ -389,7 +354,7 @@ impl World {
     }
 
     fn connect(&mut self, conn: u64) {
-        let pipe = self.env.pipes.get_mut(&conn).unwrap();
+        let pipe = self.pipes.get_mut(&conn).unwrap();
         pipe.fresh = false;
         if self.cluster.listens(pipe.to) {
             self.event(Event::Connected { conn: ConnId(conn) });
@@ -400,7 +365,7 @@ impl World {
 
     /// The cluster handles a frame: greetings and control in order, data in any.
     fn serve(&mut self, conn: u64) {
-        let pipe = self.env.pipes.get_mut(&conn).unwrap();
+        let pipe = self.pipes.get_mut(&conn).unwrap();
         let control = (100..200).contains(&pipe.to.port());
         let greeting = Packet::decode(&pipe.inbox[0]).header.kind == wire::FrameKind::Hello;
         if let Some(theirs) = self.other_version {
@@ -409,24 +374,24 @@ impl World {
             return;
         }
         let to = pipe.to;
-        let choice = if control || greeting { 0 } else { self.env.draw(u64::MAX >> 33) as usize };
-        let pipe = self.env.pipes.get_mut(&conn).unwrap();
+        let choice = if control || greeting { 0 } else { self.env.rng.below(u64::MAX >> 33) as usize };
+        let pipe = self.pipes.get_mut(&conn).unwrap();
         let bytes = pipe.inbox.remove(choice % pipe.inbox.len());
         if !self.cluster.listens(to) {
             return;
         }
         for reply in self.cluster.answer(to, conn, &Packet::decode(&bytes)) {
-            self.env.pipes.get_mut(&conn).unwrap().outbox.push_back(reply.encode());
+            self.pipes.get_mut(&conn).unwrap().outbox.push_back(reply.encode());
         }
     }
 
     fn deliver(&mut self, conn: u64) {
         // A node closes behind its refusal, and a client that is slow to wake finds both at once.
         if self.cluster.refuse_hello.is_some() {
-            self.env.pipes.get_mut(&conn).unwrap().closing = self.cluster.close_after_refusal;
+            self.pipes.get_mut(&conn).unwrap().closing = self.cluster.close_after_refusal;
         }
 
-        let pipe = self.env.pipes.get_mut(&conn).unwrap();
+        let pipe = self.pipes.get_mut(&conn).unwrap();
         let packet = Packet::decode(&pipe.outbox.pop_front().unwrap());
         let into = pipe.expected.remove(&packet.header.request);
         let frame = self.frame_of(packet, into);
@@ -446,9 +411,10 @@ impl World {
         Frame { header: packet.header, crcs: packet.crcs, payload }
     }
 
-    /// A reply delivered by hand, as it is.
+    /// Gives the client a reply as it is. What the client then calls is left for `intercept`, or the next step.
     pub fn hand_over(&mut self, conn: u64, frame: Frame) {
-        self.event(Event::Frame { conn: ConnId(conn), frame });
+        self.client.event(&mut self.env, Event::Frame { conn: ConnId(conn), frame });
+        self.client.flush(&mut self.env);
     }
 }
 
