@@ -1,5 +1,6 @@
 //! The durable memory: cuts, torn writes, rot, compaction, snapshots, foreign regions.
 
+use super::medium::Medium;
 use super::world::{Options, World, put};
 use crate::bounds::{LOOKAHEAD_BLOCKS, REGION_BYTES_DEFAULT};
 use crate::journal::blocks::Geometry;
@@ -15,7 +16,7 @@ fn one(seed: u64) -> World {
 
 /// Ring blocks that were written, by number on the disk.
 fn ring(w: &World, node: usize) -> Vec<u64> {
-    w.slots[node].env.written_blocks().into_iter().filter(|block| *block >= RING_START).collect()
+    w.slots[node].disk.written_blocks().into_iter().filter(|block| *block >= RING_START).collect()
 }
 
 #[test]
@@ -70,7 +71,7 @@ fn rot_in_the_middle_stops_the_node_instead_of_forgetting() {
             }
             w.run_ms(200);
             w.crash(0);
-            w.slots[0].env.block_mut(block).unwrap()[bit as usize / 8] ^= 1 << (bit % 8);
+            w.slots[0].disk.edit(block, |bytes| bytes[bit as usize / 8] ^= 1 << (bit % 8));
             w.start(0);
             let over = |w: &World| !w.failures().is_empty() || w.leader().is_some();
             assert!(w.run_until(2_000, over));
@@ -104,7 +105,7 @@ fn a_start_reads_the_log_of_a_large_region_and_not_its_ring() {
     let mut w = World::new(3, Options { voters: 1, region: REGION_BYTES_DEFAULT / 4, ..Options::default() });
     let ring_blocks = Geometry::of_region(w.options.region).ring_blocks;
     w.elect();
-    assert!(w.slots[0].env.read_bytes / BLOCK < LOOKAHEAD_BLOCKS + 10);
+    assert!(w.slots[0].read_bytes / BLOCK < LOOKAHEAD_BLOCKS + 10);
 
     // The log goes round the ring, and the starts find it at many places.
     for _ in 0..12 {
@@ -113,11 +114,11 @@ fn a_start_reads_the_log_of_a_large_region_and_not_its_ring() {
         let log_blocks = w.node(0).status().log_blocks.used;
 
         w.crash(0);
-        w.slots[0].env.read_bytes = 0;
+        w.slots[0].read_bytes = 0;
         w.start(0);
         w.elect();
         assert!(w.range(0, "/k")[0].value == value);
-        assert!(w.slots[0].env.read_bytes / BLOCK < log_blocks + LOOKAHEAD_BLOCKS + 200);
+        assert!(w.slots[0].read_bytes / BLOCK < log_blocks + LOOKAHEAD_BLOCKS + 200);
     }
 }
 
@@ -139,17 +140,17 @@ fn a_gap_in_the_log_of_a_large_region_is_damage_whatever_the_anchor_says() {
         let region = w.config(0).region_offset;
         let anchor_block = (region + geometry.anchor_offset()) / BLOCK;
         w.elect();
-        let early_anchor = w.slots[0].env.block_mut(anchor_block).unwrap().to_vec();
+        let early_anchor = w.slots[0].disk.block(anchor_block);
         write_blocks(&mut w, LOOKAHEAD_BLOCKS + 1_000);
         w.run_ms(200);
         w.crash(0);
 
-        let env = &mut w.slots[0].env;
-        env.write(region, geometry.ring_offset(500), &vec![0; (gap * BLOCK) as usize]);
+        let disk = &mut w.slots[0].disk;
+        disk.write(region + geometry.ring_offset(500), &vec![0; (gap * BLOCK) as usize]);
         match anchor {
             Anchor::Current => {}
-            Anchor::Behind => env.write(region, geometry.anchor_offset(), &early_anchor),
-            Anchor::Lost => env.write(region, geometry.anchor_offset(), &[0; BLOCK_BYTES]),
+            Anchor::Behind => disk.write(region + geometry.anchor_offset(), &early_anchor),
+            Anchor::Lost => disk.write(region + geometry.anchor_offset(), &[0; BLOCK_BYTES]),
         }
 
         w.start(0);
@@ -300,7 +301,7 @@ fn a_rotten_snapshot_is_named() {
     w.run_ms(500);
     w.crash(0);
     // The first state is in area A, so the first snapshot goes to area B.
-    w.slots[0].env.block_mut(256 + 2 + 256 + 3).unwrap()[99] ^= 4;
+    w.slots[0].disk.edit(256 + 2 + 256 + 3, |bytes| bytes[99] ^= 4);
     w.start(0);
     assert!(w.run_until(2_000, |w| !w.failures().is_empty()));
     assert!(matches!(w.failures()[0].1, MetaError::SnapshotDamaged { .. }), "{:?}", w.failures());
@@ -348,7 +349,7 @@ fn foreign_damaged_and_misused_regions_are_named() {
     assert!(matches!(reopen(&mut w, &|c| c.voters.push(NodeId(2))), MetaError::Config(_)));
     // The last is the anchor.
     for block in [256, 257, 256 + 513] {
-        w.slots[0].env.block_mut(block).unwrap().fill(0);
+        w.slots[0].disk.edit(block, |bytes| bytes.fill(0));
     }
     assert_eq!(reopen(&mut w, &|_| {}), MetaError::SuperblockDamaged);
 }
@@ -360,7 +361,7 @@ fn one_damaged_superblock_of_two_is_survived() {
         w.elect();
         w.put(0, "/a", "1");
         w.crash(0);
-        w.slots[0].env.block_mut(block).unwrap()[50] ^= 1;
+        w.slots[0].disk.edit(block, |bytes| bytes[50] ^= 1);
         w.start(0);
         w.elect();
         assert_eq!(w.range(0, "/a").len(), 1);
@@ -370,7 +371,7 @@ fn one_damaged_superblock_of_two_is_survived() {
 #[test]
 fn a_disk_queue_of_one_is_enough() {
     let mut w = one(12);
-    w.slots[0].env.queue = 1;
+    w.slots[0].env.disks[0].depth = 1;
     w.elect();
     for i in 0..20 {
         w.put(0, &format!("/k{i}"), &format!("\"{}\"", "v".repeat(30_000)));
@@ -467,11 +468,11 @@ fn a_cut_while_the_log_is_rewritten_loses_nothing_acknowledged() {
         let mut written = 0;
         for term in 1..=3 {
             w.run_ms(300);
-            written = w.slots[alone].env.writes;
+            written = w.slots[alone].disk.counters.writes;
             append(&mut w, others[0], alone, base.term + term, last, 4, base.commit_index);
         }
         // Two writes bring the entries. By now the log is half full: they are written again, and that is cut.
-        assert!(w.run_until(1_000, |w| w.slots[alone].env.writes == written + 3));
+        assert!(w.run_until(1_000, |w| w.slots[alone].disk.counters.writes == written + 3));
         w.crash(alone);
         w.start(alone);
         w.run_ms(200);

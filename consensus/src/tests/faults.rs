@@ -133,7 +133,7 @@ pub fn run(seed: u64, voters: u64, spares: u64, planted: Planted) -> Result<u64,
 /// Regions that fail some or all writes for a while, beside the other faults.
 fn fill_regions(w: &mut World) {
     let node = w.random.below(w.slots.len() as u64) as usize;
-    w.slots[node].env.failing = [0, 0, 100, 1000][w.random.below(4) as usize];
+    w.slots[node].disk.no_space_ppm = [0, 0, 100_000, 1_000_000][w.random.below(4) as usize];
     if w.random.chance(300) {
         disturb(w);
     }
@@ -197,7 +197,7 @@ fn run_disturbed(
     w.heal();
     for node in 0..w.slots.len() {
         w.pause(node, false);
-        w.slots[node].env.failing = 0;
+        w.slots[node].disk.no_space_ppm = 0;
         if w.slots[node].node.is_none() {
             w.start(node);
         }
@@ -352,7 +352,7 @@ fn histories_with_regions_that_fill_up_are_linearizable() {
 fn a_voter_whose_region_is_full_confirms_nothing_and_returns_when_there_is_room() {
     let mut w = World::new(1, Options::default());
     let full = w.elect();
-    w.slots[full].env.failing = 1000;
+    w.slots[full].disk.no_space_ppm = 1_000_000;
     let (other, third) = ((full + 1) % 3, (full + 2) % 3);
     w.submit(full, super::world::put("/a", "1"));
     assert!(w.run_until(1_000, |w| w.node(full).standing() == Standing::Stalled));
@@ -362,7 +362,7 @@ fn a_voter_whose_region_is_full_confirms_nothing_and_returns_when_there_is_room(
     let reply = w.call(other, super::world::put("/c", "3"));
     assert!(matches!(reply, MetaReply::Failed { .. }), "one disk is no majority: {reply:?}");
     assert!(w.node(full).fault().is_some());
-    w.slots[full].env.failing = 0;
+    w.slots[full].disk.no_space_ppm = 0;
     assert!(w.run_until(20_000, |w| w.node(full).fault().is_none()), "{}", w.describe());
     w.put(other, "/d", "4");
     assert_eq!(w.range(full, "/b").len(), 1);
@@ -372,13 +372,13 @@ fn a_voter_whose_region_is_full_confirms_nothing_and_returns_when_there_is_room(
 fn a_leader_whose_region_hangs_gives_way_and_opens_it_again_when_its_write_has_ended() {
     let mut w = World::new(2, Options::default());
     let hung = w.elect();
-    w.slots[hung].env.hangs = true;
+    w.slots[hung].disk_hangs = true;
     w.submit(hung, super::world::put("/a", "1"));
     assert!(w.run_until(11_000, |w| w.node(hung).standing() == Standing::Stalled));
     w.run_ms(10_000);
     assert_eq!(w.node(hung).standing(), Standing::Stalled, "its write may still land");
     w.put((hung + 1) % 3, "/b", "2");
-    w.slots[hung].env.hangs = false;
+    w.slots[hung].disk_hangs = false;
     assert!(w.run_until(20_000, |w| w.node(hung).fault().is_none()), "{}", w.describe());
     assert_eq!(w.range(hung, "/b").len(), 1);
 }

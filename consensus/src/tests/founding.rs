@@ -1,6 +1,7 @@
 //! Who founds a group, who joins it, who waits; and voters that come back without what they knew.
 
-use super::world::{Options, Region, World};
+use super::medium::Medium;
+use super::world::{Options, World};
 use crate::group::{GROUP_KEY, Group};
 use crate::{MetaError, Standing};
 use wire::GroupId;
@@ -79,15 +80,15 @@ fn nothing_is_founded_without_all_voters_or_on_disks_that_belong_somewhere() {
     for seed in 0..10 {
         let mut w = world(seed, 3);
         all_crash(&mut w);
-        (0..3).for_each(|node| w.slots[node].env.put_back(Region::default()));
+        (0..3).for_each(|node| w.slots[node].disk.exchange_for_empty());
         let missing = seed as usize % 3;
         (0..3).filter(|node| *node != missing).for_each(|node| w.start(node));
         w.run_ms(15_000);
-        assert_eq!((w.leader(), w.slots[(missing + 1) % 3].env.copy().is_blank()), (None, true));
+        assert_eq!((w.leader(), w.slots[(missing + 1) % 3].disk.is_blank()), (None, true));
         w.slots[missing].free = false;
         w.start(missing);
         w.run_ms(15_000);
-        assert_eq!((w.leader(), w.slots[missing].env.copy().is_blank()), (None, true));
+        assert_eq!((w.leader(), w.slots[missing].disk.is_blank()), (None, true));
         w.with(missing, |meta, env| meta.set_free(env, true));
         one_group(&mut w);
     }
@@ -97,7 +98,7 @@ fn nothing_is_founded_without_all_voters_or_on_disks_that_belong_somewhere() {
 fn voters_of_different_configurations_found_nothing_together() {
     let mut w = World::new(50, Options { spares: 1, region: 4 << 20, ..Options::default() });
     all_crash(&mut w);
-    (0..3).for_each(|node| w.slots[node].env.put_back(Region::default()));
+    (0..3).for_each(|node| w.slots[node].disk.exchange_for_empty());
     let mut config = w.config(2);
     config.voters = vec![World::id(1), World::id(2), World::id(3)];
     w.start(0);
@@ -118,7 +119,7 @@ fn a_voter_that_comes_back_blank_is_filled_and_votes_again() {
         }
         let blank = (leader + seed as usize % 3) % 3;
         w.crash(blank);
-        w.slots[blank].env.put_back(Region::default());
+        w.slots[blank].disk.exchange_for_empty();
         w.slots[blank].free = seed % 2 == 0;
         w.start(blank);
         assert_eq!(one_group(&mut w), first);
@@ -143,7 +144,7 @@ fn a_blank_voter_does_not_elect_who_was_away() {
         w.put(knows, "/confirmed", "1");
         w.crash(knows);
         w.crash(blank);
-        w.slots[blank].env.put_back(Region::default());
+        w.slots[blank].disk.exchange_for_empty();
         w.start(away);
         w.start(blank);
         w.run_ms(15_000);
@@ -163,13 +164,13 @@ fn a_region_that_went_back_while_the_others_work_is_filled_by_itself() {
         let leader = w.leader().unwrap();
         let back = (leader + 1) % 3;
         w.run_ms(seed * 11);
-        let old = w.slots[back].env.copy();
+        let old = w.slots[back].disk.contents();
         for i in 0..30 {
             w.put(leader, &format!("/k/{i}"), "1");
         }
         w.converge();
         w.crash(back);
-        w.slots[back].env.put_back(old);
+        w.slots[back].disk.put_back(&old);
         w.start(back);
         assert_eq!(one_group(&mut w), first);
         let lost = w.slots[back].failed.clone();
@@ -188,12 +189,12 @@ fn after_a_start_of_everything_the_newest_log_leads() {
         one_group(&mut w);
         let knows = w.leader().unwrap();
         let (back, away) = ((knows + 1) % 3, (knows + 2) % 3);
-        let old = w.slots[back].env.copy();
+        let old = w.slots[back].disk.contents();
         w.crash(away);
         w.put(knows, "/confirmed", "1");
         w.crash(knows);
         w.crash(back);
-        w.slots[back].env.put_back(old);
+        w.slots[back].disk.put_back(&old);
         // The one that knows is the last to be up.
         w.start(away);
         w.run_ms(seed * 50);
@@ -237,13 +238,13 @@ fn all_regions_gone_and_disks_in_use_is_for_a_person() {
     one_group(&mut w);
     all_crash(&mut w);
     for slot in &mut w.slots {
-        slot.env.put_back(Region::default());
+        slot.disk.exchange_for_empty();
         slot.free = false;
     }
     all_start(&mut w);
     w.run_ms(30_000);
     assert!((0..3).all(|node| w.node(node).standing() == Standing::Waits));
-    assert!(w.slots.iter().all(|slot| slot.env.copy().is_blank()));
+    assert!(w.slots.iter().all(|slot| slot.disk.is_blank()));
     // A command gives the first one a state; the others are filled from it.
     w.crash(1);
     let begin = crate::region::Bootstrap {
@@ -259,7 +260,7 @@ fn all_regions_gone_and_disks_in_use_is_for_a_person() {
     };
     w.start_over();
     for (offset, bytes) in begin.writes(4 << 20, 99).unwrap() {
-        w.slots[1].env.write(1 << 20, offset, &bytes);
+        w.slots[1].disk.write((1 << 20) + offset, &bytes);
     }
     w.start(1);
     assert!(w.run_until(100, |w| w.leader() == Some(1)), "it serves at once");
@@ -293,11 +294,11 @@ fn a_region_older_than_the_disks_know_waits() {
 fn a_region_of_another_node_is_refused_by_name() {
     let mut w = world(900, 3);
     one_group(&mut w);
-    let copies: Vec<Region> = w.slots.iter().map(|slot| slot.env.copy()).collect();
+    let copies: Vec<_> = w.slots.iter().map(|slot| slot.disk.contents()).collect();
     w.crash(1);
     w.crash(2);
-    w.slots[1].env.put_back(copies[2].clone());
-    w.slots[2].env.put_back(copies[1].clone());
+    w.slots[1].disk.put_back(&copies[2]);
+    w.slots[2].disk.put_back(&copies[1]);
     w.start(1);
     w.start(2);
     w.run_ms(1_000);

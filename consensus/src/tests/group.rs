@@ -235,10 +235,10 @@ fn many_requests_share_a_device_write() {
     let mut w = world(11, 1);
     w.elect();
     w.run_ms(200);
-    let before = w.slots[0].env.writes;
+    let before = w.slots[0].disk.counters.writes;
     w.with(0, |meta, env| (0..100).for_each(|i| meta.submit(env, 5_000 + i, put(&format!("/k{i}"), "1"))));
     assert!(w.run_until(1_000, |w| (0..100).all(|i| w.replies.contains_key(&(5_000 + i)))));
-    assert_eq!(w.slots[0].env.writes - before, 1);
+    assert_eq!(w.slots[0].disk.counters.writes - before, 1);
 }
 
 #[test]

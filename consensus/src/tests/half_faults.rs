@@ -53,11 +53,11 @@ fn a_stalled_disk_lags_until_it_has_caught_up() {
         let stalled = (leader + offset) % 3;
         w.converge();
 
-        w.slots[stalled].env.hangs = true;
+        w.slots[stalled].disk_hangs = true;
         w.put((leader + 2) % 3, "/a", "1");
         assert!(w.run_until(800, |w| w.node(stalled).disk_pace() == DiskPace::Lagging));
 
-        w.slots[stalled].env.hangs = false;
+        w.slots[stalled].disk_hangs = false;
         assert!(w.run_until(100, |w| w.node(stalled).disk_pace() == DiskPace::Idle));
     }
 }

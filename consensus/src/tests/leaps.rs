@@ -16,7 +16,7 @@ fn after_power_cut(seed: u64, changes: u64) -> (World, Revision) {
     let mut last = world.put(LATE, "/kept", "1");
     world.run_ms(200);
 
-    let older = world.slots[FORGETFUL].env.copy();
+    let older = world.slots[FORGETFUL].disk.contents();
     world.crash(AWAY);
     for _ in 0..changes {
         last = world.put(LATE, "/lost", "1");
@@ -25,7 +25,7 @@ fn after_power_cut(seed: u64, changes: u64) -> (World, Revision) {
 
     world.crash(LATE);
     world.crash(FORGETFUL);
-    world.slots[FORGETFUL].env.put_back(older);
+    world.slots[FORGETFUL].disk.put_back(&older);
     world.start_over();
     (world, last)
 }

@@ -1,5 +1,6 @@
 //! Leases and ephemeral keys.
 
+use super::medium::Medium;
 use super::world::{Options, World, put, put_leased};
 use wire::Status;
 use wire::control::{Change, Compare, MetaReply, MetaRequest, Write};
@@ -42,14 +43,14 @@ fn renewals_keep_a_lease_without_a_log_entry() {
     w.call(1, put_leased("/live/7", "1", 7));
     w.converge();
     w.run_ms(100);
-    let writes: u64 = w.slots.iter().map(|slot| slot.env.writes).sum();
+    let writes: u64 = w.slots.iter().map(|slot| slot.disk.counters.writes).sum();
     let index = w.node(leader).status().last_index;
     for _ in 0..20 {
         w.run_ms(200);
         assert_eq!(w.call(1, keep(7, 500)), granted(500));
     }
     assert_eq!(w.node(leader).status().last_index, index);
-    assert_eq!(w.slots.iter().map(|slot| slot.env.writes).sum::<u64>(), writes);
+    assert_eq!(w.slots.iter().map(|slot| slot.disk.counters.writes).sum::<u64>(), writes);
     assert_eq!(w.range(2, "/live/").len(), 1);
 }
 
@@ -83,9 +84,9 @@ fn ephemeral_values_reach_every_voter_and_no_disk() {
     w.converge();
     for node in 0..3 {
         assert_eq!(w.node(node).kv().get("/live/secret-key").unwrap().value, secret);
-        assert!(!w.slots[node].env.disk_contains(b"ephemeral-secret"));
-        assert!(!w.slots[node].env.disk_contains(b"secret-key"));
-        assert!(w.slots[node].env.disk_contains(b"/k5"));
+        assert!(!w.slots[node].disk.contains(b"ephemeral-secret"));
+        assert!(!w.slots[node].disk.contains(b"secret-key"));
+        assert!(w.slots[node].disk.contains(b"/k5"));
     }
 }
 

@@ -1,5 +1,6 @@
 //! Changes of the voters.
 
+use super::medium::Medium;
 use super::world::{CLUSTER, Options, World, put};
 use crate::Standing;
 use crate::codec::{Body, Command, Packet, RequestId};
@@ -38,7 +39,7 @@ fn a_dead_voter_is_replaced_and_another_one_may_die_then() {
             w.put(leader, &format!("/k/{i}"), &i.to_string());
         }
         assert_eq!(w.node(3).standing(), Standing::Waits);
-        assert_eq!(w.slots[3].env.writes, 0, "a node that nobody wants writes nothing");
+        assert_eq!(w.slots[3].disk.counters.writes, 0, "a node that nobody wants writes nothing");
         let dead = (seed as usize + leader) % 3;
         w.crash(dead);
         let asker = (dead + 1) % 3;
@@ -289,9 +290,10 @@ fn a_learner_that_was_given_up_before_it_was_filled_hears_of_it() {
 
     // The leader had more entries than its snapshot covered, and they have not arrived.
     for copy in [256, 257] {
-        let block = w.slots[3].env.block_mut(copy).unwrap();
-        let superblock = Superblock { owes: 1_000, ..Superblock::decode(block).unwrap() };
-        block.copy_from_slice(&superblock.encode());
+        w.slots[3].disk.edit(copy, |block| {
+            let superblock = Superblock { owes: 1_000, ..Superblock::decode(block).unwrap() };
+            block.copy_from_slice(&superblock.encode());
+        });
     }
 
     assert!(begun(&w.call(leader, MetaRequest::CancelVoters)));
@@ -500,7 +502,7 @@ fn a_node_that_joins_never_leads_a_group_of_its_own() {
             body: Body::NotMember { index: 9, voters: Vec::new() },
         };
         w.with(node, |meta, env| meta.on_message(env, packet.from, &packet.encode()));
-        assert_eq!((w.node(node).standing(), w.slots[node].env.writes), (Standing::Outside, 0));
+        assert_eq!((w.node(node).standing(), w.slots[node].disk.counters.writes), (Standing::Outside, 0));
     }
 }
 

@@ -8,6 +8,7 @@ mod group;
 mod half_faults;
 mod leaps;
 mod leases;
+mod medium;
 mod members;
 #[cfg(feature = "planted")]
 mod planted;

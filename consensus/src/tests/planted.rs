@@ -1,6 +1,7 @@
 //! The checks see deliberate bugs.
 
-use super::world::{Options, Region, World};
+use super::medium::Medium;
+use super::world::{Options, World};
 use super::{faults, leases};
 use crate::planted::{Bug, Planted};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -76,9 +77,9 @@ fn the_vote_of_an_unfilled_voter_is_noticed() {
         w.converge();
 
         w.crash(blank);
-        w.slots[blank].env.put_back(Region::default());
+        w.slots[blank].disk.exchange_for_empty();
         w.start(blank);
-        assert!(w.run_until(5_000, |w| !w.slots[blank].env.copy().is_blank()));
+        assert!(w.run_until(5_000, |w| !w.slots[blank].disk.is_blank()));
         w.crash(leader);
 
         // A term rises only when a majority has promised its votes.

@@ -1,12 +1,14 @@
 //! Drives lose runs of blocks. Every position of such a run is tried: the voter must have all that it had, or know that it does not.
 
-use super::world::{Options, Region, World};
+use super::medium::Medium;
+use super::world::{Options, World};
 use crate::MetaError;
 use crate::bounds::{REGION_BYTES_DEFAULT, REGION_BYTES_MIN};
 use crate::journal::blocks::{Anchor, Geometry, SUPER_BLOCKS, SnapshotHeader};
 use crate::machine::StateMachine;
 use crate::machine::image::{self, ImageParts};
 use collections::SortedSet;
+use sim_env::disk::{Contents, Damage};
 use std::ops::Range;
 
 const BLOCK: u64 = wire::BLOCK_BYTES as u64;
@@ -44,7 +46,7 @@ fn text(len: usize) -> String {
 struct Victim {
     world: World,
     node: usize,
-    sound: Region,
+    sound: Contents,
     last_index: u64,
 }
 
@@ -55,7 +57,7 @@ impl Victim {
         for node in 0..world.slots.len() {
             world.crash(node);
         }
-        Self { sound: world.slots[node].env.copy(), world, node, last_index }
+        Self { sound: world.slots[node].disk.contents(), world, node, last_index }
     }
 
     /// An only voter that has saved so many snapshots, and then written some small batches.
@@ -75,13 +77,17 @@ impl Victim {
         Self::new(world, 0)
     }
 
-    fn block(&mut self, offset: u64) -> &mut [u8] {
-        self.world.slots[self.node].env.block_mut(block_at(offset)).unwrap()
+    fn block(&self, offset: u64) -> Vec<u8> {
+        self.world.slots[self.node].disk.block(block_at(offset))
+    }
+
+    fn edit(&mut self, offset: u64, change: impl FnOnce(&mut [u8])) {
+        self.world.slots[self.node].disk.edit(block_at(offset), change);
     }
 
     /// Takes what is on the disk now for the sound state.
     fn keep(&mut self) {
-        self.sound = self.world.slots[self.node].env.copy();
+        self.sound = self.world.slots[self.node].disk.contents();
     }
 
     /// Opens the region after a loss, and returns whether the voter has all its entries.
@@ -89,12 +95,11 @@ impl Victim {
         let Self { world, node, .. } = self;
         let slot = &mut world.slots[*node];
         slot.failed = None;
-        slot.env.put_back(self.sound.clone());
-        slot.env.unreadable.clear();
+        slot.disk.put_back(&self.sound);
         for block in blocks {
-            slot.env.write(0, block * BLOCK, &[0; BLOCK as usize]);
+            slot.disk.write(block * BLOCK, &[0; BLOCK as usize]);
             if let Loss::Unreadable = loss {
-                slot.env.unreadable.insert(block);
+                slot.disk.damage(block, Damage::Unreadable);
             }
         }
 
@@ -113,7 +118,7 @@ impl Victim {
 
     /// Tries every run that touches a block of interest. Of a long stretch of the ring only the ends are that.
     fn sweep(&mut self) -> Vec<String> {
-        let written = SortedSet::from_iter(self.world.slots[self.node].env.written_blocks());
+        let written = SortedSet::from_iter(self.world.slots[self.node].disk.written_blocks());
         let is_near_end = |block: &u64| written.range(block - 16..=block + 16).count() < 33;
         let firsts = written.iter().copied().filter(is_near_end).flat_map(|block| block - 15..=block);
         let firsts = SortedSet::from_iter(firsts);
@@ -182,12 +187,12 @@ fn no_run_takes_a_snapshot_from_the_leader_in_silence() {
 fn a_region_without_an_anchor_gains_one_which_brings_both_superblocks_back() {
     let first_page = block_at(0)..block_at(0) + 16;
     let mut victim = Victim::aged(1);
-    let superblock = victim.block(0).to_vec();
-    victim.block(geometry().anchor_offset()).fill(0);
+    let superblock = victim.block(0);
+    victim.edit(geometry().anchor_offset(), |block| block.fill(0));
     victim.keep();
     assert_eq!(victim.open_without(first_page.clone(), Loss::Zeroes), Err(MetaError::SuperblockDamaged));
 
-    victim.world.slots[0].env.put_back(victim.sound);
+    victim.world.slots[0].disk.put_back(&victim.sound);
     victim.world.start(0);
     let mut victim = Victim::new(victim.world, 0);
     for loss in [Loss::Zeroes, Loss::Unreadable] {
@@ -199,7 +204,7 @@ fn a_region_without_an_anchor_gains_one_which_brings_both_superblocks_back() {
 #[test]
 fn an_anchor_that_an_older_release_has_left_behind_does_no_harm() {
     let mut victim = Victim::aged(1);
-    let current = Anchor::decode(victim.block(geometry().anchor_offset())).unwrap();
+    let current = Anchor::decode(&victim.block(geometry().anchor_offset())).unwrap();
     let mut behind = current.clone();
     behind.log_end = 1;
     let mut of_earlier_formatting = current;
@@ -209,8 +214,8 @@ fn an_anchor_that_an_older_release_has_left_behind_does_no_harm() {
     for (anchor, without_superblocks) in
         [(behind, Ok(true)), (of_earlier_formatting, Err(MetaError::SuperblockDamaged))]
     {
-        victim.world.slots[0].env.put_back(victim.sound.clone());
-        victim.block(geometry().anchor_offset()).copy_from_slice(&anchor.encode());
+        victim.world.slots[0].disk.put_back(&victim.sound);
+        victim.edit(geometry().anchor_offset(), |block| block.copy_from_slice(&anchor.encode()));
         victim.keep();
 
         assert_eq!(victim.open_without(0..0, Loss::Zeroes), Ok(true));
@@ -221,7 +226,7 @@ fn an_anchor_that_an_older_release_has_left_behind_does_no_harm() {
 #[test]
 fn an_older_image_that_fills_its_area_is_not_overwritten_by_the_anchor() {
     let mut victim = Victim::aged(0);
-    let mut header = SnapshotHeader::decode(victim.block(geometry().area_offset(0))).unwrap();
+    let mut header = SnapshotHeader::decode(&victim.block(geometry().area_offset(0))).unwrap();
     let mut state =
         image::decode(&victim.block(geometry().image_offset(0, 0))[..header.len as usize]).unwrap();
     let first = state.keys.records().next().unwrap().clone();
@@ -233,7 +238,9 @@ fn an_older_image_that_fills_its_area_is_not_overwritten_by_the_anchor() {
     let image = image::encode(&machine, ImageParts::Durable);
     header.len = image.len() as u64;
     header.crc = crc32fast::hash(&image);
-    victim.world.slots[0].env.write(REGION_AT, geometry().area_offset(0), &[header.encode(), image].concat());
+    victim.world.slots[0]
+        .disk
+        .write(REGION_AT + geometry().area_offset(0), &[header.encode(), image].concat());
 
     victim.world.start_over();
     victim.world.start(0);

@@ -10,15 +10,27 @@ use crate::codec::{Body, Packet};
 use crate::planted::Planted;
 use crate::{Item, MetaConfig, MetaError, MetaNode, MetaOutput, Standing, WaitReason};
 use collections::{SortedMap, SortedSet};
-use reactor::{
-    Arena, Buffers, Clock, ConnId, Disk, DiskError, DiskIndex, DiskInfo, DiskOp, Frame, Framing, Full, IoBuf,
-    Mesh, MeshMsg, Mono, Net, NetError, Rng, Timers, Token, WallMs,
-};
-use std::net::SocketAddr;
+use reactor::{Arena, DiskIndex, DiskInfo, DiskOp, Mono, WallMs};
+use sim_env::clock::MS;
+use sim_env::disk::{DiskProfile, SimDisk, Submitter};
+use sim_env::rng::Stream;
+use sim_env::scripted::{Call, DiskQueue, ScriptedEnv};
 use wire::control::{Change, KeyValue, MetaReply, MetaRequest, VoterAddress, Write};
-use wire::{BLOCK_BYTES, ClusterId, CoreId, NodeId, Revision};
+use wire::{ClusterId, NodeId, Revision};
 
-const MS: u64 = 1_000_000;
+const DISK_QUEUE_DEPTH: usize = 64;
+/// The world draws the time of each operation itself, from `Options::disk_us`.
+const DISK_PROFILE: DiskProfile = DiskProfile {
+    read_ns: 0,
+    write_ns: 0,
+    flush_ns: 0,
+    block_ns: 0,
+    queue_depth: DISK_QUEUE_DEPTH,
+    atomic_bytes: 512,
+    spindle: None,
+};
+/// A write that is cut short keeps none of its sectors, a few, half of them, most or all.
+const LANDING_PPM: [u32; 5] = [0, 100_000, 500_000, 900_000, 1_000_000];
 
 /// A small generator with a good spread (splitmix64).
 #[derive(Clone, Debug)]
@@ -43,189 +55,6 @@ impl Random {
     }
 }
 
-type Block = Box<[u8]>;
-
-/// What was on a disk at some time.
-#[derive(Clone, Default)]
-pub struct Region(SortedMap<u64, Block>);
-
-impl Region {
-    /// Whether nothing was ever written.
-    pub fn is_blank(&self) -> bool {
-        self.0.values().all(|block| block.iter().all(|byte| *byte == 0))
-    }
-}
-
-/// One node's world.
-pub struct TestEnv {
-    now: Mono,
-    random: Random,
-    arena: Option<Arena>,
-    blocks: SortedMap<u64, Block>,
-    size: u64,
-    submitted: Vec<(Token, DiskOp)>,
-    in_flight: SortedMap<u64, DiskOp>,
-    /// Largest number of operations taken before the queue is full.
-    pub queue: usize,
-    /// Device writes so far.
-    pub writes: u64,
-    /// Bytes read so far.
-    pub read_bytes: u64,
-    /// Of a thousand writes, this many fail for lack of space, with any of their sectors written.
-    pub failing: u64,
-    /// No operation ends.
-    pub hangs: bool,
-    /// The blocks whose reads fail until they are written.
-    pub unreadable: SortedSet<u64>,
-}
-
-impl TestEnv {
-    fn store(&mut self, offset: u64, bytes: &[u8], mut keep: impl FnMut() -> bool) {
-        const SECTOR: usize = 512;
-        for (i, sector) in bytes.chunks(SECTOR).enumerate() {
-            if !keep() {
-                continue;
-            }
-            let at = offset + (i * SECTOR) as u64;
-            self.unreadable.remove(&(at / BLOCK_BYTES as u64));
-            let block = self
-                .blocks
-                .entry(at / BLOCK_BYTES as u64)
-                .or_insert_with(|| vec![0; BLOCK_BYTES].into_boxed_slice());
-            let within = (at % BLOCK_BYTES as u64) as usize;
-            block[within..][..sector.len()].copy_from_slice(sector);
-        }
-    }
-
-    fn bytes_of(op: &DiskOp) -> Option<(u64, Vec<u8>)> {
-        let DiskOp::Write { offset, bufs, .. } = op else { return None };
-        let parts: Vec<&[u8]> = bufs.iter().map(|buf| buf.as_slice()).collect();
-        Some((*offset, parts.concat()))
-    }
-
-    fn fails_to_read(&self, op: &DiskOp) -> bool {
-        let DiskOp::Read { offset, buf } = op else { return false };
-        let first = offset / BLOCK_BYTES as u64;
-        self.unreadable.range(first..first + (buf.as_slice().len() / BLOCK_BYTES) as u64).next().is_some()
-    }
-
-    fn perform(&mut self, op: &mut DiskOp) {
-        if let Some((offset, bytes)) = Self::bytes_of(op) {
-            self.writes += 1;
-            self.store(offset, &bytes, || true);
-        } else if let DiskOp::Read { offset, buf } = op
-            && let Some(into) = buf.as_mut_slice()
-        {
-            self.read_bytes += into.len() as u64;
-            for (i, chunk) in into.chunks_mut(BLOCK_BYTES).enumerate() {
-                match self.blocks.get(&(*offset / BLOCK_BYTES as u64 + i as u64)) {
-                    Some(block) => chunk.copy_from_slice(block),
-                    None => chunk.fill(0),
-                }
-            }
-        }
-    }
-
-    /// Power cut: of every write in flight any subset of sectors is there.
-    fn cut(&mut self, random: &mut Random) {
-        self.submitted.clear();
-        for (_, op) in std::mem::take(&mut self.in_flight) {
-            if let Some((offset, bytes)) = Self::bytes_of(&op) {
-                let share = [0, 500, 1000, 100, 900][random.below(5) as usize];
-                self.store(offset, &bytes, || random.chance(share));
-            }
-        }
-    }
-
-    /// Writes as a tool would, into the region that begins at `region`.
-    pub fn write(&mut self, region: u64, offset: u64, bytes: &[u8]) {
-        self.store(region + offset, bytes, || true);
-    }
-
-    /// Everything on the disk.
-    pub fn copy(&self) -> Region {
-        Region(self.blocks.clone())
-    }
-
-    /// Puts a copy back, of this disk or another; the default one is blank.
-    pub fn put_back(&mut self, copy: Region) {
-        self.blocks = copy.0;
-    }
-
-    /// Bits of the disk, for tests that damage it.
-    pub fn block_mut(&mut self, number: u64) -> Option<&mut [u8]> {
-        self.blocks.get_mut(&number).map(|block| &mut **block)
-    }
-
-    /// Numbers of blocks that were ever written.
-    pub fn written_blocks(&self) -> Vec<u64> {
-        self.blocks.keys().copied().collect()
-    }
-
-    /// Whether any block on disk contains these bytes.
-    pub fn disk_contains(&self, needle: &[u8]) -> bool {
-        self.blocks.values().any(|block| block.windows(needle.len()).any(|w| w == needle))
-    }
-}
-
-impl Clock for TestEnv {
-    fn now(&self) -> Mono {
-        self.now
-    }
-    fn wall(&self) -> WallMs {
-        WallMs(self.now.0 / MS)
-    }
-}
-impl Rng for TestEnv {
-    fn random(&mut self) -> u64 {
-        self.random.bits()
-    }
-}
-impl Timers for TestEnv {
-    fn set_timer(&mut self, _at: Mono, _token: Token) {}
-}
-impl Disk for TestEnv {
-    fn disk_info(&self, disk: DiskIndex) -> Option<DiskInfo> {
-        (disk.0 == 0).then_some(DiskInfo { size_bytes: self.size, write_through: false, discard_bytes: 0 })
-    }
-    fn submit(&mut self, _disk: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
-        if self.submitted.len() + self.in_flight.len() >= self.queue {
-            return Err((Full, op));
-        }
-        self.submitted.push((token, op));
-        Ok(())
-    }
-}
-impl Net for TestEnv {
-    fn listen(&mut self, _at: SocketAddr, _framing: Framing, _token: Token) -> Result<SocketAddr, NetError> {
-        Err(NetError::InUse)
-    }
-    fn connect(&mut self, _to: SocketAddr, _framing: Framing) -> ConnId {
-        ConnId(0)
-    }
-    fn send(&mut self, _conn: ConnId, _frame: Frame) -> Result<(), Full> {
-        Err(Full)
-    }
-    fn send_bytes(&mut self, _conn: ConnId, _bytes: IoBuf) -> Result<(), Full> {
-        Err(Full)
-    }
-    fn close(&mut self, _conn: ConnId, _after_flush: bool) {}
-}
-impl Mesh for TestEnv {
-    fn core(&self) -> CoreId {
-        wire::CONTROL_CORE
-    }
-    fn post(&mut self, _to: CoreId, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
-        Err((Full, msg))
-    }
-}
-#[allow(clippy::expect_used)] // A harness: without memory there is no test.
-impl Buffers for TestEnv {
-    fn arena(&self) -> &Arena {
-        self.arena.as_ref().expect("created with the world")
-    }
-}
-
 /// What a watcher of one node has seen since the node started.
 #[derive(Clone, Debug, Default)]
 pub struct Watch {
@@ -239,8 +68,14 @@ pub struct Watch {
 
 /// A node of the group.
 pub struct Slot {
-    /// Its world.
-    pub env: TestEnv,
+    /// What the voter calls.
+    pub env: ScriptedEnv,
+    /// The disk with its region.
+    pub disk: SimDisk,
+    /// Bytes read so far.
+    pub read_bytes: u64,
+    /// No disk operation ends.
+    pub disk_hangs: bool,
     /// The voter, while it runs.
     pub node: Option<MetaNode>,
     /// Its watcher.
@@ -259,6 +94,38 @@ pub struct Slot {
 }
 
 impl Slot {
+    #[allow(clippy::expect_used)] // A harness: without memory there is no test.
+    fn new(random: &mut Random, region_bytes: u64) -> Self {
+        let info = DiskInfo { size_bytes: region_bytes + (1 << 20), write_through: false, discard_bytes: 0 };
+        let mut disk = SimDisk::new(info, DISK_PROFILE, Stream::new(random.bits(), "disk"));
+        disk.landing_ppm = &LANDING_PPM;
+
+        let mut env = ScriptedEnv::new(random.bits(), Arena::new(1 << 18).expect("memory"));
+        env.core = wire::CONTROL_CORE;
+        env.disks.push(DiskQueue { info, depth: DISK_QUEUE_DEPTH, in_flight: 0 });
+
+        Self {
+            env,
+            disk,
+            read_bytes: 0,
+            disk_hangs: false,
+            node: None,
+            watch: Watch::default(),
+            failed: None,
+            diverged: None,
+            free: true,
+            life: 0,
+            origin_ns: random.below(1 << 40),
+            paused: false,
+            checked: (0, 0, None),
+        }
+    }
+
+    fn set_clocks(&mut self, now: u64) {
+        self.env.now = Mono(self.origin_ns + now);
+        self.env.wall = WallMs(self.env.now.0 / MS);
+    }
+
     /// How often the node has been started.
     pub fn life(&self) -> u32 {
         self.life
@@ -267,7 +134,7 @@ impl Slot {
 
 enum Happening {
     Deliver { from: usize, to: usize, bytes: Vec<u8> },
-    DiskDone { node: usize, life: u32, token: u64 },
+    DiskDone { node: usize, life: u32, number: u64 },
     Tick { node: usize, life: u32 },
 }
 
@@ -350,34 +217,8 @@ impl World {
     /// A group of new nodes, all started.
     pub fn new(seed: u64, options: Options) -> Self {
         let mut random = Random(seed);
-        let slots = (0..options.voters + options.spares)
-            .map(|_| Slot {
-                env: TestEnv {
-                    now: Mono(0),
-                    random: Random(random.bits()),
-                    arena: Some(Arena::new(1 << 18).expect("memory")),
-                    blocks: SortedMap::new(),
-                    size: options.region + (1 << 20),
-                    submitted: Vec::new(),
-                    in_flight: SortedMap::new(),
-                    queue: 64,
-                    writes: 0,
-                    read_bytes: 0,
-                    failing: 0,
-                    hangs: false,
-                    unreadable: SortedSet::new(),
-                },
-                node: None,
-                watch: Watch::default(),
-                failed: None,
-                diverged: None,
-                free: true,
-                life: 0,
-                origin_ns: random.below(1 << 40),
-                paused: false,
-                checked: (0, 0, None),
-            })
-            .collect();
+        let nodes = options.voters + options.spares;
+        let slots = (0..nodes).map(|_| Slot::new(&mut random, options.region)).collect();
         let mut world = Self {
             now: 0,
             random,
@@ -445,7 +286,7 @@ impl World {
         slot.life += 1;
         slot.paused = false;
         slot.watch = Watch::default();
-        slot.env.now = Mono(slot.origin_ns + now);
+        slot.set_clocks(now);
         let mut meta = MetaNode::open(&mut slot.env, config);
         meta.set_free(&mut slot.env, slot.free);
         slot.node = Some(meta);
@@ -459,7 +300,8 @@ impl World {
     pub fn crash(&mut self, node: usize) {
         let slot = &mut self.slots[node];
         slot.node = None;
-        slot.env.cut(&mut self.random);
+        slot.disk.power_cut();
+        slot.env.disks[0].in_flight = 0;
         self.trace = mix(self.trace, 77 + node as u64);
     }
 
@@ -496,10 +338,10 @@ impl World {
     }
 
     /// Does something with a voter, then lets out what it has to say.
-    pub fn with(&mut self, node: usize, f: impl FnOnce(&mut MetaNode, &mut TestEnv)) {
+    pub fn with(&mut self, node: usize, f: impl FnOnce(&mut MetaNode, &mut ScriptedEnv)) {
         let now = self.now;
         let slot = &mut self.slots[node];
-        slot.env.now = Mono(slot.origin_ns + now);
+        slot.set_clocks(now);
         f(slot.node.as_mut().expect("runs"), &mut slot.env);
         self.settle(node);
     }
@@ -518,12 +360,16 @@ impl World {
         let slot = &mut self.slots[node];
         let Some(meta) = &mut slot.node else { return };
         meta.flush(&mut slot.env);
-        let submitted = std::mem::take(&mut slot.env.submitted);
-        for (token, op) in submitted {
-            self.slots[node].env.in_flight.insert(token.0, op);
+
+        while let Some(call) = self.slots[node].env.calls.pop_front() {
+            let Call::Submit { disk, op, token } = call else { panic!("a voter has no use for {call:?}") };
+            let from = Submitter { core: 0, index: disk, token };
+            let (number, _) = self.slots[node].disk.submit(from, op, self.now).expect("the queue has room");
+
             let delay = 1 + self.random.below(self.options.disk_us * 1000);
-            self.at(delay, Happening::DiskDone { node, life, token: token.0 });
+            self.at(delay, Happening::DiskDone { node, life, number });
         }
+
         while let Some(output) = self.slots[node].node.as_mut().and_then(MetaNode::poll) {
             self.output(node, output);
         }
@@ -638,28 +484,21 @@ impl World {
                     self.with(to, |meta, env| meta.on_message(env, Self::id(from), &bytes));
                 }
             }
-            Happening::DiskDone { node, life, token } => {
+            Happening::DiskDone { node, life, number } => {
                 if self.slots[node].life != life || self.slots[node].node.is_none() {
                     return;
                 }
-                if self.slots[node].paused || self.slots[node].env.hangs {
-                    return self.at(MS, Happening::DiskDone { node, life, token });
+                if self.slots[node].paused || self.slots[node].disk_hangs {
+                    return self.at(MS, Happening::DiskDone { node, life, number });
                 }
-                let Some(mut op) = self.slots[node].env.in_flight.remove(&token) else { return };
-                let env = &mut self.slots[node].env;
-                let result = match TestEnv::bytes_of(&op).filter(|_| env.failing > 0) {
-                    Some((offset, bytes)) if self.random.chance(env.failing) => {
-                        let share = self.random.below(3) * 500;
-                        env.store(offset, &bytes, || self.random.chance(share));
-                        Err(DiskError::NoSpace)
-                    }
-                    _ if env.fails_to_read(&op) => Err(DiskError::Io(5)),
-                    _ => {
-                        env.perform(&mut op);
-                        Ok(())
-                    }
-                };
-                self.with(node, |meta, env| meta.on_disk(env, Token(token), result, op));
+
+                let slot = &mut self.slots[node];
+                let (from, op, result) = slot.disk.complete(number).expect("it is in flight");
+                slot.env.disks[0].in_flight -= 1;
+                if let DiskOp::Read { buf, .. } = &op {
+                    slot.read_bytes += buf.len() as u64;
+                }
+                self.with(node, |meta, env| meta.on_disk(env, from.token, result, op));
             }
             Happening::Tick { node, life } => {
                 if self.slots[node].life != life || self.slots[node].node.is_none() {
