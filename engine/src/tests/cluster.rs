@@ -1,6 +1,6 @@
 //! Cores in the small world, a scripted director, and a scripted client.
 
-use super::world::{CoreEnv, DiskMem, Due, Shared, World};
+use super::world::{DiskMem, Due, Shared, World};
 use crate::config::{DataCoreConfig, SliceConfig};
 use crate::metrics::CoreMetrics;
 use crate::msg::{Member, MeshMessage, PgUpdate, ToControl, ToData};
@@ -13,6 +13,7 @@ use engine_store::{DiskPlan, Presence, StoreError, StoreOptions};
 use placement::{PgRecord, Pool};
 use reactor::session::{hello_frame, parse_hello};
 use reactor::*;
+use sim_env::ScriptedEnv;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,8 @@ pub(super) fn object(index: u64) -> ObjectId {
 
 pub(super) struct Node {
     pub(super) core: DataCore,
-    pub(super) env: CoreEnv,
+    /// Its calls take effect after each event, and at the next step if a test has made them.
+    pub(super) env: ScriptedEnv,
 }
 
 pub(super) struct Cluster {
@@ -52,7 +54,6 @@ pub(super) struct Cluster {
     geometry: SortedMap<usize, SliceConfig>,
     /// Of the nodes that are up, as far as the director knows.
     pub(super) sessions: SortedMap<usize, SessionId>,
-    pub(super) client_env: CoreEnv,
     pub(super) client_events: Vec<Event>,
     pub(super) replies: SortedMap<u64, Frame>,
     pub(super) welcomed: SortedMap<ConnId, Hello>,
@@ -103,7 +104,6 @@ impl Cluster {
     /// The same, on disks of this size.
     pub(super) fn on_disks(seed: u64, planted: Planted, disk_bytes: u64) -> Self {
         let world = World::new(seed);
-        let client_env = CoreEnv { world: world.clone(), node: CLIENT, arena: Arena::new(1 << 20).unwrap() };
         let mut cluster = Self {
             world,
             nodes: SortedMap::new(),
@@ -112,7 +112,6 @@ impl Cluster {
             late: SortedMap::new(),
             geometry: SortedMap::new(),
             sessions: SortedMap::new(),
-            client_env,
             client_events: Vec::new(),
             replies: SortedMap::new(),
             welcomed: SortedMap::new(),
@@ -200,9 +199,10 @@ impl Cluster {
             keyring: Default::default(),
             planted: self.planted,
         };
-        let mut env = CoreEnv { world: self.world.clone(), node, arena: Arena::new(16 << 20).unwrap() };
+        let mut env = self.world.borrow_mut().new_env(node);
         let mut core = DataCore::new(config);
         core.start(&mut env);
+        self.world.borrow_mut().take_calls(node, &mut env);
         self.nodes.insert(node, Node { core, env });
         self.world.borrow_mut().told.clear();
         self.tell(node, ToData::Identity { session });
@@ -405,6 +405,9 @@ impl Cluster {
 
     /// Lets the next thing happen. False when nothing is left.
     pub(super) fn step(&mut self) -> bool {
+        for (node, Node { env, .. }) in &mut self.nodes {
+            self.world.borrow_mut().take_calls(*node, env);
+        }
         self.obey_renew();
         let next = {
             let world = self.world.borrow();
@@ -415,25 +418,25 @@ impl Cluster {
         let (node, life, due) = {
             let mut world = self.world.borrow_mut();
             world.now = world.now.max(at.0);
+            // A test may call any core between two steps.
+            for Node { env, .. } in self.nodes.values_mut() {
+                env.now = Mono(world.now);
+            }
             world.queue.remove(&at).unwrap()
         };
         if life != self.world.borrow().life.get(&node).copied().unwrap_or(0) {
             return true;
         }
-        let event = match due {
-            Due::Event(event) => event,
-            Due::Disk(token, mut op) => {
-                let result = self.world.borrow_mut().perform(node, &mut op);
-                Event::DiskDone { disk: DiskIndex(0), token, result, op }
-            }
-        };
-        if node == CLIENT {
-            self.client_event(event);
-        } else if let Some(Node { core, env }) = self.nodes.get_mut(&node) {
+
+        if let Some(Node { core, env }) = self.nodes.get_mut(&node) {
+            let event = self.world.borrow_mut().event_for(node, env, due);
             let began = self.longest.map(|_| on_cpu());
             core.event(env, event);
             core.flush(env);
             self.longest = self.longest.max(began.map(|began| on_cpu() - began));
+            self.world.borrow_mut().take_calls(node, env);
+        } else if let (CLIENT, Due::Event(event)) = (node, due) {
+            self.client_event(event);
         }
         true
     }
@@ -476,6 +479,17 @@ impl Cluster {
 
     // The client.
 
+    pub(super) fn connect_without_hello(&mut self, node: usize) -> ConnId {
+        let mut world = self.world.borrow_mut();
+        let conn = world.new_conn();
+        world.connect(CLIENT, conn, addr(node));
+        conn
+    }
+
+    pub(super) fn send_frame(&mut self, conn: ConnId, frame: Frame) {
+        self.world.borrow_mut().send(conn, frame);
+    }
+
     /// Opens a connection as incarnation `incarnation` of session 5 and waits for the welcome.
     pub(super) fn dial(&mut self, node: usize, incarnation: u64) -> ConnId {
         let conn = self.dial_as(node, Some(CLUSTER), incarnation);
@@ -484,9 +498,9 @@ impl Cluster {
     }
 
     pub(super) fn dial_as(&mut self, node: usize, cluster: Option<ClusterId>, incarnation: u64) -> ConnId {
-        let conn = self.client_env.connect(addr(node), Framing::Frames);
+        let conn = self.connect_without_hello(node);
         let hello = Hello { cluster, role: Role::Client, session: SessionId(5), incarnation, refused: 0 };
-        self.client_env.send(conn, hello_frame(&hello, 0).unwrap()).unwrap();
+        self.send_frame(conn, hello_frame(&hello, 0).unwrap());
         conn
     }
 
@@ -502,7 +516,7 @@ impl Cluster {
         let crcs = data.as_deref().map(BlockCrcs::of).unwrap_or_default();
         header.payload_len = data.as_ref().map_or(0, Vec::len) as u32;
         let payload = data.map(|data| IoBuf::copy_of(&data).unwrap());
-        self.client_env.send(conn, Frame { header, crcs, payload }).unwrap();
+        self.send_frame(conn, Frame { header, crcs, payload });
         self.request
     }
 

@@ -5,7 +5,7 @@ use super::data::damage;
 use crate::config::LOST_AFTER_MS;
 use crate::planted::Planted;
 use engine_store::Presence;
-use reactor::{ConnId, IoBuf, Net};
+use reactor::{ConnId, IoBuf};
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, SECTOR_BYTES, Status};
 
 /// A write of some sectors of the first block of object 1.
@@ -92,7 +92,7 @@ fn a_piece_that_does_not_fit_its_checksum_or_its_block_changes_nothing() {
         crcs: BlockCrcs::of(&[7; SECTOR_BYTES]),
         payload: Some(IoBuf::copy_of(&[8; SECTOR_BYTES]).unwrap()),
     };
-    c.client_env.send(conn, frame).unwrap();
+    c.send_frame(conn, frame);
     assert_eq!(c.status(9_000), Status::Corrupt);
     for (at, len) in [(4096, 512), (3584, 1024), (4000, 97), (u64::MAX - 511, 512)] {
         let mut header = piece(0);

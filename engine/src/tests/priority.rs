@@ -5,7 +5,7 @@ use super::cluster::*;
 use crate::{PgState, ToControl, ToData};
 use engine_store::Presence;
 use placement::{ScrubDepth, Settings};
-use reactor::{Frame, IoBuf, Net};
+use reactor::{Frame, IoBuf};
 use wire::*;
 
 /// A placement group of a second pool.
@@ -216,7 +216,7 @@ fn put_other(c: &mut Cluster, conn: reactor::ConnId, index: u64) {
     let data = [5u8; BLOCK_BYTES];
     header.payload_len = data.len() as u32;
     let payload = Some(IoBuf::copy_of(&data).unwrap());
-    c.client_env.send(conn, Frame { header, crcs: BlockCrcs::of(&data), payload }).unwrap();
+    c.send_frame(conn, Frame { header, crcs: BlockCrcs::of(&data), payload });
     assert_eq!(c.status(1_000_000 + index), Status::Ok);
 }
 

@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use crate::{ToControl, ToData};
-use reactor::{Frame, IoBuf, Net};
+use reactor::{Frame, IoBuf};
 use wire::{BLOCK_BYTES, BlockCrcs, ClusterId, Epoch, FrameKind, Header, NodeId, SessionId, Status};
 
 fn ready(seed: u64) -> (Cluster, reactor::ConnId) {
@@ -64,13 +64,13 @@ fn unknown_peers_are_told_why() {
 #[test]
 fn anything_but_a_hello_first_ends_the_connection() {
     let mut c = Cluster::new(4);
-    let conn = c.client_env.connect(addr(0), reactor::Framing::Frames);
+    let conn = c.connect_without_hello(0);
     let mut header = Header::new(FrameKind::Hello, 0);
     header.payload_len = 5;
     let garbage = Frame { header, crcs: BlockCrcs::one(1), payload: Some(IoBuf::copy_of(b"hello").unwrap()) };
-    c.client_env.send(conn, garbage).unwrap();
+    c.send_frame(conn, garbage);
     c.wait("the end", |c| c.closed.contains(&conn));
-    let silent = c.client_env.connect(addr(0), reactor::Framing::Frames);
+    let silent = c.connect_without_hello(0);
     c.wait("the end of the silent one", |c| c.closed.contains(&silent));
 }
 
@@ -107,7 +107,7 @@ fn wrong_requests_are_answered_and_change_nothing() {
     header.payload_len = 4096;
     let damaged =
         Frame { header, crcs: BlockCrcs::one(1), payload: Some(IoBuf::copy_of(&[9; 4096]).unwrap()) };
-    c.client_env.send(conn, damaged).unwrap();
+    c.send_frame(conn, damaged);
     assert_eq!(c.status(9999), Status::Corrupt);
     assert_eq!(c.get(conn, 1, 0), 1);
     c.assert_idle(0);
@@ -165,8 +165,7 @@ fn a_stop_finishes_what_is_in_flight_and_closes_the_slices() {
 
 /// A connection to a node as some other node's core.
 fn dial_as_node(c: &mut Cluster, to: usize) -> reactor::ConnId {
-    use reactor::Net;
-    let conn = c.client_env.connect(addr(to), reactor::Framing::Frames);
+    let conn = c.connect_without_hello(to);
     let hello = wire::control::Hello {
         cluster: Some(CLUSTER),
         role: wire::control::Role::Node(NodeId(9)),
@@ -174,7 +173,7 @@ fn dial_as_node(c: &mut Cluster, to: usize) -> reactor::ConnId {
         incarnation: 1,
         refused: 0,
     };
-    c.client_env.send(conn, reactor::session::hello_frame(&hello, 0).unwrap()).unwrap();
+    c.send_frame(conn, reactor::session::hello_frame(&hello, 0).unwrap());
     c.wait("welcome", |c| c.welcomed.contains_key(&conn));
     conn
 }
@@ -301,7 +300,7 @@ fn answer_garbage(c: &mut Cluster, welcomed: &mut collections::SortedSet<reactor
                 incarnation: 1,
                 refused: 0,
             };
-            c.client_env.send(conn, reactor::session::hello_frame(&hello, 0).unwrap()).unwrap();
+            c.send_frame(conn, reactor::session::hello_frame(&hello, 0).unwrap());
             welcomed.insert(conn);
         }
     }
@@ -330,7 +329,7 @@ fn answer_garbage(c: &mut Cluster, welcomed: &mut collections::SortedSet<reactor
         header.payload_len = data.len() as u32;
         let payload = IoBuf::copy_of(&data).ok().filter(|_| !data.is_empty());
         // A connection that has been closed takes nothing; that is all the same here.
-        let _ = c.client_env.send(conn, Frame { header, crcs: BlockCrcs::of(&data), payload });
+        c.send_frame(conn, Frame { header, crcs: BlockCrcs::of(&data), payload });
     }
 }
 
@@ -339,7 +338,7 @@ fn a_peer_that_answers_garbage_is_cut_off_and_the_others_go_on() {
     let (mut c, _) = ready(11);
     c.crash(2);
     c.decide(0, &[0, 1], &[0, 1]);
-    c.client_env.listen(addr(2), reactor::Framing::Frames, reactor::Token(0)).unwrap();
+    c.world.borrow_mut().listeners.insert(addr(2), CLIENT);
     c.decide(0, &[0, 1, 2], &[0, 1]);
     let (mut welcomed, mut seed) = (collections::SortedSet::new(), 1);
     for _ in 0..2000 {

@@ -1,7 +1,7 @@
 //! Several slices of one core share its disk queue.
 
 use super::cluster::*;
-use super::world::{CoreEnv, DiskMem, Due, World};
+use super::world::{DiskMem, World};
 use crate::config::{DataCoreConfig, SliceConfig};
 use crate::metrics::CoreMetrics;
 use crate::planted::Planted;
@@ -9,6 +9,7 @@ use crate::slices::SliceLife;
 use crate::{DataCore, MeshMessage, ToControl, ToData};
 use engine_store::{DiskPlan, StoreOptions};
 use reactor::*;
+use sim_env::ScriptedEnv;
 use std::sync::Arc;
 use wire::*;
 
@@ -49,7 +50,6 @@ fn all_open_and_close(later: usize) {
         }
     }
     world.borrow_mut().disks.insert(0, disk);
-    world.borrow_mut().disk_room = 1;
     let slices = layout.slices.iter().map(|s| SliceConfig { disk: DiskIndex(0), geometry: s.geometry() });
     let mut slices: Vec<SliceConfig> = slices.collect();
     let mut late = slices.split_off(SLICES as usize - later);
@@ -71,24 +71,20 @@ fn all_open_and_close(later: usize) {
         keyring: Default::default(),
         planted: Planted::none(),
     };
-    let mut env = CoreEnv { world: world.clone(), node: 0, arena: Arena::new(16 << 20).unwrap() };
+    let mut env = world.borrow_mut().new_env(0);
+    env.disks[0].depth = 1;
     let mut core = DataCore::new(config);
     core.start(&mut env);
-    let run = |core: &mut DataCore, env: &mut CoreEnv, until: &dyn Fn(&DataCore) -> bool| {
+    let run = |core: &mut DataCore, env: &mut ScriptedEnv, until: &dyn Fn(&DataCore) -> bool| {
         for _ in 0..STEPS_MAX {
+            world.borrow_mut().take_calls(0, env);
             if until(core) {
                 return true;
             }
             let next = world.borrow_mut().queue.pop_first();
             let Some(((at, _), (_, _, due))) = next else { return false };
             world.borrow_mut().now = at;
-            let event = match due {
-                Due::Event(event) => event,
-                Due::Disk(token, mut op) => {
-                    let result = world.borrow_mut().perform(0, &mut op);
-                    Event::DiskDone { disk: DiskIndex(0), token, result, op }
-                }
-            };
+            let event = world.borrow_mut().event_for(0, env, due);
             core.event(env, event);
             core.flush(env);
         }

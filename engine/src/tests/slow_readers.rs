@@ -1,8 +1,8 @@
 //! Clients that ask for more than they take.
 
-use super::cluster::{CLIENT, CLUSTER, Cluster, PG, addr, object};
+use super::cluster::{CLIENT, CLUSTER, Cluster, PG, object};
+use reactor::ConnId;
 use reactor::session::hello_frame;
-use reactor::{ConnId, Framing, Net};
 use wire::control::{Hello, Role};
 use wire::{FrameKind, Header, OBJECT_BLOCKS, SessionId, Status};
 
@@ -20,10 +20,10 @@ fn ready(seed: u64) -> (Cluster, ConnId) {
 
 /// A connection of another client, whose answers wait on node 0.
 fn slow_reader(c: &mut Cluster, session: u64) -> ConnId {
-    let conn = c.client_env.connect(addr(0), Framing::Frames);
+    let conn = c.connect_without_hello(0);
     let session = SessionId(session);
     let hello = Hello { cluster: Some(CLUSTER), role: Role::Client, session, incarnation: 1, refused: 0 };
-    c.client_env.send(conn, hello_frame(&hello, 0).unwrap()).unwrap();
+    c.send_frame(conn, hello_frame(&hello, 0).unwrap());
     c.wait("welcome", |c| c.welcomed.contains_key(&conn));
     c.world.borrow_mut().hold_answers(conn);
     conn
@@ -96,7 +96,7 @@ fn reads_that_wait_go_with_their_connection() {
     let slow = slow_reader(&mut c, 6);
     read_whole(&mut c, slow, 1000);
     c.pass(20);
-    c.client_env.close(slow, false);
+    c.world.borrow_mut().close(slow);
     c.world.borrow_mut().release_answers(slow, usize::MAX);
     c.pass(20);
     assert!(used_part(&c) < 0.01, "buffers are lost: {}", used_part(&c));

@@ -1,14 +1,20 @@
 //! A small world in memory: cores on virtual time, a network with delays, holds and breaks, disks that
-//! survive a crash. Everything is seeded; nothing runs by itself.
+//! survive a crash. It carries out what the cores ask of their `ScriptedEnv`. Everything is seeded; nothing runs by itself.
 
 use collections::{SortedMap, SortedSet};
 use reactor::*;
+use sim_env::rng::Stream;
+use sim_env::scripted::{Backlog, Call, DiskQueue, ScriptedEnv};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use wire::{CONTROL_CORE, CoreId};
+use wire::CONTROL_CORE;
 
 use crate::{MeshMessage, ToControl};
+
+const ARENA_BYTES: usize = 16 << 20;
+/// The identifiers that each process gets for the connections that it opens.
+const CONNS_PER_PROCESS: u64 = 1 << 20;
 
 /// Blocks of a disk in memory, by number.
 type Blocks = SortedMap<u64, Box<[u8]>>;
@@ -49,7 +55,7 @@ pub(super) enum Due {
 pub(super) struct World {
     pub(super) now: u64,
     seq: u64,
-    rng: u64,
+    rng: Stream,
     next_conn: u64,
     pub(super) queue: SortedMap<(u64, u64), (usize, u64, Due)>,
     ends: SortedMap<ConnId, End>,
@@ -66,8 +72,6 @@ pub(super) struct World {
     /// Nodes that compare their copies as releases before 0.13.0 do.
     pub(super) lists_in_no_order: Vec<usize>,
     pub(super) told: Vec<(usize, ToControl)>,
-    /// Disk operations a node may have in flight.
-    pub(super) disk_room: usize,
     /// Frames sent, by kind: for asserting what did not happen.
     pub(super) sent: Vec<(usize, wire::FrameKind)>,
 }
@@ -79,7 +83,7 @@ impl World {
         Rc::new(RefCell::new(Self {
             now: 1_000_000_000,
             seq: 0,
-            rng: seed | 1,
+            rng: Stream::new(seed, "world"),
             next_conn: 1,
             queue: SortedMap::new(),
             ends: SortedMap::new(),
@@ -91,16 +95,12 @@ impl World {
             black_holes: Vec::new(),
             lists_in_no_order: Vec::new(),
             told: Vec::new(),
-            disk_room: usize::MAX,
             sent: Vec::new(),
         }))
     }
 
     pub(super) fn random(&mut self) -> u64 {
-        self.rng ^= self.rng << 13;
-        self.rng ^= self.rng >> 7;
-        self.rng ^= self.rng << 17;
-        self.rng.wrapping_mul(0x2545_f491_4f6c_dd1d)
+        self.rng.bits()
     }
 
     pub(super) fn at(&mut self, time: u64, node: usize, due: Due) {
@@ -113,9 +113,77 @@ impl World {
         5_000 + self.random() % 45_000
     }
 
-    fn connect(&mut self, from: usize, to: SocketAddr) -> ConnId {
-        let (here, there) = (ConnId(self.next_conn), ConnId(self.next_conn + 1));
-        self.next_conn += 2;
+    /// The environment of a new process on this node.
+    pub(super) fn new_env(&mut self, node: usize) -> ScriptedEnv {
+        let mut env = ScriptedEnv::new(self.random(), Arena::new(ARENA_BYTES).unwrap());
+        env.now = Mono(self.now);
+        env.send_queue_frames = usize::MAX;
+
+        env.next_conn = ConnId(self.next_conn);
+        self.next_conn += CONNS_PER_PROCESS;
+
+        let info = DiskInfo { size_bytes: self.disks[&node].bytes, write_through: true, discard_bytes: 0 };
+        env.disks.push(DiskQueue { info, depth: usize::MAX, in_flight: 0 });
+        env
+    }
+
+    /// Carries out what a node's core has asked of its environment.
+    pub(super) fn take_calls(&mut self, node: usize, env: &mut ScriptedEnv) {
+        for call in env.calls.drain(..) {
+            match call {
+                Call::SetTimer { at, token } => {
+                    self.at(at.0.max(self.now + 1), node, Due::Event(Event::Timer { token }));
+                }
+                Call::Submit { op, token, .. } => self.submit(node, op, token),
+                Call::Listen { at, .. } => _ = self.listeners.insert(at, node),
+                Call::Connect { conn, to, .. } => self.connect(node, conn, to),
+                Call::Send { conn, frame } => self.send(conn, frame),
+                Call::Close { conn, .. } => self.close(conn),
+                Call::Post { to: CONTROL_CORE, msg } => {
+                    self.told
+                        .push((node, ToControl::from_mesh(msg).expect("a message for the control core")));
+                }
+                Call::Expect { .. } => {}
+                other => panic!("a data core has no use for {other:?}"),
+            }
+        }
+    }
+
+    /// Returns the event of what is due now, and brings the environment of its core up to date.
+    pub(super) fn event_for(&mut self, node: usize, env: &mut ScriptedEnv, due: Due) -> Event {
+        env.now = Mono(self.now);
+        env.backlogs = self.held_conns.iter().map(|(conn, held)| (*conn, backlog_of(held))).collect();
+
+        match due {
+            Due::Event(event) => event,
+            Due::Disk(token, mut op) => {
+                env.disks[0].in_flight -= 1;
+                let result = self.perform(node, &mut op);
+                Event::DiskDone { disk: DiskIndex(0), token, result, op }
+            }
+        }
+    }
+
+    fn submit(&mut self, node: usize, op: DiskOp, token: Token) {
+        let mut at = self.now + 20_000 + self.random() % 20_000;
+        if let Some(disk) = self.disks.get_mut(&node) {
+            if disk.hangs {
+                at = u64::MAX;
+            } else if disk.slow_ns > 0 {
+                disk.free_at = disk.free_at.max(self.now) + disk.slow_ns;
+                at = disk.free_at;
+            }
+        }
+        self.at(at, node, Due::Disk(token, op));
+    }
+
+    pub(super) fn new_conn(&mut self) -> ConnId {
+        self.next_conn += 1;
+        ConnId(self.next_conn - 1)
+    }
+
+    pub(super) fn connect(&mut self, from: usize, here: ConnId, to: SocketAddr) {
+        let there = self.new_conn();
         let at = self.now + self.delay();
         match self.listeners.get(&to).copied() {
             Some(node) => {
@@ -133,10 +201,9 @@ impl World {
                 self.at(at, from, Due::Event(Event::Closed { conn: here, reason: CloseReason::Refused }));
             }
         }
-        here
     }
 
-    fn send(&mut self, conn: ConnId, mut frame: Frame) {
+    pub(super) fn send(&mut self, conn: ConnId, mut frame: Frame) {
         let Some(end) = self.ends.get(&conn) else { return };
         let (from, peer, open) = (end.node, end.peer, end.open);
         let Some(to) = self.ends.get(&peer).map(|end| end.node) else { return };
@@ -270,7 +337,7 @@ impl World {
         self.at(at, node, Due::Event(Event::Closed { conn, reason }));
     }
 
-    fn close(&mut self, conn: ConnId) {
+    pub(super) fn close(&mut self, conn: ConnId) {
         let Some(peer) = self.ends.get(&conn).map(|end| end.peer) else { return };
         self.end(conn, CloseReason::Local);
         self.end(peer, CloseReason::Peer);
@@ -304,7 +371,7 @@ impl World {
     }
 
     /// Carries out a disk operation at its completion.
-    pub(super) fn perform(&mut self, node: usize, op: &mut DiskOp) -> Result<(), DiskError> {
+    fn perform(&mut self, node: usize, op: &mut DiskOp) -> Result<(), DiskError> {
         let Some(disk) = self.disks.get_mut(&node) else { return Err(DiskError::Gone) };
         if let Some(error) = disk.broken {
             return Err(error);
@@ -337,107 +404,13 @@ impl World {
     }
 }
 
+fn backlog_of(held: &[Frame]) -> Backlog {
+    let payload_bytes = held.iter().map(|frame| frame.header.payload_len as usize).sum();
+    Backlog { frames: held.len(), payload_bytes }
+}
+
 /// The receiver gets memory of its own.
 fn as_received(frame: Frame) -> Frame {
     let payload = frame.payload.as_ref().map(|payload| IoBuf::copy_of(payload.as_slice()).unwrap());
     Frame { payload, ..frame }
-}
-
-/// The environment of one node's core.
-pub(super) struct CoreEnv {
-    pub(super) world: Shared,
-    pub(super) node: usize,
-    pub(super) arena: Arena,
-}
-
-impl Clock for CoreEnv {
-    fn now(&self) -> Mono {
-        Mono(self.world.borrow().now)
-    }
-    fn wall(&self) -> WallMs {
-        WallMs(0)
-    }
-}
-
-impl Rng for CoreEnv {
-    fn random(&mut self) -> u64 {
-        self.world.borrow_mut().random()
-    }
-}
-
-impl Timers for CoreEnv {
-    fn set_timer(&mut self, at: Mono, token: Token) {
-        let mut world = self.world.borrow_mut();
-        let at = at.0.max(world.now + 1);
-        world.at(at, self.node, Due::Event(Event::Timer { token }));
-    }
-}
-
-impl Disk for CoreEnv {
-    fn disk_info(&self, _: DiskIndex) -> Option<DiskInfo> {
-        let size_bytes = self.world.borrow().disks.get(&self.node)?.bytes;
-        Some(DiskInfo { size_bytes, write_through: true, discard_bytes: 0 })
-    }
-    fn submit(&mut self, _: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
-        let mut world = self.world.borrow_mut();
-        let mine = |(node, _, due): &&(usize, u64, Due)| *node == self.node && matches!(due, Due::Disk(..));
-        if world.disk_room < usize::MAX && world.queue.values().filter(mine).count() >= world.disk_room {
-            return Err((Full, op));
-        }
-        let mut at = world.now + 20_000 + world.random() % 20_000;
-        let now = world.now;
-        if let Some(disk) = world.disks.get_mut(&self.node) {
-            if disk.hangs {
-                at = u64::MAX;
-            } else if disk.slow_ns > 0 {
-                disk.free_at = disk.free_at.max(now) + disk.slow_ns;
-                at = disk.free_at;
-            }
-        }
-        world.at(at, self.node, Due::Disk(token, op));
-        Ok(())
-    }
-}
-
-impl Net for CoreEnv {
-    fn listen(&mut self, at: SocketAddr, _: Framing, _: Token) -> Result<SocketAddr, NetError> {
-        self.world.borrow_mut().listeners.insert(at, self.node);
-        Ok(at)
-    }
-    fn connect(&mut self, to: SocketAddr, _: Framing) -> ConnId {
-        self.world.borrow_mut().connect(self.node, to)
-    }
-    fn send(&mut self, conn: ConnId, frame: Frame) -> Result<(), Full> {
-        self.world.borrow_mut().send(conn, frame);
-        Ok(())
-    }
-    fn send_bytes(&mut self, _: ConnId, _: IoBuf) -> Result<(), Full> {
-        Ok(())
-    }
-    fn close(&mut self, conn: ConnId, _: bool) {
-        self.world.borrow_mut().close(conn);
-    }
-    fn unsent(&self, conn: ConnId) -> usize {
-        let world = self.world.borrow();
-        let held = world.held_conns.get(&conn).into_iter().flatten();
-        held.filter_map(|frame| frame.payload.as_ref()).map(IoBuf::len).sum()
-    }
-}
-
-impl Mesh for CoreEnv {
-    fn core(&self) -> CoreId {
-        CoreId(0)
-    }
-    fn post(&mut self, to: CoreId, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
-        assert_eq!(to, CONTROL_CORE);
-        let msg = ToControl::from_mesh(msg).map_err(|msg| (Full, msg))?;
-        self.world.borrow_mut().told.push((self.node, msg));
-        Ok(())
-    }
-}
-
-impl Buffers for CoreEnv {
-    fn arena(&self) -> &Arena {
-        &self.arena
-    }
 }

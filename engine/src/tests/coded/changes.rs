@@ -3,7 +3,7 @@
 use super::*;
 use crate::tests::layers::{read_snapshot, register, settle, snapshot, tell_layers};
 use crate::{ToControl, ToData};
-use reactor::{Frame, IoBuf, Net};
+use reactor::{Frame, IoBuf};
 use wire::frame::FLAG_RESENT;
 
 pub(super) fn all_kinds_of_change(planted: Planted) {
@@ -156,7 +156,7 @@ pub(super) fn damaged_payload(planted: Planted) {
         payload_len,
         ..Header::new(FrameKind::Write, 999)
     };
-    c.client_env.send(conn, Frame { header, crcs, payload: Some(IoBuf::copy_of(&bytes).unwrap()) }).unwrap();
+    c.send_frame(conn, Frame { header, crcs, payload: Some(IoBuf::copy_of(&bytes).unwrap()) });
     assert_eq!(c.status(999), Status::Corrupt);
     assert_eq!(c.whole(conn, 0), [0; 32]);
 }
