@@ -296,7 +296,7 @@ impl ClusterStatus {
         Ok(Self { name: cluster.name()?, ..Self::new(id, &state, &recently_active) })
     }
 
-    /// The status by the sums of a voter, if the cluster is large enough to have them. The voter keeps the grace periods.
+    /// The status by the sums of a voter, unless it has none for this caller. The voter keeps the grace periods.
     fn read_sums(cluster: &mut Cluster, grace: Duration) -> Result<Option<Self>, Error> {
         let is_settled = |sums: &Assessment| sums.pgs.values().all(|tally| tally.changing == 0);
         // The voter's periods begin when it is first asked, and it notices their end a round later.

@@ -114,7 +114,7 @@ impl ClusterReadings {
         let mut selection = None;
         for prefix in ClockReading::reads() {
             // Older nodes know no selections.
-            let is_selection = prefix == NODE_REPORTS && view.separates_pg_reports();
+            let is_selection = prefix == NODE_REPORTS && view.offers_sums();
             let prefix = if is_selection { prefix } else { tables_of(&prefix).concat() };
 
             let request = MetaRequest::Range { prefix, limit: u32::MAX };

@@ -5,9 +5,10 @@ use crate::check::registrations::Registrations;
 use crate::keys::Files;
 use client::{AdminDone, AdminTicket, ClientCore};
 use collections::{SortedMap, SortedSet};
+use engine_control::problems::Assessment;
 use engine_control::txn::Keys;
 use engine_control::txn::votes::Roster;
-use placement::{NodeStats, PgRecord, PgWord, Pool, ScrubRecord, key};
+use placement::{NodeStats, PgRecord, PgStat, PgWord, Pool, ScrubRecord, key};
 use reactor::{Env, Event, Service, Token};
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -215,12 +216,39 @@ impl AdminState {
         pgs.iter().find_map(|(pg, record)| why_unclean(*pg, record, &stats))
     }
 
+    /// How a voter's sums differ from the reports here, if they do.
+    pub(crate) fn difference_from(&self, sums: &Assessment) -> Option<String> {
+        let stats: Vec<(String, NodeStats)> = self.decode(key::STATS);
+        let pgs = self.pgs();
+        let current = pgs.iter().filter_map(|(pg, record)| current_report(*pg, record, &stats));
+        let reported_objects: u64 = current.map(|report| report.objects).sum();
+
+        let summed_pgs: u32 = sums.pgs.values().flat_map(|tally| tally.by_state.values()).sum();
+        let summed_objects: u64 = sums.pgs.values().map(|tally| tally.objects).sum();
+        if summed_pgs as usize != pgs.len() || summed_objects != reported_objects {
+            return Some(format!(
+                "{summed_pgs} PGs with {summed_objects} objects, of {} with {reported_objects}",
+                pgs.len()
+            ));
+        }
+
+        let mut problems = sums.problems.iter().enumerate();
+        let misplaced = problems.find(|(index, problem)| problem.cause.is_some_and(|cause| cause >= *index));
+        misplaced.map(|(_, problem)| format!("{problem:?} stands before its cause"))
+    }
+
     /// All PGs that are not, and why.
     pub fn unclean_pgs(&self) -> SortedMap<PgId, String> {
         let stats: Vec<(String, NodeStats)> = self.decode(key::STATS);
         let pgs = self.pgs();
         pgs.iter().filter_map(|(pg, record)| Some((*pg, why_unclean(*pg, record, &stats)?))).collect()
     }
+}
+
+/// What the primary of a PG's present epoch has reported.
+fn current_report<'a>(pg: PgId, record: &PgRecord, stats: &'a [(String, NodeStats)]) -> Option<&'a PgStat> {
+    let name = pg.to_string();
+    stats.iter().filter_map(|(_, stats)| stats.pgs.get(&name)).find(|report| report.epoch == record.epoch)
 }
 
 fn why_unclean(pg: PgId, record: &PgRecord, stats: &[(String, NodeStats)]) -> Option<String> {
@@ -235,9 +263,7 @@ fn why_unclean(pg: PgId, record: &PgRecord, stats: &[(String, NodeStats)]) -> Op
     if !record.acting.iter().all(|slice| record.in_sync.contains(slice)) {
         return Some(format!("{} has members out of sync", named()));
     }
-    let name = pg.to_string();
-    let state = stats.iter().filter_map(|(_, stats)| stats.pgs.get(&name)).find(|s| s.epoch == record.epoch);
-    match state {
+    match current_report(pg, record, stats) {
         Some(stat) if PgWord::parse(&stat.state).eq(PgWord::HEALTHY) && stat.missing == 0 => None,
         other => Some(format!("{} is reported as {other:?}", named())),
     }

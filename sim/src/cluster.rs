@@ -334,7 +334,7 @@ impl Cluster {
             session: None,
             lease_ttl_ms: LEASE_TTL_MS,
             lease_renew_ms: LEASE_RENEW_MS,
-            copy_bounds: self.options.copy_bounds,
+            thresholds: self.options.thresholds,
             registry: Default::default(),
             status: status.clone(),
             version: "sim".to_owned(),

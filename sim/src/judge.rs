@@ -6,9 +6,13 @@ use crate::check::replicas;
 use crate::cluster::{Cluster, NodeState};
 use crate::world::{ENOUGH, META_LIMIT_NS, Over, RANGE_LIMIT, World};
 use collections::{SortedMap, SortedSet};
+use engine_control::sums::{SUMS_POLL_MS, SumsAnswer, SumsReader};
 use placement::PgRecord;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{BLOCK_BYTES, PgId, Revision, SliceId};
+
+/// How old the sums may be, as for `status`.
+const SUMS_AGE_MS: u64 = 500;
 
 impl World {
     /// The watch's view and a linearizable read of everything must agree.
@@ -37,6 +41,38 @@ impl World {
             self.pass(100 * sim_env::clock::MS)?;
         }
         self.violations.push(format!("metadata: the watch and a read of all keys never agreed: {why}"));
+        Err(Over)
+    }
+
+    /// The sums of a voter must come to have what the watch has: the reports on all PGs, and a list whose causes are in it.
+    pub(crate) fn judge_sums(&mut self) -> Result<(), Over> {
+        let mut reader = SumsReader::default();
+        let mut revision = self.cluster.board.borrow().revision;
+        let end = self.cluster.universe.now + META_LIMIT_NS;
+        let mut why = String::from("no sums came");
+
+        while self.cluster.universe.now < end {
+            let request = MetaRequest::Range { prefix: reader.prefix(revision, SUMS_AGE_MS), limit: 1 };
+            let answer = match self.ask(request)? {
+                Ok(MetaReply::Range { items, .. }) => reader.take(&items),
+                _ => SumsAnswer::Pending,
+            };
+
+            match answer {
+                SumsAnswer::Ready(sums) => {
+                    let Some(difference) = self.cluster.board.borrow().difference_from(&sums) else {
+                        return Ok(());
+                    };
+                    why = difference;
+                    revision = self.cluster.board.borrow().revision;
+                }
+                SumsAnswer::Partial => continue,
+                SumsAnswer::Pending | SumsAnswer::Declined => {}
+            }
+            self.pass(SUMS_POLL_MS * sim_env::clock::MS)?;
+        }
+
+        self.violations.push(format!("sums: {why}"));
         Err(Over)
     }
 

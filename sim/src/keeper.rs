@@ -9,48 +9,18 @@ use crate::options::Options;
 use engine::ToControl;
 use engine_control::ControlStatus;
 use engine_control::keeper::{CopyKeeper, KeeperTask, NodeCatalogue, StatePacker, WriteOutcome};
-use engine_control::restored::{Backup, CatalogueSlots, CopyBounds, Journal, state_to_rebuild};
+use engine_control::restored::{Backup, CatalogueSlots, Journal, state_to_rebuild};
 use engine_store::{CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
-use sim_env::clock::{MS, Nanos, SEC};
+use sim_env::clock::{MS, Nanos};
 use sim_env::disk::SimDisk;
 use sim_env::rng::Stream;
 use sim_env::universe::DiskId;
-use wire::{BLOCK_BYTES, DiskUuid, NodeId};
+use wire::{DiskUuid, NodeId};
 
 /// How often a node's main thread polls its keeper.
 const POLL_NS: Nanos = 100 * MS;
 /// The mean time that packing a catalogue takes, and writing one.
 const TASK_NS: Nanos = 50 * MS;
-
-/// Half of the seeds read a base in several steps and append to it, and half let the catalogue lag behind the journal.
-pub(crate) fn draw_bounds(seed: u64) -> CopyBounds {
-    let mut rng = Stream::new(seed, "copy bounds");
-    let mut bounds = CopyBounds::DEFAULT;
-    if rng.coin() {
-        bounds.step_bytes = rng.weighted((1, 1 << 10), &[(1, 4 << 10)]);
-        bounds.part_bytes_min = rng.weighted((1, 0), &[(1, 2 << 10)]);
-        bounds.changed_keys_max = rng.weighted((2, bounds.changed_keys_max), &[(1, 24)]);
-    }
-    if rng.coin() {
-        bounds.prompt_catalogue_bytes_max = 0;
-        bounds.catalogue_lag_ms = rng.weighted((2, bounds.catalogue_lag_ms), &[(1, 8 * SEC / MS)]);
-    }
-    bounds
-}
-
-/// Where the metadata is rebuilt, bases also come by time, and the journal or the catalogue is too small. One of them always has
-/// room, so that everything can come back.
-pub(crate) fn draw_bounds_for_rebuilds(seed: u64) -> CopyBounds {
-    let mut rng = Stream::new(seed, "copy bounds for rebuilds");
-    let mut bounds = draw_bounds(seed);
-    bounds.base_period_ms = rng.weighted((2, bounds.base_period_ms), &[(1, 10 * SEC / MS)]);
-    match rng.below(4) {
-        0 => bounds.journal_bytes_max = rng.between(2, 16) as usize * BLOCK_BYTES,
-        1 => bounds.catalogue_bytes_max = rng.between(900, 1_500) as usize,
-        _ => {}
-    }
-    bounds
-}
 
 struct CatalogueWrite {
     disk: DiskUuid,
@@ -96,7 +66,7 @@ impl SimKeeper {
     pub(crate) fn new(options: &Options, node: NodeId, process: u64) -> Self {
         Self {
             packer: StatePacker::new(node),
-            core: CopyKeeper::new(node, options.copy_bounds),
+            core: CopyKeeper::new(node, options.thresholds),
             rng: Stream::new(options.seed, &format!("keeper {node} {process}")),
             next_poll: 0,
             packing: None,

@@ -41,6 +41,7 @@ mod survivors;
 pub mod suspects;
 pub mod sweep;
 mod threads;
+mod thresholds;
 mod trips;
 mod ways_back;
 pub mod workload;

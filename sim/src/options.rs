@@ -4,7 +4,7 @@ use crate::apps::Mix;
 use crate::beyond::{Blow, Plan};
 use crate::faults::FaultWeights;
 use crate::meta::{self, Style};
-use engine_control::restored::CopyBounds;
+use engine_control::Thresholds;
 use placement::ScrubPlan;
 use sim_env::clock::{MS, Nanos, SEC, US};
 use sim_env::disk::DiskProfile;
@@ -153,8 +153,8 @@ pub struct Options {
     pub window_objects: usize,
     /// Each core's budget of memory. With 0 there is none, and most reads read their page.
     pub memory_bytes: usize,
-    /// The bounds of the metadata's copy on the disks: small ones reach appends, new bases and catalogues that lag.
-    pub copy_bounds: CopyBounds,
+    /// Small ones reach appends, new bases, catalogues that lag, and statistics in several keys and pages.
+    pub thresholds: Thresholds,
     /// Writes of catalogues that fail on a healthy disk, parts per million.
     pub catalogue_failure_ppm: u32,
     /// How often PGs are scrubbed.
@@ -393,7 +393,7 @@ impl Options {
             window_objects: Stream::new(seed, "window")
                 .weighted((1, engine::WINDOW_OBJECTS), &[(3, 1), (2, 3)]),
             memory_bytes: rng.weighted((2, 64 << 20), &[(1, 0)]),
-            copy_bounds: crate::keeper::draw_bounds(seed),
+            thresholds: crate::thresholds::draw(seed),
             catalogue_failure_ppm: 0,
             scrub: draw_scrub(seed),
             move_every_ns: draw_moves(seed),

@@ -54,7 +54,7 @@ impl Options {
             faults: Default::default(),
             dirty_objects_max: 65_536,
             memory_bytes: 64 << 20,
-            copy_bounds: Default::default(),
+            thresholds: Default::default(),
             move_every_ns: 0,
             scrub: ScrubPlan { light_secs: 0, deep_secs: 0 },
             ..drawn

@@ -571,6 +571,7 @@ impl World {
                     .or_else(|| cluster.exchanged_member())
             })?;
             self.judge_metadata()?;
+            self.judge_sums()?;
             let pgs = self.cluster.options.pg_count as usize;
             if self.cluster.board.borrow().unclean(pgs).is_none() {
                 return Ok(());

@@ -6,7 +6,7 @@ use client::{AdminDone, AdminError};
 use collections::{SortedMap, SortedSet};
 use meta::problems::Assessment;
 use meta::selection;
-use meta::sums::{SUMS_POLL_MS, SumsAnswer, SumsQuery};
+use meta::sums::{SUMS_POLL_MS, SumsAnswer, SumsReader};
 use meta::txn::{self, Keys};
 use placement::key;
 use reactor::session::{LeaseHolder, Renewal};
@@ -294,11 +294,13 @@ impl Cluster {
         }
 
         let revision = self.read_page(key::CLUSTER, 1)?.revision;
-        let prefix = SumsQuery { revision, age_ms: SUMS_AGE_MS }.prefix();
+        let mut reader = SumsReader::default();
         let deadline = Deadline::after(SUMS_WAIT);
         loop {
-            match SumsAnswer::of(&self.read_page(&prefix, 1)?.items) {
+            let reply = self.read_page(&reader.prefix(revision, SUMS_AGE_MS), 1)?;
+            match reader.take(&reply.items) {
                 SumsAnswer::Ready(assessment) => return Ok(Some(assessment)),
+                SumsAnswer::Partial => {}
                 SumsAnswer::Pending if !deadline.passed() => {
                     self.poll(Duration::from_millis(SUMS_POLL_MS))?
                 }

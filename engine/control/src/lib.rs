@@ -49,7 +49,8 @@
 //! | `report` | the HTTP pages, the metrics, and the log of outages |
 //! | `core` | the loop that joins them. Start with `core::drive` |
 //!
-//! `periods` has the times, and how they depend on each other. The parsed map and the transactions of administrators are in the package `meta`.
+//! `periods` has the times and how they depend on each other, and `thresholds` the sizes that tests shrink.
+//! The parsed map and the transactions of administrators are in the package `meta`.
 
 #![forbid(unsafe_code)]
 
@@ -67,6 +68,7 @@ mod report;
 pub mod restored;
 mod route;
 mod server;
+mod thresholds;
 mod units;
 mod write;
 
@@ -77,9 +79,10 @@ pub use config::{
 };
 pub use core::ControlCore;
 pub use decide::{arbiter, claims, director, expiry, reconciler};
-pub use meta::{clock, date, forgotten, planted, problems, space, split, txn, view};
+pub use meta::{clock, date, forgotten, planted, problems, space, split, sums, txn, view};
 pub use periods::{LEASE_RENEW_MS, LEASE_TTL_MS};
 pub use planted::Planted;
 pub use report::metrics::ControlMetrics;
 pub use restored::copies::{CopyPart, MetaCopy, PartKind};
+pub use thresholds::Thresholds;
 pub use write::{NEW_DISKS_MAX, NewDiskError};

@@ -232,10 +232,12 @@ pub const STALLS_WRITE_MS: u64 = 3_000;
 pub const USAGE_IDLE_MS: u64 = 1_000;
 /// How long a scrape waits for a new list of problems before it gets the last one.
 pub const SCRAPE_WAIT_MS: u64 = 2_000;
-/// How long an assessment that took several turns answers further scrapes.
+/// How long an assessment of a large cluster answers further scrapes.
 pub const ASSESSMENT_REUSE_MS: u64 = 10_000;
-/// The pause before a query for the sums starts another assessment. It bounds what polling costs.
+/// The pause there before a query for the sums starts another assessment. It bounds what polling costs.
 pub const ASSESSMENT_REST_MS: u64 = 200;
+/// The least age that a node allows its voter's sums. They must not grow too old between two of its queries.
+pub const SUMS_AGE_MIN_MS: u64 = 250;
 /// How long the reports on PGs keep coming after they were last needed.
 pub const PG_REPORTS_LINGER_MS: u64 = MINUTE_MS;
 
@@ -275,5 +277,6 @@ const _: () = {
         SUSPECT_TRIAL_MS < SLOW_DISK_PROBATION.forgiven_after_ms,
         "a symptom during the trial is a relapse"
     );
+    assert!(10 * meta::sums::SUMS_POLL_MS < SUMS_AGE_MIN_MS, "sums outlast several queries");
     assert!(STATS_PAUSE_MAX_MS < crate::clock::CLOCK_INTERVAL_MS, "the node's clock is reported in time");
 };

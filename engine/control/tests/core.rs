@@ -163,9 +163,10 @@ fn statistics_are_written_and_leave_with_their_pool() {
     rig.tell(nodes[0], 0, ToControl::SliceStat { slice: slice(1, 0), stat, generation: 2 });
     rig.run(500);
     let stats = items(client.ask(&mut rig, range(key::STATS)));
-    assert_eq!(stats.len(), 1);
-    assert!(stats[0].value.contains("\"1.3\":{\"state\":\"active+clean\""), "{}", stats[0].value);
-    assert!(stats[0].value.contains("\"used_bytes\":5") && stats[0].lease.is_some());
+    let [of_slices, of_pgs] = &stats[..] else { panic!("{stats:?}") };
+    assert!(of_pgs.value.contains("\"1.3\":{\"state\":\"active+clean\""), "{}", of_pgs.value);
+    assert!(of_slices.value.contains("\"used_bytes\":5") && !of_slices.value.contains("1.3"));
+    assert!(of_slices.lease.is_some() && of_pgs.lease.is_some());
 
     let keys = client.read(&mut rig, &txn::reads_remove_pool());
     let txn = txn::remove_pool(&keys, "p").unwrap();
@@ -175,7 +176,7 @@ fn statistics_are_written_and_leave_with_their_pool() {
         assert_eq!(items(client.ask(&mut rig, range(prefix))), [], "{prefix}");
     }
     let stats = items(client.ask(&mut rig, range(key::STATS)));
-    assert!(!stats[0].value.contains("1.3"), "{}", stats[0].value);
+    assert!(stats.iter().all(|part| !part.value.contains("1.3")), "{stats:?}");
     assert!(rig.told(nodes[0]).iter().filter(|(_, msg)| msg.starts_with("PgGone")).count() == 16);
 }
 

@@ -73,6 +73,19 @@ pub struct Assessment {
     pub lacking_pgs: SortedMap<PoolId, u32>,
 }
 
+impl Assessment {
+    /// A copy without the list.
+    pub(crate) fn figures(&self) -> Self {
+        Self {
+            problems: Vec::new(),
+            pgs: self.pgs.clone(),
+            provisioned: self.provisioned.clone(),
+            spaces: self.spaces.clone(),
+            lacking_pgs: self.lacking_pgs.clone(),
+        }
+    }
+}
+
 enum Step {
     Cluster(Check),
     Images(ImageCheck),

@@ -7,10 +7,10 @@ use crate::note::{self, Note};
 use collections::SortedMap;
 use engine::ToControl;
 use engine_control::ControlStatus;
+use engine_control::Thresholds;
 use engine_control::keeper::{
     CatalogueJob, CopyKeeper, JournaledState, KeeperTask, NodeCatalogue, StatePacker, WriteOutcome,
 };
-use engine_control::restored::CopyBounds;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -68,7 +68,7 @@ impl Keeper {
         Self {
             dir: kept_in(data_dir),
             opened,
-            core: CopyKeeper::new(node, CopyBounds::DEFAULT),
+            core: CopyKeeper::new(node, Thresholds::DEFAULT),
             packer: Arc::new(Mutex::new(StatePacker::new(node))),
             packing: None,
             filing: None,

@@ -17,7 +17,7 @@ pub use crate::disks::journal::FoundJournal;
 pub use daily::{kept_in, write_private};
 pub use disks::{offer, read as read_disk, read_catalogue, write as write_disk};
 pub use diverged::DivergedFiles;
-pub use engine_control::restored::{Backup, BackupError, CopyBounds, pack, unpack, unpack_newest};
+pub use engine_control::restored::{Backup, BackupError, pack, unpack, unpack_newest};
 pub use keeper::{Keeper, OpenedAt};
 
 use admin::cluster::Cluster;

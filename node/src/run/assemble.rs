@@ -18,6 +18,7 @@ use admin::links;
 use consensus::bounds::{REGION_BYTES_DEFAULT, REGION_BYTES_SMALL};
 use engine::metrics::CoreMetrics;
 use engine::{DataCore, DataCoreConfig, Planted, SliceConfig};
+use engine_control::Thresholds;
 use engine_control::{
     ControlConfig, ControlCore, ControlStatus, DiskLabel, LinksPage, MetaRegion, StartupCause,
     StartupProblem, Voter,
@@ -165,6 +166,9 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     control.disk_labels.extend(memo.filter(|_| disks.is_empty()));
     control.metrics_token = config.metrics_token()?;
     control.lease_ttl_ms = support_os::overrides::lease_ttl_ms()?.unwrap_or(control.lease_ttl_ms);
+    if support_os::overrides::has_small_thresholds() {
+        control.thresholds = Thresholds::SMALL;
+    }
     control.problems = problems;
     control.problems.extend(lack.map(|what| StartupProblem { disk: None, what, cause: StartupCause::Other }));
     control.links = Some(LinksPage::new(move || links::render_page(&linked)));
@@ -298,7 +302,7 @@ fn control_config(
         session: None,
         lease_ttl_ms: engine_control::LEASE_TTL_MS,
         lease_renew_ms: engine_control::LEASE_RENEW_MS,
-        copy_bounds: Default::default(),
+        thresholds: Thresholds::DEFAULT,
         registry,
         status,
         version: env!("CARGO_PKG_VERSION").to_string(),

@@ -58,7 +58,7 @@ fn play(script: impl FnOnce(&mut Run<'_>) -> Result<(), Over>) {
         slices: 1,
         keys: false,
         net: Default::default(),
-        copy_bounds: Default::default(),
+        thresholds: Default::default(),
         catalogue_failure_ppm: 0,
         ..Options::draw_ways_back(1)
     };

@@ -62,7 +62,7 @@ impl Options {
             images: 0,
             clients: 1,
             faults: Default::default(),
-            copy_bounds: crate::keeper::draw_bounds_for_rebuilds(seed),
+            thresholds: crate::thresholds::draw_for_rebuilds(seed),
             catalogue_failure_ppm: Stream::new(seed, "catalogue failures").weighted((2, 0), &[(1, 200_000)]),
             move_every_ns: 0,
             scrub: ScrubPlan { light_secs: 0, deep_secs: 0 },
@@ -438,7 +438,7 @@ impl<'a> Run<'a> {
     /// Waits until the disks of all nodes that run know the present images: the last seconds are lost by design. Where catalogues
     /// follow every change, they have to know them too, as older releases read nothing else.
     fn wait_for_catalogues(&mut self) -> Result<(), Over> {
-        let bounds = self.world.cluster.options.copy_bounds;
+        let bounds = self.world.cluster.options.thresholds;
         let is_prompt =
             bounds.prompt_catalogue_bytes_max > 0 && bounds.catalogue_bytes_max == CATALOG_BYTES_MAX;
 

@@ -14,6 +14,8 @@ use std::path::Path;
 pub const SEED_FILE_VARIABLE: &str = "DRYSTONE_TEST_SEED_FILE";
 /// The time to live of a node's lease, in milliseconds.
 pub const LEASE_VARIABLE: &str = "DRYSTONE_TEST_LEASE_MS";
+/// Any value shrinks a node's thresholds, so that a small cluster works in steps and pages.
+pub const SMALL_THRESHOLDS_VARIABLE: &str = "DRYSTONE_TEST_SMALL_THRESHOLDS";
 
 fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|_| reactor::invariant::IS_TESTED)
@@ -49,4 +51,9 @@ pub fn lease_ttl_ms() -> Result<Option<u64>, Error> {
     let Some(text) = variable(LEASE_VARIABLE) else { return Ok(None) };
     let parsed = text.to_string_lossy().parse().map_err(io::Error::other);
     parsed.map(Some).map_err(doing(format!("read {LEASE_VARIABLE}")))
+}
+
+/// Whether a test has set `SMALL_THRESHOLDS_VARIABLE`.
+pub fn has_small_thresholds() -> bool {
+    variable(SMALL_THRESHOLDS_VARIABLE).is_some()
 }

@@ -3,9 +3,10 @@
 use crate::{LIMIT, TestCluster, failure, pattern, said, wait_until};
 use collections::{SortedMap, SortedSet};
 use drystone::OpenMode;
+use engine_control::Thresholds;
 use engine_store::superblock::FIRST_SLICE_BYTES;
 use engine_store::{CATALOG_OFFSETS, JournalMaps, SliceSuper};
-use node::backup::{Backup, CopyBounds, pack, read_catalogue, read_disk};
+use node::backup::{Backup, pack, read_catalogue, read_disk};
 use placement::losses::{VOLUME_LOSSES, VolumeLosses};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -114,7 +115,7 @@ pub fn wait_for_catalogues_of(cluster: &TestCluster, nodes: Range<usize>) {
 }
 
 fn may_lag(catalogue: &Backup) -> bool {
-    catalogue.gaps().is_some() || pack(catalogue).len() > CopyBounds::DEFAULT.prompt_catalogue_bytes_max
+    catalogue.gaps().is_some() || pack(catalogue).len() > Thresholds::DEFAULT.prompt_catalogue_bytes_max
 }
 
 /// Confirms restored metadata as soon as that is possible.

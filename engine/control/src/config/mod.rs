@@ -5,7 +5,7 @@ mod status;
 pub use status::{Awaited, ControlStatus, Phase, StatusInner};
 
 use crate::planted::Planted;
-use crate::restored::CopyBounds;
+use crate::thresholds::Thresholds;
 use placement::{Disk, Slice};
 use prometheus::Registry;
 use reactor::DiskIndex;
@@ -163,8 +163,8 @@ pub struct ControlConfig {
     pub lease_ttl_ms: u64,
     /// Time between renewals, usually `LEASE_RENEW_MS`.
     pub lease_renew_ms: u64,
-    /// The bounds of the metadata's copy on the disks, usually `CopyBounds::DEFAULT`.
-    pub copy_bounds: CopyBounds,
+    /// The sizes of steps, keys and pages, usually `Thresholds::DEFAULT`.
+    pub thresholds: Thresholds,
     /// What `/metrics` shows; the data cores' metrics are registered here by whoever assembles the node.
     pub registry: Registry,
     /// Where the control core publishes its state for the node's other threads.

@@ -82,7 +82,7 @@ impl ControlCore {
             route: MetaRoute::default(),
             requests: Requests::default(),
             incoming: Incoming::default(),
-            copies: MetaCopier::new(config.copy_bounds),
+            copies: MetaCopier::new(config.thresholds),
             laggards: Laggards::default(),
             suspects: Suspects::default(),
             spindles: Spindles::default(),

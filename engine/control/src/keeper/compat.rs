@@ -3,10 +3,10 @@
 //! Their `meta rebuild` and `disk rescue` expect a catalogue that is seconds old. So a catalogue follows every change for as long as
 //! that is cheap. It is then also a current copy where the journal cannot be read, as on a hard disk that has lost its SSD.
 
-use crate::restored::CopyBounds;
 use crate::restored::packing::PackedCatalogue;
+use crate::thresholds::Thresholds;
 
 /// Whether the catalogue after this one is written at once, although a disk has the journal.
-pub(super) fn is_prompt(last: &PackedCatalogue, bounds: &CopyBounds) -> bool {
-    last.is_whole && last.bytes.len() <= bounds.prompt_catalogue_bytes_max
+pub(super) fn is_prompt(last: &PackedCatalogue, thresholds: &Thresholds) -> bool {
+    last.is_whole && last.bytes.len() <= thresholds.prompt_catalogue_bytes_max
 }

@@ -3,7 +3,7 @@
 //!
 //! So every disk gets every state as a journal, which its store extends by the changed keys. A catalogue is the second copy, and is
 //! written whole. It follows at once where no disk has the journal, where a change is urgent, or where `compat` asks for it, and
-//! otherwise after `CopyBounds::catalogue_lag_ms`.
+//! otherwise after `Thresholds::catalogue_lag_ms`.
 //!
 //! It names no clock, thread or file. A node carries its tasks out on threads, and the simulator in virtual time.
 //!
@@ -22,7 +22,7 @@ pub use disk::WriteOutcome;
 pub use states::{CatalogueJob, JournaledState, NodeCatalogue, StatePacker};
 
 use crate::config::ControlStatus;
-use crate::restored::CopyBounds;
+use crate::thresholds::Thresholds;
 use collections::SortedMap;
 use disk::{JournalStatus, KeptDisk};
 use engine_store::JournalRequest;
@@ -54,7 +54,7 @@ pub enum KeeperTask {
 /// The keeper of one process of a node.
 pub struct CopyKeeper {
     node: NodeId,
-    bounds: CopyBounds,
+    thresholds: Thresholds,
     state: Option<Arc<JournaledState>>,
     is_packing: bool,
     /// The last state that was given to a `CatalogueJob`, and when.
@@ -68,10 +68,10 @@ pub struct CopyKeeper {
 
 impl CopyKeeper {
     /// It assumes nothing of what the disks have.
-    pub fn new(node: NodeId, bounds: CopyBounds) -> Self {
+    pub fn new(node: NodeId, thresholds: Thresholds) -> Self {
         Self {
             node,
-            bounds,
+            thresholds,
             state: None,
             is_packing: false,
             catalogued: StateNumber::default(),
@@ -112,7 +112,7 @@ impl CopyKeeper {
         let mut tasks = Vec::from_iter(self.begin_packing(now).map(KeeperTask::PackCatalogue));
         let Some((catalogue, state)) = self.catalogue.as_ref().zip(self.state.as_ref()) else { return tasks };
         let failed = Vec::from_iter(status.lock().failed_slices.iter().map(|(slice, _)| *slice));
-        let journal_fits = state.journal.bytes() <= self.bounds.journal_bytes_max;
+        let journal_fits = state.journal.bytes() <= self.thresholds.journal_bytes_max;
 
         let mut is_kept = true;
         let mut has_journal = false;
@@ -153,9 +153,9 @@ impl CopyKeeper {
     fn begin_packing(&mut self, now: Mono) -> Option<CatalogueJob> {
         let state = self.state.as_ref().filter(|state| state.number > self.catalogued && !self.is_packing)?;
         let is_prompt =
-            self.catalogue.as_ref().is_some_and(|last| compat::is_prompt(&last.packed, &self.bounds));
+            self.catalogue.as_ref().is_some_and(|last| compat::is_prompt(&last.packed, &self.thresholds));
         let is_urgent = state.urgent > self.catalogued;
-        let is_overdue = now >= self.catalogued_at.plus_ms(self.bounds.catalogue_lag_ms);
+        let is_overdue = now >= self.catalogued_at.plus_ms(self.thresholds.catalogue_lag_ms);
         if !(self.lacks_journal || is_prompt || is_urgent || is_overdue) {
             return None;
         }
@@ -166,7 +166,7 @@ impl CopyKeeper {
         Some(CatalogueJob {
             node: self.node,
             state: state.clone(),
-            bytes_max: self.bounds.catalogue_bytes_max,
+            bytes_max: self.thresholds.catalogue_bytes_max,
         })
     }
 }

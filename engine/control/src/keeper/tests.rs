@@ -26,7 +26,7 @@ struct Rig {
 }
 
 impl Rig {
-    fn new(bounds: CopyBounds) -> Self {
+    fn new(bounds: Thresholds) -> Self {
         Self {
             packer: StatePacker::new(NODE),
             keeper: CopyKeeper::new(NODE, bounds),
@@ -74,7 +74,7 @@ impl Rig {
 #[test]
 fn a_hanging_disk_holds_up_the_confirmation_but_no_other_disk() {
     let [working, hanging] = DISKS;
-    let mut rig = Rig::new(CopyBounds::DEFAULT);
+    let mut rig = Rig::new(Thresholds::DEFAULT);
     rig.keep(sample(), Revision(5));
     rig.end_write(working);
     rig.keep(sample(), Revision(6));
@@ -89,7 +89,7 @@ fn a_hanging_disk_holds_up_the_confirmation_but_no_other_disk() {
 
 #[test]
 fn a_disk_with_a_failed_slice_gets_nothing_and_is_not_awaited() {
-    let mut rig = Rig::new(CopyBounds::DEFAULT);
+    let mut rig = Rig::new(Thresholds::DEFAULT);
     rig.status.set(|status| status.failed_slices.push((SliceId(2), String::new())));
     rig.keep(sample(), Revision(5));
     rig.end_write(DISKS[0]);
@@ -102,7 +102,7 @@ fn a_disk_with_a_failed_slice_gets_nothing_and_is_not_awaited() {
 #[test]
 fn a_failed_catalogue_is_written_again_after_growing_pauses() {
     let [working, failing] = DISKS;
-    let mut rig = Rig::new(CopyBounds::DEFAULT);
+    let mut rig = Rig::new(Thresholds::DEFAULT);
     rig.keep(sample(), Revision(5));
     rig.end_write(working);
 
@@ -118,13 +118,13 @@ fn a_failed_catalogue_is_written_again_after_growing_pauses() {
     }
 
     rig.end_write(failing);
-    rig.poll_after(CopyBounds::DEFAULT.base_period_ms);
+    rig.poll_after(Thresholds::DEFAULT.base_period_ms);
     assert_eq!(rig.writes, [failing]);
 }
 
 #[test]
 fn a_dropped_request_is_made_again_after_a_pause() {
-    let mut rig = Rig::new(CopyBounds::DEFAULT);
+    let mut rig = Rig::new(Thresholds::DEFAULT);
     rig.keep(sample(), Revision(5));
     rig.requests.pop().unwrap();
 
@@ -136,7 +136,7 @@ fn a_dropped_request_is_made_again_after_a_pause() {
 
 #[test]
 fn the_gaps_of_the_catalogue_are_reported_while_no_disk_has_the_journal() {
-    let mut rig = Rig::new(CopyBounds::DEFAULT);
+    let mut rig = Rig::new(Thresholds::DEFAULT);
     rig.keep(with_images(25_000), Revision(5));
     assert_eq!(rig.status.get().copy_gaps, None, "the stores may still answer");
 
@@ -149,7 +149,7 @@ fn the_gaps_of_the_catalogue_are_reported_while_no_disk_has_the_journal() {
 #[test]
 fn a_journal_beyond_its_bound_counts_as_missing() {
     let mut rig =
-        Rig::new(CopyBounds { journal_bytes_max: 0, catalogue_bytes_max: 1_000, ..CopyBounds::DEFAULT });
+        Rig::new(Thresholds { journal_bytes_max: 0, catalogue_bytes_max: 1_000, ..Thresholds::DEFAULT });
     rig.keep(with_images(100), Revision(5));
 
     assert!(rig.requests.is_empty());

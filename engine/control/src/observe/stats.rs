@@ -5,6 +5,7 @@ use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
 use crate::observe::recovery::RecoveryMeter;
 use crate::periods::{STATS_INTERVAL_MS, STATS_PAUSE_MAX_MS};
 use crate::records::while_live;
+use crate::thresholds::Thresholds;
 use crate::units::NS_PER_MS;
 use collections::{SortedMap, SortedSet};
 use engine::msg::PgReport;
@@ -21,8 +22,6 @@ use wire::{DiskUuid, NodeId, PgId, PoolId, SessionId, SliceId};
 
 /// The part that also holds the slices and the wall clock.
 const FIRST_PART: u32 = 0;
-/// PGs in one statistics key: some 110 bytes each, below a value's bound.
-const STATS_PGS_PER_KEY: usize = 800;
 /// Large values are written less often: this many bytes add a millisecond to the pause.
 const BYTES_PER_PAUSE_MS: u64 = 1024;
 /// The voters receive what all write, and every node the first parts. So in a cluster with more nodes than this, they share a rate that does not grow with it.
@@ -51,9 +50,10 @@ impl DiskAssessment {
     }
 }
 
-/// The PGs are published in order, in parts of `STATS_PGS_PER_KEY`, from `first_pg_part` on.
+/// The PGs are published in order, in parts of `Thresholds::pgs_per_report`, from `first_pg_part` on.
 #[derive(Default)]
 pub struct Stats {
+    thresholds: Thresholds,
     pgs: SortedMap<PgId, PgStat>,
     slices: SortedMap<SliceId, SliceStat>,
     /// Slices that are lost when the process ends, and why.
@@ -83,8 +83,12 @@ pub struct Stats {
 }
 
 impl Stats {
+    pub(crate) fn new(thresholds: Thresholds) -> Self {
+        Self { thresholds, ..Self::default() }
+    }
+
     fn part_of(&self, pg: PgId) -> u32 {
-        self.first_pg_part + (self.pgs.range(..pg).count() / STATS_PGS_PER_KEY) as u32
+        self.first_pg_part + (self.pgs.range(..pg).count() / self.thresholds.pgs_per_report) as u32
     }
 
     /// Sets whether the first part, which every node gets, is to be without PGs.
@@ -112,7 +116,7 @@ impl Stats {
 
     /// To be called when the PGs have shifted between the parts.
     fn mark_pgs_dirty(&mut self) {
-        let parts = self.pgs.len().div_ceil(STATS_PGS_PER_KEY) as u32;
+        let parts = self.pgs.len().div_ceil(self.thresholds.pgs_per_report) as u32;
         let written = Vec::from_iter(self.written.range(self.first_pg_part..).copied());
         for part in (self.first_pg_part..self.first_pg_part + parts).chain(written) {
             self.mark_news(part);
@@ -347,8 +351,8 @@ impl Stats {
     fn record(&self, part: u32, wall: WallMs) -> NodeStats {
         let skipped = part
             .checked_sub(self.first_pg_part)
-            .map_or(self.pgs.len(), |nth| nth as usize * STATS_PGS_PER_KEY);
-        let pgs = self.pgs.iter().skip(skipped).take(STATS_PGS_PER_KEY);
+            .map_or(self.pgs.len(), |nth| nth as usize * self.thresholds.pgs_per_report);
+        let pgs = self.pgs.iter().skip(skipped).take(self.thresholds.pgs_per_report);
         let pgs = pgs.map(|(pg, stat)| (pg.to_string(), stat.clone())).collect();
         if part != FIRST_PART {
             return NodeStats { pgs, ..NodeStats::default() };

@@ -12,7 +12,7 @@
 //! While there is a base, or one is being read, each key that differs from what was handed out is in `changed`.
 
 use crate::observe::mirror::Mirror;
-use crate::restored::CopyBounds;
+use crate::thresholds::Thresholds;
 use crate::view::{View, ViewChange};
 use collections::SortedSet;
 use placement::access::SECRETS;
@@ -82,7 +82,7 @@ enum Scan {
 
 #[derive(Default)]
 pub struct MetaCopier {
-    bounds: CopyBounds,
+    thresholds: Thresholds,
     due: Option<Mono>,
     last: Option<Mono>,
     next_base: Mono,
@@ -98,8 +98,8 @@ pub struct MetaCopier {
 }
 
 impl MetaCopier {
-    pub fn new(bounds: CopyBounds) -> Self {
-        Self { bounds, ..Self::default() }
+    pub fn new(thresholds: Thresholds) -> Self {
+        Self { thresholds, ..Self::default() }
     }
 
     /// Follows the change of a key.
@@ -107,7 +107,7 @@ impl MetaCopier {
         if (self.has_base || self.scan.is_some()) && !self.changed.contains(key) {
             self.changed.insert(key.to_owned());
         }
-        if self.changed.len() > self.bounds.changed_keys_max {
+        if self.changed.len() > self.thresholds.changed_keys_max {
             self.forget_base();
             self.schedule(now);
         }
@@ -197,12 +197,12 @@ impl MetaCopier {
 
     fn begin_base(&mut self, now: Mono) {
         // A base of one step is there as soon as the changes would be.
-        if self.base_bytes <= self.bounds.step_bytes {
+        if self.base_bytes <= self.thresholds.step_bytes {
             self.forget_base();
         }
 
         self.scan = Some(Scan::Due);
-        self.next_base = now.plus_ms(self.bounds.base_period_ms);
+        self.next_base = now.plus_ms(self.thresholds.base_period_ms);
         self.base_bytes = 0;
         self.change_bytes = 0;
     }
@@ -211,7 +211,7 @@ impl MetaCopier {
         let mut items = mirror.between(from, None);
         let mut changes = Vec::new();
         let mut bytes = 0;
-        while bytes < self.bounds.step_bytes
+        while bytes < self.thresholds.step_bytes
             && let Some(item) = items.next()
         {
             bytes += item.key.len() + item.value.len();
@@ -227,7 +227,7 @@ impl MetaCopier {
     fn take_changes(&mut self, mirror: &Mirror, now: Mono, last: PartKind) -> CopyPart {
         let mut changes = Vec::new();
         let mut bytes = 0;
-        while bytes < self.bounds.step_bytes
+        while bytes < self.thresholds.step_bytes
             && let Some(key) = self.changed.pop_first()
         {
             let item = mirror.get(&key).filter(|item| is_copied(item));
@@ -235,7 +235,7 @@ impl MetaCopier {
             changes.push(item.map_or(Change::Delete { key }, |item| Change::Put(item.clone())));
         }
 
-        self.change_bytes += bytes.max(self.bounds.part_bytes_min);
+        self.change_bytes += bytes.max(self.thresholds.part_bytes_min);
         if !self.changed.is_empty() {
             return CopyPart { kind: PartKind::Changes, changes };
         }
@@ -266,9 +266,9 @@ mod tests {
     use collections::SortedMap;
     use wire::{BLOCK_BYTES, PoolId};
 
-    const STEP_BYTES: usize = CopyBounds::DEFAULT.step_bytes;
-    const EVERY_MS: u64 = CopyBounds::DEFAULT.base_period_ms;
-    const CHANGED_MAX: usize = CopyBounds::DEFAULT.changed_keys_max;
+    const STEP_BYTES: usize = Thresholds::DEFAULT.step_bytes;
+    const EVERY_MS: u64 = Thresholds::DEFAULT.base_period_ms;
+    const CHANGED_MAX: usize = Thresholds::DEFAULT.changed_keys_max;
 
     /// A copier, and the journals that its parts make.
     #[derive(Default)]

@@ -18,7 +18,6 @@
 
 mod absences;
 mod backup;
-mod bounds;
 mod catalogue;
 pub(crate) mod copies;
 mod fork;
@@ -35,7 +34,6 @@ mod tests;
 mod text;
 
 pub use backup::{Backup, newest_of};
-pub use bounds::CopyBounds;
 pub(crate) use catalogue::Backlog;
 pub use catalogue::Catalogue;
 pub(crate) use fork::forgotten_changes;

@@ -3,7 +3,6 @@
 use super::requests::one_item;
 use super::visibility::sees;
 use super::{RequestContext, Session};
-use crate::observe::health::HealthMonitor;
 use consensus::bounds::{RANGE_BYTES_MAX, RANGE_ITEMS_MAX};
 use meta::image_order::{FoundImages, ImageSearch};
 use meta::problems::notable_images;
@@ -85,13 +84,9 @@ pub(super) fn sums(context: &RequestContext<'_>, session: &Session, prefix: &str
         return SumsReply::Final(declined(context));
     }
 
-    let reply = |value| one_item(prefix, value, context.mirror.revision());
-    let Some(assessment) = health.sums(query, context.now) else {
-        return SumsReply::Pending(reply(record_json(&())));
-    };
-
-    let text = HealthMonitor::is_brief(assessment).then(|| record_json(assessment));
-    SumsReply::Final(
-        text.filter(|text| text.len() <= RANGE_BYTES_MAX).map_or_else(|| declined(context), reply),
-    )
+    let revision = context.mirror.revision();
+    match health.page(query, context.now) {
+        Some(items) => SumsReply::Final(MetaReply::Range { revision, items, more: false }),
+        None => SumsReply::Pending(one_item(prefix, record_json(&()), revision)),
+    }
 }

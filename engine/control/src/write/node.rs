@@ -93,7 +93,7 @@ impl NodeState {
             mirror: Mirror::default(),
             view: View::default(),
             slices: OwnSlices::default(),
-            stats: Stats::default(),
+            stats: Stats::new(config.thresholds),
             probes: Probes::default(),
             feed: Feed::new(config.node, config.data_cores),
             server: Server::default(),

@@ -129,7 +129,7 @@ impl Parts {
             restoring: Restoring::default(),
             scrubs: Scrubs::default(),
             marks: GenerationMarks::default(),
-            sums: Sums::default(),
+            sums: Sums::new(config.thresholds),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Who gets the reports on PGs, and where the problems and figures come from that follow from them (`meta::sums`).
 //!
-//! In a large cluster a node that does not vote subscribes without those reports, and asks its voter for the sums when it is scraped.
+//! A node that does not vote subscribes without those reports, and asks its voter for the sums when it is scraped.
 //! It gets the reports only while a subscriber of its own watches them, or its voter has no sums.
 //!
 //! # Invariant
@@ -9,22 +9,21 @@
 //! when nothing counts that follows from them.
 
 use super::{Answer, NodeState, Part, Turn};
-use crate::observe::health::{HealthInputs, HealthMonitor};
-use crate::periods::PG_REPORTS_LINGER_MS;
+use crate::observe::health::{HealthInputs, HealthMonitor, by_cost};
+use crate::periods::{ASSESSMENT_REUSE_MS, PG_REPORTS_LINGER_MS, SUMS_AGE_MIN_MS};
 use crate::route::MetaRoute;
-use meta::sums::{SUMS_POLL_MS, SumsAnswer, SumsQuery};
+use crate::thresholds::Thresholds;
+use meta::sums::{SUMS_POLL_MS, SumsAnswer, SumsReader};
 use reactor::{Env, Mono, Retry};
 use wire::Revision;
 use wire::control::{MetaReply, MetaRequest};
-
-/// What a node asks its voter for. The nodes of one voter share its rounds.
-const SCRAPE_QUERY: SumsQuery = SumsQuery { revision: Revision(0), age_ms: 5_000 };
 
 #[derive(Default)]
 pub(crate) struct Sums {
     pub health: HealthMonitor,
     /// A request for the metrics waits.
     pub is_scraped: bool,
+    reader: SumsReader,
     retry: Retry,
     needs_reports_until: Mono,
 }
@@ -34,10 +33,19 @@ fn asks_voter(node: &NodeState, now: Mono) -> bool {
     node.server.lacks_pg_reports && node.has_lease(now)
 }
 
+/// How old the sums may be that a node gets, and for how long it then uses them. The nodes of one voter thus share its rounds.
+fn age_ms(node: &NodeState) -> u64 {
+    by_cost(ASSESSMENT_REUSE_MS / 2, &node.view).max(SUMS_AGE_MIN_MS)
+}
+
 impl Sums {
+    pub(crate) fn new(thresholds: Thresholds) -> Self {
+        Self { health: HealthMonitor::new(thresholds), ..Self::default() }
+    }
+
     /// Subscribes again when the reports are needed, or no longer.
     pub(crate) fn on_tick(&mut self, env: &mut dyn Env, node: &mut NodeState, route: &mut MetaRoute) {
-        let is_separate = node.view.separates_pg_reports();
+        let is_separate = node.view.offers_sums();
         node.stats.set_separate_pgs(is_separate);
 
         let Some(uplink) = route.uplink_mut() else { return };
@@ -84,19 +92,22 @@ impl Part for Sums {
 
         if self.is_scraped && is_due && asks_voter(node, now) && !self.health.is_reusable(now) {
             self.retry.started();
-            turn.submit(MetaRequest::Range { prefix: SCRAPE_QUERY.prefix(), limit: 1 });
+            turn.submit(MetaRequest::Range {
+                prefix: self.reader.prefix(Revision(0), age_ms(node)),
+                limit: 1,
+            });
         }
     }
 
-    fn on_reply(&mut self, _: &mut NodeState, answer: &Answer) {
+    fn on_reply(&mut self, node: &mut NodeState, answer: &Answer) {
         let now = answer.now;
         self.retry.ended();
         self.retry.schedule(now.plus_ms(SUMS_POLL_MS));
 
         let MetaReply::Range { items, .. } = &answer.reply else { return };
-        match SumsAnswer::of(items) {
-            SumsAnswer::Ready(assessment) => self.health.adopt(assessment, now.plus_ms(SCRAPE_QUERY.age_ms)),
-            SumsAnswer::Pending => {}
+        match self.reader.take(items) {
+            SumsAnswer::Ready(assessment) => self.health.adopt(assessment, now.plus_ms(age_ms(node))),
+            SumsAnswer::Partial | SumsAnswer::Pending => {}
             SumsAnswer::Declined => self.needs_reports_until = now.plus_ms(PG_REPORTS_LINGER_MS),
         }
     }

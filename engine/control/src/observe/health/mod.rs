@@ -10,12 +10,14 @@ mod world;
 
 use crate::observe::mirror::Mirror;
 use crate::periods::{ASSESSMENT_REST_MS, ASSESSMENT_REUSE_MS};
+use crate::thresholds::Thresholds;
 use crate::units::NS_PER_MS;
 use collections::SortedMap;
+use consensus::bounds::RANGE_BYTES_MAX;
 use meta::clock::{CLOCK, ClockReading};
 use meta::pg_tally::INACTIVE_GRACE;
 use meta::problems::{Assessment, ClusterProblem, Evaluation, Facts, ImageProblem, is_down, no_quorum};
-use meta::sums::SumsQuery;
+use meta::sums::{self, PageBounds, SumsQuery};
 use meta::txn::Keys;
 use meta::txn::forecast::NodeReports;
 use meta::txn::votes::Roster;
@@ -23,13 +25,12 @@ use meta::usage::UsageReport;
 use meta::view::View;
 use placement::key;
 use reactor::{Mono, WallMs};
+use wire::control::KeyValue;
 use wire::{NodeId, PgId, Revision};
 
-/// The records that the steps of one turn may pass over. A cluster with more gets one step in each turn.
-const RECORDS_PER_TURN: usize = 10_000;
-
-/// The most problems that are sent as sums. A reply has no room for many more.
-const SENT_PROBLEMS_MAX: usize = 500;
+/// From so many records on, an assessment is reused and followed by a rest for the whole of those periods. A cheaper one gets its share
+/// of them, so that the share of the loop's time is the same, and a small cluster's sums are fresh.
+const COSTLY_RECORDS: usize = 10_000;
 
 /// What a node knows at the start of a turn.
 pub(crate) struct HealthInputs<'a> {
@@ -70,6 +71,7 @@ impl HealthRound {
 
 #[derive(Default)]
 pub(crate) struct HealthMonitor {
+    thresholds: Thresholds,
     round: Option<HealthRound>,
     reports: NodeReports,
     /// The end of the grace period of each placement group that the last round has found inactive.
@@ -82,6 +84,10 @@ pub(crate) struct HealthMonitor {
 }
 
 impl HealthMonitor {
+    pub(crate) fn new(thresholds: Thresholds) -> Self {
+        Self { thresholds, ..Self::default() }
+    }
+
     pub(crate) fn latest(&self) -> Option<&Assessment> {
         self.latest.as_ref()
     }
@@ -98,21 +104,22 @@ impl HealthMonitor {
         now >= self.rested_at
     }
 
-    /// The latest assessment, if it is as new as a query wants it.
-    pub(crate) fn sums(&self, query: SumsQuery, now: Mono) -> Option<&Assessment> {
+    /// The page that a query asks for, if the latest assessment is as new as it wants, or is the one that it has begun to read.
+    pub(crate) fn page(&self, query: SumsQuery, now: Mono) -> Option<Vec<KeyValue>> {
         let (revision, completed) = self.sendable?;
-        let is_new = revision >= query.revision && now.since(completed) / NS_PER_MS <= query.age_ms;
-        self.latest().filter(|_| is_new)
-    }
+        let stamp = completed.0 ^ revision.0.rotate_right(u32::BITS);
+        let is_wanted = match query.cursor {
+            Some(cursor) => cursor.stamp == stamp,
+            None => revision >= query.revision && now.since(completed) / NS_PER_MS <= query.age_ms,
+        };
 
-    /// Whether an assessment fits into a reply.
-    pub(crate) fn is_brief(assessment: &Assessment) -> bool {
-        assessment.problems.len() <= SENT_PROBLEMS_MAX
+        let bounds = PageBounds { problems: self.thresholds.problems_per_page, bytes: RANGE_BYTES_MAX };
+        self.latest().filter(|_| is_wanted).map(|assessment| sums::page(assessment, stamp, query, bounds))
     }
 
     /// Takes a voter's assessment in place of one of its own.
     pub(crate) fn adopt(&mut self, assessment: Assessment, reusable_until: Mono) {
-        *self = Self { latest: Some(assessment), reusable_until, ..Self::default() };
+        *self = Self { latest: Some(assessment), reusable_until, ..Self::new(self.thresholds) };
     }
 
     pub(crate) fn abandon_round(&mut self) {
@@ -129,13 +136,16 @@ impl HealthMonitor {
         let mut round = self.round.take().unwrap_or_else(|| HealthRound::new(inputs));
         self.reports.0.retain(|node, _| inputs.view.live().contains_key(node));
 
-        for _ in 0..RECORDS_PER_TURN.div_ceil(records.max(1)) {
+        for _ in 0..self.thresholds.records_per_turn.div_ceil(records.max(1)) {
             if let Some(assessment) = self.step(&mut round, inputs) {
-                if records > RECORDS_PER_TURN {
-                    self.reusable_until = inputs.now.plus_ms(ASSESSMENT_REUSE_MS);
-                }
+                // The next assessment would cut off those who read the further pages of this one.
+                let is_paged = assessment.problems.len() > self.thresholds.problems_per_page;
+                let rest_ms =
+                    if is_paged { ASSESSMENT_REST_MS } else { by_cost(ASSESSMENT_REST_MS, inputs.view) };
+
+                self.reusable_until = inputs.now.plus_ms(by_cost(ASSESSMENT_REUSE_MS, inputs.view));
                 self.sendable = inputs.has_lease.then_some((round.revision, inputs.now));
-                self.rested_at = inputs.now.plus_ms(ASSESSMENT_REST_MS);
+                self.rested_at = inputs.now.plus_ms(rest_ms);
                 return self.finish(assessment, inputs);
             }
         }
@@ -183,6 +193,11 @@ impl HealthMonitor {
             inactive.map(|pg| (*pg, self.grace_ends.get(pg).copied().unwrap_or(new_end))).collect();
         self.latest = Some(assessment);
     }
+}
+
+/// The share of a period that an assessment of this cluster is worth.
+pub(crate) fn by_cost(period_ms: u64, view: &View) -> u64 {
+    period_ms * count_records(view).min(COSTLY_RECORDS) as u64 / COSTLY_RECORDS as u64
 }
 
 /// The most records that one step passes over.

@@ -1,6 +1,6 @@
 use super::cases::provoke;
 use super::world::{NODE, PG, POOL, SLICE, World, slices};
-use super::{ASSESSMENT_REUSE_MS, RECORDS_PER_TURN};
+use super::{ASSESSMENT_REUSE_MS, COSTLY_RECORDS};
 use meta::problems::ProblemKind::{self, *};
 use meta::problems::Severity;
 use placement::{Announcement, key};
@@ -157,7 +157,7 @@ fn the_metrics_name_no_key() {
 #[test]
 fn a_large_cluster_is_assessed_in_turns_and_not_for_every_scrape() {
     let mut world = World::new();
-    for id in 0..RECORDS_PER_TURN as u64 {
+    for id in 0..COSTLY_RECORDS as u64 {
         world.add_image(ImageId(id), "vm");
     }
     world.turn();

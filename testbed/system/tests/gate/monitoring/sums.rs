@@ -1,4 +1,4 @@
-//! In a cluster of more than eight nodes the voters sum the statistics.
+//! The voters sum the statistics.
 
 use admin::cluster::Cluster;
 use admin::health::ClusterStatus;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 use wire::NodeId;
 
-const NODES: usize = 9;
+const NODES: usize = 6;
 /// Two nodes that do not vote.
-const SCRAPED: usize = 7;
-const WATCHED: usize = 8;
+const SCRAPED: usize = 3;
+const WATCHED: usize = 5;
 const PGS: usize = 32;
 
 fn at(cluster: &TestCluster, node: usize) -> Cluster {
