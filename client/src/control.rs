@@ -20,15 +20,17 @@ mod scout;
 
 use crate::error::AdminError;
 use crate::identity::{ClientIdentity, Plane};
-use addresses::{AddressRing, AddressSource};
+use addresses::{AddressSource, ControlAddresses};
 use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
 use collections::{SortedMap, SortedSet};
 use log::ConnectionLog;
 use membership::Membership;
 use placement::{Feature, Handle, Introduction, Program, key};
-use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe, probe_request};
+use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe};
 use reactor::invariant::OrBug;
-use reactor::session::{Keepalive, Link, LinkStage, MetaClient, MetaEvent, Refusal, Wait, usable_ms};
+use reactor::session::{
+    Keepalive, Link, LinkStage, MetaClient, MetaEvent, Rank, Refusal, Wait, store_probe, usable_ms,
+};
 use reactor::{Backoff, CONNECT_TIMEOUT_MS, CloseReason, ConnId, Env, Event, Frame, Mono, frames};
 use scout::Scout;
 use std::net::SocketAddr;
@@ -124,7 +126,7 @@ struct NodeRefusal {
 }
 
 pub(crate) struct Control {
-    addrs: AddressRing,
+    addrs: ControlAddresses,
     link: Link,
     /// The address of the present or last connection.
     at: Option<SocketAddr>,
@@ -160,7 +162,7 @@ pub(crate) struct Control {
 impl Control {
     pub(crate) fn new(addrs: Vec<SocketAddr>) -> Self {
         Self {
-            addrs: AddressRing::new(addrs),
+            addrs: ControlAddresses::new(addrs),
             link: Link::default(),
             at: None,
             last_close: None,
@@ -220,7 +222,7 @@ impl Control {
 
     fn connect(&mut self, env: &mut dyn Env) {
         if self.id_check.failure().is_none()
-            && let Some(addr) = self.addrs.current()
+            && let Some(addr) = self.addrs.chooser.current()
         {
             self.at = Some(addr);
             self.link.connect(env, addr);
@@ -260,7 +262,7 @@ impl Control {
         self.last_close = Some(if was_given_up { CloseReason::TimedOut } else { reason });
         self.log.on_closed(reason, env.now());
         if let Some(addr) = self.scout.take_found() {
-            self.addrs.prefer(addr);
+            self.addrs.chooser.prefer(addr);
         }
 
         self.update_refusal(reason);
@@ -280,7 +282,7 @@ impl Control {
 
     /// Connects at once within a round, and after a pause between two.
     fn try_next_address(&mut self, env: &mut dyn Env) {
-        self.addrs.advance();
+        self.addrs.chooser.advance();
         let round_len = self.addrs.round_len();
         let failures = self.link.failures.saturating_add(1);
         let is_round_over = failures.is_multiple_of(round_len);
@@ -659,7 +661,7 @@ impl Control {
 
         self.has_metadata = true;
         self.quorum_probe.on_answer();
-        self.addrs.on_answer();
+        self.addrs.chooser.begin_round();
         if matches!(reply, MetaReply::Lease { .. }) && !self.is_node_avoided() {
             self.scout.reset(env);
         }
@@ -752,15 +754,16 @@ impl Control {
         }
 
         let renewal = overdue.filter(|call| !call.renews_any(&self.lapsed_leases(now)));
-        let request = renewal.map_or_else(probe_request, |call| call.request.clone());
-        let mut addrs = self.addrs.others();
-        addrs.retain(|addr| is_urgent || !self.addrs.is_avoided(*addr));
+        let request = renewal.map_or_else(store_probe, |call| call.request.clone());
+        let others = self.addrs.chooser.others().into_iter();
+        let wanted = others.filter(|(_, rank)| is_urgent || *rank == Rank::Usual);
+        let addrs = Vec::from_iter(wanted.map(|(addr, _)| addr));
 
         // Only a lease is worth the outcome of a transaction.
         if let Some(addr) = self.scout.poll(env, &addrs, request)
             && (is_urgent || self.changes_in_flight().next().is_none())
         {
-            self.addrs.prefer(addr);
+            self.addrs.chooser.prefer(addr);
             self.link.close(env);
         }
         self.wake_by(self.scout.due_at());

@@ -6,7 +6,7 @@
 //! to another group or cluster, and a whole round has then found no node of its own.
 //! It goes on trying, and the first such node ends the rejection.
 
-use super::addresses::AddressRing;
+use super::addresses::ControlAddresses;
 use crate::error::AdminError;
 use collections::SortedMap;
 use reactor::{Backoff, Mono};
@@ -54,7 +54,7 @@ impl Membership {
         self.has_successor = true;
     }
 
-    pub(super) fn on_closed(&mut self, now: Mono, addrs: &AddressRing) {
+    pub(super) fn on_closed(&mut self, now: Mono, addrs: &ControlAddresses) {
         self.recheck_at = None;
         if self.foreign.is_empty() {
             return;

@@ -4,7 +4,7 @@
 //! was. Only a read of the store shows that: one that is in flight anyway, or one that is made for this alone when
 //! operations wait for long. A node that does not answer it is left for the next one.
 
-use placement::key;
+use reactor::session::store_probe;
 use reactor::{Backoff, Mono};
 use wire::control::MetaRequest;
 
@@ -15,11 +15,6 @@ const NODE_TIMEOUT: Backoff = Backoff { min_ms: 1_500, max_ms: 6_000 };
 const PROBE_PAUSE_MS: u64 = 1_000;
 /// How long a probe lives, in milliseconds: longer than any node is waited for.
 pub(super) const PROBE_TIMEOUT_MS: u64 = 2 * NODE_TIMEOUT.max_ms;
-
-/// A read that only shows whether the store answers.
-pub(super) fn probe_request() -> MetaRequest {
-    MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 }
-}
 
 #[derive(Default)]
 pub(super) struct QuorumProbe {
@@ -35,7 +30,7 @@ impl QuorumProbe {
             return None;
         }
         self.next_probe = now.plus_ms(PROBE_PAUSE_MS);
-        Some(probe_request())
+        Some(store_probe())
     }
 
     pub(super) fn node_timeout_ms(&self) -> u64 {

@@ -8,6 +8,7 @@
 //! - Changes are passed on only after a whole snapshot of the same connection.
 //! - At most one snapshot is being received, and each request is answered at most once.
 
+use super::store_probe;
 use crate::{ConnId, Env, Mono, frames};
 use collections::SortedMap;
 use wire::Revision;
@@ -22,8 +23,6 @@ const BYTES_MAX: usize = 1 << 30;
 const STALE_SNAPSHOTS_MAX: u32 = 3;
 /// The ticket of the read that finds that out. Owners count theirs from 1.
 const PROBE_TICKET: u64 = u64::MAX;
-/// Only the revision of the answer matters.
-const PROBE_PREFIX: &str = "/cluster";
 
 /// What a received message means for the owner.
 #[derive(Debug, PartialEq)]
@@ -97,7 +96,7 @@ impl MetaClient {
         }
 
         self.stale_snapshots = 0;
-        self.ask(env, conn, PROBE_TICKET, MetaRequest::Range { prefix: PROBE_PREFIX.to_owned(), limit: 1 })
+        self.ask(env, conn, PROBE_TICKET, store_probe())
     }
 
     fn on_probe_reply(&mut self, reply: &MetaReply) -> MetaEvent {

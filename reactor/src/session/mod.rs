@@ -6,7 +6,7 @@
 //! `LinkStage::Up`, or for an accepted connection to have a role. From then on the owner sends and receives by itself, and frames do not pass through here.
 //! Only on a connection to a control core it has a `MetaClient` for that, and a `LeaseHolder` if it keeps a lease there.
 //!
-//! Owners decide whom to connect to, how long to wait, and what becomes of requests in flight when a connection ends.
+//! A `VoterChooser` says which control core to connect to. Owners decide how long to wait, and what becomes of requests in flight when a connection ends.
 //! Like them, this layer knows the world only through `Env`.
 //!
 //! # Invariants
@@ -17,6 +17,7 @@
 //! - A link has one connection at a time, and a gate at most `WAITING_MAX` that are not let in yet.
 
 mod accepted;
+mod chooser;
 mod cipher;
 mod gate;
 mod hello;
@@ -27,6 +28,7 @@ mod proof;
 mod wait;
 
 pub use accepted::Accepted;
+pub use chooser::{Rank, VoterChooser, store_probe};
 pub use cipher::{Cipher, Ciphers, MESSAGE_BYTES_MAX, TAG_BYTES};
 pub use gate::{Denials, Gate, HandshakeEvent, WAITING_MAX};
 pub use hello::{Greeting, Identity, Refusal, hello_frame, parse_hello};

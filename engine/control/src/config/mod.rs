@@ -61,7 +61,7 @@ pub struct MetaRegion {
 }
 
 /// A voter of the metadata group.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Voter {
     /// The node.
     pub node: NodeId,

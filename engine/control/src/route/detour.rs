@@ -18,7 +18,7 @@ use crate::route::links::Link;
 use crate::units::NS_PER_MS;
 use collections::{SortedMap, SortedSet};
 use consensus::{DiskPace, MetaNode, Standing};
-use placement::key;
+use reactor::session::store_probe;
 use reactor::{Env, LoopStep, Mono, Probation};
 use wire::NodeId;
 use wire::control::{ControlMsg, MetaReply, MetaRequest};
@@ -66,10 +66,6 @@ pub(crate) struct Detour {
     probation: Probation,
 }
 
-fn probe() -> MetaRequest {
-    MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 }
-}
-
 impl Detour {
     /// Notes a request that the node's own voter was given.
     pub(crate) fn watch(&mut self, ticket: u64, hedging: Hedging, request: &MetaRequest) {
@@ -114,7 +110,8 @@ impl Detour {
         for link in links.iter().filter(|link| link.is_up()) {
             let peer = link.peer();
             let is_ahead = self.missed_answers(own).any(|answer| answer.by == peer);
-            let mut send = || link.send(env, &ControlMsg::Meta { ticket: PROBE_TICKET, request: probe() });
+            let mut send =
+                || link.send(env, &ControlMsg::Meta { ticket: PROBE_TICKET, request: store_probe() });
             if before.contains(&peer) || (is_ahead && send()) {
                 self.probed.insert(peer);
             }
@@ -225,7 +222,7 @@ impl Detour {
         match self.probe_sent_at {
             None if own.standing() == Standing::Voter => {
                 self.probe_sent_at = Some(self.now);
-                own.submit(env, PROBE_TICKET, probe());
+                own.submit(env, PROBE_TICKET, store_probe());
             }
             Some(sent_at)
                 if !self.is_late(sent_at) || is_route_late || own.disk_pace() == DiskPace::Writing => {}

@@ -5,7 +5,7 @@
 //!
 //! - Every request gets exactly one reply. Until then it is either in `waiting` or in `sent`.
 //! - A request that is not idempotent is sent at most once. If its connection ends, its outcome is `Status::Unknown`.
-//! - `at` is the index of a candidate.
+//! - The link is to the chooser's current node.
 
 use super::hedges::{HedgeEvent, Hedges};
 use super::{Link, LinkEvent};
@@ -18,7 +18,7 @@ use crate::periods::{
 use collections::SortedMap;
 use consensus::bounds::VOTERS_MAX;
 use reactor::invariant::{OrBug, holds};
-use reactor::session::{MetaClient, MetaEvent, Refusal};
+use reactor::session::{MetaClient, MetaEvent, Rank, Refusal, VoterChooser};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::VecDeque;
 use wire::access::{Denial, Key};
@@ -76,7 +76,7 @@ struct WaitingRequest {
 }
 
 /// The nodes that an uplink can follow.
-#[derive(PartialEq, Debug)]
+#[derive(Debug, Default)]
 pub struct UplinkCandidates {
     pub nodes: Vec<Voter>,
     /// How many of `nodes`, from the first on, are known to vote. The others are tried when those do not answer.
@@ -85,13 +85,28 @@ pub struct UplinkCandidates {
     pub excluded: Vec<NodeId>,
 }
 
+impl UplinkCandidates {
+    /// If none is known to vote, all may.
+    fn ranked(&self) -> impl Iterator<Item = (Voter, Rank)> {
+        let likely = if self.voting > 0 { self.voting } else { VOTERS_MAX };
+        self.nodes.iter().enumerate().map(move |(index, voter)| {
+            if index >= likely {
+                (*voter, Rank::LastResort)
+            } else if self.excluded.contains(&voter.node) {
+                (*voter, Rank::Avoided)
+            } else {
+                (*voter, Rank::Usual)
+            }
+        })
+    }
+}
+
 /// A node that is no voter uses one voter at a time: it watches everything there and sends its requests
 /// there.
 #[derive(Debug)]
 pub struct Uplink {
     candidates: UplinkCandidates,
-    /// The candidate after which the search for the next one begins.
-    at: usize,
+    chooser: VoterChooser<Voter>,
     link: Link,
     meta: MetaClient,
     /// The state that the node has reached.
@@ -119,11 +134,16 @@ const WAITING_MAX: usize = 256;
 impl Uplink {
     /// `None` without voters. `start` spreads nodes over them, `newest` is what the node has seen.
     pub fn new(voters: &[Voter], start: u64, newest: Revision) -> Option<Self> {
-        let at = (start % voters.len().max(1) as u64) as usize;
+        let first = *voters.get((start % voters.len().max(1) as u64) as usize)?;
+        let candidates = UplinkCandidates { nodes: voters.to_vec(), ..UplinkCandidates::default() };
+        let mut chooser = VoterChooser::default();
+        chooser.set_candidates(candidates.ranked());
+        chooser.set_current(Some(first));
+
         Some(Self {
-            candidates: UplinkCandidates { nodes: voters.to_vec(), voting: 0, excluded: Vec::new() },
-            at,
-            link: Link::new(*voters.get(at)?),
+            candidates,
+            chooser,
+            link: Link::new(first),
             meta: MetaClient::new(newest),
             position: None,
             omits_pg_reports: false,
@@ -140,15 +160,13 @@ impl Uplink {
 
     /// Replaces the nodes that this one can follow, unless there would be none.
     pub fn set_candidates(&mut self, candidates: UplinkCandidates) {
-        if candidates.nodes.is_empty() || candidates == self.candidates {
+        if candidates.nodes.is_empty() {
             return;
         }
 
-        // After a node that does not vote, the first voter is tried. As long as the candidates stay the same each gets its
-        // turn: those that are said to vote may be gone for good, and only the last of the others may know better.
-        let mut voters = candidates.nodes.iter().take(candidates.voting);
-        let at = voters.position(|voter| voter.node == self.link.peer());
-        self.at = at.unwrap_or(candidates.nodes.len() - 1);
+        if self.chooser.set_candidates(candidates.ranked()) {
+            self.chooser.begin_round();
+        }
         self.candidates = candidates;
     }
 
@@ -326,33 +344,20 @@ impl Uplink {
         let trying_since = *self.trying_since.get_or_insert(now);
         let is_late =
             if self.link.is_up() { self.is_late(now) } else { now > trying_since.plus_ms(HEDGE_AFTER_MS) };
-        let follows_excluded = self.is_excluded(self.link.peer());
+        let follows_excluded = self.candidates.excluded.contains(&self.link.peer());
 
-        let mut voters = self.other_voters();
-        voters.retain(|voter| is_late || (follows_excluded && !self.is_excluded(voter.node)));
+        // A node that does not vote would pass the request on, in the worst case to this very node.
+        let worst = if is_late { Rank::Avoided } else { Rank::Usual };
+        let mut voters = Vec::new();
+        if is_late || follows_excluded {
+            let others = self.chooser.others().into_iter();
+            voters.extend(others.filter(|(_, rank)| *rank <= worst).map(|(voter, _)| voter));
+        }
         self.hedges.update(env, &voters);
 
         if follows_excluded && !is_late && self.hedges.has_answered() && !self.has_changes_in_flight() {
             self.promote_hedge(env);
         }
-    }
-
-    fn is_excluded(&self, node: NodeId) -> bool {
-        self.candidates.excluded.contains(&node)
-    }
-
-    /// The voters after the one that this node follows, the excluded ones last. Only those that are known to vote: others
-    /// would pass the request on, in the worst case to this very node.
-    fn other_voters(&self) -> Vec<Voter> {
-        let known = if self.candidates.voting > 0 { self.candidates.voting } else { VOTERS_MAX };
-        let mut voters = Vec::from_iter(self.candidates.nodes.iter().take(known).copied());
-        if let Some(followed) = voters.iter().position(|voter| voter.node == self.link.peer()) {
-            voters.rotate_left(followed);
-            voters.remove(0);
-        }
-
-        voters.sort_by_key(|voter| self.is_excluded(voter.node));
-        voters
     }
 
     /// A connection has ended: the next voter is tried, one that is connected first.
@@ -368,10 +373,9 @@ impl Uplink {
             return;
         }
 
-        self.at = (self.at + 1) % self.candidates.nodes.len().max(1);
-        if let Some(voter) = self.candidates.nodes.get(self.at).or_bug() {
+        if let Some(voter) = self.chooser.advance().or_bug() {
             // Shorter than a tick, and each process has its own ticks: nodes do not come in step here.
-            self.link.move_to(*voter, env.now().plus_ms(RECONNECT.min_ms));
+            self.link.move_to(voter, env.now().plus_ms(RECONNECT.min_ms));
         }
         self.transfer_requests(env.now(), &MetaClient::default());
     }
@@ -381,8 +385,8 @@ impl Uplink {
         let Some(hedge) = self.hedges.take_best(env.now()) else { return false };
         self.link.drop_connection(env);
         self.link = hedge.link;
-        let peer = self.link.peer();
-        self.at = self.candidates.nodes.iter().position(|voter| voter.node == peer).unwrap_or(self.at);
+        self.chooser.prefer(self.link.voter());
+        self.chooser.advance();
         self.transfer_requests(env.now(), &hedge.meta);
         self.subscribe(env);
         true
@@ -463,6 +467,10 @@ impl Uplink {
 
         match self.meta.take(msg) {
             MetaEvent::Reply(ticket, reply) if self.sent.remove(&ticket).is_some() => {
+                // A node that does not vote is left soon, and the others are still to get their turns.
+                if !matches!(reply, MetaReply::Failed { .. }) && !self.follows_non_voter() {
+                    self.chooser.begin_round();
+                }
                 self.events.push(UplinkEvent::Reply(ticket, reply));
             }
             MetaEvent::Part => self.snapshot_at = env.now(),
