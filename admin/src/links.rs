@@ -126,7 +126,7 @@ pub struct NodeLinks {
 
 impl NodeLinks {
     /// Resolves the peers of outgoing connections. Those of incoming ones need the pages of all nodes.
-    pub(crate) fn new(
+    fn new(
         node: &Node,
         page: Result<Vec<LinkRow>, PageError>,
         listeners: &SortedMap<SocketAddr, NodeId>,
@@ -188,7 +188,7 @@ pub fn read(cluster: &mut Cluster, only: Option<NodeId>) -> Result<Vec<NodeLinks
 }
 
 /// Maps each data and control address to the node that listens there.
-pub(crate) fn listeners(nodes: &[Node]) -> SortedMap<SocketAddr, NodeId> {
+fn listeners(nodes: &[Node]) -> SortedMap<SocketAddr, NodeId> {
     let mut listeners = SortedMap::new();
     for node in nodes {
         for address in node.data_addresses().chain([&node.control]) {
@@ -199,7 +199,7 @@ pub(crate) fn listeners(nodes: &[Node]) -> SortedMap<SocketAddr, NodeId> {
 }
 
 /// Fetches and parses a node's page `/links`.
-pub(crate) fn fetch(
+fn fetch(
     reader: &PageClient,
     http: Option<SocketAddr>,
     timeout: Duration,
@@ -255,11 +255,7 @@ fn resolve_incoming(nodes: &mut [NodeLinks]) {
 /// A note on how to give the token, if any of these nodes has refused its page for want of one.
 pub fn missing_token_note(nodes: &[NodeLinks]) -> Option<String> {
     let refusing = nodes.iter().find(|node| node.needs_token)?;
-    refusing.problem.as_deref().map(not_inspected_note)
-}
-
-pub(crate) fn not_inspected_note(advice: &str) -> String {
-    format!("the connections between nodes were not looked at, as {advice}")
+    Some(format!("the connections between nodes were not looked at, as {}", refusing.problem.as_ref()?))
 }
 
 /// One warning for each node and each host to which its large packets are lost.

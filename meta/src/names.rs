@@ -67,3 +67,13 @@ pub fn start_command(image_name: &str) -> String {
     let (kind, name) = split_volume_name(image_name).unwrap_or((Kind::FileSystem, image_name));
     format!("`drystone {} start {}`", kind.command(), last_word(name))
 }
+
+/// The ports on which a node listens, as a firewall needs them: "TCP ports 7700 and 7710 to 7713".
+pub fn tcp_ports(node: &placement::Node) -> String {
+    let control = node.control.port();
+    match node.cores.as_slice() {
+        [first, .., last] => format!("TCP ports {control} and {} to {}", first.port(), last.port()),
+        [only] => format!("TCP ports {control} and {}", only.port()),
+        [] => format!("TCP port {control}"),
+    }
+}

@@ -1,7 +1,7 @@
 //! The leader's verdict on the network between the nodes: who is excluded and why, or why that would not help.
 
 use super::{Facts, Problem, ProblemKind, Scope, Subject};
-use crate::names::node_name;
+use crate::names::{node_name, tcp_ports};
 use crate::txn::{counted, format_seconds, some_of};
 use crate::view::View;
 use collections::SortedMap;
@@ -31,6 +31,26 @@ pub(super) fn what_to_check(fault: LinkFault) -> &'static str {
         LinkFault::Unresponsive => "check the host's load, and the MTU",
         LinkFault::Flapping | LinkFault::Lossy { .. } => "check cables, optics and the ports' error counters",
         LinkFault::Late { .. } => "check routes and the load of the links",
+    }
+}
+
+/// What to check, with the ports or the address of the link's far end.
+fn remedy_for(view: &View, link: &FaultyLink) -> String {
+    let advice = what_to_check(link.fault);
+    let Some(peer) = view.nodes().get(&link.peer) else { return advice.to_owned() };
+    let name = node_name(view, link.peer);
+
+    match (link.fault, link.path) {
+        (LinkFault::Silent, LinkPath::Public) => {
+            format!("{advice}: {name} must be reachable at {} on {}", peer.control.ip(), tcp_ports(peer))
+        }
+        (LinkFault::Silent, LinkPath::Cluster) => {
+            format!("{advice} of the cluster network, or restart the nodes without node.cluster_network")
+        }
+        (LinkFault::NoLargePackets { .. }, _) => {
+            format!("{advice}: `drystone status --links` names the paths")
+        }
+        _ => advice.to_owned(),
     }
 }
 
@@ -79,7 +99,10 @@ fn excluded_node(view: &View, node: NodeId, exclusion: &Exclusion) -> Problem {
         format!(". It returns once its probes have been good for {probation}")
     };
 
-    let remedy = what_to_check(evidence.links.first().map_or(LinkFault::Flapping, |link| link.fault));
+    let remedy = match evidence.links.first() {
+        Some(link) => remedy_for(view, link),
+        None => what_to_check(LinkFault::Flapping).to_owned(),
+    };
     let problem = Problem::new(ProblemKind::NodeExcluded, Subject::node(view, node), sentence, remedy);
     let members = domain_members(view);
     match members.first() {
@@ -130,7 +153,7 @@ fn partition(view: &View) -> Option<Problem> {
         links: cuts.into_values().take(EVIDENCE_LINKS_MAX).collect(),
     };
 
-    let remedy = what_to_check(evidence.links.first()?.fault);
+    let remedy = remedy_for(view, evidence.links.first()?);
     let sentence = format!(
         "the network is partitioned, and no part has enough members for {}: {}",
         counted(pgs, "PG", "PGs"),

@@ -57,7 +57,7 @@ if [ "$when" = writing ]; then
     importing=$!
 fi
 await named
-in_status() { "$drystone" status | grep -q "large packets from node"; }
+in_status() { "$drystone" status | grep -q "drops packets of 9000 bytes"; }
 await in_status
 if grep "^[12] .* node [12] .*large packets" links >&2; then exit 1; fi
 trunk 9000

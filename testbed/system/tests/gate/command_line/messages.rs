@@ -44,7 +44,7 @@ fn status_names_the_data_port_that_is_blocked() {
             run(&format!("ip rule {rule}"));
         }
         hosts[0].ok("pool create p --copies 2 --pgs 8");
-        hosts[0].wait_for_status("node 1 (h1) cannot reach node 2 (h2) at 127.0.0.2:7710");
+        hosts[0].wait_for_status("node 2 (h2) must be reachable at 127.0.0.2 on TCP ports 7700 and 7710");
     });
 }
 

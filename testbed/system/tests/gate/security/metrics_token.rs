@@ -80,11 +80,11 @@ fn commands_find_the_token_or_say_that_they_need_it() {
     assert!(cluster.ok(&["status", "--links", "--json"]).contains("needs_token"));
     assert!(cluster.ok(&["explain", "slow"]).contains(TOKEN_VARIABLE));
 
-    // Only of a cluster that is not well are the nodes asked.
+    // The problems come from the nodes' reports, and need no token.
     cluster.fleet.kill(2).unwrap();
-    let noted = |text: &str| text.lines().any(|line| line.contains("note:") && line.contains(TOKEN_VARIABLE));
-    wait_until("a note", || noted(&output(&cluster, &["status"], TOKEN_VARIABLE, "")));
-    assert!(!noted(&output(&cluster, &["status"], TOKEN_VARIABLE, &file)));
+    let status = |token| output(&cluster, &["status"], TOKEN_VARIABLE, token);
+    wait_until("the node to be missed", || status("").contains("node 3 (host3) is down"));
+    assert!(!status("").contains(TOKEN_VARIABLE) && status(&file).contains("node 3 (host3) is down"));
 
     cluster.fleet.kill(1).unwrap();
     wait_until("the reason", || get(http, "/healthz", Some(TOKEN)).contains("\nwaiting for"));
