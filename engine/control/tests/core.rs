@@ -770,6 +770,8 @@ fn a_node_says_who_is_connected_to_it_and_has_an_image_open() {
     let (image, txn) = txn::create_image(&keys, "p", "disk", 1 << 20, 0).unwrap();
     assert!(matches!(admin.ask(&mut rig, txn), MetaReply::Applied { .. }));
     let users = |rig: &mut Rig, client: &mut Client| -> Vec<ImageUser> {
+        // Nothing orders the frames of different connections, so those of the other clients get time to arrive.
+        rig.run(2);
         let items = items(client.ask(rig, range(&placement::users_of(image.id))));
         assert_eq!(items[0].key, placement::USERS, "a node that can answer says so");
         items[1..].iter().map(|item| serde_json::from_str(&item.value).unwrap()).collect()

@@ -4,6 +4,9 @@
 //! its service, calls `flush` once, and what was submitted meanwhile leaves at the end of the batch. A
 //! batch takes virtual time, so a busy core reaps larger ones. A dead core's number is never used again,
 //! so whatever is still addressed to it falls into the void.
+//!
+//! A *driven* core has no service. A test takes its events, and calls whatever it likes with its environment, so the test can own
+//! a state machine and look into it between any two events. Such a core takes no time, and the test must not pause its host.
 
 use crate::clock::{MS, Nanos, NodeClock, US};
 use crate::disk::{DiskProfile, SimDisk};
@@ -15,7 +18,7 @@ use collections::SortedMap;
 use reactor::{Arena, DiskInfo, DiskOp, Event, MESH_RING_MESSAGES, MeshMsg, Mono, Service, Token};
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, VecDeque};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use wire::{CoreId, Header};
 
 /// A host: node or client machine. An index into `Universe::hosts`.
@@ -96,6 +99,7 @@ pub struct Core {
     pub(crate) rng: Stream,
     pub(crate) disks: Vec<DiskId>,
     service: Option<Box<dyn Service>>,
+    is_driven: bool,
     inbox: VecDeque<Event>,
     /// Set and not delivered yet: by time, then by the order of setting, as production keeps them. How late
     /// each alarm is varies; which timer it brings does not.
@@ -164,6 +168,8 @@ pub trait Observer {
     fn frame_sent(&mut self, at: Nanos, from: HostId, to: HostId, conn: reactor::ConnId, header: &Header);
     /// A mesh message was posted.
     fn mesh_posted(&mut self, at: Nanos, host: HostId, from: CoreId, to: CoreId, msg: &MeshMsg);
+    /// A core has begun to connect.
+    fn dialled(&mut self, _at: Nanos, _to: SocketAddr) {}
     /// A core has given a disk an operation.
     fn disk_submitted(&mut self, _host: HostId, _core: CoreId, _token: Token, _op: &DiskOp) {}
     /// A core's service gets an event.
@@ -215,6 +221,8 @@ pub struct Universe {
     pub(crate) disk_rng: Stream,
     core_rng: Stream,
     batch: VecDeque<Event>,
+    /// What has arrived for driven cores.
+    driven_events: VecDeque<(CoreIdx, Event)>,
 }
 
 impl Universe {
@@ -237,6 +245,7 @@ impl Universe {
             disk_rng: Stream::new(seed, "disk"),
             core_rng: Stream::new(seed, "core"),
             batch: VecDeque::new(),
+            driven_events: VecDeque::new(),
         }
     }
 
@@ -264,13 +273,47 @@ impl Universe {
 
     /// Brings a core to life on a host. Fails when its arena cannot be had.
     pub fn spawn(&mut self, host: HostId, spec: CoreSpec) -> Result<CoreIdx, reactor::NoBuffers> {
+        let arena = Arena::new(spec.arena_bytes)?;
+        let index = self.add_core(host, spec.id, arena, spec.disks, Some(spec.service));
+
+        let delay = self.rng.latency(100 * US);
+        self.at(self.now + delay, Action::Start(index));
+        Ok(index)
+    }
+
+    /// Brings a driven core to life: see `env` and `take_event`.
+    pub fn spawn_driven(&mut self, host: HostId, id: CoreId, arena: Arena, disks: Vec<DiskId>) -> CoreIdx {
+        self.add_core(host, id, arena, disks, None)
+    }
+
+    /// The environment of a driven core. What is submitted to it leaves now.
+    pub fn env(&mut self, core: CoreIdx) -> SimEnv<'_> {
+        assert!(self.cores[core].is_driven && self.is_alive(core), "core {core} is dead or has a service");
+        self.cores[core].depart = self.now;
+        SimEnv { universe: self, core }
+    }
+
+    /// The oldest event that has arrived for a driven core. Take them all before the next `step`, or they come late.
+    pub fn take_event(&mut self) -> Option<(CoreIdx, Event)> {
+        self.driven_events.pop_front()
+    }
+
+    fn add_core(
+        &mut self,
+        host: HostId,
+        id: CoreId,
+        arena: Arena,
+        disks: Vec<DiskId>,
+        service: Option<Box<dyn Service>>,
+    ) -> CoreIdx {
         let core = Core {
             host,
-            id: spec.id,
-            arena: Arena::new(spec.arena_bytes)?,
+            id,
+            arena,
             rng: self.core_rng.fork(),
-            disks: spec.disks,
-            service: Some(spec.service),
+            disks,
+            is_driven: service.is_none(),
+            service,
             inbox: VecDeque::new(),
             timers: BinaryHeap::new(),
             alive: true,
@@ -284,9 +327,7 @@ impl Universe {
         if let Some(host) = self.hosts.get_mut(host) {
             host.cores.push(index);
         }
-        let delay = self.rng.latency(100 * US);
-        self.at(self.now + delay, Action::Start(index));
-        Ok(index)
+        index
     }
 
     /// Asks for `StepOutcome::Harness(tag)` at a time.
@@ -374,6 +415,9 @@ impl Universe {
         let Some(target) = self.cores.get_mut(core) else { return };
         if !target.alive {
             return;
+        }
+        if target.is_driven {
+            return self.driven_events.push_back((core, event));
         }
         target.inbox.push_back(event);
         self.wake(core);
@@ -631,6 +675,7 @@ impl Universe {
                 core.arena = tiny;
             }
         }
+        self.driven_events.retain(|(core, _)| *core != index);
         self.rings.retain(|(from, to), _| *from != index && *to != index);
     }
 }

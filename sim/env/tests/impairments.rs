@@ -55,6 +55,22 @@ fn a_lossy_path_delays_frames_and_keeps_their_order() {
 }
 
 #[test]
+fn jitter_delays_frames_and_keeps_their_order() {
+    let (mut u, client) = sending(10 * MS, 0, 0);
+    u.impair(Fabric::Public, 1, 0, Impairment { jitter_ns: 100 * MS, ..Impairment::default() });
+    assert!(replies_within(&mut u, &client, 10 * SEC) >= 990);
+    assert!(frames(&client).windows(2).all(|pair| pair[1].1 == pair[0].1 + 1));
+    assert!(client.borrow().at.windows(2).any(|pair| pair[1] - pair[0] > 50 * MS));
+}
+
+#[test]
+fn a_narrow_path_limits_the_rate_of_frames() {
+    let (mut u, client) = sending(10 * MS, 4096, 0);
+    u.impair(Fabric::Public, 1, 0, Impairment { kib_ns: 25 * MS, ..Impairment::default() });
+    assert!((45..=50).contains(&replies_within(&mut u, &client, 5 * SEC)));
+}
+
+#[test]
 fn an_impairment_applies_only_to_its_fabric() {
     let (mut u, client) = sending(100 * MS, 0, 1_000_000);
     u.impair(Fabric::Cluster, 1, 0, Impairment::CUT);

@@ -1,15 +1,21 @@
-//! A few control cores in one thread with virtual time: just enough of an environment to run the real
-//! thing, metadata voter included. (The simulator does the same with faults.)
+//! A few control cores, metadata voters included, on the simulated environment. The tests play the data cores and the clients.
 #![allow(dead_code, clippy::unwrap_used, clippy::expect_used)] // every test uses its own part
 
-use collections::{SortedMap, SortedSet};
+use collections::SortedSet;
 use engine::msg::{Opened, PgReport};
 use engine::{MeshMessage, ToControl, ToData};
 use engine_control::{ControlConfig, ControlCore, ControlStatus, MetaRegion, Planted, StatusInner, Voter};
 use placement::{Disk, Slice};
 use reactor::*;
+use sim_env::clock::{Nanos, NodeClock, US};
+use sim_env::disk::DiskProfile;
+use sim_env::net::{Fabric, Impairment};
+use sim_env::rng::Stream;
+use sim_env::universe::{CoreIdx, DiskId, HostId, Observer};
+use sim_env::{SimEnv, StepOutcome, Universe};
 use std::cell::RefCell;
-use std::net::SocketAddr;
+use std::collections::VecDeque;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use wire::control::{ControlMsg, Hello, Role};
@@ -18,17 +24,26 @@ use wire::{
     block_crc,
 };
 
-pub const MS: u64 = 1_000_000;
-pub const CLUSTER: ClusterId = ClusterId(0xc1);
-const NET_NS: u64 = 50_000;
-const DISK_NS: u64 = 100_000;
-const MTU: u32 = 1_500;
-const DISK_BYTES: usize = 16 << 20;
+pub use sim_env::clock::MS;
 
-struct End {
-    owner: usize,
-    peer: ConnId,
-}
+pub const CLUSTER: ClusterId = ClusterId(0xc1);
+const SEED: u64 = 1;
+const MTU: usize = 1_500;
+const ARENA_BYTES: usize = 16 << 20;
+const DISK: DiskInfo = DiskInfo { size_bytes: 16 << 20, write_through: true, discard_bytes: 0 };
+const DISK_PROFILE: DiskProfile = DiskProfile {
+    read_ns: 100 * US,
+    write_ns: 100 * US,
+    flush_ns: 100 * US,
+    block_ns: 0,
+    queue_depth: 1024,
+    atomic_bytes: 4096,
+    spindle: None,
+};
+/// Where all data cores claim to listen. No fault cuts this host off, and it refuses every connection, so no probe finds a faulty link.
+/// These tests show what leases and routes do by themselves; the simulator's sweep of networks has them together with exclusions.
+const DATA_IP: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 1);
+const CLIENTS_IP: Ipv4Addr = Ipv4Addr::new(10, 0, 1, 1);
 
 /// A host whose CPU and root disk are overloaded. Each wait is drawn at random, and most are far shorter than the longest.
 #[derive(Clone, Copy, Default, Debug)]
@@ -41,248 +56,73 @@ pub struct Overload {
     pub send_wait_ms: u64,
 }
 
+/// Every attempt to connect: when, in ms, and to whom.
+#[derive(Clone, Default)]
+struct Dialled(Rc<RefCell<Vec<(u64, SocketAddr)>>>);
+
+impl Observer for Dialled {
+    fn frame_sent(&mut self, _: Nanos, _: HostId, _: HostId, _: ConnId, _: &Header) {}
+    fn mesh_posted(&mut self, _: Nanos, _: HostId, _: CoreId, _: CoreId, _: &MeshMsg) {}
+    fn dialled(&mut self, at: Nanos, to: SocketAddr) {
+        self.0.borrow_mut().push((at / MS, to));
+    }
+}
+
+/// A participant: one run of a node with its control core, or a bare client.
 #[derive(Default)]
-struct Shared {
-    now: u64,
-    seq: u64,
-    next_conn: u64,
-    queue: SortedMap<(u64, u64), (usize, Event)>,
-    listeners: SortedMap<SocketAddr, (usize, Token)>,
-    conns: SortedMap<ConnId, End>,
-    disks: SortedMap<usize, Vec<u8>>,
-    mesh: Vec<(usize, CoreId, ToData)>,
-    /// Nodes whose frames are lost, both ways.
-    cut: SortedSet<usize>,
-    /// Pairs of nodes without a link, in both orders.
-    parted: SortedSet<(usize, usize)>,
-    without_large_frames: SortedSet<usize>,
-    /// Connections that have lost a frame by one of those two faults, and so deliver no later one.
-    stuck: SortedSet<ConnId>,
-    /// What each connection brings to a node, in bytes a millisecond.
-    throttled: SortedMap<usize, u64>,
-    /// When a connection has delivered all that was sent.
-    busy_until: SortedMap<ConnId, u64>,
-    disk_ns: SortedMap<usize, u64>,
-    overloads: SortedMap<usize, Overload>,
-    /// Every attempt to connect: when, in ms, and to whom.
-    dialled: Vec<(u64, SocketAddr)>,
-    /// By how much wall clocks are wrong, in milliseconds.
-    wall_off: SortedMap<usize, i64>,
-}
-
-impl Shared {
-    fn at(&mut self, delay: u64, to: usize, event: Event) {
-        self.seq += 1;
-        self.queue.insert((self.now + delay, self.seq), (to, event));
-    }
-
-    /// Ends a connection for both sides.
-    fn end(&mut self, conn: ConnId, mine: CloseReason, theirs: CloseReason) {
-        let Some(end) = self.conns.remove(&conn) else { return };
-        self.at(NET_NS, end.owner, Event::Closed { conn, reason: mine });
-        if let Some(other) = self.conns.remove(&end.peer) {
-            self.at(NET_NS, other.owner, Event::Closed { conn: end.peer, reason: theirs });
-        }
-    }
-}
-
-/// One participant's environment.
-pub struct RigEnv {
-    me: usize,
-    shared: Rc<RefCell<Shared>>,
-    random: u64,
-    arena: Arena,
-}
-
-impl RigEnv {
-    fn overload(&self) -> Overload {
-        self.shared.borrow().overloads.get(&self.me).copied().unwrap_or_default()
-    }
-
-    /// A quarter of the longest wait on average.
-    fn draw_wait_ns(&mut self, longest_ms: u64) -> u64 {
-        if longest_ms == 0 {
-            return 0;
-        }
-        let thousandths = self.random() % 1_000;
-        longest_ms * thousandths.pow(3) / 1_000
-    }
-}
-
-impl Clock for RigEnv {
-    fn now(&self) -> Mono {
-        Mono(self.shared.borrow().now)
-    }
-    fn wall(&self) -> WallMs {
-        let shared = self.shared.borrow();
-        let off = shared.wall_off.get(&self.me).copied().unwrap_or(0);
-        WallMs((1_700_000_000_000 + shared.now / MS).saturating_add_signed(off))
-    }
-}
-
-impl Rng for RigEnv {
-    fn random(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-}
-
-impl Timers for RigEnv {
-    fn set_timer(&mut self, at: Mono, token: Token) {
-        let mut shared = self.shared.borrow_mut();
-        let delay = at.0.saturating_sub(shared.now);
-        shared.at(delay, self.me, Event::Timer { token });
-    }
-}
-
-impl reactor::Disk for RigEnv {
-    fn disk_info(&self, _disk: DiskIndex) -> Option<DiskInfo> {
-        Some(DiskInfo { size_bytes: DISK_BYTES as u64, write_through: true, discard_bytes: 0 })
-    }
-    fn submit(&mut self, disk: DiskIndex, mut op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
-        let wait_ns = self.draw_wait_ns(self.overload().disk_wait_ms);
-        let mut shared = self.shared.borrow_mut();
-        let bytes = shared.disks.entry(self.me).or_insert_with(|| vec![0; DISK_BYTES]);
-        match &mut op {
-            DiskOp::Read { offset, buf } => {
-                let at = *offset as usize;
-                let len = buf.len();
-                buf.as_mut_slice().unwrap().copy_from_slice(&bytes[at..at + len]);
-            }
-            DiskOp::Write { offset, bufs, .. } => {
-                let mut at = *offset as usize;
-                for buf in bufs {
-                    bytes[at..at + buf.len()].copy_from_slice(buf.as_slice());
-                    at += buf.len();
-                }
-            }
-            DiskOp::ReadParts { .. } | DiskOp::Flush | DiskOp::Discard { .. } => {}
-        }
-        let delay = shared.disk_ns.get(&self.me).copied().unwrap_or(DISK_NS) + wait_ns;
-        shared.at(delay, self.me, Event::DiskDone { disk, token, result: Ok(()), op });
-        Ok(())
-    }
-}
-
-impl Net for RigEnv {
-    fn listen(&mut self, at: SocketAddr, _: Framing, token: Token) -> Result<SocketAddr, NetError> {
-        let mut shared = self.shared.borrow_mut();
-        if shared.listeners.contains_key(&at) {
-            return Err(NetError::InUse);
-        }
-        shared.listeners.insert(at, (self.me, token));
-        Ok(at)
-    }
-    fn connect(&mut self, to: SocketAddr, _: Framing) -> ConnId {
-        let mut shared = self.shared.borrow_mut();
-        shared.next_conn += 2;
-        let now_ms = shared.now / MS;
-        shared.dialled.push((now_ms, to));
-        let (mine, theirs) = (ConnId(shared.next_conn), ConnId(shared.next_conn + 1));
-        match shared.listeners.get(&to).copied() {
-            Some((owner, _))
-                if shared.cut.contains(&self.me)
-                    || shared.cut.contains(&owner)
-                    || shared.parted.contains(&(self.me, owner)) =>
-            {
-                let reason = CloseReason::TimedOut;
-                shared.at(CONNECT_TIMEOUT_MS * MS, self.me, Event::Closed { conn: mine, reason });
-            }
-            Some((owner, token)) => {
-                shared.conns.insert(mine, End { owner: self.me, peer: theirs });
-                shared.conns.insert(theirs, End { owner, peer: mine });
-                let from = SocketAddr::from(([127, 0, 0, 1], 1));
-                shared.at(NET_NS, owner, Event::Accepted { conn: theirs, token, from });
-                shared.at(NET_NS, self.me, Event::Connected { conn: mine });
-            }
-            None => {
-                let reason = CloseReason::Refused;
-                shared.at(NET_NS, self.me, Event::Closed { conn: mine, reason });
-            }
-        }
-        mine
-    }
-    fn send(&mut self, conn: ConnId, frame: Frame) -> Result<(), Full> {
-        assert_eq!(frame.header.payload_len as usize, frame.payload.as_ref().map_or(0, IoBuf::len));
-        let wait_ns = self.draw_wait_ns(self.overload().send_wait_ms);
-        let mut shared = self.shared.borrow_mut();
-        let Some(peer) = shared.conns.get(&conn).map(|end| end.peer) else { return Ok(()) };
-        let Some(owner) = shared.conns.get(&peer).map(|end| end.owner) else { return Ok(()) };
-        let is_too_large = frame.header.payload_len > MTU
-            && [owner, self.me].iter().any(|end| shared.without_large_frames.contains(end));
-        if is_too_large || shared.parted.contains(&(self.me, owner)) {
-            shared.stuck.insert(conn);
-        }
-
-        let now = shared.now;
-        let rate = shared.throttled.get(&owner);
-        let transfer_ns = rate.map_or(0, |rate| u64::from(frame.header.payload_len) * MS / rate);
-        let until = shared.busy_until.entry(conn).or_default();
-        *until = (now + wait_ns).max(*until) + transfer_ns;
-        let delay = NET_NS + *until - now;
-
-        if !shared.cut.contains(&owner) && !shared.cut.contains(&self.me) && !shared.stuck.contains(&conn) {
-            shared.at(delay, owner, Event::Frame { conn: peer, frame });
-        }
-        Ok(())
-    }
-    fn send_bytes(&mut self, conn: ConnId, bytes: IoBuf) -> Result<(), Full> {
-        let mut shared = self.shared.borrow_mut();
-        let Some(peer) = shared.conns.get(&conn).map(|end| end.peer) else { return Ok(()) };
-        let Some(owner) = shared.conns.get(&peer).map(|end| end.owner) else { return Ok(()) };
-        shared.at(NET_NS, owner, Event::Bytes { conn: peer, bytes });
-        Ok(())
-    }
-    fn close(&mut self, conn: ConnId, _after_flush: bool) {
-        self.shared.borrow_mut().end(conn, CloseReason::Local, CloseReason::Peer);
-    }
-}
-
-impl Mesh for RigEnv {
-    fn core(&self) -> CoreId {
-        CONTROL_CORE
-    }
-    fn post(&mut self, to: CoreId, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
-        let msg = ToData::from_mesh(msg).expect("only core messages");
-        self.shared.borrow_mut().mesh.push((self.me, to, msg));
-        Ok(())
-    }
-}
-
-impl Buffers for RigEnv {
-    fn arena(&self) -> &Arena {
-        &self.arena
-    }
-}
-
-/// A participant: a node with its control core, or a bare client.
 struct Party {
-    env: RigEnv,
+    host: HostId,
+    core: CoreIdx,
+    disk: DiskId,
     service: Option<ControlCore>,
-    inbox: Vec<Event>,
+    /// All that a client has received, or what a node has yet to handle.
+    inbox: VecDeque<Event>,
+    overload: Overload,
     /// When its latest time slice begins.
-    scheduled_at: u64,
+    scheduled_at: Nanos,
     status: Arc<ControlStatus>,
 }
 
+/// The faults of a host's network interface.
+#[derive(Clone, Copy, Default)]
+struct Interface {
+    is_cut: bool,
+    loses_large_packets: bool,
+    /// The time that each KiB takes on its way to the host.
+    incoming_kib_ns: Nanos,
+    outgoing_jitter_ns: Nanos,
+}
+
 pub struct Rig {
-    shared: Rc<RefCell<Shared>>,
+    universe: Universe,
     parties: Vec<Party>,
+    /// The party of each core of the universe.
+    owners: Vec<usize>,
+    /// Of each host.
+    interfaces: Vec<Interface>,
+    /// Pairs of hosts without a link, in both orders.
+    parted: SortedSet<(HostId, HostId)>,
+    /// What the parties' data cores have been told.
+    told: Vec<(usize, CoreId, ToData)>,
+    dialled: Dialled,
+    cpu_waits: Stream,
+    events: u64,
     pub voters: Vec<Voter>,
     /// Nodes that have been started.
     started: SortedSet<u64>,
 }
 
+fn ip(node: u64) -> Ipv4Addr {
+    Ipv4Addr::new(10, 0, 0, node as u8)
+}
+
 /// The control address of a node.
 pub fn address(node: u64) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], 7000 + node as u16))
+    SocketAddr::from((ip(node), 7000 + node as u16))
 }
 
 pub fn http_address(node: u64) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], 9000 + node as u16))
+    SocketAddr::from((ip(node), 9000 + node as u16))
 }
 
 pub fn slice(node: u64, core: u16) -> SliceId {
@@ -292,18 +132,37 @@ pub fn slice(node: u64, core: u16) -> SliceId {
 impl Rig {
     /// No node yet; these will be the voters.
     pub fn new(voters: &[u64]) -> Self {
-        let voters = voters.iter().map(|id| Voter { node: NodeId(*id), addr: address(*id) }).collect();
-        Self { shared: Rc::default(), parties: Vec::new(), voters, started: SortedSet::new() }
+        let mut rig = Self {
+            universe: Universe::new(SEED),
+            parties: Vec::new(),
+            owners: Vec::new(),
+            interfaces: Vec::new(),
+            parted: SortedSet::new(),
+            told: Vec::new(),
+            dialled: Dialled::default(),
+            cpu_waits: Stream::new(SEED, "cpu"),
+            events: 0,
+            voters: voters.iter().map(|id| Voter { node: NodeId(*id), addr: address(*id) }).collect(),
+            started: SortedSet::new(),
+        };
+        rig.universe.observer = Some(Box::new(rig.dialled.clone()));
+
+        rig.host_at(DATA_IP);
+
+        // The host of a voter that does not run refuses connections.
+        for id in voters {
+            rig.host_at(ip(*id));
+        }
+        rig
     }
 
     pub fn now_ms(&self) -> u64 {
-        self.shared.borrow().now / MS
+        self.universe.now / MS
     }
 
     /// When somebody tried to reach this node's control core, in ms.
     pub fn dialled(&self, node: u64) -> Vec<u64> {
-        let shared = self.shared.borrow();
-        shared.dialled.iter().filter(|(_, to)| *to == address(node)).map(|(at, _)| *at).collect()
+        self.dialled.0.borrow().iter().filter(|(_, to)| *to == address(node)).map(|(at, _)| *at).collect()
     }
 
     pub fn config(&self, id: u64) -> ControlConfig {
@@ -313,7 +172,7 @@ impl Rig {
             host: format!("host{id}"),
             cluster: CLUSTER,
             control_listen: address(id),
-            advertise: [127, 0, 0, 1].into(),
+            advertise: ip(id).into(),
             cluster_network: None,
             http_listen: Some(http_address(id)),
             metrics_token: None,
@@ -337,12 +196,26 @@ impl Rig {
         }
     }
 
-    fn party(&mut self, service: Option<ControlCore>, status: Arc<ControlStatus>) -> usize {
-        let me = self.parties.len();
-        let arena = Arena::new(4 << 20).unwrap();
-        let env = RigEnv { me, shared: self.shared.clone(), random: me as u64 * 7919 + 1, arena };
-        self.parties.push(Party { env, service, inbox: Vec::new(), scheduled_at: 0, status });
-        me
+    /// Adds the host if it is new.
+    fn host_at(&mut self, ip: Ipv4Addr) -> HostId {
+        if let Some(host) = self.universe.hosts.iter().position(|host| host.ip == ip) {
+            return host;
+        }
+
+        let host = self.universe.add_host(ip, NodeClock::default());
+        self.interfaces.push(Interface::default());
+        self.apply_network_faults();
+        host
+    }
+
+    /// Spawns a core of the party that is added next.
+    fn spawn(&mut self, host: HostId, id: CoreId, arena_bytes: usize, disks: Vec<DiskId>) -> CoreIdx {
+        self.owners.push(self.parties.len());
+        self.universe.spawn_driven(host, id, Arena::new(arena_bytes).unwrap(), disks)
+    }
+
+    fn env(&mut self, party: usize) -> SimEnv<'_> {
+        self.universe.env(self.parties[party].core)
     }
 
     /// Starts a node; its data cores report at once. `disk_of` is an earlier run whose disk it takes over.
@@ -356,16 +229,27 @@ impl Rig {
     /// Starts a node whose data cores listen, and have not opened their slices.
     pub fn start_opening(&mut self, config: ControlConfig, disk_of: Option<usize>) -> usize {
         let id = config.node.0;
-        let me = self.party(Some(ControlCore::new(config.clone())), config.status.clone());
-        if let Some(disk) = disk_of.and_then(|old| self.shared.borrow_mut().disks.remove(&old)) {
-            self.shared.borrow_mut().disks.insert(me, disk);
+        let SocketAddr::V4(listen) = config.control_listen else { panic!("hosts have addresses of IPv4") };
+        let host = self.host_at(*listen.ip());
+        let disk = match disk_of {
+            Some(earlier) => self.parties[earlier].disk,
+            None => self.universe.add_disk(DISK, DISK_PROFILE),
+        };
+
+        let core = self.spawn(host, CONTROL_CORE, ARENA_BYTES, vec![disk]);
+        for data_core in 0..config.data_cores {
+            self.spawn(host, CoreId(data_core), 0, Vec::new());
         }
-        let party = &mut self.parties[me];
-        let service = party.service.as_mut().unwrap();
-        service.start(&mut party.env);
-        service.flush(&mut party.env);
+
+        let status = config.status.clone();
+        let mut service = ControlCore::new(config);
+        service.start(&mut self.universe.env(core));
+        service.flush(&mut self.universe.env(core));
+
+        let me = self.parties.len();
+        self.parties.push(Party { host, core, disk, service: Some(service), status, ..Party::default() });
         for core in 0..2 {
-            let addr = SocketAddr::from(([127, 0, 0, 1], 8000 + id as u16 * 10 + core));
+            let addr = SocketAddr::from((DATA_IP, 8000 + id as u16 * 10 + core));
             self.tell(me, core, ToControl::Listening { addr, cluster_addr: None });
         }
         me
@@ -374,7 +258,7 @@ impl Rig {
     pub fn finish_opening(&mut self, me: usize, id: u64) {
         // The first start finds new disks, every other one finds its slices further than the one before left them.
         let is_new = self.started.insert(id);
-        let generation = if is_new { 1 << 32 } else { (self.shared.borrow().seq + 2) << 32 };
+        let generation = if is_new { 1 << 32 } else { (self.events + 2) << 32 };
         for core in 0..2 {
             self.tell(
                 me,
@@ -394,29 +278,23 @@ impl Rig {
 
     /// Participants' wall clocks are wrong by this much from now on.
     pub fn set_clocks(&mut self, off_ms: &[(usize, i64)]) {
-        self.shared.borrow_mut().wall_off = off_ms.iter().copied().collect();
+        for (node, off_ms) in off_ms {
+            self.universe.hosts[self.parties[*node].host].clock.wall_skew_ms = *off_ms;
+        }
     }
 
     /// A data core says something.
     pub fn tell(&mut self, node: usize, core: u16, msg: ToControl) {
-        let event = Event::Mesh { from: CoreId(core), msg: msg.into_mesh() };
-        self.shared.borrow_mut().at(1000, node, event);
+        self.universe.tell(self.parties[node].core, CoreId(core), msg.into_mesh());
     }
 
     /// What the data cores of a node were told so far.
     pub fn told(&self, node: usize) -> Vec<(CoreId, String)> {
-        let shared = self.shared.borrow();
-        shared
-            .mesh
-            .iter()
-            .filter(|(n, ..)| *n == node)
-            .map(|(_, core, msg)| (*core, format!("{msg:?}")))
-            .collect()
+        self.with_told(node, |(_, core, msg)| Some((*core, format!("{msg:?}"))))
     }
 
     pub fn with_told<T>(&self, node: usize, f: impl FnMut(&(usize, CoreId, ToData)) -> Option<T>) -> Vec<T> {
-        let shared = self.shared.borrow();
-        shared.mesh.iter().filter(|(n, ..)| *n == node).filter_map(f).collect()
+        self.told.iter().filter(|(n, ..)| *n == node).filter_map(f).collect()
     }
 
     /// The cores of a node say of every PG that waits for it that they do not serve it any more. Returns how many.
@@ -459,103 +337,142 @@ impl Rig {
     /// The process is gone.
     pub fn kill(&mut self, node: usize) {
         self.parties[node].service = None;
-        let mut shared = self.shared.borrow_mut();
-        shared.listeners.retain(|_, (owner, _)| *owner != node);
-        let conns: Vec<ConnId> =
-            shared.conns.iter().filter(|(_, end)| end.owner == node).map(|(conn, _)| *conn).collect();
-        for conn in conns {
-            shared.end(conn, CloseReason::Local, CloseReason::Peer);
+        self.universe.kill(self.parties[node].host);
+    }
+
+    fn interface(&mut self, node: usize) -> &mut Interface {
+        &mut self.interfaces[self.parties[node].host]
+    }
+
+    /// Gives every path the faults of its two hosts.
+    fn apply_network_faults(&mut self) {
+        for (from, sender) in self.interfaces.iter().enumerate() {
+            for (to, receiver) in self.interfaces.iter().enumerate().filter(|(to, _)| *to != from) {
+                let impairment = Impairment {
+                    mtu: (sender.loses_large_packets || receiver.loses_large_packets).then_some(MTU),
+                    jitter_ns: sender.outgoing_jitter_ns,
+                    kib_ns: receiver.incoming_kib_ns,
+                    ..Impairment::default()
+                };
+                self.universe.impair(Fabric::Public, from, to, impairment);
+
+                let is_blocked = sender.is_cut || receiver.is_cut || self.parted.contains(&(from, to));
+                self.universe.set_blocked(from, to, is_blocked);
+            }
         }
     }
 
-    /// Frames from and to the node are lost, or no longer.
+    /// No packet passes from or to the node, or they pass again.
     pub fn cut(&mut self, node: usize, cut: bool) {
-        let mut shared = self.shared.borrow_mut();
-        if cut {
-            shared.cut.insert(node);
-        } else {
-            shared.cut.remove(&node);
-        }
+        self.interface(node).is_cut = cut;
+        self.apply_network_faults();
     }
 
     /// Cuts the links between two groups of nodes.
     pub fn part(&mut self, some: &[usize], others: &[usize]) {
-        for one in some {
-            self.shared
-                .borrow_mut()
-                .parted
-                .extend(others.iter().flat_map(|other| [(*one, *other), (*other, *one)]));
+        for one in some.iter().map(|node| self.parties[*node].host) {
+            for other in others.iter().map(|node| self.parties[*node].host) {
+                self.parted.extend([(one, other), (other, one)]);
+            }
         }
+        self.apply_network_faults();
     }
 
     pub fn lose_large_frames(&mut self, node: usize) {
-        self.shared.borrow_mut().without_large_frames.insert(node);
+        self.interface(node).loses_large_packets = true;
+        self.apply_network_faults();
     }
 
     pub fn slow_disk(&mut self, node: usize, operation_ms: u64) {
-        self.shared.borrow_mut().disk_ns.insert(node, operation_ms * MS);
+        self.universe.disks[self.parties[node].disk].delay_ns = operation_ms * MS;
     }
 
     /// Ends those three faults. The connections that were stuck time out.
     pub fn repair_links(&mut self) {
-        let mut shared = self.shared.borrow_mut();
-        shared.parted.clear();
-        shared.without_large_frames.clear();
-        shared.disk_ns.clear();
-        for conn in std::mem::take(&mut shared.stuck) {
-            shared.end(conn, CloseReason::TimedOut, CloseReason::TimedOut);
+        self.universe.time_out_stuck_connections();
+        self.parted.clear();
+        for interface in &mut self.interfaces {
+            interface.loses_large_packets = false;
+        }
+        self.apply_network_faults();
+
+        for disk in &mut self.universe.disks {
+            disk.delay_ns = 0;
         }
     }
 
+    /// Limits what each connection brings to a node.
     pub fn throttle(&mut self, node: usize, bytes_per_ms: u64) {
-        self.shared.borrow_mut().throttled.insert(node, bytes_per_ms);
+        self.interface(node).incoming_kib_ns = 1024 * MS / bytes_per_ms;
+        self.apply_network_faults();
     }
 
     pub fn overload(&mut self, node: usize, overload: Overload) {
-        self.shared.borrow_mut().overloads.insert(node, overload);
+        self.parties[node].overload = overload;
+        self.universe.disks[self.parties[node].disk].jitter_ns = overload.disk_wait_ms * MS;
+        self.interface(node).outgoing_jitter_ns = overload.send_wait_ms * MS;
+        self.apply_network_faults();
     }
 
     /// Delivers the next event; false when there is none before `until`.
-    fn step(&mut self, until: u64) -> bool {
-        let (seq, (to, event)) = {
-            let mut shared = self.shared.borrow_mut();
-            let Some(entry) = shared.queue.first_entry() else { return false };
-            let (at, seq) = *entry.key();
-            if at > until {
+    fn step(&mut self, until: Nanos) -> bool {
+        loop {
+            if let Some((core, event)) = self.universe.take_event() {
+                self.deliver(core, event);
+                return true;
+            }
+            if self.universe.next_at().is_none_or(|at| at > until) {
                 return false;
             }
-            let next = entry.remove();
-            shared.now = shared.now.max(at);
-            (seq, next)
-        };
-        let Party { env, service, inbox, scheduled_at, .. } = &mut self.parties[to];
-        let now = env.now().0;
-        if now > *scheduled_at + env.overload().time_slice_ms * MS {
-            *scheduled_at = now + env.draw_wait_ns(env.overload().cpu_wait_ms);
+            if let StepOutcome::Harness(node) = self.universe.step() {
+                self.run_node(node as usize);
+                return true;
+            }
         }
-        if now < *scheduled_at {
-            // The event keeps its number, and so its place among the frames of its connection.
-            self.shared.borrow_mut().queue.insert((*scheduled_at, seq), (to, event));
-            return true;
+    }
+
+    fn deliver(&mut self, core: CoreIdx, event: Event) {
+        self.events += 1;
+        let owner = self.owners[core];
+        let party = &mut self.parties[owner];
+        if core != party.core {
+            let Event::Mesh { msg, .. } = event else { panic!("a data core got {event:?}") };
+            let msg = ToData::from_mesh(msg).expect("only core messages");
+            return self.told.push((owner, self.universe.cores[core].id, msg));
         }
 
-        match service {
-            Some(service) => {
-                service.event(env, event);
-                service.flush(env);
-                if service.finished() {
-                    self.kill(to);
-                }
+        party.inbox.push_back(event);
+
+        // After the end of its time slice, a node waits for the next one.
+        let now = self.universe.now;
+        if now > party.scheduled_at + party.overload.time_slice_ms * MS {
+            party.scheduled_at = now + self.cpu_waits.wait(party.overload.cpu_wait_ms * MS);
+            if party.scheduled_at > now {
+                self.universe.call_at(party.scheduled_at, owner as u64);
             }
-            None => inbox.push(event),
         }
-        true
+        if party.scheduled_at <= now {
+            self.run_node(owner);
+        }
+    }
+
+    /// Lets a running node handle what has arrived.
+    fn run_node(&mut self, node: usize) {
+        let Party { core, service: Some(service), inbox, .. } = &mut self.parties[node] else { return };
+        while let Some(event) = inbox.pop_front() {
+            let mut env = self.universe.env(*core);
+            service.event(&mut env, event);
+            service.flush(&mut env);
+            if service.finished() {
+                return self.kill(node);
+            }
+        }
     }
 
     /// Runs until the condition holds; panics after `limit_ms`. Returns how long it took.
     pub fn until(&mut self, limit_ms: u64, what: &str, mut done: impl FnMut(&Rig) -> bool) -> u64 {
         let from = self.now_ms();
-        let limit = self.shared.borrow().now + limit_ms * MS;
+        let limit = self.universe.now + limit_ms * MS;
         while !done(self) {
             assert!(self.step(limit), "{what}: not within {limit_ms} ms");
         }
@@ -563,14 +480,17 @@ impl Rig {
     }
 
     pub fn run(&mut self, ms: u64) {
-        let until = self.shared.borrow().now + ms * MS;
+        let until = self.universe.now + ms * MS;
         while self.step(until) {}
-        self.shared.borrow_mut().now = until;
+        self.universe.now = until;
     }
 
-    /// A client.
+    /// A client. All clients share a host.
     pub fn client(&mut self) -> Client {
-        Client { me: self.party(None, Arc::default()), conn: ConnId(0), tickets: 0 }
+        let host = self.host_at(CLIENTS_IP);
+        let core = self.spawn(host, CoreId(0), ARENA_BYTES, Vec::new());
+        self.parties.push(Party { host, core, ..Party::default() });
+        Client { me: self.parties.len() - 1, conn: ConnId(0), tickets: 0 }
     }
 }
 
@@ -588,7 +508,7 @@ pub fn frame(kind: FrameKind, bytes: &[u8]) -> Frame {
 
 impl Client {
     pub fn connect(&mut self, rig: &mut Rig, to: SocketAddr, framing: Framing) {
-        self.conn = rig.parties[self.me].env.connect(to, framing);
+        self.conn = rig.env(self.me).connect(to, framing);
         let (me, conn) = (self.me, self.conn);
         rig.until(100, "connected", |rig| {
             rig.parties[me].inbox.iter().any(|e| matches!(e, Event::Connected { conn: c } if *c == conn))
@@ -596,12 +516,12 @@ impl Client {
     }
 
     pub fn send(&mut self, rig: &mut Rig, frame: Frame) {
-        rig.parties[self.me].env.send(self.conn, frame).unwrap();
+        rig.env(self.me).send(self.conn, frame).unwrap();
     }
 
     pub fn send_bytes(&mut self, rig: &mut Rig, bytes: &[u8]) {
         let bytes = IoBuf::copy_of(bytes).unwrap();
-        rig.parties[self.me].env.send_bytes(self.conn, bytes).unwrap();
+        rig.env(self.me).send_bytes(self.conn, bytes).unwrap();
     }
 
     pub fn is_closed(&self, rig: &Rig) -> bool {

@@ -350,8 +350,6 @@ impl Universe {
         if dir.queue.len() - dir.landed() >= options.send_queue_frames {
             return Err(Full);
         }
-        dir.line_free = dir.line_free.max(depart) + bytes as u64 * options.kib_ns / 1024;
-        let free = dir.line_free;
         let over = dir.over();
         let (from, to) = match conn.hosts(end) {
             Some(hosts) => hosts,
@@ -362,12 +360,13 @@ impl Universe {
         } else {
             self.net.queue_pair_path(index, end)
         };
-        let due = free + self.net.delay(from, to) + path.out.delay_ns;
+        let delay = self.net.delay(from, to) + path.out.delay_ns + self.net.rng.wait(path.out.jitter_ns);
         let round_trip = self.net.round_trip_ns(path);
         let Some(dir) = self.net.conns.get_mut(&index).and_then(|conn| conn.dirs.get_mut(end)) else {
             return Ok(());
         };
-        dir.last_due = dir.last_due.max(due);
+        dir.line_free = dir.line_free.max(depart) + bytes as u64 * (options.kib_ns + path.out.kib_ns) / 1024;
+        dir.last_due = dir.last_due.max(dir.line_free + delay);
         let due = dir.last_due;
         dir.queue.push_back(Queued { item, bytes, due, over });
         if over == Over::Rdma {

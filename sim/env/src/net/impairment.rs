@@ -42,13 +42,17 @@ pub struct Impairment {
     pub loss_ppm: u32,
     /// How much later each packet arrives.
     pub delay_ns: Nanos,
+    /// The longest further wait of a frame, which is drawn for each.
+    pub jitter_ns: Nanos,
+    /// How much longer each KiB takes. Every connection has this bandwidth to itself.
+    pub kib_ns: Nanos,
     /// Larger packets vanish, and no ICMP message says so.
     pub mtu: Option<usize>,
 }
 
 impl Impairment {
     /// No packet passes.
-    pub const CUT: Self = Self { loss_ppm: ALL_PPM, delay_ns: 0, mtu: None };
+    pub const CUT: Self = Self { loss_ppm: ALL_PPM, delay_ns: 0, jitter_ns: 0, kib_ns: 0, mtu: None };
 
     pub(super) fn is_cut(self) -> bool {
         self.loss_ppm >= ALL_PPM

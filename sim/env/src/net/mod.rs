@@ -219,6 +219,19 @@ impl Universe {
         }
     }
 
+    /// Ends, on both sides, every connection on which a fault holds a frame up, as if its timeout had expired now.
+    pub fn time_out_stuck_connections(&mut self) {
+        let is_stuck = |conn: &Conn| {
+            conn.dirs.iter().any(|line| line.stalled_since.is_some() || line.tcp.is_recovering())
+        };
+        let stuck = self.net.conns.iter().filter(|(_, conn)| is_stuck(conn)).map(|(index, _)| *index);
+        for index in Vec::from_iter(stuck) {
+            for end in 0..2 {
+                self.net_break(index, end, BROKEN_TIMEOUT);
+            }
+        }
+    }
+
     /// Resets a random connection. False when there is none.
     pub fn reset_random_connection(&mut self) -> bool {
         let ids: Vec<usize> = self.net.conns.keys().copied().collect();
@@ -254,6 +267,10 @@ impl Universe {
 
     pub(crate) fn net_connect(&mut self, core: CoreIdx, to: SocketAddr, framing: Framing) -> ConnId {
         let (host, depart) = self.cores.get(core).map_or((0, 0), |core| (core.host, core.depart));
+        if let Some(observer) = &mut self.observer {
+            observer.dialled(self.now, to);
+        }
+
         let target = self.hosts.iter().position(|host| host.fabric_of(to.ip()).is_some());
         let fabric = self.hosts.iter().find_map(|host| host.fabric_of(to.ip())).unwrap_or(Fabric::Public);
         let index = self.net.next_conn;
