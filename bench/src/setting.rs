@@ -116,6 +116,7 @@ fn fleet(
         binary: build.file("drystone")?,
         dir: dir.to_path_buf(),
         nodes,
+        disks: 1,
         disk_bytes,
         slices,
         flags: ["--cores", &cores.to_string(), "--cpus", "none"].map(String::from).to_vec(),

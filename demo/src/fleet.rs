@@ -60,7 +60,9 @@ pub struct FleetPlan {
     pub dir: PathBuf,
     /// Nodes, all of them voters.
     pub nodes: u64,
-    /// Bytes of each node's disk file (sparse).
+    /// Disks of each node.
+    pub disks: u32,
+    /// Bytes of each disk file (sparse).
     pub disk_bytes: u64,
     /// Slices of each disk.
     pub slices: u32,
@@ -89,6 +91,13 @@ pub struct FleetNode {
     /// Where it serves, once it does.
     pub addresses: Option<NodeAddresses>,
     child: Option<Child>,
+}
+
+impl FleetNode {
+    /// All its disks.
+    pub fn disks(&self) -> impl Iterator<Item = &PathBuf> {
+        std::iter::once(&self.disk).chain(&self.more_disks)
+    }
 }
 
 /// Nodes on this machine.
@@ -134,13 +143,16 @@ impl Fleet {
         self.plan.dir.join(format!("node{}", self.nodes.len() + 1))
     }
 
-    /// Makes the next node's directory and prepares its disk; starts nothing. All voters must be there before
-    /// the first node is started.
+    /// Makes the next node's directory and prepares its disks, the further ones beside `disk`; starts nothing. All voters must be
+    /// there before the first node is started.
     pub fn add(&mut self, control: SocketAddr, disk: PathBuf, voter: bool) -> Result<usize, Error> {
         let (index, dir) = (self.nodes.len(), self.next_dir());
         std::fs::create_dir_all(&dir).map_err(at("make", &dir))?;
         let id = NodeId(index as u64 + 1);
-        let (host, more_disks) = (format!("host{id}"), Vec::new());
+        let host = format!("host{id}");
+        let more_disks = (2..=self.plan.disks)
+            .map(|number| PathBuf::from(format!("{}-{number}", disk.display())))
+            .collect();
         let node =
             FleetNode { id, host, dir, disk, more_disks, control, voter, addresses: None, child: None };
         self.nodes.push(node);
@@ -155,9 +167,10 @@ impl Fleet {
         Ok(())
     }
 
-    /// Prepares a node's disk. The file is made if it does not exist.
+    /// Prepares the disks that the plan gives a node. A file is made if it does not exist.
     pub fn prepare_disk(&self, index: usize) -> Result<(), Error> {
-        self.prepare_at(&self.nodes.get(index).ok_or(Error::NoCluster)?.disk)
+        let node = self.nodes.get(index).ok_or(Error::NoCluster)?;
+        node.disks().take(self.plan.disks as usize).try_for_each(|disk| self.prepare_at(disk))
     }
 
     fn prepare_at(&self, disk: &Path) -> Result<(), Error> {
@@ -211,9 +224,7 @@ impl Fleet {
             .args(["--http", &SocketAddr::new(node.control.ip(), 0).to_string()])
             .arg("--data-dir")
             .arg(&node.dir)
-            .arg("--disk")
-            .arg(&node.disk)
-            .args(node.more_disks.iter().flat_map(|disk| [Path::new("--disk"), disk.as_path()]))
+            .args(node.disks().flat_map(|disk| [Path::new("--disk"), disk.as_path()]))
             .arg("--die-with-parent")
             .args(&self.plan.flags)
             .env_remove("RUST_LOG")

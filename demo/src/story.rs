@@ -182,6 +182,7 @@ impl<'a> Demo<'a> {
             binary: binary.clone(),
             dir: dir.path().to_path_buf(),
             nodes: NODES,
+            disks: 1,
             disk_bytes: DISK_BYTES.max(2 * args.image_size.0),
             slices: SLICES,
             flags: ["--cores", "1", "--cpus", "none", "--meta-bytes", "64MiB"].map(String::from).to_vec(),

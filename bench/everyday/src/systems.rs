@@ -45,6 +45,7 @@ impl Drystone {
             binary: program.to_owned(),
             dir: dir.path().to_owned(),
             nodes: 3,
+            disks: 1,
             disk_bytes: DISK_BYTES,
             slices: 1,
             flags: ["--cores", "1", "--cpus", "none"].map(String::from).to_vec(),

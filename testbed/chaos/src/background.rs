@@ -95,7 +95,7 @@ pub fn measure(
     programs: &Programs,
     stop: &Stop,
 ) -> Result<Measured, ChaosError> {
-    let setting = RigPlan { disk_bytes: 4 << 30, ..RigPlan::default() };
+    let setting = RigPlan { disk_bytes: 4 << 30, ..RigPlan::for_figures() };
     let mut rig = Rig::start(&setting, isolation, programs, 0, stop)?;
     rig.admin.create_image(IMAGE, POOL, IMAGE_BYTES)?;
     let mut bench = Bench { rig, seconds: plan.seconds };

@@ -46,7 +46,7 @@ pub fn measure(
     programs: &Programs,
     stop: &Stop,
 ) -> Result<Trials, ChaosError> {
-    let setting = RigPlan { disk_bytes: 4 << 30, pgs: Some(PGS), ..RigPlan::default() };
+    let setting = RigPlan { disk_bytes: 4 << 30, pgs: Some(PGS), ..RigPlan::for_figures() };
     let mut rig = Rig::start(&setting, isolation, programs, 0, stop)?;
     rig.admin.create_image(IMAGE, POOL, BLOCKS * BLOCK)?;
     let rng = Rng::new(plan.seed, "failover");

@@ -109,7 +109,7 @@ impl FullPlan {
             // A core that polls would have its waiting counted as work, and takes the CPU from the other nodes.
             flags: &["--spin-us", "0"],
             timeout: LIMIT + Duration::from_secs((objects + self.writes) / OBJECTS_PER_SECOND_MIN),
-            ..RigPlan::default()
+            ..RigPlan::for_figures()
         })
     }
 }

@@ -47,9 +47,13 @@ pub struct RigPlan {
     pub nodes: usize,
     /// The first this many of them keep metadata.
     pub voters: usize,
-    /// Bytes of a disk.
+    /// Data cores of a node.
+    pub cores: u16,
+    /// Disks of a node. They share its bytes and slices.
+    pub disks: u32,
+    /// Bytes of a node.
     pub disk_bytes: u64,
-    /// Slices of a disk.
+    /// Slices of a node.
     pub slices: u32,
     /// The directory in which the disks are made; by default they are in memory.
     pub disk_dir: Option<PathBuf>,
@@ -61,7 +65,7 @@ pub struct RigPlan {
     pub code: Option<Code>,
     /// Placement groups; `None` leaves their number to the cluster.
     pub pgs: Option<u32>,
-    /// Whether every node has a second disk that can be made to fail.
+    /// Whether every node has one such disk, and a second like it that can be made to fail.
     pub faulty_disks: bool,
     /// Further flags of the nodes.
     pub flags: &'static [&'static str],
@@ -70,11 +74,13 @@ pub struct RigPlan {
 }
 
 impl Default for RigPlan {
-    /// Three nodes with one disk each, three copies.
+    /// Three nodes with two data cores and two disks each, three copies.
     fn default() -> Self {
         Self {
             nodes: 3,
             voters: 3,
+            cores: 2,
+            disks: 2,
             disk_bytes: 2 << 30,
             slices: 2,
             disk_dir: None,
@@ -90,6 +96,11 @@ impl Default for RigPlan {
 }
 
 impl RigPlan {
+    /// Nodes of one data core and one disk. Figures are measured on these, since six busy cores would mostly wait for a processor.
+    pub fn for_figures() -> Self {
+        Self { cores: 1, disks: 1, ..Self::default() }
+    }
+
     /// The same with a coded pool, and as many spare nodes as before.
     pub fn with_code(self, code: Code) -> Self {
         let nodes = self.nodes - usize::from(self.copies) + usize::from(code.width());
@@ -160,13 +171,16 @@ impl Rig {
         stop: &Stop,
     ) -> Result<Self, ChaosError> {
         let dir = temporary_dir(&isolation.base())?;
+        let disks = if plan.faulty_disks { 1 } else { plan.disks };
+        let cores = plan.cores.to_string();
         let mut fleet = Fleet::empty(FleetPlan {
             binary: programs.drystone.clone(),
             dir: dir.path().to_path_buf(),
             nodes: 0,
-            disk_bytes: plan.disk_bytes,
-            slices: plan.slices,
-            flags: ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"].map(String::from).to_vec(),
+            disks,
+            disk_bytes: plan.disk_bytes / u64::from(disks),
+            slices: plan.slices / disks,
+            flags: ["--cores", &cores, "--cpus", "none", "--meta-bytes", "16MiB"].map(String::from).to_vec(),
             log: "info".into(),
         })?;
         let mut net = Net::new(isolation, generation)?;

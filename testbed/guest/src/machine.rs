@@ -111,6 +111,7 @@ impl Setting {
             binary: drystone.clone(),
             dir: dir.into(),
             nodes: 1,
+            disks: 1,
             disk_bytes: 2 << 30,
             slices: 1,
             flags: ["--cores", "1", "--cpus", "none"].map(str::to_owned).into(),

@@ -38,6 +38,7 @@ impl Served {
             binary: drystone.into(),
             dir: dir.into(),
             nodes: 1,
+            disks: 1,
             disk_bytes: 2 << 30,
             slices: 1,
             flags: ["--cores", "1", "--cpus", "none"].map(str::to_owned).into(),

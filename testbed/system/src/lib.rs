@@ -10,6 +10,7 @@ mod cases;
 pub mod chance;
 pub mod clients;
 pub mod damage;
+mod disk_count;
 pub mod disk_rig;
 pub mod files;
 pub mod fio;
@@ -47,8 +48,9 @@ use support_os::process::{run_to_end, wait_for_exit};
 
 /// Deadline of everything that should take a moment; generous, because the machine may be busy.
 pub const LIMIT: Duration = Duration::from_secs(60);
-/// Bytes of a test node's disk.
+/// Bytes of a test node's disks together, and their slices: one for each data core.
 pub const DISK_BYTES: u64 = 1 << 30;
+const SLICES: u32 = 2;
 
 static CHOSEN_BINARY: OnceLock<PathBuf> = OnceLock::new();
 
@@ -106,13 +108,15 @@ impl TestCluster {
 
     /// The plan of `prepared_with`.
     pub fn usual_plan(dir: &TestDir, nodes: u64, flags: &[&str]) -> FleetPlan {
-        let usual = ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"];
+        let usual = ["--cores", "2", "--cpus", "none", "--meta-bytes", "16MiB"];
+        let disks = disk_count::of_this_test();
         FleetPlan {
             binary: binary(),
             dir: dir.path().to_path_buf(),
             nodes,
-            disk_bytes: DISK_BYTES,
-            slices: 2,
+            disks,
+            disk_bytes: DISK_BYTES / u64::from(disks),
+            slices: SLICES / disks,
             flags: usual.iter().chain(flags).map(|flag| (*flag).to_owned()).collect(),
             log: "info".into(),
         }
@@ -133,7 +137,8 @@ impl TestCluster {
     pub fn prepare_disk(&self, path: &Path) {
         let (path, id) = (path.to_str().unwrap(), self.fleet.cluster.to_string());
         let bytes = DISK_BYTES.to_string();
-        self.ok(&["disk", "prepare", path, "--create", &bytes, "--slices", "2", "--cluster-id", &id]);
+        let slices = SLICES.to_string();
+        self.ok(&["disk", "prepare", path, "--create", &bytes, "--slices", &slices, "--cluster-id", &id]);
     }
 
     /// A pool `p` of three copies with an image `i`, all of it clean.

@@ -69,23 +69,20 @@ impl TestCluster {
             .collect()
     }
 
-    /// The first pool comes to store this many bytes, and a recount finds just those on each disk. Stops the nodes.
+    /// The first pool comes to store this many bytes, and a recount finds just those on each node. Stops the nodes.
     pub fn assert_stored(&mut self, bytes: usize) {
         becomes("the pool's bytes", &json!(bytes), || self.data("pool ls")[0]["used_bytes"].take());
         becomes("the tasks", &json!([]), || self.data("tasks"));
         self.fleet.stop_all().unwrap();
         for node in &self.fleet.nodes {
-            let report = self.data(&format!("disk check {}", node.disk.display()));
-            let sum = |field: &str| {
-                report["slices"]
-                    .as_array()
-                    .unwrap()
-                    .iter()
-                    .map(|slice| slice[field].as_u64().unwrap() as usize)
-                    .sum::<usize>()
+            let check = |disk: &std::path::PathBuf| self.data(&format!("disk check {}", disk.display()));
+            let reports = Vec::from_iter(node.disks().map(check));
+            let sum = |field: &str| -> usize {
+                let slices = reports.iter().flat_map(|report| report["slices"].as_array().unwrap());
+                slices.map(|slice| slice[field].as_u64().unwrap() as usize).sum()
             };
-            assert_eq!(sum("data_blocks") * BLOCK, bytes, "{report}");
-            assert!(bytes > 0 || sum("objects") == sum("tombstones"), "{report}");
+            assert_eq!(sum("data_blocks") * BLOCK, bytes, "{reports:?}");
+            assert!(bytes > 0 || sum("objects") == sum("tombstones"), "{reports:?}");
         }
     }
 }

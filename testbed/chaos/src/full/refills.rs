@@ -123,7 +123,7 @@ impl Bench<'_> {
         self.say("a host gets an empty disk");
         self.rig.kill(REPLACED_NODE)?;
         self.rig.wait_replaced(REPLACED_NODE)?;
-        self.rig.replace_disk(REPLACED_NODE)?;
+        self.rig.replace_disks(REPLACED_NODE)?;
         let memory = self.begin_refill()?;
 
         self.rig.start_nodes(&[REPLACED_NODE])?;

@@ -17,7 +17,7 @@ use wire::{NodeId, SliceId};
 /// Tries to limit a disk that is being written: the last one leaves 64 times the room of the first.
 const FILL_TRIES: u32 = 7;
 
-/// A disk's own tmpfs. It is unmounted when dropped.
+/// The tmpfs of one node's disks. It is unmounted when dropped.
 pub(super) struct Mount(PathBuf);
 
 impl Drop for Mount {
@@ -28,7 +28,7 @@ impl Drop for Mount {
 
 /// Where the nodes' disks are.
 pub(super) enum Storage {
-    /// In the nodes' directories, and where the rig may mount, each on a file system of its own.
+    /// In the nodes' directories, and where the rig may mount, those of each on a file system of their own.
     Memory(Vec<Mount>),
     /// In one directory, which is removed with the rig.
     Directory(tempfile::TempDir),
@@ -60,17 +60,18 @@ impl Storage {
 }
 
 impl Rig {
-    /// Where a node's disk is, and how large its own file system is.
-    pub fn disk(&self, index: usize) -> Result<PathBuf, ChaosError> {
+    /// Where a node's disks are.
+    pub fn disks(&self, index: usize) -> Result<Vec<PathBuf>, ChaosError> {
         let node = self.fleet.nodes.get(index).ok_or(Error::NoCluster)?;
-        Ok(node.disk.clone())
+        Ok(node.disks().cloned().collect())
     }
 
-    /// Replaces a stopped node's disk by a new, empty one.
-    pub fn replace_disk(&mut self, index: usize) -> Result<(), ChaosError> {
-        let disk = self.disk(index)?;
+    /// Replaces a stopped node's disks by new, empty ones.
+    pub fn replace_disks(&mut self, index: usize) -> Result<(), ChaosError> {
         self.harm.disk_faults += 1;
-        std::fs::remove_file(&disk).map_err(ChaosError::io(format!("remove {}", disk.display())))?;
+        for disk in self.disks(index)? {
+            std::fs::remove_file(&disk).map_err(ChaosError::io(format!("remove {}", disk.display())))?;
+        }
         Ok(self.fleet.prepare_disk(index)?)
     }
 
@@ -104,10 +105,9 @@ impl Rig {
     /// Checks every disk of every node, all of which are stopped, with all its data.
     pub(super) fn check_disks(&self) -> Result<(), ChaosError> {
         for index in 0..self.nodes() {
-            self.check_disk(index, &self.disk(index)?)?;
-        }
-        for (index, disk) in self.faulty.iter().enumerate() {
-            self.check_disk(index, &disk.path)?;
+            for disk in self.disks(index)? {
+                self.check_disk(index, &disk)?;
+            }
         }
         Ok(())
     }
@@ -121,14 +121,14 @@ impl Rig {
             return Ok(());
         }
         Err(ChaosError::Demand(format!(
-            "the disk of node {} is not in order: {}{}",
+            "a disk of node {} is not in order: {}{}",
             index + 1,
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
         )))
     }
 
-    /// Changes how much a node's disk may hold; it was made sparse.
+    /// Changes how much a node's disks may hold; they were made sparse.
     pub fn limit_disk(&self, index: usize, bytes: u64) -> Result<(), ChaosError> {
         match self.storage.mount(index) {
             Some(mount) => isolate::resize_tmpfs(&mount.0, bytes),
@@ -136,7 +136,7 @@ impl Rig {
         }
     }
 
-    /// Leaves a node's disk room for this many bytes more, or for some times as many: a file system is not made smaller
+    /// Leaves a node's disks room for this many bytes more, or for some times as many: a file system is not made smaller
     /// than what it holds, and the node goes on writing until the limit is there.
     pub fn fill_disk(&self, index: usize, room: u64) -> Result<(), ChaosError> {
         let mut outcome = Ok(());
@@ -150,12 +150,16 @@ impl Rig {
         outcome
     }
 
-    /// Bytes that a node's disk takes now.
+    /// Bytes that a node's disks take now.
     pub fn disk_used(&self, index: usize) -> Result<u64, ChaosError> {
         use std::os::unix::fs::MetadataExt;
-        let disk = self.disk(index)?;
-        let meta = std::fs::metadata(&disk).map_err(ChaosError::io(format!("look at {}", disk.display())))?;
-        Ok(meta.blocks() * 512)
+
+        let mut blocks = 0;
+        for disk in self.disks(index)? {
+            let failed = ChaosError::io(format!("look at {}", disk.display()));
+            blocks += std::fs::metadata(&disk).map_err(failed)?.blocks();
+        }
+        Ok(blocks * 512)
     }
 }
 

@@ -292,8 +292,9 @@ fn cut_between_rooms(stage: &mut Stage) -> Result<(), ChaosError> {
     }
 
     // A witness has a vote, and no data.
-    let disk = stage.rig.disk(WITNESS)?.display().to_string();
-    stage.rig.command(&["disk", "drain", &disk, "--yes"])?;
+    for disk in stage.rig.disks(WITNESS)? {
+        stage.rig.command(&["disk", "drain", &disk.display().to_string(), "--yes"])?;
+    }
 
     let layout = ["--copies=4", "--min-copies=2", "--failure-domain=room", "--per-domain=2"];
     stage.rig.command(&[["pool", "set", POOL, "--yes"], layout].concat())?;

@@ -19,10 +19,10 @@ pub const NEW_DISK: Scenario = Scenario {
 fn new_disk(stage: &mut Stage) -> Result<(), ChaosError> {
     for _ in 0..stage.form.rounds() {
         let victim = stage.rng.below(stage.rig.nodes() as u64) as usize;
-        stage.say(&format!("node {} is killed and gets a new disk", victim + 1));
+        stage.say(&format!("node {} is killed and gets new disks", victim + 1));
         stage.rig.kill(victim)?;
         stage.operations(200)?;
-        stage.rig.replace_disk(victim)?;
+        stage.rig.replace_disks(victim)?;
         stage.rig.start_nodes(&[victim])?;
         wait_member(stage, victim)?;
         stage.rig.wait_clean()?;

@@ -49,7 +49,9 @@ fn rolled_back(stage: &mut Stage) -> Result<(), ChaosError> {
     stage.operations(300)
 }
 
-/// A node's disk and its metadata: a cluster that remembered more than its disks would refuse them.
-fn memory_of(stage: &Stage, index: usize) -> Result<[std::path::PathBuf; 2], ChaosError> {
-    Ok([stage.rig.meta(index)?, stage.rig.disk(index)?])
+/// A node's disks and its metadata: a cluster that remembered more than its disks would refuse them.
+fn memory_of(stage: &Stage, index: usize) -> Result<Vec<std::path::PathBuf>, ChaosError> {
+    let mut files = stage.rig.disks(index)?;
+    files.push(stage.rig.meta(index)?);
+    Ok(files)
 }

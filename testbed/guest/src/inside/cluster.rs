@@ -32,7 +32,9 @@ const COPIES: &str = "3";
 const PGS: &str = "8";
 
 /// Flags of every node: small ones, on a machine of two processors.
-const FLAGS: [&str; 6] = ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"];
+const FLAGS: [&str; 4] = ["--cpus", "none", "--meta-bytes", "16MiB"];
+/// The data cores of a node, unless its test names their number.
+const CORES: [&str; 2] = ["--cores", "2"];
 /// The lease of nodes in a test without a failover, as in the process tests.
 const LONG_LEASE_MS: u64 = 5_000;
 /// Bytes of the file that goes into an image and out again.
@@ -40,6 +42,12 @@ const ROUND_TRIP_BYTES: usize = 12 << 20;
 
 /// What a node counts when it polls its drives.
 const POLLED: &str = "drystone_loop_disk_operations_polled_total";
+
+/// Two files in a directory for each of three nodes.
+pub fn disk_files(dir: &Path) -> Vec<Vec<PathBuf>> {
+    let of_node = |node| ["a", "b"].map(|disk| dir.join(format!("disk{node}{disk}"))).to_vec();
+    (1..=3).map(of_node).collect()
+}
 
 /// A cluster at work. Dropping it kills its nodes.
 pub struct Nodes {
@@ -98,13 +106,15 @@ impl Nodes {
         addresses: &[Ipv4Addr],
     ) -> Result<Self, GuestError> {
         let drystone = context.manifest.drystone.clone();
+        let cores = if flags.contains(&"--cores") { &[][..] } else { &CORES };
         let mut fleet = Fleet::empty(FleetPlan {
             binary: drystone.clone(),
             dir: dir.into(),
             nodes: 0,
+            disks: 1,
             disk_bytes,
             slices: SLICES,
-            flags: FLAGS.iter().chain(flags).map(ToString::to_string).collect(),
+            flags: FLAGS.iter().chain(cores).chain(flags).map(ToString::to_string).collect(),
             log: "info".into(),
         })?;
         fleet.cluster = CLUSTER;
@@ -114,10 +124,7 @@ impl Nodes {
                 disks.split_first().ok_or_else(|| GuestError::Missing("a node's disk".into()))?;
             fleet.add(control, first.clone(), true)?;
             for disk in more {
-                prepare(&drystone, disk)?;
-            }
-            if let Some(node) = fleet.nodes.last_mut() {
-                node.more_disks = more.to_vec();
+                fleet.add_disk(index, disk.clone())?;
             }
         }
         Ok(Self { fleet, drystone, kind: ["--copies", COPIES], mixes_classes: false })

@@ -8,7 +8,7 @@ use super::{Context, compare, offers, pattern, rdma};
 use crate::error::{GuestError, demand};
 use crate::program;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use support_os::deadline::Deadline;
 use wire::Status;
@@ -48,9 +48,8 @@ impl Fabric {
     /// The same with nodes at these addresses, in turn: each takes the device that has its own.
     pub fn start_at(context: &Context, flags: &[&str], addresses: &[Ipv4Addr]) -> Result<Self, GuestError> {
         let files = tempfile::tempdir_in("/dev/shm").map_err(GuestError::io("make a directory"))?;
-        let disks: Vec<Vec<PathBuf>> =
-            (1..=3).map(|number| vec![files.path().join(format!("disk{number}"))]).collect();
-        let nodes = Nodes::start_at(context, files.path(), &disks, DISK_BYTES, flags, addresses)?;
+        let disks = super::cluster::disk_files(files.path());
+        let nodes = Nodes::start_at(context, files.path(), &disks, DISK_BYTES / 2, flags, addresses)?;
         Ok(Self { nodes, _files: files })
     }
 

@@ -13,7 +13,7 @@ use support_os::deadline::Deadline;
 use support_os::process::{last_lines, wait_for_exit};
 
 /// Bytes of each node's disk, a sparse file in memory, and of the image.
-const DISK_BYTES: u64 = 384 << 20;
+const DISK_BYTES: u64 = 192 << 20;
 pub const IMAGE_BYTES: u64 = 160 << 20;
 /// Requests that come to their end between two disturbances.
 const REQUESTS: u64 = 150;
@@ -85,7 +85,7 @@ impl Host {
     /// Starts the nodes.
     pub fn new(context: &Context) -> Result<Self, GuestError> {
         let files = tempfile::tempdir_in("/dev/shm").map_err(GuestError::io("make a directory"))?;
-        let disks = [1, 2, 3].map(|number| vec![files.path().join(format!("disk{number}"))]);
+        let disks = super::cluster::disk_files(files.path());
         let nodes = Nodes::start_with(context, files.path(), &disks, DISK_BYTES, &[])?;
         nodes.make_image(IMAGE_BYTES)?;
         let drystone = context.manifest.drystone.clone();

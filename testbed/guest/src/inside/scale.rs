@@ -26,8 +26,8 @@ const WIDTH: usize = 20;
 const BLOCKS: u64 = 4096;
 /// fio has written this much when a node is killed.
 const BYTES_BEFORE_KILL: f64 = (2 << 20) as f64;
-/// A guest has fewer processors than its nodes have cores.
-const FLAGS: [&str; 4] = ["--transport", "rdma", "--spin-us", "0"];
+/// These tests count what one core holds. A guest has fewer processors than its nodes have cores.
+const FLAGS: [&str; 6] = ["--cores", "1", "--transport", "rdma", "--spin-us", "0"];
 
 fn directory() -> Result<tempfile::TempDir, GuestError> {
     tempfile::tempdir_in("/dev/shm").map_err(GuestError::io("make a directory"))

@@ -35,6 +35,7 @@ fn prepare(nodes: usize, disk_bytes: u64, meta_bytes: &str) -> TestCluster {
         binary: binary(),
         dir: dir.path().to_path_buf(),
         nodes: 3,
+        disks: 1,
         disk_bytes,
         slices: 1,
         flags: flags.split(' ').map(str::to_owned).collect(),

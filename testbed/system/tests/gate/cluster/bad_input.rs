@@ -291,7 +291,7 @@ fn metrics_are_served_and_other_pages_are_not(cluster: &TestCluster) {
     let page = get("/metrics");
     for family in [
         "drystone_loop_enters_total{core=\"0\"}",
-        "drystone_operations_total{core=\"0\",op=\"write\",result=\"ok\"} 1",
+        "drystone_loop_enters_total{core=\"1\"}",
         "drystone_operation_duration_seconds_bucket",
         "drystone_slice_used_bytes",
         "drystone_pgs{",
@@ -299,6 +299,8 @@ fn metrics_are_served_and_other_pages_are_not(cluster: &TestCluster) {
     ] {
         assert!(page.contains(family), "{family} is missing:\n{page}");
     }
+    let writes = page.lines().filter(|line| line.starts_with("drystone_operations_total{"));
+    assert_eq!(writes.filter(|line| line.ends_with(",op=\"write\",result=\"ok\"} 1")).count(), 1, "{page}");
     assert!(get("/secret").starts_with("HTTP/1.1 404"));
     // Prometheus' own checker, where it is installed.
     let body = page.split_once("\r\n\r\n").unwrap().1;

@@ -84,6 +84,7 @@ fn two_clusters_with_one_identity_are_told_apart_by_clients_and_disks() {
         binary: testbed_system::binary(),
         dir: dir.path().join(name),
         nodes: 0,
+        disks: 1,
         disk_bytes: testbed_system::DISK_BYTES,
         slices: 2,
         flags: ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"].map(str::to_owned).to_vec(),

@@ -1,7 +1,7 @@
-//! A real node whose disk is declared a hard disk.
+//! A real node whose disks are declared hard disks.
 
 use placement::layout::disk_key;
-use placement::{Node, key};
+use placement::{Disk, Node, key};
 use testbed_system::{TestCluster, pattern, wait_until};
 use wire::control::Write;
 
@@ -15,8 +15,9 @@ fn values(cluster: &TestCluster, name: &str) -> Vec<f64> {
 fn declare(cluster: &TestCluster, class: &str) {
     let mut admin = cluster.admin();
     let nodes: Vec<Node> = admin.list(key::NODES).unwrap();
-    let (key, value) = (disk_key(nodes[0].disks[0].uuid), format!(r#"{{"class":"{class}"}}"#));
-    admin.txn(Vec::new(), vec![Write::Put { key, value, lease: None }]).unwrap();
+    let value = format!(r#"{{"class":"{class}"}}"#);
+    let put = |disk: &Disk| Write::Put { key: disk_key(disk.uuid), value: value.clone(), lease: None };
+    admin.txn(Vec::new(), nodes[0].disks.iter().map(put).collect()).unwrap();
     wait_until("the class counts", || {
         values(cluster, "slice_hard_disk").iter().all(|is| (*is == 1.0) == (class == "hdd"))
     });

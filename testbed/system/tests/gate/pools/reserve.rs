@@ -37,8 +37,16 @@ fn discards_of_clones_in_a_full_pool_are_refused_without_harm() {
     let dir = temp_dir();
     let flags = ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"].map(str::to_owned).to_vec();
     let (binary, log) = (binary(), "info".into());
-    let plan =
-        FleetPlan { binary, dir: dir.path().into(), nodes: 3, disk_bytes: 32 << 20, slices: 1, flags, log };
+    let plan = FleetPlan {
+        binary,
+        dir: dir.path().into(),
+        nodes: 3,
+        disks: 1,
+        disk_bytes: 32 << 20,
+        slices: 1,
+        flags,
+        log,
+    };
     let mut cluster = TestCluster::planned(plan, dir);
     cluster.fleet.start_all().unwrap();
     cluster.make_image(64 << 20);

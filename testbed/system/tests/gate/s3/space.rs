@@ -15,6 +15,7 @@ fn tiny_cluster() -> TestCluster {
         binary: binary(),
         dir: dir.path().into(),
         nodes: 1,
+        disks: 1,
         disk_bytes: 48 << 20,
         slices: 1,
         flags: ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"].map(str::to_owned).to_vec(),

@@ -69,13 +69,14 @@ impl Closed {
         let pg = pg_of(object, 8);
         let record: PgRecord = admin.value(&key::pg(pg)).unwrap().unwrap();
         let nodes: Vec<placement::Node> = admin.list(key::NODES).unwrap();
-        let has_it =
-            |disk: &placement::Disk| disk.slices.iter().any(|slice| Some(slice.id) == record.primary);
-        let node = nodes.iter().find(|node| node.disks.iter().any(has_it)).unwrap();
-        (
-            node.cores[0],
-            Header { pg, object, epoch: record.epoch, blocks: 1, ..Header::new(FrameKind::Read, 1) },
-        )
+        let core_of = |node: &placement::Node| {
+            let mut slices = node.disks.iter().flat_map(|disk| &disk.slices);
+            slices
+                .find(|slice| Some(slice.id) == record.primary)
+                .map(|slice| node.cores[usize::from(slice.core)])
+        };
+        let header = Header { pg, object, epoch: record.epoch, blocks: 1, ..Header::new(FrameKind::Read, 1) };
+        (nodes.iter().find_map(core_of).unwrap(), header)
     }
 
     fn denied(&self, why: &str) -> u64 {
