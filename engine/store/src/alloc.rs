@@ -731,7 +731,7 @@ mod tests {
     #[test]
     fn takes_what_a_search_block_by_block_would() {
         for seed in 0..3000 {
-            let draw = |what: u64| crate::objects::index::mix(seed << 16 | what);
+            let draw = |what: u64| crate::mix::mix(seed << 16 | what);
             let (blocks, want, used_one_in) =
                 (100 + draw(1000) % 700, 1 + draw(1001) % 90, 2 + draw(1002) % 40);
             let (mut map, cursor) = (Bitmap::new(blocks, 2), draw(1003) % blocks);
@@ -756,7 +756,7 @@ mod tests {
     #[test]
     fn long_runs_are_known_whatever_is_taken_and_freed_and_short_searches_spare_them() {
         for seed in 0..200 {
-            let draw = |what: u64| crate::objects::index::mix(seed << 16 | what);
+            let draw = |what: u64| crate::mix::mix(seed << 16 | what);
             let (blocks, mut held) = (200 + draw(5000) % 5000, Vec::new());
             let mut map = Bitmap::new(blocks, 2);
             for step in 0..300 {

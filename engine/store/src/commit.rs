@@ -61,8 +61,8 @@
 use crate::fingerprint::Fingerprint;
 use crate::layout::{Address, bytes_at, checksum_after};
 use crate::page::{WHITEOUT, nth_of_run};
+use crate::shard_state::ShardState;
 use crate::superblock::{SUPER_COPIES, SliceSuper};
-use crate::tentative::ShardState;
 use wire::layout::Field;
 use wire::shard::{Marks, Shard, Stripe};
 use wire::{BLOCK_BYTES, Epoch, ImageId, InFlightBound, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version};

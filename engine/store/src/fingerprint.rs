@@ -9,7 +9,7 @@
 use wire::layout::{Field, Fixed};
 use wire::{BLOCK_BYTES, SECTOR_BYTES};
 
-use crate::objects::index::mix;
+use crate::mix::mix;
 
 const RECORDS: Field<u64> = Field::at(0);
 const HASH: Field<u32> = Field::at(8);

@@ -14,7 +14,7 @@
 use wire::{BLOCK_BYTES, SliceId, block_crc};
 
 use crate::layout::TWIN_GAP_BLOCKS;
-use crate::objects::index::mix;
+use crate::mix::mix;
 use crate::page::{self, Damaged, ENTRY_BYTES, HEADER_BYTES, RECORD_BYTES};
 
 /// The levels of the index: pages (`None`), and the nodes above them.

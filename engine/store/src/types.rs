@@ -8,6 +8,9 @@ use crate::planted::Bug;
 use crate::ssd::PairError;
 use crate::superblock::SuperError;
 
+/// Changes that a slice remembers when nothing else is said: 8 bytes each, half a MiB at most.
+pub const HISTORY_CHANGES: usize = 65_536;
+
 /// Where a slice lies on its disk, from the disk's superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SliceGeometry {
@@ -98,7 +101,7 @@ impl Default for StoreOptions {
             cluster: None,
             memory_bytes: 1 << 30,
             dirty_objects_max: 65_536,
-            history_changes: crate::objects::groups::HISTORY_CHANGES,
+            history_changes: HISTORY_CHANGES,
             discard: true,
             hard_disk: false,
             spare_catalog: false,

@@ -517,7 +517,7 @@ impl Walk<'_> {
         self.report.tombstones += u64::from(newest.state == SlotState::Tombstone);
         self.report.shards += u64::from(newest.shard.is_some());
         self.report.pieces +=
-            u64::from(crate::moves::scans::pieces_of(&blocks.map(Option::unwrap_or_default)));
+            u64::from(crate::slice::moves::scans::pieces_of(&blocks.map(Option::unwrap_or_default)));
         if let Some(head) = stable {
             self.visit_state(object, head, &blocks, None);
         }
