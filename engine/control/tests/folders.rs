@@ -38,7 +38,7 @@ fn imports_run_one_way() {
         assert_eq!(own.is_some(), entry.is_dir(), "the documentation lists each folder: {name}");
 
         // The tests of the list of problems follow each one into the metrics.
-        for file in files_below(&entry).into_iter().filter(|file| !file.ends_with("health/world.rs")) {
+        for file in files_below(&entry).into_iter().filter(|file| !file.ends_with("health/tests/world.rs")) {
             let text = fs::read_to_string(&file).unwrap();
             for path in text.split("crate::").skip(1) {
                 let module =

@@ -14,7 +14,7 @@
 //! 5. None of them is let go, and nothing is erased as an orphan, until `/restored` is gone (`confirm`). A slice that comes
 //!    late, and may have what nobody else has, does not serve until then.
 //!
-//! The copies on the disks that all this begins with are the work of `crate::keeper`.
+//! The copies on the disks that all this begins with are the work of the module `keeper`.
 
 mod absences;
 mod backup;

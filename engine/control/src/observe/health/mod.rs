@@ -2,11 +2,7 @@
 //! not hold up the loop.
 
 #[cfg(test)]
-mod cases;
-#[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod world;
 
 use crate::observe::mirror::Mirror;
 use crate::periods::{ASSESSMENT_REST_MS, ASSESSMENT_REUSE_MS};

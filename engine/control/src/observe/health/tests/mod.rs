@@ -1,6 +1,8 @@
-use super::cases::provoke;
-use super::world::{NODE, PG, POOL, SLICE, World, slices};
+mod cases;
+mod world;
+
 use super::{ASSESSMENT_REUSE_MS, COSTLY_RECORDS};
+use cases::provoke;
 use meta::problems::ProblemKind::{self, *};
 use meta::problems::Severity;
 use placement::{Announcement, key};
@@ -8,6 +10,7 @@ use serde_json::{Value, json};
 use std::io::Write;
 use std::process::{Command, Stdio};
 use wire::{ImageId, NodeId};
+use world::{NODE, PG, POOL, SLICE, World, slices};
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// What the manual says of a kind that raises no alert.

@@ -1,7 +1,7 @@
 //! A node's copy of the metadata of a sound cluster, for tests to spoil.
 
-use super::{HealthInputs, HealthMonitor};
 use crate::ControlMetrics;
+use crate::observe::health::{HealthInputs, HealthMonitor};
 use crate::observe::mirror::Mirror;
 use crate::observe::stats::Stats;
 use crate::report::problem_metrics;
