@@ -1,7 +1,7 @@
 //! What can go wrong, by who has to act on it: the caller of one operation (`SubmitError`, `IoError`) or
 //! whoever opens images and talks to the metadata store (`AdminError`).
 
-use placement::legacy;
+use placement::compat;
 use reactor::CloseReason;
 use thiserror::Error;
 use wire::Status;
@@ -159,7 +159,7 @@ pub enum AdminError {
     #[error("image is being imported, or its import was cut off")]
     Importing,
     /// Another client has the image for itself.
-    #[error("{}", legacy::held_by(.program, *.pid, .host))]
+    #[error("{}", compat::held_by(.program, *.pid, .host))]
     Held {
         /// Its host.
         host: String,
@@ -295,6 +295,6 @@ fn why(last: &Option<CloseReason>) -> String {
 /// Reads a refusal that came only as text, as over NBD: [`AdminError::Held`] if it names the program that has this hold.
 pub(crate) fn parse_refusal(text: &str, hold: placement::Hold) -> Option<AdminError> {
     let program = &hold.program;
-    let is_named = legacy::names_holder(text, &program.program, program.pid, &program.host);
+    let is_named = compat::names_holder(text, &program.program, program.pid, &program.host);
     is_named.then(|| AdminError::held_by(&hold))
 }

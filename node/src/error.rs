@@ -4,7 +4,7 @@ use admin::error::Code;
 use admin::words::shell_word;
 use admin::{Failure, Kind};
 use meta::txn::counted;
-use placement::legacy;
+use placement::compat;
 use std::path::PathBuf;
 use support_os::signatures::{Signature, describe_signatures};
 use thiserror::Error;
@@ -18,7 +18,7 @@ pub enum Error {
     /// `cluster join` has no token, and this host is no node yet.
     #[error(
         "cannot set this host up: {}: `drystone cluster token` on a host of the cluster prints one",
-        legacy::NEEDS_TOKEN
+        compat::NEEDS_TOKEN
     )]
     BlankHost,
     /// Configuration.
@@ -291,7 +291,7 @@ pub enum DiskProblem {
     #[error("the disk has format version {0}, which this version cannot read")]
     Version(u32),
     /// The SSD in front of it is not there.
-    #[error("{} is missing: SSD {ssd}, last seen at {} ({instead})", legacy::SSD, .last.display())]
+    #[error("{} is missing: SSD {ssd}, last seen at {} ({instead})", compat::SSD, .last.display())]
     NoSsd {
         /// Its identity.
         ssd: wire::DiskUuid,
@@ -439,7 +439,7 @@ mod tests {
             version: String::new(),
             problems: vec![Error::Disk { path: "/dev/sdab".into(), problem }.to_string()],
         };
-        let state = format!("failed: the disk {}", legacy::MISSING);
+        let state = format!("failed: the disk {}", compat::MISSING);
         let stat = placement::SliceStat { state, ..Default::default() };
         let of = |path: &str| {
             stat.failure_on(&node, &Disk { uuid: DiskUuid(1), path: path.into(), slices: Vec::new() })

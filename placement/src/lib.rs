@@ -43,7 +43,7 @@ pub use records::nvme::NvmeHealth;
 pub use records::state::{PgWord, SliceCondition};
 pub use records::users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};
 pub use records::{
-    absentee, access, connectivity, files, gaps, late, layers, layout, legacy, losses, map, quotas, restored,
+    absentee, access, compat, connectivity, files, gaps, late, layers, layout, losses, map, quotas, restored,
     skips, split, stalls, tenants, trouble,
 };
 pub use rule::{COPIES_MAX, PlacementError, Rule};

@@ -4,7 +4,7 @@
 //! - `decoding`: their decoders, compiled once.
 //! - `state`: the words in which nodes publish the states of slices and PGs.
 //! - `failure`: why a slice does not serve.
-//! - `legacy`: the parsers for the sentences of peers that publish no codes.
+//! - `compat`: the parsers for the sentences of peers that publish no codes.
 //! - `features`: what a node of an earlier release may lack.
 //! - `restored`: keys that stand beside the map after metadata was restored.
 //! - `skips`: the numbers that forgotten changes of the metadata may have issued.
@@ -28,6 +28,7 @@
 pub mod absentee;
 pub mod access;
 pub mod cluster_network;
+pub mod compat;
 pub mod connectivity;
 pub mod decoding;
 mod directory_export;
@@ -40,7 +41,6 @@ pub mod image_pools;
 pub mod late;
 pub mod layers;
 pub mod layout;
-pub mod legacy;
 pub mod limits;
 pub mod losses;
 pub mod map;

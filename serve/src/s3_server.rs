@@ -9,8 +9,8 @@ use admin::files::ReservedPorts;
 use collections::SortedMap;
 use meta::services::LISTED_MASTER_KEYS_MAX;
 use meta::view::View;
+use placement::compat;
 use placement::files::{FsOptions, ListenFailure, S3Service};
-use placement::legacy;
 use rustix::process::{Resource, getrlimit};
 use s3_crypto::MasterKeyFile;
 use s3_gateway::StoreProtocol;
@@ -209,7 +209,7 @@ impl S3Server {
                 let is_in_use = why.kind() == std::io::ErrorKind::AddrInUse;
                 self.failure_codes.insert(image, ListenFailure { port: number, is_in_use });
 
-                let failure = format!("{}{}: {why}", legacy::CANNOT_LISTEN, SocketAddr::new(self.ip, number));
+                let failure = format!("{}{}: {why}", compat::CANNOT_LISTEN, SocketAddr::new(self.ip, number));
                 if previous_failures.get(&image) != Some(&failure) {
                     tracing::warn!("S3: {failure}");
                 }

@@ -13,8 +13,8 @@
 pub use super::directory_export::{ExportPath, ExportedDirectory, HandleKey, InvalidExportPath};
 pub use super::network::{Network, NotANetwork};
 
+use super::compat;
 use super::features::Feature;
-use super::legacy;
 use super::map::key;
 use collections::SortedMap;
 use schemars::JsonSchema;
@@ -352,7 +352,7 @@ impl S3Service {
         }
 
         let text = self.failures.get(&store)?;
-        Some(ListenFailure { port: legacy::failed_port(text)?, is_in_use: legacy::is_port_in_use(text) })
+        Some(ListenFailure { port: compat::failed_port(text)?, is_in_use: compat::is_port_in_use(text) })
     }
 }
 

@@ -31,9 +31,9 @@
 //! Numbers in keys are written with fixed width (`key::*`), so that key order is number order.
 
 use super::cluster_network::ClusterNetwork;
+use super::compat;
 use super::failure::DiskFailure;
 use super::features::{Announcement, Feature, Unsupported};
-use super::legacy;
 pub use super::pg_record::PgRecord;
 use super::state::SliceCondition;
 use collections::SortedMap;
@@ -407,7 +407,7 @@ impl Node {
 
     /// Why it has started without a disk, for people.
     pub fn problem_of(&self, disk: &Disk) -> Option<&str> {
-        self.problems.iter().find_map(|problem| legacy::problem_at(problem, &disk.path))
+        self.problems.iter().find_map(|problem| compat::problem_at(problem, &disk.path))
     }
 
     /// Whether the version with which it has registered has a feature.
@@ -683,7 +683,7 @@ impl SliceStat {
         let (SliceCondition::Failed(reason) | SliceCondition::Failing(reason)) = self.state() else {
             return None;
         };
-        Some(self.code.unwrap_or_else(|| legacy::disk_failure(reason, problem)))
+        Some(self.code.unwrap_or_else(|| compat::disk_failure(reason, problem)))
     }
 
     /// Its state, parsed.

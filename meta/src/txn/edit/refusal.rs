@@ -2,7 +2,7 @@
 //! nodes first sent it.
 
 use crate::txn::AdminError;
-use placement::{Feature, Lack, Unsupported, legacy};
+use placement::{Feature, Lack, Unsupported, compat};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use wire::NodeId;
@@ -80,7 +80,7 @@ impl Serialize for EditRefusal {
         match &self.0 {
             // Commands of 0.7.0 know no quotas, but can show a denial.
             AdminError::OverQuota(why) => {
-                AdminError::Denied(format!("{}{why}", legacy::OVER_QUOTA)).serialize(serializer)
+                AdminError::Denied(format!("{}{why}", compat::OVER_QUOTA)).serialize(serializer)
             }
             other => other.serialize(serializer),
         }
@@ -97,7 +97,7 @@ impl TryFrom<Value> for EditRefusal {
 
         let error = serde_json::from_value(value)?;
         if let AdminError::Denied(text) = &error
-            && let Some(why) = legacy::quota_refusal(text)
+            && let Some(why) = compat::quota_refusal(text)
         {
             return Ok(Self(AdminError::OverQuota(why.to_owned())));
         }

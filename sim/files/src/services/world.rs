@@ -6,7 +6,7 @@ use super::machine::{
 };
 use super::mounts::{Mount, leader_of};
 use super::users::{LISTED_MS, Use, date_ms};
-use super::{PERCENT, checks, legacy, metadata};
+use super::{PERCENT, checks, compat, metadata};
 use crate::world::Counts;
 use crate::{Checked, Simulation};
 use meta::view::View;
@@ -147,7 +147,7 @@ impl Process {
             let own = (self.heard > 0).then(|| env.machine.record(&volumes));
             election.step(now, Some(date_ms(now)), own, &volumes, env);
         } else if env.is_connected() {
-            legacy::step(env);
+            compat::step(env);
         }
 
         if env.is_connected() {

@@ -1,6 +1,6 @@
-//! The only place that decides by the wording of a sentence.
+//! The sentences of releases before 0.8.0. This is the only place that decides by the wording of a sentence.
 //!
-//! Programs before 0.8.0 publish no codes, and NBD carries only text. Those programs also search our sentences, so the words here
+//! Programs of those releases publish no codes, and NBD carries only text. Those programs also search our sentences, so the words here
 //! never change, and writers take them from here. Where a record has a code, its sentence is not read.
 
 use super::failure::DiskFailure;

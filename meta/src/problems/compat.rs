@@ -1,4 +1,6 @@
 //! The two partial lists that JSON and metrics had before there was one. Programs rely on their kinds, so they get no new ones.
+//!
+//! They are part of the public output, so they stay for as long as scripts written for earlier releases have to work.
 
 use super::kind::ProblemKind;
 use super::problem::{LostRange, Problem, Scope};
