@@ -158,7 +158,7 @@ impl Problem {
     }
 
     /// `what` follows "image NAME".
-    pub(super) fn of_image(
+    pub(crate) fn of_image(
         view: &View,
         kind: ProblemKind,
         image: ImageId,

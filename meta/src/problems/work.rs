@@ -1,10 +1,13 @@
 //! Work on images that does not get done: schedules, and the jobs of the leader.
 
+mod compat;
+
 use super::{Problem, ProblemKind, Scope};
 use crate::date::date;
 use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, with_ancestors};
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
+use compat::{half_removed, is_full_for_old_leader};
 use placement::layers::SNAPSHOTS_MAX;
 use placement::trouble::{Job, Stall};
 use placement::{Feature, Image, ImageState, PgRecord};
@@ -152,13 +155,6 @@ fn wait_among(view: &View, down: &SortedSet<PgId>, image: &Image, job: Job) -> O
     stall.map(JobBlocker::Stall)
 }
 
-/// A leader of version 0.3.0 records no stall, and stops only at `full`.
-fn is_full_for_old_leader(view: &View, image: &Image) -> bool {
-    let has_old_node = !view.supports(Feature::StallRecords);
-    let mut full_pgs = view.full().into_iter().flat_map(|slice| view.pgs_of_slice(slice));
-    has_old_node && full_pgs.any(|pg| pg.pool == image.pool)
-}
-
 /// Jobs that stand still, and removals that were cut off.
 pub(super) fn stalled(view: &View) -> Vec<Problem> {
     let down = down_pgs(view);
@@ -169,18 +165,7 @@ pub(super) fn stalled(view: &View) -> Vec<Problem> {
         }
     }
 
-    // Only commands of older versions leave this state. The cluster does not finish it: they also drop the mark of an import.
-    for image in view.irregular_records().filter(|image| image.state() == ImageState::Removing) {
-        let what = "is half removed and still takes space";
-        let advice = "repeat the command that removes it";
-        problems.push(Problem::of_image(
-            view,
-            ProblemKind::RemovalStalled,
-            image.id,
-            what,
-            advice.to_owned(),
-        ));
-    }
+    problems.extend(half_removed(view));
     problems
 }
 

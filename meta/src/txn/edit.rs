@@ -3,12 +3,12 @@
 
 mod check;
 pub mod claim;
-mod refusal;
+mod compat;
 mod serve;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use refusal::EditRefusal;
+pub use compat::EditRefusal;
 pub use serve::{EditPlan, EditRequest, EditResponse, PlanSeal, Purpose, answer};
 
 use super::clones::NewClone;

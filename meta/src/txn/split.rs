@@ -1,6 +1,7 @@
 //! Splitting a pool's placement groups: who may ask for it, what it waits for, and the records that it makes.
 //! `control::director::split` takes the steps.
 
+mod compat;
 mod estimate;
 mod progress;
 

@@ -64,17 +64,12 @@ impl Accounts {
     /// The answer to a range, if that is `Query::Usage` or a [`UsageQuery`].
     pub fn answer(&self, view: &View, caller: Option<&NamedRights>, prefix: &str) -> Option<UsageReport> {
         let text = Query::Usage.argument_in(prefix)?;
-        let keys_max = self.bounds.page_keys_max;
-        if !text.is_empty() {
-            let query = serde_json::from_str(text.strip_prefix('/')?).ok()?;
-            return Some(self.page(view, caller, &query, keys_max));
+        if text.is_empty() {
+            return Some(self.only_page(view, caller));
         }
 
-        // An older program asks for no further page, and has to know that keys are missing.
-        let mut report = self.page(view, caller, &UsageQuery::first(KeyScope::All), keys_max + 1);
-        report.complete &= report.keys.len() <= keys_max;
-        report.keys.truncate(keys_max);
-        Some(report)
+        let query = serde_json::from_str(text.strip_prefix('/')?).ok()?;
+        Some(self.page(view, caller, &query, self.bounds.page_keys_max))
     }
 
     /// All keys of a scope, for the node's own use.
@@ -83,7 +78,7 @@ impl Accounts {
     }
 
     /// A tenant learns of its own key, and of the pools whose images are all its own.
-    fn page(
+    pub(super) fn page(
         &self,
         view: &View,
         caller: Option<&NamedRights>,

@@ -4,7 +4,7 @@
 //! knows which keys tell whether the edit was made.
 
 use super::check::RightsChecker;
-use super::refusal::EditRefusal;
+use super::compat::EditRefusal;
 use super::{Edit, unreadable};
 use crate::date::OFF_MAX_MS;
 use crate::rights::sees;

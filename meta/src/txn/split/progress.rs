@@ -1,9 +1,10 @@
 //! What a split that is in progress waits for.
 
 use super::cancel_command;
+use super::compat;
 use crate::txn::{counted, listed, plural, some_of};
 use crate::view::View;
-use placement::split::{OldClient, Report, Split, Stage};
+use placement::split::{Report, Split, Stage};
 use placement::{Feature, PgRecord, Pool};
 use std::fmt;
 use wire::{NodeId, PgId, SliceId};
@@ -76,17 +77,6 @@ impl fmt::Display for SplitBlocker {
     }
 }
 
-fn describe_client(view: &View, client: &OldClient) -> String {
-    let process = match &client.program {
-        Some(program) => format!("{} (process {}) on {}", program.program, program.pid, program.host),
-        None => format!("a program at {}", client.address),
-    };
-
-    let images = client.images.iter().filter_map(|image| view.image_records().get(image));
-    let names = Vec::from_iter(images.map(|image| image.name.as_str())).join(" and ");
-    if names.is_empty() { process } else { format!("{process} with image {names}") }
-}
-
 /// What a pool's split waits for, if anything.
 pub fn wait_of(view: &View, pool: &Pool) -> Option<SplitBlocker> {
     let (split, revision) = *view.splits.all.get(&pool.id)?;
@@ -103,7 +93,7 @@ pub fn wait_of(view: &View, pool: &Pool) -> Option<SplitBlocker> {
     if let Err(refusal) = view.require(Feature::Splits) {
         return Some(SplitBlocker::OldNode(refusal.node));
     }
-    if let Some(clients) = old_clients(view, pool) {
+    if let Some(clients) = non_empty(compat::old_clients(view, pool.id)) {
         return Some(SplitBlocker::OldClients(clients));
     }
     if let Some(nodes) = nodes_where(view, pool, |report| report.is_some_and(|report| report.lacks_room)) {
@@ -129,11 +119,6 @@ pub fn wait_of(view: &View, pool: &Pool) -> Option<SplitBlocker> {
 fn non_empty<T>(items: impl Iterator<Item = T>) -> Option<Vec<T>> {
     let items: Vec<T> = items.collect();
     if items.is_empty() { None } else { Some(items) }
-}
-
-fn old_clients(view: &View, pool: &Pool) -> Option<Vec<String>> {
-    let reports = view.live().keys().filter_map(|node| view.splits.report(pool.id, *node));
-    non_empty(reports.flat_map(|report| &report.old_clients).map(|client| describe_client(view, client)))
 }
 
 /// The live nodes whose report, or lack of one, matches.

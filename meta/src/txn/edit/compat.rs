@@ -1,5 +1,5 @@
-//! The refusal of an edit on the wire. A command fails on a variant that it does not know, so each refusal keeps the form in which
-//! nodes first sent it.
+//! The refusal of an edit on the wire, in the forms that commands before 0.8.0 decode. A command fails on a variant that it does not
+//! know, so each refusal keeps the form in which nodes first sent it.
 
 use crate::txn::AdminError;
 use placement::{Feature, Lack, Unsupported, compat};
