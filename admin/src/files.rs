@@ -3,7 +3,6 @@
 
 mod details;
 mod mounting;
-mod mounts;
 mod names;
 mod ports;
 mod readiness;
@@ -20,7 +19,6 @@ pub use details::{
 pub use meta::mounts::MOUNT_PROGRAM;
 pub use meta::names::{display_name, start_command};
 pub use mounting::MountCommands;
-pub(crate) use mounts::add_unpublished_mounts;
 pub use names::{check_disk, fs_image_name, strip_volume_prefix, volume_image_name};
 pub use ports::ReservedPorts;
 pub(crate) use ports::check_store_port;

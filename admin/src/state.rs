@@ -6,6 +6,7 @@ pub use describe::describe_forecast;
 
 use crate::Error;
 use crate::cluster::Cluster;
+use crate::compat;
 use crate::disk_status::{self, DiskStatus};
 use collections::SortedSet;
 use meta::clock::ClockReading;
@@ -135,7 +136,7 @@ impl ClusterState {
     fn with_usage(mut self, cluster: &mut Cluster) -> Result<Self, Error> {
         // Nodes of older releases do not answer this, and have no quotas.
         self.usage = cluster.usage_report(meta::usage::KeyScope::Tight)?.unwrap_or_default();
-        crate::files::add_unpublished_mounts(cluster, &mut self.view)?;
+        compat::mounts::add_unpublished_mounts(cluster, &mut self.view)?;
         Ok(self)
     }
 

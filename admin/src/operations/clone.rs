@@ -8,6 +8,7 @@ use super::{
 };
 use crate::Error;
 use crate::cluster::Cluster;
+use crate::compat;
 use crate::context::{Context, ProgressEvent};
 use crate::data::stream::source::{has_writer, take_temporary};
 use crate::family::{ImageDetails, Progress};
@@ -27,7 +28,7 @@ use meta::txn::snapshots::{self, LayerError};
 use placement::files::is_volume;
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
-use placement::{Feature, Image, Node, Pool, key};
+use placement::{Image, Pool};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::time::Duration;
@@ -45,8 +46,6 @@ pub(super) const OPERATIONS: &[Definition] = &[
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause between two checks of why it may be stalled, which take the whole map.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a leader of version 0.3.0 may keep recording progress, which asks for flattening again.
-const OLD_LEADER_LAG: Duration = Duration::from_secs(2);
 
 /// The image that a clone or copy is to be.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -476,15 +475,10 @@ fn abort_copy(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
 
 /// Cancels flattening, and returns whether the image was being flattened.
 fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
-    let has_old_node =
-        cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.supports(Feature::FlattenCancellation));
-    let mut was_flattening = false;
-    while cluster.edit(Edit::CancelFlatten { image })? {
-        was_flattening = true;
-        if !has_old_node {
-            break;
-        }
-        cluster.pause(OLD_LEADER_LAG)?;
+    let may_resume = compat::flattening::may_resume(cluster)?;
+    let was_flattening = cluster.edit(Edit::CancelFlatten { image })?;
+    if was_flattening && may_resume {
+        compat::flattening::cancel_until_stopped(cluster, image)?;
     }
     Ok(was_flattening)
 }

@@ -3,19 +3,18 @@
 use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use crate::Error;
 use crate::cluster::Cluster;
+use crate::compat;
 use crate::context::{Context, ProgressEvent};
 use crate::plan::Plan;
 use crate::state::{ClusterState, describe_forecast};
 use crate::units::{ByteSize, Seconds};
 use clap::Args;
-use collections::SortedMap;
 use meta::split::{self, SplitOutcome};
 use meta::txn::reads_map;
-use placement::{PgWord, Pool, Release};
+use placement::{PgWord, Pool};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use wire::NodeId;
 use wire::control::MetaRequest;
 
 pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Split>("pool/split").command("pool set")];
@@ -24,8 +23,6 @@ pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Split>("pool/spl
 const PGS_PER_SECOND: u64 = 2_000;
 /// For the same forecast: the objects that a core counts in a second.
 const OBJECTS_PER_SECOND: u64 = 10_000_000;
-/// Nodes of earlier releases count their objects during the pause.
-const PREPARES_SINCE: Release = Release(0, 13);
 /// Longer than anybody watches.
 const WATCH_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -56,19 +53,6 @@ pub struct Grown {
     pub changed: bool,
 }
 
-/// The objects that each core counts during the pause: those of all its slices, one slice after the other.
-fn objects_on_cores(state: &ClusterState) -> SortedMap<(NodeId, u16), u64> {
-    let mut sums = SortedMap::new();
-    let counts_in_pause = |version| Release::parse(version).is_none_or(|release| release < PREPARES_SINCE);
-    for node in state.view.nodes().values().filter(|node| counts_in_pause(&node.version)) {
-        for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
-            let objects = state.reports.slice(node.id, slice.id).map_or(0, |stat| stat.objects);
-            *sums.entry((node.id, slice.core)).or_default() += objects;
-        }
-    }
-    sums
-}
-
 fn count_active_pgs(state: &ClusterState, pool: &Pool) -> u64 {
     let active = state
         .pg_records()
@@ -93,7 +77,8 @@ fn forecast(
     let empty_txn = MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() };
     let (mut plan, _) = Plan::of(what, &after, &empty_txn)?;
 
-    let busiest_core_objects = objects_on_cores(state).into_values().max().unwrap_or(0);
+    let busiest_core_objects =
+        compat::splits::objects_on_cores(&state.view, &state.reports).into_values().max().unwrap_or(0);
     let pause = Seconds(pause_seconds(change, busiest_core_objects));
     plan.effects.insert(0, format!("clients of the pool pause for about {pause}, and get no error"));
 
