@@ -19,6 +19,7 @@
 mod absences;
 mod backup;
 mod catalogue;
+mod compat;
 pub(crate) mod copies;
 mod fork;
 mod inventory;

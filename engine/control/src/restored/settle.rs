@@ -2,7 +2,7 @@
 
 use super::inventory::{IMAGES_MAX, recorded};
 use super::merge::spare_names;
-use super::unheard;
+use super::{compat, unheard};
 use crate::records::put;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
@@ -12,7 +12,6 @@ use placement::{FailureDomain, Image, ImagePools, NextId, Pool, key};
 use reactor::invariant::OrBug;
 use serde::Serialize;
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
-use wire::shard::Code;
 use wire::{Epoch, ImageId, Layer, NodeId, PoolId, Revision};
 
 /// How far above the highest epoch on any disk that was heard placement groups begin: above what is on disks that were
@@ -81,14 +80,8 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Settlement<F> {
             self.recover_pool(view, pool)?;
         }
 
-        // An older version drops the code from a record that it restores.
-        let shards = view.holdings().all().flat_map(|(_, held)| &held.shards);
-        let codes: SortedMap<PoolId, Code> = shards.map(|(pool, shards)| (*pool, shards.code)).collect();
-        for pool in view.pools().values().filter(|pool| pool.code.is_none()) {
-            if let Some(code) = codes.get(&pool.id).filter(|code| code.width() == pool.copies) {
-                let min_copies = pool.min_copies.max(code.data());
-                self.change(key::pool(pool.id), &Pool { code: Some(*code), min_copies, ..pool.clone() });
-            }
+        for pool in compat::pools_with_lost_codes(view) {
+            self.change(key::pool(pool.id), &pool);
         }
         Some(())
     }

@@ -3,18 +3,16 @@
 
 use super::{Server, Session};
 use crate::observe::mirror::Mirror;
-use crate::txn::NAME_BYTES_MAX;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use meta::mounts::{MOUNT_PROGRAM, NodeMounts};
 use meta::restored::record_json;
 use placement::layers::parse_snapshot_key;
-use placement::split::{NAMED_MAX, OldClient};
-use placement::{Access, Feature, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
+use placement::{Access, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
 use reactor::WallMs;
 use std::net::{IpAddr, SocketAddr};
 use wire::control::{KeyValue, MetaReply, Role};
-use wire::{ImageId, Layer, NodeId, PoolId, Revision, SessionId};
+use wire::{ImageId, Layer, NodeId, Revision, SessionId};
 
 /// Bytes that a client may say of itself: the numbers of as many images as it can open, and some names.
 const INTRODUCTION_BYTES_MAX: usize = 32 << 10;
@@ -25,7 +23,7 @@ const IMAGES_PER_MOUNT_MAX: usize = 1 + placement::layers::ANCESTORS_MAX;
 
 /// What a connection says about images.
 pub(super) struct ImageUses {
-    from: SocketAddr,
+    pub(super) from: SocketAddr,
     session: SessionId,
     pub(super) program: Option<Program>,
     /// On whose behalf it says it acts.
@@ -121,7 +119,7 @@ impl ImageUses {
     }
 
     /// The images that are open.
-    fn images<'a>(&'a self, mirror: &'a Mirror) -> impl Iterator<Item = (ImageId, WallMs)> + 'a {
+    pub(super) fn images<'a>(&'a self, mirror: &'a Mirror) -> impl Iterator<Item = (ImageId, WallMs)> + 'a {
         let id_of = move |key: &str| -> Option<ImageId> {
             match key.strip_prefix(key::IMAGES) {
                 Some(number) => number.parse().ok(),
@@ -134,27 +132,7 @@ impl ImageUses {
     }
 }
 
-impl Session {
-    /// Whether it is a client that follows the PGs of this pool, and would not follow their split.
-    pub(super) fn cannot_follow(&self, pool: PoolId) -> bool {
-        self.accepted.role() == Some(Role::Client)
-            && !self.accepted.knows(Feature::Splits.hello_bit())
-            && self.subscribed
-            && wire::subscription::is_covered(&key::pgs_of(pool), &self.prefixes)
-    }
-}
-
 impl Server {
-    /// The clients that a split of this pool has to wait for.
-    pub(crate) fn old_clients(&self, mirror: &Mirror, pool: PoolId) -> impl Iterator<Item = OldClient> {
-        let old = self.sessions.values().filter(move |session| session.cannot_follow(pool));
-        old.map(move |Session { uses, .. }| OldClient {
-            address: uses.from,
-            program: uses.program.clone().filter(|own| own.host.len() + own.program.len() <= NAME_BYTES_MAX),
-            images: uses.images(mirror).map(|(image, _)| image).take(NAMED_MAX).collect(),
-        })
-    }
-
     fn clients(&self) -> impl Iterator<Item = &ImageUses> {
         let is_client =
             |session: &&Session| session.accepted.role() == Some(Role::Client) && !session.closing;

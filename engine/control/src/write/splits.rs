@@ -1,32 +1,23 @@
-//! A node's part in a split (`director::split`): it has its cores count their objects for the new PGs before the pause, names its clients
-//! of earlier releases, and says when its disks know the count.
-//!
-//! Such a client keeps the PG of a request for good. So the split waits while one follows the pool's PGs, and one that asks for them
-//! during the pause gets its answer afterwards (`Server::queue_snapshot`).
+//! A node's part in a split (`director::split`): it has its cores count their objects for the new PGs before the pause, names the
+//! clients that the split has to wait for (`compat`), and says when its disks know the count.
 
+use super::compat::OldClients;
 use super::{Answer, NodeState, Part, Turn};
-use crate::periods::{OLD_CLIENT_LINGER_MS, POLL_MS, SPLIT_POLL_MS};
+use crate::periods::{POLL_MS, SPLIT_POLL_MS};
 use crate::records::{put_leased, while_live};
 use crate::view::View;
 
 use collections::{SortedMap, SortedSet};
 use engine::ToData;
-use placement::split::{NAMED_MAX, OldClient, Report, Split, Stage, report_key, split_key};
+use placement::split::{Report, Split, Stage, report_key, split_key};
 use reactor::{Mono, Retry};
 use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, PoolId, Revision};
 
-/// The older clients that last followed a pool.
-struct RecentClients {
-    clients: Vec<OldClient>,
-    /// Until when they are reported.
-    until: Mono,
-}
-
 #[derive(Default)]
 pub(crate) struct SplitReporter {
     retry: Retry,
-    recent: SortedMap<PoolId, RecentClients>,
+    old_clients: OldClients,
     /// The content of the last `ToData::Splits`.
     counts: SortedMap<PoolId, u32>,
     /// The cores that are prepared for those.
@@ -45,14 +36,6 @@ impl SplitReporter {
             self.expedite();
         }
     }
-
-    /// Notes the older clients that are connected, and returns those to report.
-    fn update_clients(&mut self, pool: PoolId, clients: Vec<OldClient>, now: Mono) -> Vec<OldClient> {
-        if !clients.is_empty() {
-            self.recent.insert(pool, RecentClients { clients, until: now.plus_ms(OLD_CLIENT_LINGER_MS) });
-        }
-        self.recent.get(&pool).map(|recent| recent.clients.clone()).unwrap_or_default()
-    }
 }
 
 impl Part for SplitReporter {
@@ -67,7 +50,7 @@ impl Part for SplitReporter {
         let splits = Vec::from_iter(node.view.splits.all());
         let all_wait = splits.iter().all(|(_, split, _)| split.stage == Stage::Waiting);
         self.retry.schedule(now.plus_ms(if all_wait { POLL_MS } else { SPLIT_POLL_MS }));
-        self.recent.retain(|_, recent| now < recent.until);
+        self.old_clients.expire(now);
 
         let counts = SortedMap::from_iter(splits.iter().map(|(pool, split, _)| (*pool, split.to)));
         if counts != self.counts {
@@ -81,9 +64,7 @@ impl Part for SplitReporter {
             if split.stage == Stage::Dividing {
                 report.has_count = node.config.status.get().kept >= of;
             } else {
-                let clients: Vec<OldClient> =
-                    node.server.old_clients(&node.mirror, pool).take(NAMED_MAX).collect();
-                report.old_clients = self.update_clients(pool, clients, now);
+                report.old_clients = self.old_clients.update(node, pool, now);
                 report.lacks_room = lacks_room(&node.view, pool, split, turn.route.free_bytes());
             }
 
