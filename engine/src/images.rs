@@ -180,12 +180,6 @@ impl Shared {
         settings.images.ends.get(&image).and_then(|end| end.names_pool).or_else(of_layers)
     }
 
-    /// Whether a client that knows neither names pools nor ledgers would read zeroes in place of a volume's contents.
-    pub(crate) fn misleads_older_clients(&self, image: ImageId) -> bool {
-        let images = &self.cluster_settings.images;
-        images.with_losses.contains(&image) || images.has_names_pools && self.names_pool_of(image).is_some()
-    }
-
     /// Whether an object's image is gone, and no clone needs it.
     pub(crate) fn is_of_removed_image(&self, object: ObjectId) -> bool {
         let settings = &self.cluster_settings;

@@ -28,6 +28,7 @@
 #![forbid(unsafe_code)]
 
 mod compaction;
+mod compat;
 mod config;
 mod core;
 mod dedup;

@@ -14,7 +14,7 @@
 //! | what callers see; start here | `types` |
 //! | the store at work | `slice` |
 //! | its structures in memory | `alloc`, `log`, `removals`, `lists`, `slot_set` |
-//! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `ssd`, `catalog`, `journal_map` |
+//! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `ssd`, `catalog`, `journal_map`; those of older releases in `compat` |
 //! | damage | `exposure`, `anchor`, `gap`, `parity`, `spare` |
 //! | offline tools | `check`, `label`, `walk` |
 
@@ -26,6 +26,7 @@ mod catalog;
 pub mod check;
 mod chunked;
 pub mod commit;
+mod compat;
 mod cuts;
 mod exposure;
 mod fingerprint;
@@ -58,10 +59,11 @@ mod walk;
 pub use anchor::Anchor;
 pub use catalog::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
 pub use check::{CheckOptions, CheckReport, Finding, ReadAt, Repair, Severity, SliceReport};
+pub use compat::InlineParity;
 pub use cuts::{Cuts, EarlierCuts};
 pub use joined::Joined;
 pub use journal_map::JournalMaps;
-pub use parity_map::{InlineParity, ParityMapRef};
+pub use parity_map::ParityMapRef;
 pub use planted::Bug;
 pub use residues::{has_shared_crc, is_shared_crc, plurality};
 pub use shard_state::ShardState;

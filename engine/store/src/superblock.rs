@@ -67,11 +67,12 @@
 //! | 2048 | 8 each | up to 127 blocks of the `spare_catalog` |
 
 use crate::anchor::Anchor;
+use crate::compat::InlineParity;
 use crate::cuts::{Cuts, EarlierCuts};
 use crate::journal_map::JournalMaps;
 use crate::layout::{bytes_at, checksum_after};
 use crate::parity::LEVELS;
-use crate::parity_map::{InlineParity, ParityMapRef};
+use crate::parity_map::ParityMapRef;
 use crate::ssd::{self, Fast, SHARES_MAX};
 use crate::types::{Front, SLICE_BYTES_MIN, SliceGeometry};
 use reactor::DiskIndex;

@@ -12,6 +12,7 @@
 
 mod activation;
 mod changes;
+mod compat;
 mod pacing;
 mod queries;
 

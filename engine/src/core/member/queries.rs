@@ -1,7 +1,7 @@
 //! A member says what it holds: digests, lists and states for peering, blocks for repairs, and checks for scrubs.
 
 use super::SubOp;
-use crate::config::{LOOKUP_OBJECTS, SCAN_SLOTS_PER_STEP};
+use crate::config::LOOKUP_OBJECTS;
 use crate::core::DataCore;
 use crate::metrics::OpClass;
 use crate::payload::bytes_of;
@@ -9,8 +9,7 @@ use crate::primary::peering::{encode, is_in};
 use crate::slab::Key;
 use crate::stripe::ALL_BLOCKS;
 use crate::{shards, ticket};
-use engine_store::{ListCursor, ObjectData, Presence, StoreError};
-use placement::pg_of;
+use engine_store::{ObjectData, Presence, StoreError};
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame, IoBuf, frames};
 use wire::shard::Shard;
@@ -97,21 +96,6 @@ impl DataCore {
 
         self.shared.metrics.op(OpClass::List).done(Status::Ok, bytes.len() as u64, started, env.now());
         self.shared.answer_entries(env, conn, reply.with_next_cursor(next_cursor), &bytes);
-    }
-
-    /// Lists a page of the slice's slots for a primary before 0.13.0, which knows no keys. Returns the next cursor.
-    fn list_slots(&mut self, at: usize, request: &Header) -> Option<u32> {
-        let mut found = std::mem::take(&mut self.shared.list_scratch);
-        found.clear();
-
-        let update = self.pg_by_id(request.pg).and_then(|pg| pg.update.as_ref());
-        let next = update.zip(self.shared.store_ref(at)).and_then(|(update, store)| {
-            let is_in_pg = |object: &ObjectId| pg_of(*object, update.pool.pg_count) == request.pg;
-            store.list(ListCursor(request.cursor()), SCAN_SLOTS_PER_STEP as u32, is_in_pg, &mut found)
-        });
-
-        self.shared.list_scratch = found;
-        next.map(|ListCursor(cursor)| cursor)
     }
 
     /// Answers with both states of a shard and their origins, so that the primary can resolve a divergence.
