@@ -10,10 +10,9 @@
 //! - A waiting node neither votes, nor stands for election, nor answers a heartbeat.
 //! - It founds a group only on a blank region and free disks, and only when all other founders have offered the same.
 
-use crate::bounds::{
-    FOUND_FRESH_TICKS, LEADER_SILENT_TICKS, OLD_LEADER_TICKS, RESEND_TICKS, WAIT_FAST_TICKS, WAIT_TICKS,
-    WAITING_PEERS_MAX,
-};
+mod compat;
+
+use crate::bounds::{FOUND_FRESH_TICKS, RESEND_TICKS, WAIT_FAST_TICKS, WAIT_TICKS, WAITING_PEERS_MAX};
 use crate::codec::Body;
 use crate::context::{Ctx, MetaConfig};
 use crate::error::{MetaError, WaitReason};
@@ -24,6 +23,7 @@ use crate::members::KnownVoters;
 use crate::planted::Bug;
 use crate::region::Bootstrap;
 use collections::{SortedMap, SortedSet};
+use compat::LeaderSpell;
 use reactor::invariant::holds;
 use reactor::{Env, Token};
 use wire::control::VoterAddress;
@@ -33,13 +33,6 @@ use wire::{NodeId, Revision};
 struct FoundingOffer {
     tick: u64,
     founders: Vec<NodeId>,
-}
-
-/// The ticks between which a peer has acted as the leader without a break.
-#[derive(Clone, Copy, Debug)]
-struct LeaderSpell {
-    since: u64,
-    until: u64,
 }
 
 #[derive(Default, Debug)]
@@ -168,17 +161,7 @@ impl Waiting {
     fn on_leader_message(&mut self, ctx: &mut Ctx<'_>, leader: NodeId) {
         self.successors = None;
         self.announce(ctx, leader);
-
-        let now = self.ticks;
-        let Some(peer) = self.track_peer(leader) else { return };
-        let unbroken = peer.spell.filter(|spell| now - spell.until <= LEADER_SILENT_TICKS);
-        let since = unbroken.map_or(now, |spell| spell.since);
-        peer.spell = Some(LeaderSpell { since, until: now });
-
-        // A leader that never answers is of an older version. It takes this node for a new member, and sends it everything.
-        if now - since > OLD_LEADER_TICKS {
-            self.grant = Some(FillGrant::default());
-        }
+        self.accept_old_leader(leader);
     }
 
     fn has_offered(&self, node: NodeId, founders: &[NodeId]) -> bool {

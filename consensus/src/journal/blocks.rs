@@ -99,12 +99,6 @@ impl Geometry {
         self.area_offset(1) - BLOCK_BYTES as u64
     }
 
-    /// Whether an image reaches into the anchor's block. Only releases before 0.9.0 write such a one.
-    pub(crate) fn covers_anchor(&self, area: usize, image_bytes: u64) -> bool {
-        let start = self.image_offset(area, 0);
-        (start..start + image_bytes).contains(&self.anchor_offset())
-    }
-
     /// The size of the largest image that an area can hold.
     pub fn image_bytes_max(&self) -> u64 {
         self.area_blocks.saturating_sub(1) * BLOCK_BYTES as u64

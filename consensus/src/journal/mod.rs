@@ -4,6 +4,7 @@
 //! blocks mean. `writer` appends. `anchor` guards against the loss of adjacent blocks.
 
 mod anchor;
+mod compat;
 
 pub(crate) mod blocks;
 mod io;

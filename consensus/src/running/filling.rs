@@ -8,7 +8,7 @@
 //! 4. It votes again when it has all that the leader had at step 2, which includes whatever was committed with its help.
 
 use super::Running;
-use crate::codec::{Body, Command, Op, RequestId};
+use crate::codec::{Body, Command, Op};
 use crate::context::{Ctx, MetaConfig};
 use crate::error::MetaError;
 use crate::group::{GROUP_KEY, Group};
@@ -20,7 +20,6 @@ use crate::reads::FillRequest;
 use crate::transfer::TransferKind;
 use collections::SortedMap;
 use raft::eraftpb::MessageType;
-use reactor::Env;
 use wire::NodeId;
 use wire::control::Write;
 
@@ -66,14 +65,6 @@ fn group_value_in(data: &[u8]) -> Option<String> {
 }
 
 impl Running {
-    /// Gives an identity to a group that an older version has founded.
-    pub(super) fn ensure_group_identity(&mut self, env: &mut dyn Env) {
-        if self.machine.kv().get(GROUP_KEY).is_none() {
-            let put = Write::Put { key: GROUP_KEY.to_owned(), value: Group::random(env).json(), lease: None };
-            self.propose(RequestId::LEADER, Op::writing(vec![put]));
-        }
-    }
-
     /// Whether this voter has got nothing since its region was formatted, not even the members.
     pub(super) fn is_stateless(&self) -> bool {
         self.fills.own_nonce.is_some() && self.applied_index() == 0

@@ -1,7 +1,7 @@
 //! A voter in operation. It drives Raft, the journal and the state machine.
 //!
 //! This file takes the events, and `ready` carries out what Raft decides. The others have one subject each: `election`,
-//! `requests`, `membership`, `images`, `filling`, `leaps`, `catch_up`, `contact` and `disk_lag`.
+//! `requests`, `membership`, `images`, `filling`, `leaps`, `catch_up`, `contact`, `disk_lag` and `compat`.
 //!
 //! # Invariants
 //!
@@ -11,6 +11,7 @@
 //! - After a flush there is a `LeaderState` only if this voter leads.
 
 mod catch_up;
+mod compat;
 mod contact;
 mod disk_lag;
 mod election;
