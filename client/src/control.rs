@@ -13,6 +13,7 @@
 
 mod addresses;
 mod cluster_id_check;
+mod compat;
 mod log;
 mod membership;
 mod quorum_probe;
@@ -36,7 +37,7 @@ use scout::Scout;
 use std::net::SocketAddr;
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
-use wire::subscription::{OLD_PREFIXES_MAX, exceeds_bounds, minimal_cover};
+use wire::subscription::{exceeds_bounds, minimal_cover};
 use wire::{HeaderError, Revision, Status};
 
 /// The pause after every address was tried once. The longest is how long a cluster's return goes unnoticed.
@@ -466,8 +467,7 @@ impl Control {
 
     /// The wanted prefixes, or whole tables if they are more than this node takes.
     fn within_bounds(&self) -> Vec<String> {
-        let is_too_many = !self.meta.accepts_differences() && self.wanted.len() > OLD_PREFIXES_MAX;
-        if !is_too_many && !exceeds_bounds(&self.wanted) {
+        if !self.exceeds_bound_of_old_node() && !exceeds_bounds(&self.wanted) {
             return self.wanted.clone();
         }
 

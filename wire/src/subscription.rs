@@ -46,8 +46,6 @@ impl Position {
 pub const PREFIXES_MAX: usize = 4_096;
 /// Their bytes in all.
 const PREFIXES_BYTES_MAX: usize = 128 << 10;
-/// Prefixes that a node without `FLAG_DIFFERENCES` takes.
-pub const OLD_PREFIXES_MAX: usize = 64;
 
 /// Whether a node refuses these prefixes.
 pub fn exceeds_bounds(prefixes: &[String]) -> bool {

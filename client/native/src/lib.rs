@@ -12,6 +12,7 @@
 mod addresses;
 pub mod blocking;
 pub mod capi;
+mod compat;
 mod errno;
 mod key;
 mod nonblocking;
@@ -22,8 +23,7 @@ pub use client::{
     ImageScan, ImageUsage, IoDone, IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options,
     Question, ScanResult, ScanWindow, Space, SubmitError, Ticket, Usage, Work,
 };
-// The names that these had in earlier releases.
-pub use client::{FencingToken as Tenure, ImageScan as Survey, ScanResult as Findings};
+pub use compat::{Findings, Survey, Tenure};
 pub use key::{KeySource, KeySourceError};
 pub use net_rdma::{Choice as TransportChoice, ChoiceError as TransportChoiceError};
 pub use nonblocking::{Client, Hosting, this_host, this_program};
