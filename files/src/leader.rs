@@ -14,6 +14,7 @@
 
 mod buffers;
 mod coherence;
+mod compat;
 mod holders;
 mod order;
 mod volatile;

@@ -162,6 +162,10 @@ impl Buckets {
         self.by_id.len()
     }
 
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Bucket> {
+        self.by_id.values().map(|cached| &cached.bucket)
+    }
+
     pub(crate) fn get(&self, id: BucketId) -> Result<&CachedBucket, Error> {
         self.by_id.get(&id).ok_or(if self.lacks_buckets { Error::Io } else { Error::NoSuchBucket })
     }
@@ -232,14 +236,6 @@ impl Buckets {
 }
 
 impl State {
-    /// Adds the second copies of names that an earlier release has not stored.
-    pub(crate) fn store_bucket_names(&mut self) -> Result {
-        if self.db.is_read_only() || self.config.limits.is_pool_full {
-            return Ok(());
-        }
-        self.buckets.by_id.values().try_for_each(|cached| store_name(&self.db, &cached.bucket))
-    }
-
     pub(crate) fn create_bucket(&mut self, name: &str, owner: &str, is_lockable: bool) -> Outcome {
         require(is_bucket_name(name) && is_valid_name(owner), Error::Invalid)?;
         require(self.buckets.named(name)?.is_none(), Error::Exists)?;

@@ -5,8 +5,7 @@
 use crate::CONTENTS;
 use crate::state::{Outcome, State};
 use s3_protocol::{
-    BeginReply, BucketId, Details, ENCRYPTION, Error, KeyId, KeySelection, NAME_BYTES_MAX, Placement,
-    STORE_KEYS_MAX, SealedStoreKey,
+    BucketId, Details, ENCRYPTION, Error, KeyId, KeySelection, NAME_BYTES_MAX, STORE_KEYS_MAX, SealedStoreKey,
 };
 use volume::{Database, Device, Result, Row, params, require};
 
@@ -72,7 +71,7 @@ impl State {
         Ok(())
     }
 
-    fn encrypts_by_default(&self, bucket: BucketId) -> Result<bool> {
+    pub(crate) fn encrypts_by_default(&self, bucket: BucketId) -> Result<bool> {
         let Ok(cached) = self.buckets.get(bucket) else { return Ok(false) };
         Ok(self.document(cached, ENCRYPTION)?.is_some())
     }
@@ -83,20 +82,5 @@ impl State {
             self.require_third_format()?;
         }
         require(details.is_encrypted() || !self.encrypts_by_default(bucket)?, Error::Changed)
-    }
-
-    /// Adapts what was found for a key to a caller that knows neither encryption nor ACLs.
-    pub(crate) fn restrict_for_older_gateway(&self, bucket: BucketId, begun: &mut BeginReply) -> Outcome {
-        require(!self.encrypts_by_default(bucket)?, Error::Unsupported)?;
-
-        if let Some(object) = &mut begun.object {
-            require(!Placement::of(object.content.address).is_encrypted(), Error::Unsupported)?;
-            // Its copies would inherit the ACL.
-            object.details.set_public(false);
-        }
-        if let Some(upload) = &begun.upload {
-            require(!upload.details.is_encrypted(), Error::Unsupported)?;
-        }
-        Ok(())
     }
 }

@@ -12,6 +12,7 @@ mod background;
 mod buckets;
 mod check;
 mod clock;
+mod compat;
 mod copies;
 mod encryption;
 mod extents;

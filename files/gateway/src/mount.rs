@@ -11,6 +11,7 @@ mod buffered_attrs;
 mod buffers;
 mod client;
 mod coherence;
+mod compat;
 mod data;
 mod dependents;
 mod env;

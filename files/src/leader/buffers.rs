@@ -199,12 +199,7 @@ impl FileSystemVolume {
 
     fn begin_round(&mut self) -> Result<Round> {
         for gateway in self.leases.recall_buffers() {
-            // The mounts of older releases flush only the files whose leases are recalled.
-            if self.leases.mode(gateway) == Some(LeaseMode::WriteBack) {
-                for inode in self.state.files_open_through(gateway)? {
-                    self.leases.recall_if_exclusive(gateway, inode);
-                }
-            }
+            self.recall_leases_of_old_mount(gateway)?;
         }
         Ok(Round { request: self.buffer_recalls.requested, began: self.state.now.mono })
     }

@@ -14,6 +14,7 @@ mod bounds;
 mod bucket;
 mod checksum;
 mod chunked;
+mod compat;
 mod condition;
 mod context;
 mod copy;

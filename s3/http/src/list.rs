@@ -1,5 +1,6 @@
 //! Listings of objects, versions and uploads.
 
+use crate::compat;
 use crate::context::{RequestContext, Target};
 use crate::details::{is_metadata, storage_class};
 use crate::error::{ErrorCode, Result};
@@ -31,11 +32,7 @@ pub(crate) fn decode_token(request: &Request) -> Result<Option<String>> {
 
 async fn fetch_page(ctx: &RequestContext, query: ListQuery, detail: ListDetail) -> Result<DetailedPage> {
     match ctx.endpoint.store.call(Op::ListDetailed(query.clone(), detail)).await {
-        // An older leader tells no details.
-        Err(Error::Unsupported) => {
-            let page: ListPage = ctx.call(Op::List(query)).await?;
-            Ok(DetailedPage { details: vec![Details::default(); page.entries.len()], page })
-        }
+        Err(Error::Unsupported) => compat::fetch_plain_page(ctx, query).await,
         result => Ok(result?),
     }
 }

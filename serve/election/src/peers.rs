@@ -1,10 +1,12 @@
 //! What the watch has shown of services, holds and the service address. It may be out of date at any moment.
 
+mod compat;
+
 use crate::Record;
 use collections::{SortedMap, SortedSet};
 use placement::files::{self, Leader, Network};
 use placement::key;
-use placement::stalls::{Blocker, CLIENT_STALLS, ClientMiss, MissTarget, NodeStalls};
+use placement::stalls::{CLIENT_STALLS, ClientMiss, MissTarget, NodeStalls};
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use wire::control::KeyValue;
@@ -24,8 +26,7 @@ pub(crate) struct Peers {
     /// What the clients of each node miss, by the key of its record.
     misses: SortedMap<String, Vec<ClientMiss>>,
     leader_addresses: SortedMap<ImageId, SocketAddr>,
-    /// The hosts at which a move has stalled a client before 0.11.0. Such a client reports no misses, and remembers none, so these
-    /// are kept for as long as the reason for the move is.
+    /// The hosts at which a move has stalled an older client (`compat`).
     stranding_hosts: SortedSet<(ImageId, String)>,
 }
 
@@ -82,31 +83,11 @@ impl Peers {
 
     fn apply_reports(&mut self, name: &str, record: Option<NodeStalls>) {
         let NodeStalls { stalls, misses, .. } = record.unwrap_or_default();
-        for stall in stalls.iter().filter(|stall| misses.iter().all(|entry| entry.reporter != stall.reporter))
-        {
-            for volume in &stall.requests.images {
-                if let Blocker::UnreachableLeader { address } = stall.requests.blocker
-                    && self.leader_addresses.get(volume) == Some(&address)
-                    && let Some(host) = self.leader_hosts.get(volume)
-                {
-                    self.stranding_hosts.insert((*volume, host.clone()));
-                }
-            }
-        }
+        self.note_stranding_hosts(&stalls, &misses);
 
         let has_misses = !misses.is_empty();
         insert_or_remove(&mut self.misses, name.to_owned(), has_misses.then_some(misses));
-
-        let all = &self.misses;
-        self.stranding_hosts.retain(|(moved, to)| {
-            all.values().flatten().any(|entry| {
-                matches!(&entry.miss.target, MissTarget::Leader { volume, host } if volume == moved && host != to)
-            })
-        });
-    }
-
-    pub(crate) fn strands_older_clients(&self, volume: ImageId, host: &str) -> bool {
-        self.stranding_hosts.contains(&(volume, host.to_owned()))
+        self.forget_stranding_hosts();
     }
 
     /// The reports of the clients that miss a volume's leader on this host.
@@ -132,48 +113,5 @@ impl Peers {
         let claim = self.claim.as_ref()?;
         let holder: SessionId = parse(Some(claim))?;
         if holder == self.session { Some(claim.mod_revision) } else { None }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use placement::stalls::{StalledRequests, client_stalls_key};
-    use serde_json::{Value, json};
-    use wire::NodeId;
-
-    fn put(peers: &mut Peers, key: &str, value: &Value) {
-        let item = KeyValue {
-            key: key.to_owned(),
-            value: value.to_string(),
-            mod_revision: Revision(1),
-            lease: None,
-        };
-        peers.apply(key, Some(&item));
-    }
-
-    #[test]
-    fn the_stall_of_an_older_client_counts_only_against_a_move() {
-        let volume = ImageId(2);
-        let address: SocketAddr = "192.0.2.2:1".parse().unwrap();
-        let [older, newer] = [1, 2].map(|node| client_stalls_key(NodeId(node)));
-        let reporter = json!({"address": "192.0.2.9", "host": "", "program": ""});
-        let requests = StalledRequests::new(volume, Blocker::UnreachableLeader { address }, 1, 10_000);
-        let stalled = json!({"stalls": [{"reporter": reporter, "requests": requests}]});
-        let target = MissTarget::Leader { volume, host: "a".to_owned() };
-        let miss = json!({"reporter": reporter, "miss": {"target": target, "fault": "silent"}});
-
-        let mut peers = Peers::new(SessionId(1));
-        put(&mut peers, &files::leader_key(volume), &json!({"host": "b", "address": address}));
-        put(&mut peers, &older, &stalled);
-        assert!(!peers.strands_older_clients(volume, "b"));
-
-        put(&mut peers, &newer, &json!({"stalls": [], "misses": [miss]}));
-        put(&mut peers, &older, &stalled);
-        peers.apply(&older, None);
-        assert!(peers.strands_older_clients(volume, "b"));
-
-        peers.apply(&newer, None);
-        assert!(!peers.strands_older_clients(volume, "b"));
     }
 }

@@ -6,9 +6,10 @@
 
 use super::buffers::{BufferedAttr, FileBuffer, Lost, Run};
 use super::client::{MountClient, kernel_credentials};
+use super::compat::send_as_flush;
 use super::env::{FileHandle, MountEnv};
 use crate::WriteKind;
-use files_protocol::{Answer, AttrChanges, Credentials, Error, FILE_BYTES_MAX, Handle, LeaseMode, Op, Reply};
+use files_protocol::{AttrChanges, Credentials, Error, FILE_BYTES_MAX, Handle, LeaseMode, Op, Reply};
 use futures_util::future::join_all;
 use std::rc::Rc;
 use volume::codec::decode;
@@ -28,14 +29,6 @@ pub enum FlushScope {
     /// This leaves the attributes, which further changes may join.
     Runs,
     All,
-}
-
-/// A leader of an older release that has taken over knows no `Op::Flush`.
-async fn send_as_flush(send: impl AsyncFn(WriteKind) -> Answer) -> Result<(), Error> {
-    match send(WriteKind::Flush).await {
-        Err(Error::Unsupported) => Box::pin(send(WriteKind::Plain)).await.map(drop),
-        answer => answer.map(drop),
-    }
 }
 
 impl<E: MountEnv> MountClient<E> {

@@ -6,6 +6,7 @@
 mod attr;
 mod callback;
 mod client;
+mod compat;
 mod delegation;
 mod eviction;
 mod failover;
