@@ -3,6 +3,7 @@
 use s3_protocol::*;
 use std::fs;
 use std::path::Path;
+use testbed_system::restoring::wait_for_catalogues;
 use testbed_system::s3::http_client::*;
 use testbed_system::s3::rig::{S3Rig, begin, read};
 use testbed_system::{pattern, use_short_leases, wait_until};
@@ -137,6 +138,7 @@ fn no_disk_and_no_stream_has_the_contents_or_a_key_and_a_rescue_needs_the_keys()
     rig.cluster.ok(&["image", "export", "s3/main@now", stream.to_str().unwrap(), "--stream"]);
     rig.cluster.ok(&["s3", "check", "main"]);
     rig.stop(0);
+    wait_for_catalogues(&rig.cluster);
     rig.cluster.fleet.stop(0).unwrap();
 
     let disk = rig.cluster.fleet.nodes[0].disk.clone();
