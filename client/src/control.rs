@@ -24,7 +24,7 @@ use crate::identity::{ClientIdentity, Plane};
 use addresses::{AddressSource, ControlAddresses};
 use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
 use collections::{SortedMap, SortedSet};
-use log::ConnectionLog;
+use log::{CloseCause, ConnectionLog};
 use membership::Membership;
 use placement::{Feature, Handle, Introduction, Program, key};
 use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe};
@@ -232,6 +232,15 @@ impl Control {
         }
     }
 
+    fn close(&mut self, env: &mut dyn Env, cause: CloseCause) {
+        self.log.on_closing(cause);
+        self.link.close(env);
+    }
+
+    pub(crate) fn mute_log(&mut self) {
+        self.log = ConnectionLog::Muted;
+    }
+
     fn connect_timeout_ms(&self) -> u64 {
         match self.addrs.round_len() {
             1 => CONNECT_TIMEOUT.max_ms,
@@ -346,7 +355,10 @@ impl Control {
         if greeting.header.flags & Feature::Differences.hello_bit() != 0 {
             self.meta.accept_differences();
         }
-        self.log.on_greeted(addr, env.now());
+        // Without a quorum the client goes from node to node, and none of them is news until the store answers.
+        if !self.is_store_silent() {
+            self.log.on_served(addr, env.now());
+        }
         self.link.failures = 0;
         self.refusal = None;
         self.denied_since = None;
@@ -410,7 +422,7 @@ impl Control {
             CheckProgress::Unchanged => {}
             CheckProgress::Advanced => self.resume(env),
             CheckProgress::Failed => {
-                self.link.close(env);
+                self.close(env, CloseCause::Foreign);
                 self.wake_by(env.now());
             }
         }
@@ -442,7 +454,7 @@ impl Control {
     /// Replaces a connection that was made with another key, unless the outcome of a transaction would be lost with it.
     pub(crate) fn close_outdated(&mut self, env: &mut dyn Env, key: Option<Key>) {
         if self.link.outdated(key).is_some() && self.changes_in_flight().next().is_none() {
-            self.link.close(env);
+            self.close(env, CloseCause::NewKey);
         }
     }
 
@@ -461,7 +473,7 @@ impl Control {
         let Some(conn) = self.usable() else { return };
         let prefixes = self.within_bounds();
         if !self.introduce(env, conn) || !self.meta.subscribe(env, conn, &prefixes) {
-            self.link.close(env);
+            self.close(env, CloseCause::SendFailed);
         }
     }
 
@@ -620,9 +632,9 @@ impl Control {
             MetaEvent::Stale => {
                 // The node lags behind our map. This ends the round, for a pause: perhaps no node has caught up yet.
                 self.link.failures = self.addrs.round_len() - 1;
-                self.link.close(env);
+                self.close(env, CloseCause::Behind);
             }
-            MetaEvent::RolledBack | MetaEvent::Broken => self.link.close(env),
+            MetaEvent::RolledBack | MetaEvent::Broken => self.close(env, CloseCause::Inconsistent),
             MetaEvent::Part => self.on_snapshot_part(env.now()),
             // The message is not for clients.
             _ => {}
@@ -661,6 +673,9 @@ impl Control {
 
         self.has_metadata = true;
         self.quorum_probe.on_answer();
+        if let Some(addr) = self.at {
+            self.log.on_served(addr, env.now());
+        }
         self.addrs.chooser.begin_round();
         if matches!(reply, MetaReply::Lease { .. }) && !self.is_node_avoided() {
             self.scout.reset(env);
@@ -685,6 +700,11 @@ impl Control {
     /// Whether a node answers at present.
     pub(crate) fn is_up(&self) -> bool {
         self.link.ready().is_some()
+    }
+
+    /// Whether the store leaves requests unanswered although nodes answer. The map may then name what has ended long ago.
+    pub(crate) fn is_store_silent(&self) -> bool {
+        self.quorum_probe.is_store_silent()
     }
 
     /// When `tick` is wanted, at the latest; `None` when the usual housekeeping is soon enough.
@@ -719,7 +739,7 @@ impl Control {
         }
 
         if self.membership.is_recheck_due(now) && self.changes_in_flight().next().is_none() {
-            self.link.close(env);
+            self.close(env, CloseCause::Foreign);
         }
 
         self.seek_better_node(env, activity);
@@ -764,7 +784,7 @@ impl Control {
             && (is_urgent || self.changes_in_flight().next().is_none())
         {
             self.addrs.chooser.prefer(addr);
-            self.link.close(env);
+            self.close(env, CloseCause::BetterNode);
         }
         self.wake_by(self.scout.due_at());
     }
@@ -802,7 +822,7 @@ impl Control {
         // The outcome of a transaction in flight would be lost with the connection.
         if is_unanswered && self.changes_in_flight().next().is_none() {
             self.quorum_probe.on_node_left();
-            self.link.close(env);
+            self.close(env, CloseCause::NoQuorum);
         }
     }
 

@@ -373,6 +373,11 @@ impl ClientCore {
         self.arm_timer(env);
     }
 
+    /// Stops logging which node gives this client the map. A process with many clients leaves that to one of them.
+    pub fn mute_connection_log(&mut self) {
+        self.cx.control.mute_log();
+    }
+
     /// Has a few nodes probed although no request waits. The client must follow the nodes' records.
     pub fn set_checks_isolation(&mut self, is_wanted: bool) {
         self.reach.checks_isolation = is_wanted;

@@ -244,6 +244,9 @@ fn no_answer(last: Status) -> String {
     if last == Status::NoSpace {
         return "the metadata store has no space left".to_owned();
     }
+    if last == Status::NotActive {
+        return "the metadata store did not answer in time (last answer: it has no leader)".to_owned();
+    }
     format!("the metadata store did not answer in time (last answer: {last})")
 }
 

@@ -8,6 +8,7 @@
 //!
 //! - A miss begins only while a reference is sound, and has been for longer than the fault takes to show or to clear.
 //! - A missed node is probed until its miss ends, although no request goes there any more.
+//! - No leader is missed while the metadata store is silent.
 //! - All times are those of a `LoopClock`, which stands still while the client is not polled.
 
 mod baselines;
@@ -189,6 +190,9 @@ impl Reach {
         if self.checks_isolation || self.paths.values().any(|path| path.is_in_doubt(self.clock.now_ms())) {
             self.keep_references(env, cx);
         }
+        if cx.control.is_store_silent() {
+            self.forget_leaders();
+        }
         self.drop_unneeded(env, &cx.map);
 
         for path in self.paths.values_mut() {
@@ -255,6 +259,12 @@ impl Reach {
             return Vec::new();
         }
         map.references().iter().filter_map(|endpoint| self.path_to(endpoint.node)).collect()
+    }
+
+    /// Without a quorum all leaders lose their leases and stop, while their records stay. That is no fault of the way to their hosts.
+    fn forget_leaders(&mut self) {
+        self.leaders.clear();
+        self.misses.forget_leaders();
     }
 
     fn drop_unneeded(&mut self, env: &mut dyn Env, map: &ClusterMap) {

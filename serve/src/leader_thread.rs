@@ -138,6 +138,8 @@ impl<L: Lead> LeaderTask<L> {
     /// Takes the hold on the volume, leads it, and releases the hold.
     fn run(&self) -> Result<(), Error> {
         let event_loop = Rc::new(RefCell::new(EventLoop::start(&self.plan.setup)?));
+        event_loop.borrow_mut().with(|client, _| client.mute_connection_log());
+
         let name = &self.plan.admission.image;
         let handle =
             event_loop.borrow_mut().open(name, OpenMode::Exclusive, &|| !self.stop.is_requested())?;

@@ -37,6 +37,11 @@ impl QuorumProbe {
         NODE_TIMEOUT.pause_ms(self.nodes_left)
     }
 
+    /// Whether a node was left for want of an answer, and the store has given none since.
+    pub(super) fn is_store_silent(&self) -> bool {
+        self.nodes_left > 0
+    }
+
     pub(super) fn on_answer(&mut self) {
         self.nodes_left = 0;
     }

@@ -51,6 +51,10 @@ impl Misses {
         self.0.insert(miss.target.clone(), MissRecord { miss: Some(miss), relapses, seen_ms: now_ms });
     }
 
+    pub(super) fn forget_leaders(&mut self) {
+        self.0.retain(|target, _| target.volume().is_none());
+    }
+
     pub(super) fn expire<'a>(
         &mut self,
         now_ms: u64,

@@ -104,6 +104,8 @@ pub struct FakeCluster {
     /// The node at this control address does not hear the others: its map stays as it is, and it has no answers of
     /// the metadata store.
     pub deaf: Option<SocketAddr>,
+    /// All nodes are like that.
+    pub lacks_quorum: bool,
     /// Large packets to the client are lost: a snapshot does not arrive, and neither does what follows it on its connection.
     pub loses_snapshots: bool,
     stuck: SortedSet<u64>,
@@ -180,6 +182,7 @@ impl FakeCluster {
             close_after_refusal: None,
             wants_keys: false,
             deaf: None,
+            lacks_quorum: false,
             loses_snapshots: false,
             stuck: SortedSet::new(),
             renewals: 0,
@@ -386,7 +389,7 @@ impl FakeCluster {
             }
             FrameKind::Control => {
                 let msg = ControlMsg::decode(&packet.payload).expect("a control message");
-                if self.deaf == Some(at) && matches!(msg, ControlMsg::Meta { .. }) {
+                if (self.deaf == Some(at) || self.lacks_quorum) && matches!(msg, ControlMsg::Meta { .. }) {
                     return Vec::new();
                 }
                 self.control(conn, msg)

@@ -6,6 +6,7 @@ use crate::world::{World, addr};
 use client::{LeaderNote, Options};
 use placement::stalls::MissTarget;
 use wire::NodeId;
+use wire::control::MetaRequest;
 
 const FIRST: MissTarget = MissTarget::Node { node: NodeId(1) };
 
@@ -80,4 +81,27 @@ fn leaders_that_were_lost_by_moves_are_marked_and_remembered_for_a_while() {
     assert_eq!(lead("c", 303, 500, 5), [true, false]);
     assert_eq!(lead("d", 304, 500, 5), [true, false, true]);
     assert!(lead("b", 302, 0, 125).is_empty());
+}
+
+/// The leader has stopped with its lease, and its record cannot be deleted.
+#[test]
+fn a_leader_is_not_missed_for_the_loss_of_the_quorum() {
+    let (mut world, _) = opened(Options::default());
+    let wait_for_leader = |world: &mut World, seconds| {
+        for _ in 0..seconds {
+            let note = LeaderNote { volume: IMAGE, leader: Some(("a", addr(301))), waited_ms: 500 };
+            world.client.note_leader(&mut world.env, note);
+            world.client.meta(&mut world.env, MetaRequest::Voters);
+            run_ms(world, 1_000);
+        }
+    };
+
+    world.cluster.lacks_quorum = true;
+    wait_for_leader(&mut world, 20);
+    world.cluster.lacks_quorum = false;
+    wait_for_leader(&mut world, 2);
+    assert!(world.cluster.miss_reports.iter().all(Vec::is_empty), "{:?}", world.cluster.miss_reports);
+
+    wait_for_leader(&mut world, 5);
+    assert_eq!(missed(&world), [MissTarget::Leader { volume: IMAGE, host: "a".to_owned() }]);
 }
