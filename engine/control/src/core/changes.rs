@@ -72,7 +72,7 @@ impl ControlCore {
         self.node.mirror.finish(revision);
         self.node.mirror.accounts.assign(&self.node.view);
         self.parts.quotas.invalidate();
-        self.outages.on_revision(&self.node.view);
+        self.outages.on_revision(&self.node.view, self.node.registrar.is_registered());
 
         self.parts.secrets.forward(env, &mut self.node, &mut self.route);
         self.parts.barrier.forward(&mut self.node.view, &mut self.node.feed, revision);

@@ -19,7 +19,7 @@ enum EpochCause {
     Excluded(NodeId),
     #[error("a slice of node {0} has failed, or is failing")]
     Failed(NodeId),
-    #[error("a member on node {0} has missed a write, or is out of reach")]
+    #[error("a member on node {0} is out of sync, or out of reach")]
     Lagging(NodeId),
     #[error("node {0} is stopping")]
     Stopping(NodeId),
@@ -35,7 +35,7 @@ enum EpochCause {
     Restarted,
     #[error("a member has registered again or is given up, or the primary has asked for one")]
     Renewed,
-    #[error("the pool has new placement groups")]
+    #[error("these placement groups are new in the map")]
     Created,
 }
 
@@ -97,12 +97,14 @@ fn cause_of(view: &View, pg: PgId, old: &PgRecord, new: &PgRecord) -> EpochCause
         return EpochCause::Moved(node);
     }
 
+    let present_session =
+        old.primary.and_then(|slice| view.live().get(&node_of(slice)?)).map(|live| live.session);
     if view.splits.of(pg.pool).is_some() {
         EpochCause::Split
+    } else if old.primary_session.is_some() && old.primary_session != present_session {
+        EpochCause::Restarted
     } else if new.primary != old.primary {
         EpochCause::HandOver
-    } else if new.primary_session != old.primary_session {
-        EpochCause::Restarted
     } else {
         EpochCause::Renewed
     }

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - Only a change of the map is logged. So an idle cluster writes nothing, and neither does a node's first copy of the map.
+//! - Only a change of the map is logged. So an idle cluster writes nothing, and neither does a node that catches up after its start.
 //! - The lines of one `LOG_SUMMARY_MS` do not grow with the number of PGs or images.
 
 mod epochs;
@@ -39,7 +39,7 @@ impl OutageLine {
 
 #[derive(Default)]
 pub(crate) struct OutageLog {
-    /// The node has had a whole map, so that what follows is news.
+    /// The node has had a whole and current map, so that what follows is news.
     has_map: bool,
     nodes: NodeChanges,
     pgs: PgChanges,
@@ -68,11 +68,11 @@ impl OutageLog {
         }
     }
 
-    /// The view has all of a revision.
-    pub(crate) fn on_revision(&mut self, view: &View) {
+    /// The view has all of a revision. Until the node is registered, that may be an old one from its own disk.
+    pub(crate) fn on_revision(&mut self, view: &View, is_registered: bool) {
         let lines = self.nodes.follow_standing(view);
         self.add_cause(lines);
-        self.has_map = true;
+        self.has_map |= is_registered;
     }
 
     /// The lines that are due.

@@ -14,6 +14,7 @@ struct Cluster {
     view: View,
     log: OutageLog,
     now: Mono,
+    is_starting: bool,
 }
 
 fn put(key: String, record: &impl serde::Serialize) -> Change {
@@ -55,6 +56,7 @@ fn pgs(epoch: u64, acting: &[u64], in_sync: &[u64]) -> Vec<Change> {
         acting: slices(acting),
         in_sync: slices(in_sync),
         primary: acting.first().copied().map(SliceId),
+        primary_session: acting.first().copied().map(SessionId),
         ..PgRecord::default()
     };
     (0..PG_COUNT).map(|index| put(key::pg(PgId { pool: PoolId(1), index }), &record)).collect()
@@ -90,7 +92,7 @@ impl Cluster {
             let change = self.view.apply(change);
             self.log.on_view_change(&self.view, change, self.now);
         }
-        self.log.on_revision(&self.view);
+        self.log.on_revision(&self.view, !self.is_starting);
 
         self.now = self.now.plus_ms(LOG_SUMMARY_MS);
         let text = |(OutageLine::Warning(text) | OutageLine::Info(text))| text;
@@ -154,9 +156,28 @@ fn a_member_that_leaves_is_explained_by_what_the_map_says_of_it() {
         cluster.assert_line(&[change], &format!(r#"node 3 on "h3" {news}"#));
         cluster.assert_line(&pgs(2, &[1, 2], &[1, 2]), &format!("new epochs, because {cause}"));
     }
-    Cluster::new().assert_line(
-        &pgs(2, &[3, 1, 2], &[3, 1]),
-        "new epochs, because a member on node 2 has missed a write",
+    Cluster::new()
+        .assert_line(&pgs(2, &[3, 1, 2], &[3, 1]), "new epochs, because a member on node 2 is out of sync");
+}
+
+#[test]
+fn a_node_that_catches_up_after_its_start_logs_nothing() {
+    let mut cluster = Cluster { is_starting: true, ..Cluster::default() };
+    cluster.lines_after(&Vec::from_iter((1..=3).flat_map(|id| [node(id), live(id, under(id))])));
+
+    assert_eq!(cluster.lines_after(&[Change::Delete { key: key::live(NodeId(3)) }]), [""; 0]);
+    cluster.is_starting = false;
+    assert_eq!(cluster.lines_after(&[live(3, under(4))]), [""; 0]);
+    cluster.assert_line(&[Change::Delete { key: key::live(NodeId(2)) }], r#"node 2 on "h2" is down"#);
+}
+
+#[test]
+fn a_primary_that_is_deposed_after_its_restart_is_not_said_to_be_handed_over() {
+    let mut cluster = Cluster::new();
+    cluster.assert_line(&[live(3, under(4))], r#"node 3 on "h3" is up"#);
+    cluster.assert_line(
+        &pgs(2, &[1, 2, 3], &[3, 1, 2]),
+        "new epochs, because the primary's node has registered again",
     );
 }
 
