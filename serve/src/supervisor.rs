@@ -18,7 +18,7 @@ use meta::view::{View, ViewChange};
 use placement::files::{self as records, FsOptions, Kind, Network, S3Service, Service};
 use placement::{Image, ImageState, SliceStat, access, key, layers};
 use reactor::backend::available_memory;
-use reactor::{ConnId, Env, Event, Mono, Planted};
+use reactor::{ConnId, Env, Event, Mono, OUTAGE_LOG, Planted};
 use serve_election::{
     Activity, Bounds, Election, Formats, Host, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume,
     Volumes,
@@ -748,6 +748,14 @@ impl Host for Supervisor {
     fn note_retirement(&mut self, image: ImageId) {
         let name = meta::problems::name_of(&self.view, image);
         tracing::info!("giving up {name}: it is idle, and the cache of leaders has no room for it");
+    }
+
+    fn note_lease(&mut self, is_valid: bool) {
+        if is_valid {
+            tracing::info!(target: OUTAGE_LOG, "this service has its lease again");
+        } else {
+            tracing::warn!(target: OUTAGE_LOG, "this service has lost its lease: the metadata has not renewed it in time");
+        }
     }
 
     fn select_link(&mut self, address: Network) -> Result<(), String> {

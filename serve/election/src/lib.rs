@@ -61,6 +61,8 @@ pub trait Host {
     fn note_handover(&mut self, volume: ImageId, rival: &str);
     /// Logs that a leader was stopped because it is idle.
     fn note_retirement(&mut self, volume: ImageId);
+    /// Logs that the service's lease has lapsed, or that it is valid again.
+    fn note_lease(&mut self, is_valid: bool);
     /// Selects an interface in the address's network that has a carrier. The calls below act on that address and interface.
     fn select_link(&mut self, address: Network) -> Result<(), String>;
     /// Asks the neighbours whether one of them has the address.
@@ -123,6 +125,8 @@ pub struct Election {
     formats: FormatGate,
     address: AddressElection,
     lease: LeaseHolder,
+    /// Whether the lease was valid at the last step. `None` until it has been granted.
+    had_lease: Option<bool>,
     /// The renewals in flight. Those that are too old to extend the lease are dropped.
     renewals: SortedMap<Ticket, RenewalTicket>,
     /// The deadline of the handover, once the service stops.
@@ -140,6 +144,7 @@ impl Election {
             address: AddressElection::default(),
             renewals: SortedMap::new(),
             lease: LeaseHolder::new(session.0, LeaseTerms { ttl_ms: LEASE_MS, renew_ms: RENEW_MS }),
+            had_lease: None,
             leave_by: None,
             planted,
         }
@@ -207,6 +212,8 @@ impl Election {
             return;
         }
         self.check_lease(now);
+        let has_lease = now < self.lease.valid_until();
+        self.log_lease(has_lease, host);
 
         let is_tick = now >= self.lease.due();
         if is_tick {
@@ -218,7 +225,6 @@ impl Election {
             return;
         };
 
-        let has_lease = now < self.lease.valid_until();
         let context = StepContext {
             now,
             date_ms,
@@ -235,6 +241,15 @@ impl Election {
 
         if is_tick && has_lease {
             self.publish(own, host);
+        }
+    }
+
+    fn log_lease(&mut self, has_lease: bool, host: &mut dyn Host) {
+        if self.had_lease == Some(!has_lease) {
+            host.note_lease(has_lease);
+        }
+        if has_lease || self.had_lease.is_some() {
+            self.had_lease = Some(has_lease);
         }
     }
 

@@ -321,6 +321,8 @@ impl Host for Environment<'_> {
         self.shared.note_volume(self.machine.index, volume, "retires an idle leader");
     }
 
+    fn note_lease(&mut self, _is_valid: bool) {}
+
     fn select_link(&mut self, address: Network) -> Result<(), String> {
         self.machine.selected = self.machine.has_carrier.then_some(address.address);
         self.machine.selected.map(drop).ok_or_else(|| "no carrier".to_owned())
