@@ -11,8 +11,10 @@ use crate::Error;
 use crate::access::AccessStatus;
 use crate::cluster::Cluster;
 use crate::disk_status::{self, DiskStatus};
+use crate::error::{Failure, Kind};
 use crate::files::FilesStatus;
 use crate::state::ClusterState;
+use client::AdminError;
 use collections::{SortedMap, SortedSet};
 use meta::pg_tally::PgTally;
 use meta::problems::{
@@ -401,7 +403,10 @@ impl ClusterStatus {
         condition: impl Fn(&Self) -> bool,
     ) -> Result<Self, Error> {
         cluster.wait_until(timeout, |cluster, timed_out| {
-            let status = Self::read(cluster)?;
+            let status = match Self::read(cluster) {
+                Err(error) if lacks_quorum(&error) && !timed_out => return Ok(None),
+                result => result?,
+            };
             if condition(&status) {
                 return Ok(Some(status));
             }
@@ -440,6 +445,13 @@ fn abridged_sentences(problems: &[Problem]) -> Vec<String> {
 
 fn active_pgs(state: &ClusterState) -> impl Iterator<Item = PgId> {
     state.pg_records().filter(|(pg, record)| state.pg_is(*pg, record, PgWord::Active)).map(|(pg, _)| pg)
+}
+
+/// Whether the error is that of a cluster that boots, or has lost most of its voters for a while.
+fn lacks_quorum(error: &Error) -> bool {
+    let Error::Admin { source, .. } = error else { return false };
+    let is_silence = matches!(source, AdminError::NoAnswer { .. } | AdminError::Unreachable { .. });
+    is_silence && error.kind() == Kind::Unreachable
 }
 
 #[cfg(test)]
