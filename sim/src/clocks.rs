@@ -294,7 +294,13 @@ impl<'a> Clocks<'a> {
         (0..self.world.cluster.nodes.len())
             .for_each(|node| self.set_clock(node, 2 * WRONG_MAX_S as i64 * 1000));
         self.is_date_true = false;
-        self.expect_progress("two months later", u64::MAX)
+        self.expect_progress("two months later", u64::MAX)?;
+
+        // Space is counted while nobody uses any, and each snapshot would add to the disks' journal of the metadata.
+        let scheduled = self.scheduled;
+        self.world.change("end of the schedule", |keys| {
+            Ok(images::change_options(keys, scheduled, |options| options.schedule.clear())?.1)
+        })
     }
 }
 
