@@ -22,6 +22,8 @@ pub struct ResolvedDisk {
     /// The path is empty if the disk is off the map. Of the slices only the IDs are filled in.
     pub disk: Disk,
     pub node: NodeId,
+    /// Whether its node runs, and has it open.
+    pub(crate) is_up: bool,
     /// Whether the disk is healthy, and neither drained nor retired.
     pub is_in_service: bool,
     /// Whether the log or the index of one of its slices is damaged.
@@ -58,6 +60,7 @@ pub fn resolve_disk(state: &ClusterState, name: &str, node: Option<NodeId>) -> R
         return Ok(ResolvedDisk {
             disk,
             node: record.node,
+            is_up: false,
             is_in_service: false,
             is_damaged: false,
             is_old_copy: false,
@@ -67,6 +70,7 @@ pub fn resolve_disk(state: &ClusterState, name: &str, node: Option<NodeId>) -> R
     let disk = Disk { uuid, path: status.path.clone(), slices };
     let is_healthy = status.up && status.slices_failed == 0 && status.failing.is_none();
     Ok(ResolvedDisk {
+        is_up: status.up,
         is_in_service: is_healthy && !is_fully_drained(state, &disk) && !is_retired(&state.view, uuid),
         is_damaged: status.is_damaged(),
         is_old_copy: status.failure == Some(DiskFailure::OldCopy),

@@ -10,6 +10,7 @@ use crate::state::ClusterState;
 use clap::Args;
 use meta::txn::disks::PENDING_REPLACEMENT;
 use meta::txn::disks::{retire_disk, unlist_retired};
+use meta::txn::losses::give_up_again;
 use meta::txn::{put, reads_map};
 use placement::{NewDisk, Node, key};
 use schemars::JsonSchema;
@@ -195,6 +196,12 @@ impl Operation for Retire {
         let record = self.record();
         let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &record))?;
         wait_until_unlisted(cluster, &old)?;
+
+        // A disk serves until its node hears of the retirement. What volumes have written to it meanwhile is lost too, their ledgers
+        // included, although it came after the record of the loss.
+        if old.is_up && !lost.is_empty() {
+            cluster.apply("the losses of volumes", &reads_map(), |keys| give_up_again(keys, &lost))?;
+        }
 
         let done = format!("{} is retired", old.name());
         Ok(Outcome::new(RetiredDisk { done: done.clone(), disk, lost }, done))

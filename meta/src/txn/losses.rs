@@ -181,6 +181,12 @@ pub(crate) fn give_up(keys: &Keys, view: &View, pgs: &[PgId]) -> Result<Vec<Writ
     })
 }
 
+/// Tells volumes of these PGs once more, under their present epochs. Reads `reads_map`.
+pub fn give_up_again(keys: &Keys, pgs: &[PgId]) -> Result<MetaRequest, AdminError> {
+    let writes = give_up(keys, &keys.view()?, pgs)?;
+    Ok(MetaRequest::Txn { compares: vec![keys.unchanged(VOLUME_LOSSES.to_owned())], writes })
+}
+
 /// Tells the readers of some images that their data in these PGs may be incomplete. Reads `VOLUME_LOSSES`.
 pub fn give_up_data(
     keys: &Keys,

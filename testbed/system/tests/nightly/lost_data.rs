@@ -3,6 +3,7 @@
 use placement::files::DATA_AT;
 use placement::losses::LEDGER_AT;
 use serde_json::{Value, json};
+use std::path::PathBuf;
 use testbed_system::damage::await_problems;
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
@@ -81,8 +82,41 @@ fn confirming_without_a_host_records_the_loss() {
     assert_loss_is_known(rig);
 }
 
+/// Stops the thread of a node's control core for as long as the calling thread lives. Its data cores go on until their lease ends.
+fn freeze_control_core(cluster: &TestCluster, index: usize) {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.fleet.pid(index).unwrap())).unwrap();
+    let is_control = |thread: &PathBuf| {
+        std::fs::read_to_string(thread.join("comm")).is_ok_and(|name| name.starts_with("control"))
+    };
+    let control = threads.map(|thread| thread.unwrap().path()).find(is_control).unwrap();
+    let id: libc::pid_t = control.file_name().unwrap().to_str().unwrap().parse().unwrap();
+
+    for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
+        // SAFETY: neither request reads or writes memory.
+        let result = unsafe { libc::ptrace(request, id, 0_usize, 0_usize) };
+        assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
+    }
+}
+
 #[test]
 fn a_running_leader_saves_its_ledger_from_a_loss() {
+    assert_ledger_is_saved(give_up);
+}
+
+/// The leader writes its ledger to the disk that has just been given up.
+#[test]
+fn a_running_leader_saves_its_ledger_although_the_disk_hears_late_of_its_retirement() {
+    assert_ledger_is_saved(|cluster| {
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                freeze_control_core(cluster, VICTIM);
+                give_up(cluster);
+            });
+        });
+    });
+}
+
+fn assert_ledger_is_saved(give_up: impl FnOnce(&TestCluster)) {
     let cluster = with_one_copy(3);
     expose_next(&cluster, "p", &[VICTIM], &[LEDGER_AT]);
     cluster.run("fs create home --pool p");
