@@ -32,9 +32,11 @@ fn opens(build: &str, state: &str) {
 
 fn opens_after(build: &str, state: &str, script: Option<&str>) {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gate/released");
-    // The metadata names its voters by the addresses they had: a network of their own has these free.
+    // The metadata names its voters by the addresses they had: a network of their own has these free. Root takes no user
+    // namespace, because in those all tests that run at once would share one limit of locked memory.
     let output = Command::new("unshare")
-        .args(["--map-root-user", "--net", "--pid", "--fork", "--mount-proc", "--kill-child", "bash"])
+        .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"))
+        .args(["--net", "--pid", "--fork", "--mount-proc", "--kill-child", "bash"])
         .arg(tests.join("opens.sh"))
         .args([testbed_system::binary().as_os_str(), tests.join(build).as_os_str(), state.as_ref()])
         .args(script.map(|script| tests.join(script)))
