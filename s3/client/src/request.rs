@@ -76,7 +76,7 @@ impl Request {
         request.with("authorization", parts.concat())
     }
 
-    /// A target with which anybody can make this request for so many seconds.
+    /// The presigned target of this request, which is valid for `seconds`.
     pub fn presigned_target(mut self, signer: &Signer, seconds: u64) -> String {
         let names = self.signed_header_names();
         self.target.push(if self.target.contains('?') { '&' } else { '?' });

@@ -27,7 +27,7 @@ const NEEDED: [&str; 10] = [
     key::NODES,
     key::DISKS,
 ];
-/// Absent copies may take one in so many bytes from snapshots and images. That is enough for over a thousand placement groups.
+/// Absent copies may take an eighth of the bytes from snapshots and images. That is enough for over a thousand placement groups.
 const ABSENCES_SHARE: usize = 8;
 /// Bytes of images' records that are tried for a catalogue. No more fit, even when most snapshots are left out.
 const IMAGE_BYTES_MAX: usize = 16 << 20;
@@ -207,7 +207,8 @@ pub(crate) mod tests {
         backup.keys.insert(key::NEXT_ID.into(), format!(r#"{{"pool":5,"image":{}}}"#, count + 1));
         for id in 1..=count {
             // Sizes and dates differ from image to image, names have a pattern: as in life.
-            let (size, made) = ((id * 7919 % 4096 + 1) << 28, 1_700_000_000_000 + id * 86_413_577);
+            let size = (id * 7919 % 4096 + 1) << 28;
+            let made = 1_700_000_000_000 + id * 86_413_577;
             let value = format!(
                 r#"{{"created_ms":{made},"id":{id},"name":"vm-{:05}-disk{}","pool":{},"removing":false,"size_bytes":{size}}}"#,
                 id * 7 % 99_991,

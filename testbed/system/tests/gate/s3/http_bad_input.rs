@@ -280,7 +280,8 @@ fn a_form_from_an_allowed_page_stores_only_what_its_policy_says_also_by_the_buck
     rig.cluster.ok(&["s3", "set", "main", "--domain", "s3.test"]);
     let rule = "<CORSRule><AllowedOrigin>https://page.test</AllowedOrigin><AllowedMethod>POST</AllowedMethod></CORSRule>";
     s3.put("/box?cors").body(format!("<CORSConfiguration>{rule}</CORSConfiguration>")).ok();
-    let (browser, signer) = (S3::new(&rig, 0, None), s3.post("/").signer());
+    let browser = S3::new(&rig, 0, None);
+    let signer = s3.post("/").signer();
     let from =
         |origin, method| browser.request(method, "/").with("host", "box.s3.test").with("origin", origin);
     let asks = |origin| from(origin, "OPTIONS").with("access-control-request-method", "POST").code();
