@@ -1,4 +1,4 @@
-//! A node has missed a change of every object, and is brought up to date: alone, beside a light load, and beside a full one.
+//! A node has missed a change of every object, and is brought up to date: alone, and beside clients from a light load up to their full speed.
 
 use crate::latency_log::{LatencyLog, Window, now_ms};
 use crate::layers::Effort;
@@ -14,13 +14,21 @@ use std::time::Duration;
 use wire::OBJECT_BYTES;
 
 /// What the column R holds in these rows.
-pub const YARDSTICKS: &str = "R of rebuild-light: without clients; of …-p99: before the node has left; of …-paused and …-clients: while \
+pub const YARDSTICKS: &str = "R of rebuild-light, -at-N and -full: without clients, where N is the clients' percentage of their full rate; of …-p99: before the node has left; of …-paused and …-clients: while \
     the rebuild is paused, and writes go to two copies";
 /// It has to outlast the windows of a run.
 const REBUILT_BYTES: u64 = 2 * IMAGE_BYTES;
 const DISK_BYTES: u64 = 3 * IMAGE_BYTES;
 const VICTIM: usize = 2;
-const LIGHT: &[&str] = &["--rate_iops=1400,600"];
+const READ_PERCENT: u64 = 70;
+/// The operations a second of the light load, which takes about a tenth of the CPU.
+const LIGHT_IOPS: u64 = 2_000;
+const FULL_DEPTH: u32 = 128;
+/// The points of the curve between the light load and the full one, in percent of the full rate.
+const CURVE_PERCENTS: [u64; 4] = [10, 25, 50, 75];
+/// The least that a rebuild gets of its rate alone: beside the light load, and beside any.
+const LIGHT_SHARE_MIN: f64 = 0.5;
+const SHARE_MIN: f64 = 0.15;
 /// How long the rebuild runs without clients, and beside them.
 const ALONE: Duration = Duration::from_millis(300);
 const BESIDE: Duration = Duration::from_millis(1_000);
@@ -82,16 +90,22 @@ fn recovered_bytes(setting: &Setting) -> Result<f64, Error> {
 }
 
 fn alone(setting: &mut Setting) -> Result<f64, Error> {
+    fall_behind(setting)?;
     let bytes = recovered_bytes(setting)?;
     let window = recover_for(setting, ALONE)?;
     rate_since(setting, bytes, &window)
 }
 
-/// Starts small operations, of which 70 % are reads. Returns when they have run for one window.
-fn start_clients(setting: &Setting, depth: u32, flags: &[&str]) -> Result<(FioRun, Window), Error> {
+/// Starts small operations, of which most are reads. Returns when they have run for one window.
+fn start_clients(setting: &Setting, depth: u32, iops: Option<u64>) -> Result<(FioRun, Window), Error> {
     let runtime = format!("--runtime={CLIENT_SECONDS}");
-    let always = ["--time_based", &runtime, "--norandommap", "--randrepeat=0", "--rwmixread=70"];
-    let extra = always.iter().chain(flags).map(|flag| flag.to_string()).collect();
+    let mix = format!("--rwmixread={READ_PERCENT}");
+    let mut extra =
+        Vec::from(["--time_based", &runtime, "--norandommap", "--randrepeat=0", &mix].map(String::from));
+    if let Some(iops) = iops {
+        let reads = iops * READ_PERCENT / 100;
+        extra.push(format!("--rate_iops={reads},{}", iops - reads));
+    }
     let job = FioJob { name: "clients".into(), rw: "randrw", bs: "4k", depth, extra };
 
     let fio = LatencyLog::start(setting, job, &setting.image_target())?;
@@ -106,13 +120,14 @@ fn healthy_p99_us(setting: &mut Setting) -> Result<f64, Error> {
     set_paused(setting, false)?;
     ClusterStatus::wait_for(&mut setting.cluster, "a clean cluster", LIMIT, ClusterStatus::is_clean)?;
 
-    let (fio, window) = start_clients(setting, 1, LIGHT)?;
+    let (fio, window) = start_clients(setting, 1, Some(LIGHT_IOPS))?;
     Ok(LatencyLog::finish(setting, fio)?.percentile(99, &[window]))
 }
 
-fn beside(setting: &mut Setting, depth: u32, flags: &[&str]) -> Result<Beside, Error> {
+fn beside(setting: &mut Setting, depth: u32, iops: Option<u64>) -> Result<Beside, Error> {
+    fall_behind(setting)?;
     let bytes = recovered_bytes(setting)?;
-    let (fio, before) = start_clients(setting, depth, flags)?;
+    let (fio, before) = start_clients(setting, depth, iops)?;
     let during = recover_for(setting, BESIDE)?;
     let log = LatencyLog::finish(setting, fio)?;
 
@@ -122,44 +137,59 @@ fn beside(setting: &mut Setting, depth: u32, flags: &[&str]) -> Result<Beside, E
     Ok(Beside { mib_per_second, p99_us: windows.map(|window| log.percentile(99, &[window])), iops })
 }
 
+/// One pass over all loads.
+struct Run {
+    healthy_p99_us: f64,
+    /// The rate without clients.
+    alone: f64,
+    light: Beside,
+    curve: Vec<Beside>,
+    full: Beside,
+}
+
+impl Run {
+    fn measure(setting: &mut Setting) -> Result<Self, Error> {
+        let healthy_p99_us = healthy_p99_us(setting)?;
+        let light = beside(setting, 1, Some(LIGHT_IOPS))?;
+        let alone = alone(setting)?;
+        let full = beside(setting, FULL_DEPTH, None)?;
+
+        let [_, full_iops] = full.iops;
+        let mut curve = Vec::new();
+        for percent in CURVE_PERCENTS {
+            curve.push(beside(setting, FULL_DEPTH, Some(full_iops as u64 * percent / 100))?);
+        }
+        Ok(Self { healthy_p99_us, alone, light, curve, full })
+    }
+}
+
 /// Adds the rows.
 pub fn measure(report: &mut Report, dir: &Path, effort: Effort) -> Result<(), Error> {
     let shape = Shape { disk_bytes: DISK_BYTES, ..Shape::usual(REBUILT_BYTES) };
     let mut setting = Setting::of(&Build::own()?, dir, shape)?;
     setting.overwrite(&setting.image_target())?;
 
-    let mut rates = Vec::new();
-    let mut tails = Vec::new();
-    let mut light = Vec::new();
-    let mut full = Vec::new();
+    let mut runs = Vec::new();
     for run in 1..=effort.runs {
         crate::progress(&format!("run {run} of {}: rebuild", effort.runs));
-        let healthy = healthy_p99_us(&mut setting)?;
-        fall_behind(&mut setting)?;
-        let calm = beside(&mut setting, 1, LIGHT)?;
-        tails.push([calm.p99_us[0], healthy]);
-        full.push(beside(&mut setting, 128, &[])?);
-        rates.push([calm.mib_per_second, alone(&mut setting)?]);
-        light.push(calm);
+        runs.push(Run::measure(&mut setting)?);
     }
 
-    let of = |runs: &[Beside], figure: fn(&Beside) -> [f64; 2]| Vec::from_iter(runs.iter().map(figure));
-    let beside_full = full.iter().map(|run| run.mib_per_second).collect();
-    report.add_pairs("rebuild-light", "MiB/s", &rates, Reach::AtLeastTimesPlain(0.4));
-    report.add_pairs("rebuild-light-p99", "us p99", &tails, Reach::TimesPlain(1.5));
-    report.add_pairs("rebuild-light-p99-paused", "us p99", &of(&light, |run| run.p99_us), Reach::Any);
-    report.add_pairs(
-        "rebuild-light-clients",
-        "IOPS",
-        &of(&light, |run| run.iops),
-        Reach::AtLeastTimesPlain(0.95),
-    );
-    report.add_single("rebuild-full", "MiB/s", beside_full, Reach::Any);
-    report.add_pairs(
-        "rebuild-full-clients",
-        "IOPS",
-        &of(&full, |run| run.iops),
-        Reach::AtLeastTimesPlain(0.8),
-    );
+    let mut add = |name: &str, unit, reach, figure: &dyn Fn(&Run) -> [f64; 2]| {
+        report.add_pairs(&format!("rebuild-{name}"), unit, &Vec::from_iter(runs.iter().map(figure)), reach);
+    };
+    let at_least = Reach::AtLeastTimesPlain;
+    add("light", "MiB/s", at_least(LIGHT_SHARE_MIN), &|run| [run.light.mib_per_second, run.alone]);
+    add("light-p99", "us p99", Reach::TimesPlain(2.0), &|run| [run.light.p99_us[0], run.healthy_p99_us]);
+    add("light-p99-paused", "us p99", Reach::Any, &|run| run.light.p99_us);
+    add("light-clients", "IOPS", at_least(0.95), &|run| run.light.iops);
+    for (point, percent) in CURVE_PERCENTS.iter().enumerate() {
+        add(&format!("at-{percent}"), "MiB/s", at_least(SHARE_MIN), &|run| {
+            [run.curve[point].mib_per_second, run.alone]
+        });
+        add(&format!("at-{percent}-clients"), "IOPS", at_least(0.8), &|run| run.curve[point].iops);
+    }
+    add("full", "MiB/s", at_least(SHARE_MIN), &|run| [run.full.mib_per_second, run.alone]);
+    add("full-clients", "IOPS", at_least(0.8), &|run| run.full.iops);
     setting.end()
 }

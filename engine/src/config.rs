@@ -73,8 +73,6 @@ pub struct DataCoreConfig {
     pub memory: Option<Arc<MemoryBudget>>,
     /// Bytes that scrubs on this core may read from its own slices per second; members read as much beside.
     pub scrub_rate: ScrubRate,
-    /// The core has no CPU of its own, so the time in which it waits may be its clients'.
-    pub shares_cpu: bool,
     /// A disk that ends no operation for this long, in seconds, is given up.
     pub disk_timeout_s: u32,
     /// A disk that had nothing to do for this long, in seconds, is asked whether it is there; 0: never.
@@ -180,10 +178,6 @@ pub const MOVE_IDLE_MS: u64 = 300;
 pub const MOVE_STEPS_PER_EVENT: usize = 8;
 /// Objects recovered at once in the background on one core while no client is waiting.
 pub const RECOVERY_PARALLEL: usize = 16;
-/// The same while clients are being served: recovery may cost them a fifth of their latency at most.
-pub const RECOVERY_PARALLEL_BUSY: usize = 2;
-/// Other primaries' pieces of background work that a slice on flash carries out at once beside clients.
-pub const MEMBER_PARALLEL_BUSY: usize = 1;
 /// How far recovery may run ahead of its rate limit, in milliseconds: it makes up for timers that are late.
 pub const RECOVERY_BURST_MS: u64 = 20;
 /// Fewest copies that a change may be made on while others lack its object, whatever the pool's minimum: a block that
@@ -198,11 +192,6 @@ pub const CLIENT_OP_COST_BYTES: u64 = 32 << 10;
 pub const BACKGROUND_CREDIT_MAX_BYTES: i64 = 32 << 10;
 /// A core that has answered no client for this long is idle, in milliseconds: longer than a slow disk's write.
 pub const CLIENT_IDLE_MS: u64 = 20;
-/// What a small operation claims of a shared CPU after its end, in nanoseconds. With half as much, a client at depth 1 that has this
-/// CPU too lost most of its rate; with more, a light load leaves recovery too little.
-pub const SHARED_CPU_CLAIM_NS: u64 = 300_000;
-/// How often background work that waits for a gap between clients' operations checks by itself, in milliseconds.
-pub const GAP_POLL_MS: u64 = 2;
 /// Objects in one piece of background work on a hard disk: 1 MiB, which passes the head in half the time of a seek.
 pub const PIECE_OBJECTS: usize = 8;
 /// A hard disk that has served no client for this long is idle, in milliseconds: longer than a client waits behind a piece.
@@ -304,3 +293,12 @@ pub const CLOSE_LIMIT_MS: u64 = 5_000;
 /// Messages for the control core that may wait for room in the mesh before reports are dropped (they are
 /// repeated): several per PG.
 pub const OUTBOX_MAX: usize = 8_192;
+
+pub fn knob(name: &'static str, default: u64) -> u64 {
+    static K: std::sync::LazyLock<Vec<(String, u64)>> = std::sync::LazyLock::new(|| {
+        std::env::vars()
+            .filter_map(|(k, v)| Some((k.strip_prefix("K_")?.to_owned(), v.parse().ok()?)))
+            .collect()
+    });
+    K.iter().find(|(k, _)| k == name).map_or(default, |(_, v)| *v)
+}

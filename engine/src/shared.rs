@@ -161,7 +161,7 @@ impl Shared {
             coders: Coders::default(),
             compactor: Compactor::new(),
             scan_cursors: ScanCursors::default(),
-            share: BackgroundShare::new(config.shares_cpu),
+            share: BackgroundShare::default(),
             has_spindles: false,
             rounds: Rounds::default(),
             outbox: VecDeque::new(),

@@ -70,6 +70,12 @@ pub trait Clock {
     fn now(&self) -> Mono;
     /// Wall clock, for people.
     fn wall(&self) -> WallMs;
+
+    /// For how long the core has worked, or waited for a CPU to work on, in all. It may take system calls. The default is for tests
+    /// in which work takes no time.
+    fn busy_ns(&mut self) -> u64 {
+        0
+    }
 }
 
 /// Randomness: one seeded stream per core.

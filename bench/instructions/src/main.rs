@@ -178,7 +178,6 @@ fn spawn(
             store: StoreOptions::default(),
             memory: None,
             scrub_rate: engine::ScrubRate::default(),
-            shares_cpu: false,
             disk_timeout_s: engine::DISK_TIMEOUT_S,
             disk_probe_s: engine::DISK_PROBE_S,
             tombstones_s: engine::TOMBSTONES_S,

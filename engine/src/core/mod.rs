@@ -246,7 +246,7 @@ impl DataCore {
             ToData::Salvage { slice } => self.salvage_slice(env, slice),
             ToData::Forget { slice } => self.shared.metrics.forget(slice),
             ToData::Splits(counts) => self.expect_splits(counts),
-            ToData::Loaded(is_loaded) => self.shared.network.is_loaded = is_loaded,
+            ToData::Traffic(traffic) => self.shared.network.traffic = traffic,
             ToData::PeerSession { node, session } => self.shared.on_peer_session(node, session),
             ToData::GiveAway { pg, epoch } => self.on_cut_off(env, pg, epoch),
             ToData::TakeLoad => {
@@ -260,7 +260,10 @@ impl DataCore {
     /// Gives each kind of background work a turn, the most urgent first.
     #[inline]
     fn pump_background(&mut self, env: &mut dyn Env) {
-        self.shared.share.set_operations(self.shared.ops.len());
+        let now = env.now();
+        if self.shared.share.is_window_over(now) {
+            self.shared.share.close_window(now, || env.busy_ns());
+        }
         if self.has_deferred {
             self.pump_deferred(env);
         }

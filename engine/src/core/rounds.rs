@@ -2,8 +2,7 @@
 
 use super::DataCore;
 use crate::config::{
-    PIECE_OBJECTS, PURGE_PARALLEL, RECOVERY_PARALLEL, RECOVERY_PARALLEL_BUSY, SCAN_SLOTS_PER_STEP,
-    SCAN_STEPS_PER_EVENT,
+    PIECE_OBJECTS, PURGE_PARALLEL, RECOVERY_PARALLEL, SCAN_SLOTS_PER_STEP, SCAN_STEPS_PER_EVENT,
 };
 use crate::primary::{PgEvent, PgJob};
 use crate::share::BackgroundTurn;
@@ -153,7 +152,7 @@ impl DataCore {
 
         let bound = match self.shared.background_turn(env) {
             BackgroundTurn::Alone => RECOVERY_PARALLEL,
-            BackgroundTurn::Beside => RECOVERY_PARALLEL_BUSY,
+            BackgroundTurn::Beside => self.shared.share.pieces(),
             BackgroundTurn::Wait(_) => return false,
         };
         self.recoveries_on_flash() < bound

@@ -152,8 +152,8 @@ impl Primary {
         if !self.damage.is_found_lost(object) && self.keepers(object).is_empty() {
             needed = needed.max(COPIES_BESIDE_RECOVERY_MIN as usize);
 
-            // A backfill takes hours, and leaves its member out of most changes. They must not go without parity for so long.
-            if self.members.among(left_out).any(MemberState::can_be_backfilled) {
+            // Redundancy comes before speed: no change goes without parity while a member could take it.
+            if self.members.among(left_out).any(MemberState::has_room) {
                 needed = needed.max(cx.update.pool.scheme().needed() + 1);
             }
         }

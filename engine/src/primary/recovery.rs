@@ -7,7 +7,7 @@
 //! A write to an object that a recovering member lacks does not wait for it: it goes to the others, if they are as many as
 //! the pool's minimum and two at least, and recovery brings the member the object with the write in it; until then that
 //! member cannot become primary. *Limits:* changes of an object wait while it is recovered; with fewer copies beside the
-//! member, or without parity during a backfill, a write brings the object first.
+//! member, or without parity, a write brings the object first.
 
 use super::fetch::FetchPurpose;
 use super::state::members::Desync;

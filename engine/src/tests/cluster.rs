@@ -191,7 +191,6 @@ impl Cluster {
             },
             memory: None,
             scrub_rate: crate::ScrubRate::default(),
-            shares_cpu: false,
             disk_timeout_s: crate::config::DISK_TIMEOUT_S,
             disk_probe_s: crate::config::DISK_PROBE_S,
             tombstones_s: self.tombstones_s,

@@ -339,7 +339,8 @@ fn a_member_with_clients_takes_pushes_one_by_one() {
 
     // The member has just served a client when all pushes of a primary without clients arrive.
     let member = &mut c.nodes.get_mut(&2).unwrap();
-    member.core.shared.share.earn(reactor::Clock::now(&member.env), 0);
+    let now = reactor::Clock::now(&member.env);
+    member.core.shared.share.earn(now, now, 0);
     c.world.borrow_mut().release(0, 2);
     let mut most = (0, 0);
     c.wait("the first pushes", |c| {

@@ -63,7 +63,6 @@ fn all_open_and_close(later: usize) {
         store: StoreOptions::default(),
         memory: None,
         scrub_rate: crate::ScrubRate::default(),
-        shares_cpu: false,
         disk_timeout_s: crate::config::DISK_TIMEOUT_S,
         disk_probe_s: crate::config::DISK_PROBE_S,
         tombstones_s: crate::config::TOMBSTONES_S,

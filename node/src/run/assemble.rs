@@ -142,7 +142,6 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
         };
         let scrub_rate = config.scrub_rate.per_core(hands.len() as u64);
         let service = data_config(config, core, hand.clone(), metrics, scrub_rate, &memory, keyring.clone());
-        let service = DataCoreConfig { shares_cpu: cpu == Cpu::Floating, ..service };
         let network = network(config);
         plans.push(CorePlan {
             core,
@@ -241,7 +240,6 @@ fn data_config(
         },
         memory: Some(memory.budget.clone()),
         scrub_rate,
-        shares_cpu: false,
         disk_timeout_s: config.disk_timeout,
         disk_probe_s: config.disk_probe,
         tombstones_s: engine::TOMBSTONES_S,

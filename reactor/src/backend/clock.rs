@@ -22,8 +22,17 @@ fn read(clock: libc::clockid_t) -> Timestamp {
 /// it are given to the kernel, whose timeouts stand still meanwhile: what was due then is done some time after waking, as
 /// soon as anything happens and at the latest when the present wait ends.
 pub(crate) fn mono() -> Mono {
-    let Timestamp { seconds, nanos } = read(libc::CLOCK_BOOTTIME);
-    Mono(seconds.saturating_mul(NS_PER_SECOND).saturating_add(nanos))
+    Mono(read_ns(libc::CLOCK_BOOTTIME))
+}
+
+/// The time that the calling thread has had a CPU.
+pub(crate) fn thread_cpu_ns() -> u64 {
+    read_ns(libc::CLOCK_THREAD_CPUTIME_ID)
+}
+
+fn read_ns(clock: libc::clockid_t) -> u64 {
+    let Timestamp { seconds, nanos } = read(clock);
+    seconds.saturating_mul(NS_PER_SECOND).saturating_add(nanos)
 }
 
 /// Wall clock.

@@ -18,6 +18,7 @@
 
 pub(super) mod host_queues;
 
+use super::busy::BusyClock;
 use super::clock;
 use super::disk::Disks;
 use super::error::CoreError;
@@ -80,6 +81,7 @@ pub(crate) struct CoreEnv {
     arena: Arena,
     now: Mono,
     spin: SpinPolicy,
+    busy: BusyClock,
     stats: Arc<CoreStats>,
 }
 
@@ -115,6 +117,7 @@ impl CoreEnv {
             arena,
             now: clock::mono(),
             spin: SpinPolicy::new(options.spin.as_nanos() as u64),
+            busy: BusyClock::default(),
             stats,
         };
         env.arm_waker();
@@ -229,7 +232,8 @@ impl CoreEnv {
 
         self.refresh_now();
         self.stats.spins.add(1);
-        let until = self.now.plus_ns(window.as_nanos() as u64);
+        let begun = self.now;
+        let until = begun.plus_ns(window.as_nanos() as u64);
         let outcome = loop {
             let found = self.ring.has_deferred() || self.has_work() || host_has_work();
             let before = self.now;
@@ -245,6 +249,8 @@ impl CoreEnv {
             }
             std::hint::spin_loop();
         };
+        let preempted_ns = if let SpinOutcome::Preempted { for_ns } = outcome { for_ns } else { 0 };
+        self.busy.spun_ns += self.now.since(begun) - preempted_ns;
         self.spin.budget(awaited).learn(outcome);
         self.stats.spin_hits.add(u64::from(outcome == SpinOutcome::Hit));
 
@@ -524,6 +530,10 @@ impl Clock for CoreEnv {
 
     fn wall(&self) -> WallMs {
         clock::wall()
+    }
+
+    fn busy_ns(&mut self) -> u64 {
+        self.busy.read_ns()
     }
 }
 

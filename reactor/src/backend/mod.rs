@@ -9,6 +9,7 @@
 //! Nothing outside this module and the transports names io_uring, glommio, sockets or threads. Start
 //! reading at `core`.
 
+mod busy;
 mod clock;
 mod core;
 mod device;

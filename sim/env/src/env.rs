@@ -34,6 +34,9 @@ impl Clock for SimEnv<'_> {
     fn wall(&self) -> WallMs {
         WallMs(self.clock().wall_ms(self.universe.now))
     }
+    fn busy_ns(&mut self) -> u64 {
+        self.universe.cores.get(self.core).map_or(0, |core| core.busy_ns)
+    }
 }
 
 impl Rng for SimEnv<'_> {

@@ -108,6 +108,8 @@ pub struct Core {
     has_started: bool,
     wake_queued: bool,
     busy_until: Nanos,
+    /// The time that its batches have taken, in all.
+    pub(crate) busy_ns: Nanos,
     /// When what the running batch submits leaves the core.
     pub(crate) depart: Nanos,
 }
@@ -320,6 +322,7 @@ impl Universe {
             has_started: false,
             wake_queued: false,
             busy_until: 0,
+            busy_ns: 0,
             depart: 0,
         };
         self.cores.push(core);
@@ -481,6 +484,7 @@ impl Universe {
             }
         }
         core.busy_until = core.depart;
+        core.busy_ns += core.depart - now;
         let mut batch = std::mem::take(&mut self.batch);
         batch.extend(core.inbox.drain(..count));
         let Some(mut service) = core.service.take() else { return };

@@ -1,10 +1,10 @@
 //! A member lets other primaries' background work wait, as they cannot see its clients. `crate::share` has the rules.
 //!
-//! On a hard disk that work waits for the disk's turn. On flash a slice that has clients takes it piece by piece, however many
-//! primaries send at once.
+//! On a hard disk that work waits for the disk's turn. On flash a slice that has clients takes only as many pieces at once as
+//! its own core would begin, however many primaries send.
 
 use super::SubOp;
-use crate::config::{MEMBER_PARALLEL_BUSY, SUB_OPS_MAX};
+use crate::config::SUB_OPS_MAX;
 use crate::core::DataCore;
 use crate::share::BackgroundTurn;
 use crate::slab::Key;
@@ -36,9 +36,7 @@ impl DataCore {
     /// A sub-operation goes to its store.
     #[inline]
     pub(super) fn begin_sub(&mut self, sub: SubOp) -> Key {
-        if is_clients_write(&sub.header) {
-            self.shared.share.begin_member_change();
-        } else if may_wait(&sub.header)
+        if may_wait(&sub.header)
             && let Some(slice) = self.shared.slices.get_mut(sub.at).or_bug()
         {
             slice.background_subs += 1;
@@ -51,7 +49,7 @@ impl DataCore {
     pub(super) fn end_sub(&mut self, now: Mono, key: Key) -> Option<SubOp> {
         let sub = self.subs.remove(key)?;
         if is_clients_write(&sub.header) {
-            self.shared.share.end_member_change(now, sub.header.payload_len.into());
+            self.shared.share.end_member_change(sub.arrived, now);
         } else if may_wait(&sub.header)
             && let Some(slice) = self.shared.slices.get_mut(sub.at).or_bug()
         {
@@ -68,7 +66,7 @@ impl DataCore {
         {
             return usize::MAX;
         }
-        MEMBER_PARALLEL_BUSY.saturating_sub(slice.background_subs)
+        self.shared.share.pieces().saturating_sub(slice.background_subs)
     }
 
     /// Keeps a piece of background work for which there is no room. Any other frame goes on, behind what was kept of its object.

@@ -390,9 +390,9 @@ impl MemberState {
         self.lookups = Vec::new();
     }
 
-    /// Whether it catches up behind a cursor, and has room for that.
-    pub(crate) fn can_be_backfilled(&self) -> bool {
-        self.backfill.is_some() && !self.is_too_full && !self.is_out_of_space
+    /// Whether it takes the objects that it lacks.
+    pub(crate) fn has_room(&self) -> bool {
+        !self.is_too_full && !self.is_out_of_space
     }
 
     pub(crate) fn pause_recovery(&mut self, until: Mono) {
