@@ -15,6 +15,7 @@ use collections::SortedSet;
 use full::ScanEffort;
 use meta::problems::{self, Problem, ProblemKind, Scope};
 use meta::txn::disks::slices_of;
+use meta::what_if::StopVerdict;
 use schemars::JsonSchema;
 use serde::Serialize;
 use wire::{NodeId, PgId, SliceId};
@@ -56,6 +57,9 @@ pub struct Explanation {
     pub findings: Vec<String>,
     /// The steps that are recommended.
     pub advice: Vec<String>,
+    /// Whether a node that is up may be stopped now. Absent for other subjects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop: Option<StopVerdict>,
 }
 
 pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, Error> {
@@ -72,6 +76,7 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
         irreplaceable: state.irreplaceable_down_slices(),
         findings: Vec::new(),
         advice: Vec::new(),
+        stop: None,
     };
 
     match subject {
@@ -87,7 +92,7 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
         Subject::Full => explainer.explain_full(cluster, ScanEffort::Thorough),
         Subject::FullQuick => explainer.explain_full(cluster, ScanEffort::Quick),
     }
-    Ok(Explanation { findings: explainer.findings, advice: explainer.advice })
+    Ok(Explanation { findings: explainer.findings, advice: explainer.advice, stop: explainer.stop })
 }
 
 /// Builds an [`Explanation`].
@@ -98,6 +103,7 @@ struct Explainer<'a> {
     irreplaceable: SortedSet<SliceId>,
     findings: Vec<String>,
     advice: Vec<String>,
+    stop: Option<StopVerdict>,
 }
 
 impl Explainer<'_> {

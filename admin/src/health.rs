@@ -16,6 +16,7 @@ use crate::files::FilesStatus;
 use crate::state::ClusterState;
 use client::AdminError;
 use collections::{SortedMap, SortedSet};
+use meta::healing::SafeLevel;
 use meta::pg_tally::PgTally;
 use meta::problems::{
     Abridged, Assessment, ClusterProblem, Evaluation, ImageProblem, Problem, ProblemKind, Severity, abridge,
@@ -172,10 +173,12 @@ pub struct PoolStatus {
     pub images: usize,
     #[serde(flatten)]
     pub space: PoolSpace,
+    /// The bytes that it may hold for the loss of any one disk or host to be healed. Null if it has no other place for their copies.
+    pub safe_bytes: Option<u64>,
 }
 
 impl PoolStatus {
-    fn new(totals: &ImageTotals, pool: &Pool, space: PoolSpace, tally: &PgTally) -> Self {
+    fn new(totals: &ImageTotals, pool: &Pool, space: PoolSpace, safe: SafeLevel, tally: &PgTally) -> Self {
         Self {
             id: pool.id,
             name: pool.name.clone(),
@@ -184,6 +187,7 @@ impl PoolStatus {
             pgs: pool.pg_count,
             images: totals.by_pool.get(&pool.id).copied().unwrap_or(0),
             space,
+            safe_bytes: safe.bytes(),
             active: tally.active,
             clean: tally.clean,
             changing: tally.changing,
@@ -347,7 +351,8 @@ impl ClusterStatus {
             let without_open_slice = PoolSpace::new(tally.used_bytes, 0, provisioned_bytes, None);
             let space = assessment.spaces.get(&pool.id).copied().unwrap_or(without_open_slice);
 
-            let pool_status = PoolStatus::new(&totals, pool, space, &tally);
+            let safe = assessment.safe_levels.get(&pool.id).copied().unwrap_or_default();
+            let pool_status = PoolStatus::new(&totals, pool, space, safe, &tally);
             pgs.add_pool(&pool_status, tally);
             pools.push(pool_status);
         }

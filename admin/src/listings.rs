@@ -13,7 +13,7 @@ use placement::{Drain, ImageUser, Node, PgRecord, PgStat, ScrubRecord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use wire::control::{VoterInfo, VoterRole};
-use wire::{NodeId, PgId, PoolId};
+use wire::{NodeId, PgId};
 
 /// A node with its location, its state and its usage.
 #[derive(Serialize, JsonSchema)]
@@ -83,13 +83,8 @@ pub struct ListedPg {
 
 /// Parses `POOL.INDEX`.
 pub fn parse_pg(text: &str) -> Result<PgId, String> {
-    if let Some((pool, index)) = text.split_once('.')
-        && let Ok(pool) = pool.parse()
-        && let Ok(index) = index.parse()
-    {
-        return Ok(PgId { pool: PoolId(pool), index });
-    }
-    Err(format!("'{text}' is no placement group: write POOL.INDEX, like 1.7"))
+    placement::key::parse_pg_name(text)
+        .ok_or_else(|| format!("'{text}' is no placement group: write POOL.INDEX, like 1.7"))
 }
 
 pub struct PgListing {

@@ -115,9 +115,11 @@ impl Plan {
             plan.warn(format!("pool {pool} cannot get all its copies: {why}"));
         }
         if let Some((node, percent)) = forecast.too_full {
-            plan.warn(format!(
-                "a slice of node {node} would be {percent}% full: copying stops at backfillfull"
-            ));
+            let effect = match forecast.lacking_room {
+                0 => "copying stops at backfillfull".to_owned(),
+                pgs => format!("{} degraded until there is room", counted(pgs, "PG stays", "PGs stay")),
+            };
+            plan.warn(format!("with all copies, a slice of node {node} would be {percent}% full: {effect}"));
         }
 
         let waiting = forecast.waiting;

@@ -306,6 +306,11 @@ impl ClusterState {
         self.roster.spare_voters(&self.view)
     }
 
+    /// Whether some member refuses its recovery because it is too full.
+    pub fn recovery_waits_for_space(&self) -> bool {
+        self.pg_records().any(|(pg, record)| self.pg_is(pg, record, PgWord::TooFull))
+    }
+
     /// The data that recovery and rebalancing still have to move.
     pub fn forecast(&self) -> Forecast {
         Forecast::now(&self.view, &self.reports)

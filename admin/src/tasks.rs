@@ -136,11 +136,22 @@ impl TaskCollector<'_> {
         let has_conflicts = late_copies.any(|copy| !copy.kept.is_empty());
         let obstacle = if has_conflicts { ", but late copies wait for `drystone pg resolve`" } else { "" };
 
-        if forecast.copies > 0 {
+        let mut parts = Vec::new();
+        if self.state.recovery_waits_for_space() {
+            let copies = counted(forecast.copies, "copy of a PG is", "copies of PGs are");
+            parts.push(format!("{copies} to be made, which cannot end before there is more room"));
+        } else if forecast.copies > 0 {
+            parts.push(describe_forecast(&forecast));
+        }
+        if forecast.lacking_room > 0 {
+            parts.push(format!("{} for space", counted(forecast.lacking_room, "PG waits", "PGs wait")));
+        }
+
+        if !parts.is_empty() {
             self.add(
                 "recovery",
                 "all pools",
-                format!("{}{obstacle}; see `drystone explain pg`", describe_forecast(&forecast)),
+                format!("{}{obstacle}; see `drystone explain pg`", parts.join("; ")),
             );
         }
     }

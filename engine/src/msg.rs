@@ -6,7 +6,7 @@ pub use crate::disk_health::{Fault, WORN_READ_ERRORS};
 pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
 pub use crate::rights::ImageName;
-pub use crate::stalls::{DeviceWork, StallReport};
+pub use crate::stalls::{DeviceWork, STALL_NS, StallReport};
 pub use engine_store::{Cuts, DamagedPart, JournalRequest, generation};
 
 use crate::config::SliceConfig;
@@ -286,8 +286,8 @@ pub enum ToData {
     },
     /// The pools that are being split, with their new numbers of PGs. Answered with `SplitsPrepared`, again and again.
     Splits(SortedMap<PoolId, u32>),
-    /// Whether this node's traffic may be saturating its link, which explains some loss and delay.
-    Loaded(bool),
+    /// The host's traffic has changed.
+    Traffic(HostTraffic),
     /// A peer that the core has reported as silent is down, or has another session.
     PeerSession {
         /// The peer.
@@ -315,6 +315,15 @@ pub struct ForgottenObjects {
     pub images: SortedSet<ImageId>,
     /// Images with objects above their heads, and those heads.
     pub heads: SortedMap<ImageId, Layer>,
+}
+
+/// What passes a host's link. It explains some loss and delay.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct HostTraffic {
+    /// It may be saturating the link.
+    pub is_loaded: bool,
+    /// Its rate in the last second.
+    pub mib_per_second: u32,
 }
 
 /// What a data core knows of the network.
@@ -528,6 +537,11 @@ pub enum ToControl {
         disk: wire::DiskUuid,
         /// The worst that they report.
         health: placement::NvmeHealth,
+    },
+    /// What has passed the host's interface for data in the last second, in the busier direction, for any program.
+    PortTraffic {
+        /// The rate.
+        bytes_per_second: u64,
     },
     /// A disk has become shorter while the node runs.
     DiskTruncated {

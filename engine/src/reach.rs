@@ -19,7 +19,7 @@ use crate::config::{
     UNANSWERED_TICKS,
 };
 use crate::metrics::OpClass;
-use crate::msg::{CoreLinks, ToControl};
+use crate::msg::{CoreLinks, HostTraffic, ToControl};
 use crate::peer::Peer;
 use crate::shared::Shared;
 use reactor::invariant::OrBug;
@@ -35,8 +35,7 @@ const TRAFFIC_CLASSES: [OpClass; 5] =
 /// What this core and the control core have told each other of the network.
 #[derive(Default)]
 pub(crate) struct NetworkState {
-    /// See `ToData::Loaded`.
-    pub(crate) is_loaded: bool,
+    pub(crate) traffic: HostTraffic,
     published: CoreLinks,
     /// All traffic up to the last tick.
     total_bytes: u64,
@@ -78,7 +77,7 @@ impl Shared {
 
             match peer.link.stage() {
                 LinkStage::Up(conn) => {
-                    if let Some(why) = peer.check_connection(env, conn, self.network.is_loaded) {
+                    if let Some(why) = peer.check_connection(env, conn, self.network.traffic.is_loaded) {
                         if !peer.is_silent() {
                             tracing::warn!(node = %peer.node, addr = %peer.addr, "connection given up: {why}");
                         }
@@ -128,7 +127,9 @@ impl Shared {
     }
 
     fn pong(&self, ping: &Header) -> Header {
-        ping.reply(FrameKind::Pong, if self.network.is_loaded { Status::Busy } else { Status::Ok })
+        let HostTraffic { is_loaded, mib_per_second } = self.network.traffic;
+        ping.reply(FrameKind::Pong, if is_loaded { Status::Busy } else { Status::Ok })
+            .with_traffic_mib(mib_per_second)
     }
 
     /// Silence during a session that has ended says nothing of the next.

@@ -305,7 +305,7 @@ impl Shared {
         let bytes = u64::from(op.header.blocks) * wire::BLOCK_BYTES as u64;
         let is_clients = op.header.flags & FLAG_BACKGROUND == 0;
         if is_clients {
-            self.share.earn(now, bytes);
+            self.share.earn(op.arrived, now, bytes);
         } else {
             self.share.spend(now, header.payload_len.into());
         }

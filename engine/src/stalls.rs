@@ -11,7 +11,7 @@ use reactor::{DiskOp, IoBuf, Mono, PAUSE_MS, was_paused};
 use std::ops::Range;
 
 /// An operation that takes this long is a stall. Sound flash needs a hundredth of it.
-pub(crate) const STALL_NS: u64 = 16 * NS_PER_MS;
+pub const STALL_NS: u64 = 16 * NS_PER_MS;
 /// The same on a hard disk, which may let one operation wait while it serves many that lie closer.
 pub(crate) const HARD_DISK_STALL_NS: u64 = 250 * NS_PER_MS;
 /// As many stalls as fit between two ticks.

@@ -16,8 +16,10 @@ pub mod disk_status;
 pub mod domains;
 pub mod flushes;
 pub mod forgotten;
+pub mod healing;
 pub mod image_order;
 mod key;
+pub mod membership;
 pub mod mounts;
 pub mod names;
 pub mod note;
@@ -43,6 +45,7 @@ pub mod usage;
 pub mod versions;
 pub mod view;
 pub mod wanted;
+pub mod what_if;
 
 pub use key::{API_REQUESTS, CLUSTER_NAME};
 pub use txn::{pg_count, split};

@@ -7,7 +7,7 @@ use crate::txn::{counted, format_seconds, some_of};
 use crate::view::{PgEntry, View};
 use collections::SortedSet;
 use placement::Node;
-use wire::NodeId;
+use wire::{NodeId, PgId, SliceId};
 
 /// Says whether and when the data of a node that is down is re-replicated.
 pub fn recovery_outlook(view: &View, node: NodeId) -> String {
@@ -15,7 +15,12 @@ pub fn recovery_outlook(view: &View, node: NodeId) -> String {
         return obstacle;
     }
     if view.out().contains(&node) {
-        return "it is out, and others have taken its place".to_owned();
+        let is_own = |slice: &SliceId| view.home(*slice).is_some_and(|home| home.node == node);
+        let is_kept =
+            |pg: &PgId| view.pgs().get(pg).is_some_and(|entry| entry.record.target.iter().any(is_own));
+        let condition =
+            if view.pgs_of_node(node).iter().any(is_kept) { " as far as they have room" } else { "" };
+        return format!("it is out, and others have taken its place{condition}");
     }
     if view.pgs_of_node(node).is_empty() {
         return "it holds nothing".to_owned();

@@ -45,6 +45,12 @@ pub enum Bug {
     SecretNotAwaited,
     /// Data cores are not told that a key was removed.
     RemovedKeyStays,
+    /// A member that works badly is left out as soon as its PG can serve without it, also with no redundancy.
+    SpeedBeforeRedundancy,
+    /// Missing copies are made wherever placement wants them, however full that makes a slice.
+    HealingIgnoresSpace,
+    /// A slice keeps the copies that healing has brought it, although clients need the room.
+    HealedCopiesStay,
 }
 
 /// The bug that is planted, if any.

@@ -14,6 +14,7 @@ mod disks;
 mod evaluation;
 mod files;
 mod folding;
+mod healing;
 mod kind;
 mod late;
 mod layout;

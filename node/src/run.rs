@@ -15,6 +15,7 @@ pub(crate) mod memo;
 mod memory;
 mod metrics;
 mod missing;
+mod port_traffic;
 
 mod region;
 mod room;
@@ -89,6 +90,9 @@ pub fn run(
         late.opened.note(&disk);
         disk_watch::watch(&disk, poster.clone());
     }
+    let is_for_data =
+        |ip| config.cluster_network.map_or(ip == config.control.ip(), |network| network.contains(ip));
+    port_traffic::watch(is_for_data, &status, poster.clone());
     let mut keeper = Keeper::new(config.id, &config.data_dir, late.opened.clone());
     let mut opener = Opener::new(late, poster.clone());
     let mut stamper = Stamper::new(config);

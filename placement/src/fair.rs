@@ -1,8 +1,9 @@
 //! Fair shares: how many PGs of a pool each slice should hold, and how far from that it may stay.
 
-use crate::rule::Rule;
+use crate::rule::{PlacementError, Rule};
 use crate::topology::Topology;
 use collections::SortedMap;
+use wire::SliceId;
 
 /// How far a slice may be from its fair share, in percent, before PGs move only for balance. Small
 /// enough that the fullest slice does not fill noticeably early, large enough that the next joining or
@@ -59,6 +60,13 @@ impl Share {
     pub fn excess(&self, load: u32) -> i64 {
         (u64::from(load) * UNIT) as i64 - self.fair as i64
     }
+}
+
+/// How many PGs of a pool each of these slices gets at most when placement has balanced them: its share, rounded up.
+pub fn pgs_per_slice(all: &Topology, rule: &Rule) -> Result<Vec<(SliceId, u64)>, PlacementError> {
+    let room = rule.room(all)?;
+    let rounded_up = shares(&room, rule).into_iter().map(|share| share.fair.div_ceil(UNIT));
+    Ok(room.spots().iter().map(|spot| spot.slice).zip(rounded_up).collect())
 }
 
 /// The fair share of every slice of the topology, in its order.

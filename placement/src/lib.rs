@@ -28,7 +28,7 @@ mod topology;
 pub mod tree;
 
 pub use assign::{Assigner, LOOKS_PER_STEP, assign};
-pub use fair::{DISK_TOLERANCE_PERCENT, TOLERANCE_PERCENT};
+pub use fair::{DISK_TOLERANCE_PERCENT, TOLERANCE_PERCENT, pgs_per_slice};
 pub use positions::{PgTarget, Positions};
 pub use records::cluster_network::ClusterNetwork;
 pub use records::decoding::FromJson;

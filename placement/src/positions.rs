@@ -9,8 +9,8 @@ use crate::records::map::mix;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
 use collections::SortedMap;
-use wire::SliceId;
 use wire::shard::{Code, Position, WIDTH_MAX};
+use wire::{Epoch, SliceId};
 
 /// The positions of one PG's slices.
 pub type Positions = SortedMap<SliceId, Position>;
@@ -180,16 +180,24 @@ pub struct PgTarget {
 }
 
 impl PgTarget {
+    /// The same without a slice, whose place stays vacant.
+    pub fn without(mut self, slice: SliceId) -> Self {
+        self.target.retain(|member| *member != slice);
+        self
+    }
+
     /// To stay as it is.
     pub fn of(record: &PgRecord) -> Self {
         Self { target: record.target.clone(), positions: record.positions.clone(), clash: None }
     }
 
     /// From one list of an assignment and the positions `dealt` to it. The record may have changed since, and goes first.
-    /// Positions for which the list is too short stay where they are wanted now; `None` if that is nowhere.
+    /// Positions for which the list is too short stay where they are wanted now. If that is nowhere they stay vacant,
+    /// but a PG is not made with a vacancy: then the result is `None`.
     pub fn new(code: Option<Code>, record: &PgRecord, wanted: &[SliceId], dealt: &Positions) -> Option<Self> {
         let mut aim = Self { target: wanted.to_vec(), positions: record.positions.clone(), clash: None };
         let Some(code) = code else { return Some(aim) };
+        let is_made = record.epoch > Epoch(0);
         let mut taken: SortedMap<Position, SliceId> = SortedMap::new();
         let (staying, coming): (Vec<SliceId>, _) =
             wanted.iter().partition(|slice| record.target.contains(slice));
@@ -198,7 +206,9 @@ impl PgTarget {
             match *taken.entry(*position).or_insert(slice) {
                 other if other == slice => {}
                 // What was only found on disks is no record yet, and may have no whole target to stay with.
-                _ if record.target.len() < code.width().into() => drop(aim.positions.remove(&slice)),
+                _ if !is_made && record.target.len() < code.width().into() => {
+                    drop(aim.positions.remove(&slice))
+                }
                 other => return Some(Self { clash: Some([other, slice]), ..Self::of(record) }),
             }
         }
@@ -213,8 +223,11 @@ impl PgTarget {
             aim.positions.insert(*slice, position);
         }
         for position in all().filter(|position| !taken.contains_key(position)) {
-            aim.target
-                .push(*record.target.iter().find(|slice| record.positions.get(slice) == Some(&position))?);
+            match record.target.iter().find(|slice| record.positions.get(slice) == Some(&position)) {
+                Some(holder) => aim.target.push(*holder),
+                None if is_made => {}
+                None => return None,
+            }
         }
         Some(aim)
     }

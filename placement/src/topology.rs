@@ -51,6 +51,13 @@ impl Spot {
         u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 
+    /// Whether a PG with these members may have one here too.
+    pub fn may_join(&self, members: &[&Self], kind: FailureDomain, spread: &Spread) -> bool {
+        let in_group = members.iter().filter(|member| member.group(spread) == self.group(spread)).count();
+        members.iter().all(|member| member.domain(kind) != self.domain(kind))
+            && spread.most(kind).is_none_or(|most| in_group < most.into())
+    }
+
     /// The number of the domain that `Spread::most` speaks of; `None` if its host has no such label.
     pub(crate) fn group(&self, spread: &Spread) -> Option<u32> {
         spread.level.map_or(Some(self.host), |level| *self.above.get(level as usize)?)

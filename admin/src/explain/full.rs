@@ -18,6 +18,8 @@ use wire::{PoolId, SliceId};
 const NOTABLE_PERCENT: u64 = 10;
 /// The problems that limit what can be stored, beside full slices.
 const LIMITS_OF_SPACE: &[ProblemKind] = &[
+    ProblemKind::RecoveryTooFull,
+    ProblemKind::PoolBeyondSafeLevel,
     ProblemKind::PoolAtQuota,
     ProblemKind::PoolNearQuota,
     ProblemKind::KeyAtQuota,

@@ -1,13 +1,19 @@
-//! `explain node`: what a node holds, and whether it can be stopped.
+//! `explain node`: what a node holds, whether it can be stopped, and what its loss would mean.
 
 use super::{DISK_FAULTS, Explainer};
 use crate::Error;
-use crate::state::PgCounts;
+use crate::state::{ClusterState, PgCounts};
 use crate::units::ByteSize;
+use collections::SortedSet;
+use meta::disk_status::DiskStatus;
 use meta::problems::{ProblemKind, Scope};
 use meta::txn::disks::slices_of;
+use meta::txn::forecast::Forecast;
+use meta::txn::nodes::pools_that_need;
 use meta::txn::{counted, votes};
-use wire::NodeId;
+use meta::what_if::{Fate, StopImpact, StopVerdict, fate_without};
+use placement::PgRecord;
+use wire::{NodeId, PgId, SliceId};
 
 impl Explainer<'_> {
     /// Explains the node with this ID, or all nodes with this host name.
@@ -59,8 +65,9 @@ impl Explainer<'_> {
             _ => false,
         });
 
-        if state.is_up(node) {
-            self.report_stop_safety(node);
+        if let Some(impact) = state.stop_impact(node) {
+            self.report_losses(node);
+            self.report_stop_safety(node, impact);
         } else if state.view.connectivity.is_excluded(node) {
             self.advise("repair its network first: it may be running, and unable to keep its lease");
         } else {
@@ -90,13 +97,67 @@ impl Explainer<'_> {
         }
     }
 
-    fn report_stop_safety(&mut self, node: NodeId) {
+    fn report_stop_safety(&mut self, node: NodeId, impact: StopImpact) {
+        self.stop = self.stop.max(Some(impact.verdict));
+
         let warnings = self.state.stop_warnings(node);
         if warnings.is_empty() {
             self.report("it can be stopped now without stopping any client");
-        } else {
-            self.findings.extend(warnings);
-            self.advise("leave it running, or drain it before it is stopped");
         }
+        self.findings.extend(warnings);
+        if impact.unprotected > 0 {
+            let pgs = counted(impact.unprotected, "PG has", "PGs have");
+            self.report(format!("while it is stopped, {pgs} no redundancy"));
+        }
+
+        let can_be_drained = pools_that_need(&self.state.view, node).is_empty();
+        match impact.verdict {
+            StopVerdict::Safe if impact.on_suspects == 0 => {}
+            _ if can_be_drained && !impact.loses_majority => {
+                self.advise("leave it running, or drain it before it is stopped")
+            }
+            StopVerdict::Unavoidable => self.advise("stop it only at a time when clients may wait"),
+            _ => self.advise("leave it running until what `drystone status` names is repaired"),
+        }
+    }
+
+    /// Says what would be healed if the node or its largest disk were lost for good.
+    fn report_losses(&mut self, node: NodeId) {
+        let state = self.state;
+        let own: Vec<DiskStatus> = state.disks().into_iter().filter(|disk| disk.node == node).collect();
+        let sound = own.iter().filter(|disk| disk.slices_failed == 0);
+        if let Some(largest) = sound.max_by_key(|disk| disk.size_bytes).filter(|_| own.len() > 1) {
+            self.report_loss(&largest.path, slices_of(&state.view, largest.disk).collect());
+        }
+
+        if !own.is_empty() {
+            self.report_loss(
+                "the node",
+                own.iter().flat_map(|disk| slices_of(&state.view, disk.disk)).collect(),
+            );
+        }
+    }
+
+    fn report_loss(&mut self, name: &str, slices: SortedSet<SliceId>) {
+        let ClusterState { view, reports, .. } = self.state;
+        let is_lost = |slice| slices.contains(&slice);
+        let is_unreadable = |(pg, record): &(PgId, &PgRecord)| {
+            let pool = view.pools().get(&pg.pool).filter(|_| record.in_sync.iter().copied().any(is_lost));
+            pool.is_some_and(|pool| fate_without(view, pool, record, &is_lost) == Fate::Unreadable)
+        };
+        let unreadable = self.state.pg_records().filter(is_unreadable).count();
+        let forecast = Forecast::without(view, reports, &slices);
+
+        let outcome = if unreadable > 0 {
+            format!("{} too few complete members up", counted(unreadable, "PG would have", "PGs would have"))
+        } else if let Some((pool, _)) = forecast.unplaced.first() {
+            format!("pool {pool} would stay degraded until it is replaced, for lack of another place")
+        } else if forecast.lacking_room > 0 {
+            let pgs = counted(forecast.lacking_room, "PG", "PGs");
+            format!("{pgs} would stay degraded until it is replaced, for lack of room")
+        } else {
+            "all copies would be made again".to_owned()
+        };
+        self.report(format!("if {name} were lost, {outcome}"));
     }
 }

@@ -4,8 +4,9 @@ use super::Explainer;
 use crate::Error;
 use crate::state::ClusterState;
 use collections::{SortedMap, SortedSet};
+use meta::healing::vacancies;
 use meta::placing::fits;
-use meta::problems::{ProblemKind, Scope, too_few_domains_advice};
+use meta::problems::{Problem, ProblemKind, Scope, too_few_domains_advice};
 use meta::txn::disks::slices_of;
 use meta::txn::{plural, quoted, some_of};
 use placement::{PgRecord, PgWord, Pool, Topology};
@@ -214,7 +215,8 @@ impl Explainer<'_> {
             .serving_slices()
             .filter(|slice| self.excluded_home(*slice).is_none())
             .any(|slice| target.contains(&slice) && !acting.contains(&slice) && !pg.is_suspect(slice));
-        if pg.is(PgWord::Active) && has_unreached_target {
+        let is_steady = acting.iter().all(|slice| self.state.view.serves(*slice));
+        if pg.is(PgWord::Active) && is_steady && has_unreached_target {
             causes.push("the primary has not reached a copy that is up");
             self.advise("look at the network: `drystone status --links`");
         }
@@ -223,6 +225,16 @@ impl Explainer<'_> {
         if !keeps_suspect && fits(usable, pg.pool).is_err() {
             causes.push("the pool has too few failure domains for its copies");
             self.advise(too_few_domains_advice(pg.pool));
+        }
+
+        let waits_for_space = |problem: &&Problem| {
+            problem.kind == ProblemKind::RecoveryTooFull && problem.subject.scope == Scope::Pool(pg.pool.id)
+        };
+        if vacancies(&self.state.view, usable, pg.pool, pg.record) > 0
+            && let Some(problem) = self.problems.iter().find(waits_for_space)
+        {
+            causes.push("a missing copy is not made, because it would take the room that clients need");
+            self.advise(&problem.remedy);
         }
 
         let has_misplaced_copy = acting.iter().any(|slice| !target.contains(slice));

@@ -60,7 +60,9 @@ impl Explainer<'_> {
 
     fn report_recovery_load(&mut self) {
         let forecast = self.state.forecast();
-        if forecast.copies > 0 {
+        if self.state.recovery_waits_for_space() {
+            self.report("recovery cannot end before there is more room: see `drystone explain full`");
+        } else if forecast.copies > 0 {
             self.report(format!("recovery takes its share beside clients: {}", describe_forecast(&forecast)));
             self.advise("wait for it; `drystone set norebalance` pauses moves that add no redundancy");
         }

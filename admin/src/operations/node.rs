@@ -8,9 +8,10 @@ use crate::context::Context;
 use crate::plan::{Effect, Plan};
 use crate::retirement::{planned_loss, wait_for_salvage};
 use crate::state::{ClusterState, PgCounts};
+use crate::units::typed::TextOrNumber;
 use crate::units::{Seconds, Wait};
 use clap::Args;
-use meta::txn::{AdminError, Keys, counted, nodes, reads_map};
+use meta::txn::{AdminError, Keys, counted, nodes, reads_map, some_of};
 use placement::{DrainScope, Retired};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -29,10 +30,10 @@ pub(super) const OPERATIONS: &[Definition] = &[
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
-    /// The node's number.
+    /// The node's number, or the name of its host.
     #[serde(deserialize_with = "fields::required")]
-    #[schemars(with = "NodeId")]
-    pub node: Option<NodeId>,
+    #[schemars(with = "TextOrNumber")]
+    pub node: Option<TextOrNumber>,
     /// Keep the copies and give away primaries only (maintenance).
     #[arg(long)]
     #[serde(default)]
@@ -47,6 +48,23 @@ pub struct Drain {
 
 type Transaction = fn(&Keys, NodeId, &placement::Drain) -> Result<MetaRequest, AdminError>;
 
+/// The node with this number, or else the only one on the host of this name.
+fn node_named(current: &ClusterState, TextOrNumber(name): &TextOrNumber) -> Result<NodeId, Error> {
+    let nodes = current.view.nodes();
+    let number = name.parse().ok();
+    let on_host: Vec<NodeId> = nodes.values().filter(|node| node.host == *name).map(|node| node.id).collect();
+
+    match (number, on_host.as_slice()) {
+        (Some(number), _) if nodes.contains_key(&number) || on_host.is_empty() => Ok(number),
+        (_, []) => Err(Error::not_found("node", name)),
+        (_, [only]) => Ok(*only),
+        (_, several) => {
+            let why = format!("it has the nodes {}: give one of those numbers", some_of(several));
+            Err(Error::refused(format!("choose a node of host {name}"), why))
+        }
+    }
+}
+
 fn describe_scope(scope: DrainScope) -> &'static str {
     if scope == DrainScope::Primaries { "its primaries" } else { "its primaries and copies" }
 }
@@ -60,7 +78,7 @@ pub struct PlannedDrain {
 
 impl Drain {
     fn plan_with(&self, current: &ClusterState, context: &dyn Context) -> PlanResult<Self> {
-        let node = *fields::given(&self.node, "node")?;
+        let node = node_named(current, fields::given(&self.node, "node")?)?;
         let scope = if self.primaries_only { DrainScope::Primaries } else { DrainScope::Everything };
         let drain =
             placement::Drain { scope, since_ms: wall_ms(), downtime_s: self.downtime.map(|time| time.0) };
@@ -79,7 +97,8 @@ impl Drain {
                 "WARNING: {why}\nWARNING: node {node} will not become empty, and must not be taken away"
             ));
             if nodes::pools_that_need(&current.view, node).len() == current.view.pools().len() {
-                return Self { primaries_only: true, ..*self }.plan_with(current, context);
+                return Self { primaries_only: true, node: self.node.clone(), ..*self }
+                    .plan_with(current, context);
             }
         }
 
@@ -211,10 +230,10 @@ fn wait_until_drained(
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Undrain {
-    /// The node's number.
+    /// The node's number, or the name of its host.
     #[serde(deserialize_with = "fields::required")]
-    #[schemars(with = "NodeId")]
-    pub node: Option<NodeId>,
+    #[schemars(with = "TextOrNumber")]
+    pub node: Option<TextOrNumber>,
 }
 
 impl Operation for Undrain {
@@ -223,8 +242,8 @@ impl Operation for Undrain {
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let node = *fields::given(&self.node, "node")?;
         let current = ClusterState::read(cluster)?;
+        let node = node_named(&current, fields::given(&self.node, "node")?)?;
         let request = nodes::undrain_node(&current.keys, node)?;
 
         let (plan, _) = Plan::of(format!("undrain {}", current.node_name(node)), &current, &request)?;

@@ -12,6 +12,12 @@ use std::fmt;
 #[derive(Clone, Debug)]
 pub struct TextOrNumber(pub String);
 
+impl From<String> for TextOrNumber {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
 impl<'de> Deserialize<'de> for TextOrNumber {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(TextVisitor)

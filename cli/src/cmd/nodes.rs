@@ -31,7 +31,7 @@ pub enum NodeCommand {
     #[command(after_help = "Examples:
   drystone node drain 3 --primaries-only --wait         before a restart or an upgrade
   drystone node drain 3 --primaries-only --downtime 4h  before a repair that takes longer than out_after
-  drystone node drain 3 --wait                          before it is taken away for good
+  drystone node drain host3 --wait                      before it is taken away for good
   drystone node drain --rack r1 --downtime 4h --wait    before a whole rack is switched off
 
 Clients notice nothing. A drain of everything also moves the node's vote. Where the other nodes have no room
@@ -53,7 +53,7 @@ shows it, `drystone node undrain` ends it.")]
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false, args = ["node", "rack", "room", "site"])]
 #[command(mut_arg("node", |node| node.help(
-    "Its number. Or name a whole rack, room or site, for maintenance: those nodes keep their copies"
+    "Its number or host. Or name a whole rack, room or site, for maintenance: those nodes keep their copies"
 )))]
 pub struct NodeOrDomain<R: Args> {
     #[command(flatten)]

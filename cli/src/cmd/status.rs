@@ -110,6 +110,7 @@ fn text(status: &ClusterStatus) -> String {
         .with(">TO RECOVER", |pool| pool.missing)
         .with(">IMAGES", |pool| pool.images)
         .with(">USED", |pool| ByteSize(pool.space.used_bytes))
+        .with(">SAFE UP TO", |pool| or_dash(pool.safe_bytes.map(ByteSize)))
         .with(">CAPACITY", |pool| ByteSize(pool.space.capacity_bytes))
         .with(">PROVISIONED", |pool| ByteSize(pool.space.provisioned_bytes));
     let mut lines = vec![format!("cluster {}  health {health}", status.cluster)];

@@ -45,7 +45,9 @@ fn reported(fault: PathFault) -> LinkFault {
         PathFault::LargePacketsLost { mtu } => LinkFault::NoLargePackets { mtu },
         PathFault::Flapping => LinkFault::Flapping,
         PathFault::Lossy { per_mille } => LinkFault::Lossy { percent: per_mille.div_ceil(10) as u8 },
-        PathFault::Late { round_trip_us } => LinkFault::Late { ms: round_trip_us / 1_000 },
+        PathFault::Late { round_trip_us } => {
+            LinkFault::Late { ms: round_trip_us / 1_000, stalled_percent: None }
+        }
     }
 }
 

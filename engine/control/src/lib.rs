@@ -79,7 +79,7 @@ pub use config::{
 };
 pub use core::ControlCore;
 pub use decide::{arbiter, claims, director, expiry, reconciler};
-pub use meta::{clock, date, forgotten, planted, problems, space, split, sums, txn, view};
+pub use meta::{clock, date, forgotten, pg_tally, planted, problems, space, split, sums, txn, view, what_if};
 pub use periods::{LEASE_RENEW_MS, LEASE_TTL_MS};
 pub use planted::Planted;
 pub use report::metrics::ControlMetrics;

@@ -141,6 +141,12 @@ pub const SPLIT_RETRY: Backoff = Backoff { min_ms: 5_000, max_ms: 10 * MINUTE_MS
 pub const SPLIT_POLL_MS: u64 = 10;
 /// How long a split still waits for the last older client after it has gone: it may be on its way to another node.
 pub const OLD_CLIENT_LINGER_MS: u64 = 3_000;
+/// How much longer the director waits between two looks at the space of an impaired cluster, for each node that it has to read.
+pub const SPACE_POLL_PER_NODE_MS: u64 = 100;
+/// The time in which a slice that has given copies up begins to erase them, and reports that.
+pub const EVICTION_PAUSE_MS: u64 = 5_000;
+/// The time in which the director has moved all that it can from a host that is marked out.
+pub const MARK_OUT_SETTLE_MS: u64 = 10_000;
 
 // The verdict on the network.
 
@@ -163,6 +169,11 @@ pub const ROUTE_SUMMARY_MS: u64 = 1_000;
 pub const VERDICT_TTL_MS: u64 = 30_000;
 /// Time between two renewals of that lease.
 pub const VERDICT_RENEW_MS: u64 = 5_000;
+/// A slow link shows only under load. So its host has to be tried with clients' requests, and ever more seldom.
+pub const SLOW_HOST_PROBATION: ProbationRule =
+    ProbationRule { term: Backoff { min_ms: MINUTE_MS, max_ms: HOUR_MS }, forgiven_after_ms: HOUR_MS };
+/// After most nodes have lost their leases, their links come back one by one. None is judged for this long.
+pub const COMMON_OUTAGE_SETTLE_MS: u64 = 5_000;
 
 // Disks.
 

@@ -1,10 +1,12 @@
 //! Runs all checks. A command runs them at once. A node runs them in steps, because its loop also renews its lease.
 
 use super::folding::fold;
+use super::healing::{Withheld, beyond_safe_level};
 use super::{
     Facts, Problem, access, backups, clients, clocks, damage, disks, files, late, layout, limits, metadata,
     misses, network, nodes, pgs, pools, quotas, restore, services, work,
 };
+use crate::healing::{Ledger, Occupancy, SafeFill, SafeLevel};
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;
 use crate::space::{PoolSpace, available};
@@ -71,6 +73,9 @@ pub struct Assessment {
     pub spaces: SortedMap<PoolId, PoolSpace>,
     /// How many more placement groups each pool should have that has far too few.
     pub lacking_pgs: SortedMap<PoolId, u32>,
+    /// What the pools may hold of which some loss can be healed. Older voters do not say.
+    #[serde(default)]
+    pub safe_levels: SortedMap<PoolId, SafeLevel>,
 }
 
 impl Assessment {
@@ -82,6 +87,7 @@ impl Assessment {
             provisioned: self.provisioned.clone(),
             spaces: self.spaces.clone(),
             lacking_pgs: self.lacking_pgs.clone(),
+            safe_levels: self.safe_levels.clone(),
         }
     }
 }
@@ -91,6 +97,8 @@ enum Step {
     Images(ImageCheck),
     DownNode(NodeId),
     SumProvisioned,
+    /// It is repeated until the estimate is complete.
+    SafeFill(SafeFill),
     CountPgs(PoolId, Range<u32>),
     Pool(PoolId, fn(&mut Evaluation, &Facts, &Pool)),
 }
@@ -117,13 +125,16 @@ impl Evaluation {
         steps.extend(CHECKS.iter().copied().map(Step::Cluster));
         steps.extend(IMAGE_CHECKS.iter().copied().map(Step::Images));
 
+        let room = view.room();
         steps.push_back(Step::SumProvisioned);
+        steps.push_back(Step::SafeFill(SafeFill::new(view, &room)));
         for &pool in view.pools().keys() {
             steps.push_back(Step::Pool(pool, Self::check_pool));
+            steps.push_back(Step::Pool(pool, Self::check_vacancies));
             steps.push_back(Step::Pool(pool, Self::check_space));
             steps.push_back(Step::Pool(pool, Self::check_pg_count));
         }
-        Self { steps, room: view.room(), found: Assessment::default() }
+        Self { steps, room, found: Assessment::default() }
     }
 
     /// Runs all steps.
@@ -150,6 +161,7 @@ impl Evaluation {
             Step::Images(check) => self.found.problems.extend(check(view, facts.date_ms)),
             Step::DownNode(node) => self.found.problems.extend(nodes::down(view, node)),
             Step::SumProvisioned => self.found.provisioned = view.provisioned(),
+            Step::SafeFill(estimate) => self.estimate_safe_fill(facts, estimate),
             Step::CountPgs(pool, indices) => {
                 let tally = self.found.pgs.entry(pool).or_default();
                 for index in indices {
@@ -159,6 +171,32 @@ impl Evaluation {
             Step::Pool(pool, check) => check(self, facts, view.pools().get(&pool)?),
         }
         None
+    }
+
+    fn estimate_safe_fill(&mut self, facts: &Facts, mut estimate: SafeFill) {
+        let used_bytes = |pool| self.found.pgs.get(&pool).map_or(0, |tally| tally.used_bytes);
+        match estimate.step(facts.view, &self.room, facts.reports, &used_bytes) {
+            Some(levels) => self.found.safe_levels = levels,
+            None => self.steps.push_front(Step::SafeFill(estimate)),
+        }
+    }
+
+    fn check_vacancies(&mut self, &Facts { view, reports, .. }: &Facts, pool: &Pool) {
+        let Some(withheld) = Withheld::candidates(view, &self.room, pool).filter(|_| !pool.removing) else {
+            return;
+        };
+        let occupancy = Occupancy::of(reports);
+        let Some(problem) = withheld.problem(view, &self.room, &Ledger::new(view, &self.room, &occupancy))
+        else {
+            return;
+        };
+
+        // It says more than that a member is too full.
+        self.found
+            .problems
+            .retain(|other| other.kind != problem.kind || other.subject.scope != problem.subject.scope);
+        self.found.problems.push(problem);
+        self.found.pgs.entry(pool.id).or_default().too_full += withheld.pg_count();
     }
 
     fn check_pool(&mut self, facts: &Facts, pool: &Pool) {
@@ -178,6 +216,12 @@ impl Evaluation {
 
         if tally.inactive.is_empty() && space.overcommitted_bytes > 0 {
             self.found.problems.push(pools::overcommitted(pool, &space));
+        }
+        // While a loss is being healed, the levels are about a further one.
+        if tally.degraded == 0
+            && let Some(level) = self.found.safe_levels.get(&pool.id)
+        {
+            self.found.problems.extend(beyond_safe_level(pool, &space, *level));
         }
         self.found.spaces.insert(pool.id, space);
     }

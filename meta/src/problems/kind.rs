@@ -220,6 +220,8 @@ kinds! {
     ClientDistant = "client_distant", Note;
     /// A pool's images may grow beyond its capacity.
     Overcommitted = "overcommitted", Note;
+    /// A pool holds so much that the loss of a disk or host may not be healed.
+    PoolBeyondSafeLevel = "pool_beyond_safe_level", Note;
     /// A key has used 90 % of its quota of space.
     KeyNearQuota = "key_near_quota", Note;
     /// A pool or key has used 90 % or more of its quota of images, snapshots, volumes or metadata.

@@ -5,8 +5,12 @@ use crate::names::{node_name, tcp_ports};
 use crate::txn::{counted, format_seconds, some_of};
 use crate::view::View;
 use collections::SortedMap;
+use placement::PgRecord;
 use placement::connectivity::{EVIDENCE_LINKS_MAX, Evidence, Exclusion, FaultyLink, LinkFault, LinkPath};
-use wire::NodeId;
+use wire::{NodeId, SliceId};
+
+const RECOVERY_ADVICE: &str =
+    "recovery may be filling the links: `drystone set recovery_rate RATE` limits it";
 
 pub(super) fn check(&Facts { view, .. }: &Facts) -> Vec<Problem> {
     let verdict = view.connectivity.verdict();
@@ -17,7 +21,12 @@ pub(super) fn check(&Facts { view, .. }: &Facts) -> Vec<Problem> {
     if let Some(evidence) = &verdict.widespread {
         let sentence =
             format!("the network is slow between too many hosts to exclude any: {}", describe(evidence));
-        let remedy = "check the switches that they share, and their load: `drystone status --links`";
+        let advice = "check the switches that they share, and their load: `drystone status --links`";
+        let remedy = if is_recovering(view) {
+            format!("{RECOVERY_ADVICE}. Otherwise {advice}")
+        } else {
+            advice.to_owned()
+        };
         problems.push(Problem::new(ProblemKind::NetworkDegraded, Subject::cluster(), sentence, remedy));
     }
     problems
@@ -30,6 +39,9 @@ pub(super) fn what_to_check(fault: LinkFault) -> &'static str {
         LinkFault::NoLargePackets { .. } => "check the MTU of cards and switch ports",
         LinkFault::Unresponsive => "check the host's load, and the MTU",
         LinkFault::Flapping | LinkFault::Lossy { .. } => "check cables, optics and the ports' error counters",
+        LinkFault::Late { stalled_percent: Some(_), .. } => {
+            "check whether the host swaps or is short of CPU time, and the speed of its link"
+        }
         LinkFault::Late { .. } => "check routes and the load of the links",
     }
 }
@@ -50,8 +62,20 @@ fn remedy_for(view: &View, link: &FaultyLink) -> String {
         (LinkFault::NoLargePackets { .. }, _) => {
             format!("{advice}: `drystone status --links` names the paths")
         }
+        (LinkFault::Lossy { .. } | LinkFault::Late { .. }, _) if is_recovering(view) => {
+            format!("{RECOVERY_ADVICE}. If the fault outlasts the recovery, {advice}")
+        }
         _ => advice.to_owned(),
     }
+}
+
+/// Whether copies are being made between nodes that take part.
+fn is_recovering(view: &View) -> bool {
+    let takes_part = |slice: &SliceId| view.home(*slice).is_some_and(|home| view.takes_part(home.node));
+    let is_filling = |record: &PgRecord| {
+        record.acting.iter().any(|slice| !record.in_sync.contains(slice) && takes_part(slice))
+    };
+    view.pgs().values().any(|entry| entry.record.primary.is_some() && is_filling(&entry.record))
 }
 
 fn describe(evidence: &Evidence) -> String {
@@ -77,7 +101,14 @@ fn excluded_node(view: &View, node: NodeId, exclusion: &Exclusion) -> Problem {
     if *lost_leases > 0 {
         reasons.push(format!("it is flapping, and has lost its lease {lost_leases} times"));
     }
-    if !evidence.links.is_empty() {
+    let slowness =
+        evidence.links.first().filter(|link| link.peer == node).and_then(|link| match link.fault {
+            LinkFault::Late { stalled_percent, .. } => stalled_percent,
+            _ => None,
+        });
+    if let Some(percent) = slowness {
+        reasons.push(format!("it is slow, and has answered late for {percent} % of the time"));
+    } else if !evidence.links.is_empty() {
         reasons.push(describe(evidence));
     } else if reasons.is_empty() {
         // A large verdict has no room for every node's links.
@@ -85,16 +116,18 @@ fn excluded_node(view: &View, node: NodeId, exclusion: &Exclusion) -> Problem {
     }
 
     let mut sentence = format!("{} is excluded: {}", node_name(view, node), reasons.join(", and "));
-    if evidence.link_count == 1 && *lost_leases == 0 {
+    if evidence.link_count == 1 && *lost_leases == 0 && slowness.is_none() {
         sentence += ". Either end may be at fault";
     }
     if view.connectivity.verdict().needed.contains(&node) {
-        sentence += ". It still serves the PGs that would stop without it";
+        sentence += ". It still serves the PGs that would stop or have no redundancy without it";
     }
 
     let probation = format_seconds(exclusion.probation_ms.div_ceil(1_000));
     sentence += &if exclusion.is_on_probation {
         format!(". Its probes are good now, and it returns within {probation} if they stay so")
+    } else if slowness.is_some() {
+        ". It is tried again after a time without late answers, or when its node restarts".to_owned()
     } else {
         format!(". It returns once its probes have been good for {probation}")
     };

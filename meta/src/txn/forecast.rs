@@ -1,9 +1,10 @@
 //! What a transaction would set in motion: placement, run on the map as it would be.
 
 use super::{AdminError, Keys};
+use crate::healing::{Ledger, Occupancy};
 use crate::placing::{assigner_of, fits};
 use crate::view::View;
-use collections::SortedMap;
+use collections::{SortedMap, SortedSet};
 use placement::{NodeStats, PgRecord, PgStat, Pool, SliceStat, Topology, key};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -77,6 +78,8 @@ pub struct Forecast {
     pub copies: usize,
     /// Further copies or shards that wait, because the node of their target or of their only source is down.
     pub waiting: usize,
+    /// PGs that stay degraded, because their recovery would take the room that clients need.
+    pub lacking_room: usize,
     /// The approximate size of the copies that do not wait.
     pub bytes: u64,
     /// Roughly how long that takes: the busiest disk's part at 100 MiB/s, or all of it at `recovery_rate`.
@@ -88,7 +91,7 @@ pub struct Forecast {
     pub below_minimum: usize,
     /// Pools that lack failure domains, and why: their missing copies cannot be made.
     pub unplaced: Vec<(String, String)>,
-    /// The node whose slice would be filled furthest past `backfillfull`, and to how many percent.
+    /// The node whose slice all copies would fill furthest past `backfillfull`, and to how many percent.
     pub too_full: Option<(NodeId, u64)>,
 }
 
@@ -101,10 +104,22 @@ impl Forecast {
 
     /// The forecast for the map as it is.
     pub fn now(view: &View, reports: &NodeReports) -> Self {
+        Self::without(view, reports, &SortedSet::new())
+    }
+
+    /// The forecast if these slices were lost for good.
+    pub fn without(view: &View, reports: &NodeReports, lost: &SortedSet<SliceId>) -> Self {
+        let room = Arc::new(view.room().only(|spot| !lost.contains(&spot.slice)));
+        let occupancy = Occupancy::of(reports);
+        let ledger = Ledger::new(view, &room, &occupancy);
         let mut forecaster = Forecaster {
             view,
             reports,
-            room: Arc::new(view.room()),
+            lost,
+            room: &room,
+            unlimited: ledger.clone(),
+            ledger,
+            receivers: SortedSet::new(),
             object_bytes: reports.object_bytes(),
             incoming_bytes: SortedMap::new(),
             limited_bytes: 0,
@@ -121,7 +136,14 @@ impl Forecast {
 struct Forecaster<'a> {
     view: &'a View,
     reports: &'a NodeReports,
-    room: Arc<Topology>,
+    lost: &'a SortedSet<SliceId>,
+    room: &'a Arc<Topology>,
+    /// It has the copies that the director admits.
+    ledger: Ledger<'a>,
+    /// It has all that placement wants.
+    unlimited: Ledger<'a>,
+    /// The slices that are to get one of those.
+    receivers: SortedSet<SliceId>,
     /// The size of the average object, for PGs that report no bytes.
     object_bytes: u64,
     /// What each slice is to receive.
@@ -132,10 +154,26 @@ struct Forecaster<'a> {
 }
 
 impl Forecaster<'_> {
+    fn serves(&self, slice: SliceId) -> bool {
+        self.view.serves(slice) && !self.lost.contains(&slice)
+    }
+
+    fn note_wanted(&mut self, pool: &Pool, targets: &[Vec<SliceId>]) {
+        for (pg, entry) in self.view.pgs_of_pool(pool.id) {
+            let Some(target) = targets.get(pg.index as usize).filter(|_| self.pg_bytes(*pg) > 0) else {
+                continue;
+            };
+            self.unlimited.retarget(*pg, target);
+
+            let lacking = target.iter().filter(|slice| !entry.record.in_sync.contains(slice));
+            self.receivers.extend(lacking.filter(|slice| self.view.serves(**slice)));
+        }
+    }
+
     fn add_pool(&mut self, pool: &Pool) {
         let view = self.view;
         let scheme = pool.scheme();
-        if let Err(error) = fits(&self.room, pool) {
+        if let Err(error) = fits(self.room, pool) {
             self.forecast.unplaced.push((pool.name.clone(), error.to_string()));
         }
 
@@ -146,11 +184,13 @@ impl Forecaster<'_> {
             targets = assigner.finish();
             positions = assigner.positions();
         }
+        self.note_wanted(pool, &targets);
+        self.forecast.lacking_room += self.ledger.admit(pool, &mut targets).degraded_pgs;
 
         for (pg, entry) in view.pgs_of_pool(pool.id) {
             let in_sync = &entry.record.in_sync;
             let complete =
-                scheme.count(&entry.record, in_sync.iter().copied().filter(|slice| view.serves(*slice)));
+                scheme.count(&entry.record, in_sync.iter().copied().filter(|slice| self.serves(*slice)));
             if complete < usize::from(pool.min_copies) {
                 self.forecast.below_minimum += 1;
             }
@@ -158,7 +198,10 @@ impl Forecaster<'_> {
             let Some(target) = targets.get(pg.index as usize) else { continue };
             let pg_bytes = self.pg_bytes(*pg);
             let mut copies: u64 = 0;
-            for slice in target.iter().filter(|slice| !in_sync.contains(slice)) {
+            // A member outside the room only keeps a vacancy.
+            for slice in
+                target.iter().filter(|slice| !in_sync.contains(slice) && self.room.spot(**slice).is_some())
+            {
                 let is_excluded =
                     view.home(*slice).is_some_and(|home| view.connectivity.is_excluded(home.node));
                 if complete < scheme.needed() || !view.serves(*slice) || is_excluded {
@@ -185,18 +228,20 @@ impl Forecaster<'_> {
 
     /// Finds the fullest slice and the busiest disk.
     fn finish(mut self) -> Forecast {
-        let mut by_disk: SortedMap<DiskUuid, u64> = SortedMap::new();
         let mut worst_percent = u64::from(self.view.settings().backfillfull_percent);
-
-        for (slice, bytes) in self.incoming_bytes {
-            let Some(spot) = self.room.spot(slice) else { continue };
-            *by_disk.entry(spot.disk).or_default() += bytes;
-
-            let used_bytes = self.reports.slice(spot.node, spot.slice).map_or(0, |stat| stat.used_bytes);
-            let percent = (used_bytes + bytes).saturating_mul(100) / spot.size_bytes.max(1);
-            if bytes > 0 && percent >= worst_percent {
+        for spot in self.receivers.iter().filter_map(|slice| self.room.spot(*slice)) {
+            let projected_bytes = self.unlimited.projected_bytes(spot.slice);
+            let percent = projected_bytes.saturating_mul(100) / self.unlimited.size_bytes(spot.slice).max(1);
+            if percent >= worst_percent {
                 worst_percent = percent;
                 self.forecast.too_full = Some((spot.node, percent));
+            }
+        }
+
+        let mut by_disk: SortedMap<DiskUuid, u64> = SortedMap::new();
+        for (slice, bytes) in self.incoming_bytes {
+            if let Some(spot) = self.room.spot(slice) {
+                *by_disk.entry(spot.disk).or_default() += bytes;
             }
         }
 

@@ -7,7 +7,7 @@ use super::{AdminError, KNOWN_LISTED_MAX, Keys, absent, put, reads_map};
 use crate::placing::fits;
 use crate::view::View;
 use collections::SortedSet;
-use placement::{Drain, DrainScope, Node, Retired, Topology, key};
+use placement::{Drain, DrainScope, Node, PgRecord, Retired, Topology, key};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, PgId, PoolId, SliceId};
 
@@ -178,26 +178,20 @@ fn are_many_hosts_down(view: &View) -> bool {
     2 * up.len() <= expected.len()
 }
 
-/// Whether some node is out, and copies are being made or are about to be.
+/// Whether some node is out, and copies are being made. Those that wait for space hold up nothing.
 fn is_recovering(view: &View) -> bool {
-    if view.out().is_empty() {
-        return false;
-    }
+    let is_backfilling = |record: &PgRecord| {
+        record.primary.is_some() && record.acting.iter().any(|slice| !record.in_sync.contains(slice))
+    };
+    !view.out().is_empty() && view.pgs().values().any(|entry| is_backfilling(&entry.record))
+}
 
+/// Whether copies are still wanted on a node that is out, although their pool has other places.
+pub fn has_copies_on_out_nodes(view: &View) -> bool {
     let is_out = |slice: &SliceId| view.home(*slice).is_some_and(|home| view.out().contains(&home.node));
     let room = view.room();
-    for pool in view.pools().values().filter(|pool| !pool.removing) {
-        let can_move = fits(&room, pool).is_ok();
-        for (_, entry) in view.pgs_of_pool(pool.id) {
-            let record = &entry.record;
-            let is_backfilling =
-                record.primary.is_some() && record.acting.iter().any(|slice| !record.in_sync.contains(slice));
-            if is_backfilling || (can_move && record.target.iter().any(is_out)) {
-                return true;
-            }
-        }
-    }
-    false
+    let mut pools = view.pools().values().filter(|pool| !pool.removing && fits(&room, pool).is_ok());
+    pools.any(|pool| view.pgs_of_pool(pool.id).any(|(_, entry)| entry.record.target.iter().any(is_out)))
 }
 
 /// Marks the dead nodes of one host out, if that may be done now.

@@ -30,7 +30,12 @@ pub fn link_report_key(node: NodeId) -> String {
 #[serde(rename_all = "snake_case")]
 pub enum LinkFault {
     /// Round trips take about this long.
-    Late { ms: u32 },
+    Late {
+        ms: u32,
+        /// Not all do: the peer is slow, and has kept probes waiting for this share of the time. Older nodes pass over this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        stalled_percent: Option<u8>,
+    },
     /// About this share of the packets is lost.
     Lossy { percent: u8 },
     /// It has failed several times lately.
@@ -48,13 +53,21 @@ impl LinkFault {
     pub fn is_cut(self) -> bool {
         matches!(self, Self::Unresponsive | Self::NoLargePackets { .. } | Self::Silent)
     }
+
+    /// Whether the report says that the fault is the peer's, and not the reporter's.
+    pub fn blames_peer(self) -> bool {
+        matches!(self, Self::Unresponsive | Self::Late { stalled_percent: Some(_), .. })
+    }
 }
 
 /// It continues the words "the link".
 impl fmt::Display for LinkFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Late { ms } => write!(f, "has a round-trip time of {ms} ms"),
+            Self::Late { ms, stalled_percent: None } => write!(f, "has a round-trip time of {ms} ms"),
+            Self::Late { stalled_percent: Some(percent), .. } => {
+                write!(f, "leads to a host that answers late for {percent} % of the time")
+            }
             Self::Lossy { percent } => write!(f, "loses {percent} % of its packets"),
             Self::Flapping => f.write_str("is flapping"),
             Self::Unresponsive => f.write_str("leads to a data core that does not answer"),
@@ -106,7 +119,7 @@ pub struct Evidence {
     pub link_count: u32,
 }
 
-/// Why a node acts only in the PGs that cannot serve without it.
+/// Why a node acts only in the PGs that need it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Exclusion {
     /// The process that it applies to: see [`Live::process`](crate::Live::process).
@@ -138,7 +151,7 @@ pub struct NetworkVerdict {
     pub domain: Option<ExcludedDomain>,
     /// Slow links for which nobody is excluded, because half of the hosts or more would have to be.
     pub widespread: Option<Evidence>,
-    /// The excluded nodes that still act in some PG, which would otherwise fall below its minimum.
+    /// The excluded nodes that still act in some PG, which would otherwise stop or have no redundancy.
     pub needed: SortedSet<NodeId>,
     /// The PGs that have enough members up, of which none reaches enough of the others.
     pub partitioned_pgs: u32,

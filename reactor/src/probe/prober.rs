@@ -174,6 +174,12 @@ impl PathProber {
         self.answers_ns.into_iter().min().unwrap_or_default()
     }
 
+    /// The time that the last probe took.
+    pub fn last_answer_ns(&self) -> u64 {
+        let [last_ns, ..] = self.answers_ns;
+        last_ns
+    }
+
     /// The gravest fault that the path has now.
     pub fn fault(&self) -> Option<PathFault> {
         if let Some(stall) = self.holes.confirmed(self.clock.ticked_at()).next() {
@@ -325,9 +331,8 @@ impl PathProber {
             && let Some(sent) = env.delivery(conn)
         {
             let is_loaded = self.is_loaded || self.is_peer_loaded;
-            let [answer_ns, ..] = self.answers_ns;
             self.loss.sample(sent, is_loaded);
-            self.delay.sample(answer_ns / NS_PER_US, sent, is_loaded);
+            self.delay.sample(self.last_answer_ns() / NS_PER_US, sent, is_loaded);
         }
 
         let header = Header::new(FrameKind::Ping, 0);

@@ -18,6 +18,9 @@ const SAMPLES_MIN: u32 = 32;
 /// Samples after which counting begins again.
 const SAMPLES_MAX: u32 = 128;
 
+/// Segments after which a fault's loss is measured anew. At two percent, eight of them are lost.
+const MEASURED_SEGMENTS_MIN: u64 = 400;
+
 /// The round-trip time from which a path is late, in microseconds: several times that between two sites of one city.
 const LATE_US: u32 = 20_000;
 /// The one below which a late path is sound again.
@@ -43,6 +46,9 @@ pub struct LossMeter {
     episode: Option<LossEpisode>,
     clean_samples: u32,
     per_mille: Option<u16>,
+    /// The segments since the fault began, and how many of them were lost.
+    measured_segments: u64,
+    measured_lost: u64,
 }
 
 impl LossMeter {
@@ -61,6 +67,7 @@ impl LossMeter {
             return;
         }
 
+        self.measure(segments, lost);
         self.clean_samples = if lost == 0 { self.clean_samples + 1 } else { 0 };
         let episode = self.episode.get_or_insert_default();
         episode.samples += 1;
@@ -86,12 +93,27 @@ impl LossMeter {
         }
     }
 
+    /// The samples that have shown a fault began with a loss, and were the first to pass the limit. So they overstate it.
+    fn measure(&mut self, segments: u32, lost: u32) {
+        let Some(per_mille) = &mut self.per_mille else {
+            self.measured_segments = 0;
+            self.measured_lost = 0;
+            return;
+        };
+
+        self.measured_segments += u64::from(segments);
+        self.measured_lost += u64::from(lost.min(segments));
+        if self.measured_segments >= MEASURED_SEGMENTS_MIN {
+            *per_mille = (self.measured_lost * 1000 / self.measured_segments).max(SOUND_PER_MILLE) as u16;
+        }
+    }
+
     /// Whether something was lost lately, so that samples should come faster.
     pub fn is_suspicious(&self) -> bool {
         self.episode.is_some()
     }
 
-    /// The loss with which the fault began, while the path is lossy.
+    /// The loss while the path is lossy: at first that with which the fault began, and then that since.
     pub fn per_mille(&self) -> Option<u16> {
         self.per_mille
     }
@@ -163,7 +185,7 @@ mod tests {
         for is_loaded in [false, true] {
             let mut meter = LossMeter::default();
             assert_eq!(send(&mut meter, 32, is_loaded, |_| 1), Some(100));
-            assert_eq!(send(&mut meter, 500, is_loaded, |probe| u32::from(probe % 10 == 0)), Some(100));
+            assert_eq!(send(&mut meter, 500, is_loaded, |probe| u32::from(probe % 10 == 0)), Some(10));
             assert_eq!(send(&mut meter, 64, is_loaded, |_| 0), None);
             assert!(!meter.is_suspicious());
         }

@@ -4,6 +4,7 @@ use crate::netlink::{AttributeReader, Socket};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+const RTM_GETLINK: u16 = 18;
 const RTM_GETADDR: u16 = 22;
 const NLM_F_DUMP: u16 = 0x300;
 const IFA_ADDRESS: u16 = 1;
@@ -13,6 +14,12 @@ const IFA_F_NODAD: u8 = 0x02;
 const IFA_F_PERMANENT: u8 = 0x80;
 /// The size of `struct ifaddrmsg`. Filled with zeroes, it asks for the addresses of all families.
 const IFADDRMSG_BYTES: usize = 8;
+/// The size of `struct ifinfomsg`, and where it has the interface's index.
+const IFINFOMSG_BYTES: usize = 16;
+const IFI_INDEX_OFFSET: usize = 4;
+const IFLA_STATS64: u16 = 23;
+/// Where `struct rtnl_link_stats64` has the bytes that were received and sent.
+const BYTE_COUNTER_OFFSETS: [usize; 2] = [16, 24];
 
 /// An address that the kernel lists.
 #[derive(Clone, Copy, Debug)]
@@ -62,4 +69,17 @@ pub fn host_bits(ip: IpAddr) -> u8 {
 pub fn list() -> io::Result<Vec<HostAddress>> {
     let messages = Socket::routing()?.exchange(RTM_GETADDR, NLM_F_DUMP, &[0; IFADDRMSG_BYTES])?;
     Ok(messages.iter().filter_map(|message| HostAddress::parse(message)).collect())
+}
+
+/// The bytes that an interface has received, and those that it has sent.
+pub fn interface_bytes(interface: u32) -> io::Result<[u64; 2]> {
+    let mut request = [0; IFINFOMSG_BYTES];
+    request[IFI_INDEX_OFFSET..][..size_of::<u32>()].copy_from_slice(&interface.to_ne_bytes());
+    let answers = Socket::routing()?.exchange(RTM_GETLINK, 0, &request)?;
+
+    let attributes = answers.first().and_then(|answer| answer.get(IFINFOMSG_BYTES..));
+    let stats = attributes.and_then(|attributes| AttributeReader(attributes).get(IFLA_STATS64));
+    let counter = |offset: usize| Some(u64::from_ne_bytes(*stats?.get(offset..)?.first_chunk()?));
+    let [received, sent] = BYTE_COUNTER_OFFSETS.map(counter);
+    Ok(received.zip(sent).ok_or(io::ErrorKind::InvalidData)?.into())
 }

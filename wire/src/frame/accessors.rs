@@ -23,7 +23,7 @@
 //! | `SubReadReply` | `noted_crc` | `returned_blocks` | its population | |
 //! | `SubVerify` | `scrub_seed` | `scrub_blocks` | `is_deep_scrub` | |
 //! | `SubSeal` | `sealed_revision` | `ended` | | `sealed_process` |
-//! | `Pong` | `segments_sent`, `segments_retransmitted` | | | |
+//! | `Pong` | `segments_sent`, `segments_retransmitted` | `traffic_mib` | | |
 //! | `Link` | | | `step` | |
 //! | `Proof` | `secret_id` | `cluster_tag` | `step` | |
 //! | `ProofReply` | | `denial` | `step` | |
@@ -311,6 +311,20 @@ impl Header {
     pub fn with_segments(mut self, sent: u32, retransmitted: u32) -> Self {
         expect_kind!(self, Pong);
         self.argument = u64::from(sent) << u32::BITS | u64::from(retransmitted);
+        self
+    }
+
+    /// The MiB a second that pass the link of a `Pong`'s host, or zero if it does not say.
+    pub fn traffic_mib(&self) -> u32 {
+        expect_kind!(self, Pong);
+        self.block
+    }
+
+    /// Sets `traffic_mib`.
+    #[must_use]
+    pub fn with_traffic_mib(mut self, mib_per_second: u32) -> Self {
+        expect_kind!(self, Pong);
+        self.block = mib_per_second;
         self
     }
 

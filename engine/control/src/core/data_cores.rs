@@ -33,6 +33,9 @@ impl ControlCore {
             ToControl::DiskFailing { disk, why } => self.node.on_disk_failing(disk, &why),
             ToControl::Stalled { slice, report } => self.on_stalls(slice, report),
             ToControl::DriveHealth { disk, health } => self.node.stats.set_drive_health(disk, health),
+            ToControl::PortTraffic { bytes_per_second } => {
+                self.node.probes.set_port_traffic(bytes_per_second)
+            }
             ToControl::DiskTruncated { disk } => self.node.on_disk_truncated(disk),
             ToControl::DiskGrown { disk, unused_bytes } => self.node.registrar.set_grown(disk, unused_bytes),
 

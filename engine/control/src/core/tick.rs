@@ -77,8 +77,8 @@ impl ControlCore {
 
     fn tick_probes(&mut self, env: &mut dyn Env) {
         let node = &mut self.node;
-        if let Some(is_loaded) = node.probes.on_tick(env, &node.view, node.config.node) {
-            node.feed.replace(|| ToData::Loaded(is_loaded));
+        if let Some(traffic) = node.probes.on_tick(env, &node.view, node.config.node) {
+            node.feed.replace(|| ToData::Traffic(traffic));
         }
 
         if node.registrar.is_registered() && node.has_lease(env.now()) && self.incoming.is_empty() {

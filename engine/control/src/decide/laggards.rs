@@ -137,6 +137,8 @@ impl Laggards {
             return Some("its consent to a hand-over");
         }
 
+        // PGs would lose their redundancy with the lease of a node that they need.
+        let lag_ms = if view.connectivity.verdict().needed.contains(&node) { LAG_MS } else { lag_ms };
         let owed = self.revisions.get(&session)?;
         (owed.waited_ms > lag_ms + MEDIAN_FACTOR * owed.median_ms).then_some("its confirmation of the map")
     }

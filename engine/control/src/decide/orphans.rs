@@ -36,10 +36,16 @@ pub fn orphan_scope(
 }
 
 /// Whether a PG has as many copies as it should, all where placement wants them and in sync, and expects nothing of this slice.
+/// A PG with a vacant place has given a copy up for its room (`meta::healing`), so it counts once all that it has are in sync.
 fn is_settled(entry: &PgEntry, copies: u8, slice: SliceId) -> bool {
     let record = &entry.record;
+    let has_given_up = record.target.len() < usize::from(copies)
+        && record.acting.iter().all(|member| record.in_sync.contains(member))
+        && record.merging.is_empty()
+        && !record.remembers(slice);
+
     record.primary.is_some()
-        && record.is_whole(copies)
+        && (record.is_whole(copies) || has_given_up)
         && !record.names(slice)
         && record.absentee(slice).is_none()
 }

@@ -17,7 +17,7 @@ use crate::decide::expiry::AuditMode;
 use crate::decide::schedules::ScheduleQueue;
 use crate::observe::mirror::Mirror;
 use crate::observe::readers::SnapshotReaders;
-use crate::periods::{ABSENCE_MIN_S, CLEANUP_BUSY_POLL_MS, SLOW_POLL_MS};
+use crate::periods::{ABSENCE_MIN_S, CLEANUP_BUSY_POLL_MS, MARK_OUT_SETTLE_MS, SLOW_POLL_MS};
 use crate::planted::{Bug, Planted};
 use crate::txn::votes::{self, Roster};
 use crate::txn::{disks, nodes};
@@ -51,6 +51,7 @@ pub struct Reconciler {
     /// When a node's whole rack was last down. Its time runs from then: the hosts of a rack come back one by one.
     domain_down_at: SortedMap<NodeId, Mono>,
     leads_since: Option<Mono>,
+    last_out_settles_at: Mono,
     clock: Clock,
     readers: SnapshotReaders,
     pub(crate) schedules: ScheduleQueue,
@@ -172,7 +173,7 @@ impl Reconciler {
 
         let down = dead.iter().copied().filter(|node| !view.live().contains_key(node)).collect();
         let vote = self.plan_vote(view, roster, &down, now);
-        let mark = nodes::mark_in(view, roster).or_else(|| nodes::mark_out(view, &alone));
+        let mark = nodes::mark_in(view, roster).or_else(|| self.plan_mark_out(view, &alone, now));
         let requests: Vec<MetaRequest> =
             [vote, mark, disks::unlist_retired(view)].into_iter().flatten().collect();
         for request in &requests {
@@ -183,6 +184,17 @@ impl Reconciler {
             self.retry.started();
         }
         requests
+    }
+
+    /// Hosts go out one by one. Copies that stay on the last one beyond a short time wait for space, and hold up no other.
+    fn plan_mark_out(&mut self, view: &View, dead: &SortedSet<NodeId>, now: Mono) -> Option<MetaRequest> {
+        if now < self.last_out_settles_at && nodes::has_copies_on_out_nodes(view) {
+            return None;
+        }
+
+        let request = nodes::mark_out(view, dead)?;
+        self.last_out_settles_at = now.plus_ms(MARK_OUT_SETTLE_MS);
+        Some(request)
     }
 
     fn track_down_nodes(&mut self, view: &View, roster: &Roster, now: Mono) {

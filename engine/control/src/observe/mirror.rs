@@ -3,9 +3,12 @@
 
 use crate::observe::history::History;
 use consensus::{Items, Kv};
+use meta::txn::Keys;
+use meta::txn::forecast::NodeReports;
+use placement::{NodeStats, key};
 use std::rc::Rc;
-use wire::Revision;
 use wire::control::{Change, Compare, KeyValue, Write};
+use wire::{NodeId, Revision};
 
 /// All keys as of one revision.
 #[derive(Debug, Default)]
@@ -32,6 +35,14 @@ impl Mirror {
     /// One key.
     pub fn get(&self, key: &str) -> Option<&KeyValue> {
         self.items.get(key).map(|item| item.record.as_ref())
+    }
+
+    /// What a node reports of its slices and PGs.
+    pub(crate) fn report_of(&self, node: NodeId) -> Option<NodeStats> {
+        let reports = NodeReports::of(&Keys::of(self, &[key::stats(node)]));
+        let logged =
+            reports.inspect_err(|error| tracing::error!(%node, %error, "a node's report cannot be read"));
+        logged.ok()?.0.remove(&node)
     }
 
     /// The revision that last wrote a key, or 0 if the key does not exist.

@@ -15,6 +15,7 @@ pub(crate) struct SpaceMetrics {
     available: GaugeVec,
     provisioned: GaugeVec,
     overcommitted: GaugeVec,
+    safe: GaugeVec,
     quotas_reached: GaugeVec,
 }
 
@@ -41,6 +42,10 @@ impl SpaceMetrics {
                 "drystone_pool_overcommitted_bytes",
                 "By how much the images' sizes exceed what fits. The same on all nodes.",
             )?,
+            safe: gauge(
+                "drystone_pool_safe_bytes",
+                "What a pool may hold for the loss of a disk or host to be healed. The same on all nodes.",
+            )?,
             quotas_reached: registered(registry, GaugeVec::new(opts, &["kind", "resource"])?)?,
         })
     }
@@ -59,7 +64,7 @@ impl SpaceMetrics {
     pub(crate) fn set(&self, view: &View, own: &Stats, mirror: &Mirror, assessment: Option<&Assessment>) {
         self.set_quotas(view, mirror);
 
-        for gauge in [&self.used, &self.available, &self.provisioned, &self.overcommitted] {
+        for gauge in [&self.used, &self.available, &self.provisioned, &self.overcommitted, &self.safe] {
             gauge.reset();
         }
 
@@ -81,6 +86,9 @@ impl SpaceMetrics {
 
             if let Some(space) = space {
                 set(&self.overcommitted, space.overcommitted_bytes);
+            }
+            if let Some(bytes) = assessment.and_then(|found| found.safe_levels.get(&pool.id)?.bytes()) {
+                set(&self.safe, bytes);
             }
         }
     }

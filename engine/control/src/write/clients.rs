@@ -46,7 +46,9 @@ impl ClientRecords {
             let has_reports = server.expire_stall_reports(now);
             let published = view.troubles().client_stalls().get(&node);
             let published_misses = published.into_iter().flat_map(|record| trusted(&record.misses));
-            if now < self.stalls_quiet_until && published_misses.eq(trusted(&server.client_misses())) {
+            // The end of the last report is published at once.
+            let is_quiet = now < self.stalls_quiet_until && has_reports;
+            if is_quiet && published_misses.eq(trusted(&server.client_misses())) {
                 return None;
             }
 

@@ -29,6 +29,7 @@ impl Part for Direction {
     fn plan(&mut self, node: &mut NodeState, turn: &mut Turn<'_>) {
         let now = turn.now;
         if turn.is_first_round {
+            self.director.read_reports(&node.view, &|of| node.mirror.report_of(of), now);
             for txn in self.director.plan(&node.view, now) {
                 turn.submit_tagged(Tag(txn.batch), txn.request);
             }

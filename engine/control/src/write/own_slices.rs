@@ -106,12 +106,31 @@ impl NodeState {
     /// Refuses the slices of a disk of this node once its record says that it is retired.
     pub(crate) fn on_disk_change(&mut self, disk: DiskUuid) {
         let is_retired = self.view.disk(disk).is_some_and(|(record, _)| record.retired.is_some());
+        if is_retired {
+            self.stop_missing(disk);
+        }
+
         if is_retired && let Some(own) = self.config.disk(disk) {
             let why = DiskRefusal::Retired { disk }.reason(&self.config.problems);
             for slice in own.slices.clone() {
                 self.refuse_slice(slice.id, why.clone());
             }
             self.forget_retired();
+        }
+    }
+
+    /// Ends the problem of a retired disk that this process has had to start without.
+    fn stop_missing(&mut self, retired: DiskUuid) {
+        let published = self.view.nodes().get(&self.config.node);
+        let Some(disk) = published.and_then(|node| node.disks.iter().find(|disk| disk.uuid == retired))
+        else {
+            return;
+        };
+
+        let before = self.config.problems.len();
+        self.config.problems.retain(|problem| problem.disk.as_ref() != Some(&disk.path));
+        if self.config.problems.len() < before {
+            self.update_node_record();
         }
     }
 

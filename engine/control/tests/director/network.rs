@@ -328,7 +328,7 @@ fn nobody_goes_while_everybody_is_slow_nor_while_that_ends() {
 
 #[test]
 fn where_all_links_are_late_a_cut_is_judged_and_forgiven_as_ever() {
-    let late = LinkFault::Late { ms: 30 };
+    let late = LinkFault::Late { ms: 30, stalled_percent: None };
     let mut network = Network::new(World::new(5, 3, 2));
     network.report(&all_of_five(), late);
     network.run(10_000);

@@ -1,9 +1,9 @@
 //! Maintenance of a whole rack, room or site.
 
 use super::{LayoutRefusal, check_count};
-use crate::pg::may_serve;
 use crate::txn::{AdminError, KNOWN_LISTED_MAX, Keys, TxnBuilder, put};
 use crate::view::View;
+use crate::what_if::{Fate, fate_without, is_cut_off};
 use collections::SortedSet;
 use placement::layout::Level;
 use placement::{Drain, DrainScope, PgRecord, Pool, key};
@@ -74,15 +74,14 @@ fn would_stop(view: &View, pool: &Pool, record: &PgRecord, nodes: &SortedSet<Nod
         return false;
     }
 
-    let stays = |slice: &SliceId| {
-        let Some(home) = view.home(*slice) else { return false };
-        view.serves(*slice) && !nodes.contains(&home.node) && !view.drains().contains_key(&home.node)
+    let goes = |slice: SliceId| {
+        let is_drained = |node| nodes.contains(&node) || view.drains().contains_key(&node);
+        view.home(slice).is_none_or(|home| is_drained(home.node)) || is_cut_off(view, record, slice)
     };
 
     // Members that are being moved count where they are, and where they will be.
-    let acting_left: Vec<SliceId> = record.acting.iter().copied().filter(stays).collect();
-    let targets_left = record.target.iter().copied().filter(stays).count();
-    targets_left < usize::from(pool.min_copies) || !may_serve(&acting_left, record, pool)
+    let targets_left = record.target.iter().filter(|slice| view.serves(**slice) && !goes(**slice)).count();
+    targets_left < usize::from(pool.min_copies) || fate_without(view, pool, record, &goes) >= Fate::Stopped
 }
 
 /// Ends a domain's maintenance. Nodes that are drained of their copies stay so. `None` if none is in maintenance.

@@ -158,6 +158,11 @@ pub fn scrub(id: PgId) -> String {
 pub fn parse_pg(key: &str) -> Option<PgId> {
     parse_pg_below(PGS, key)
 }
+/// Reads `POOL.INDEX`, as people and the nodes' reports write a PG.
+pub fn parse_pg_name(name: &str) -> Option<PgId> {
+    let (pool, index) = name.split_once('.')?;
+    Some(PgId { pool: PoolId(pool.parse().ok()?), index: index.parse().ok()? })
+}
 /// The PG that a key of its scrubs names.
 pub fn parse_scrub(key: &str) -> Option<PgId> {
     parse_pg_below(SCRUBS, key)

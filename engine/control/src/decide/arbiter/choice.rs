@@ -79,7 +79,7 @@ impl Tolerance {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ExclusionCost {
     /// Such a report says which end is at fault.
-    keeps_unresponsive_node: bool,
+    keeps_blamed_node: bool,
     unserved_pgs: usize,
     /// A drained host may be switched off at any time, so it should not come to hold the only current data.
     undrained_hosts: usize,
@@ -164,13 +164,11 @@ impl NetworkSituation<'_> {
         let count = |test: fn(&NodeTraits) -> bool| self.traits(cover).filter(|node| test(node)).count();
         let data_nodes = self.select(|node| node.serves_data);
         let undrained = self.select(|node| node.serves_data && !node.is_drained);
-        let mut unresponsive = self
-            .links
-            .iter()
-            .filter(|link| link.fault == LinkFault::Unresponsive && data_nodes.contains(&link.reporter));
+        let mut blaming =
+            self.links.iter().filter(|link| link.fault.blames_peer() && data_nodes.contains(&link.reporter));
 
         ExclusionCost {
-            keeps_unresponsive_node: unresponsive.any(|link| !cover.contains(&link.peer)),
+            keeps_blamed_node: blaming.any(|link| !cover.contains(&link.peer)),
             unserved_pgs: (self.unserved_without)(cover),
             undrained_hosts: self.hosts(cover.intersection(&undrained)),
             data_hosts: self.hosts(cover.intersection(&data_nodes)),

@@ -14,7 +14,8 @@ use super::flapping::FLAPS;
 use super::survey::Survey;
 use crate::decide::director::RouteSummary;
 use crate::periods::{
-    EXCLUDED_DOWN_MS, EXCLUSION_PROBATION, FLAPPING_PROBATION_MS, LEADER_SETTLE_MS, VERDICT_REVIEW_MS,
+    COMMON_OUTAGE_SETTLE_MS, EXCLUDED_DOWN_MS, EXCLUSION_PROBATION, FLAPPING_PROBATION_MS, LEADER_SETTLE_MS,
+    VERDICT_REVIEW_MS,
 };
 use crate::view::View;
 use collections::SortedMap;
@@ -51,7 +52,7 @@ pub(super) struct Exclusions {
     last_occasion: Option<Occasion>,
     /// When everybody was last known to be slow.
     widespread_at: Mono,
-    /// Until then a node that has died with the last leader may still have its lease.
+    /// Until then a node that has died with the last leader may still have its lease, or links may be coming back after a common outage.
     settle_until: Mono,
 }
 
@@ -84,6 +85,9 @@ impl Exclusions {
 
         for node in reregistered {
             self.on_reregistered(survey, *node);
+        }
+        if !reregistered.is_empty() && survey.lost_leases.have_most_returned(now) {
+            self.settle_until = now.plus_ms(COMMON_OUTAGE_SETTLE_MS);
         }
         if now >= self.settle_until {
             self.choose_if_due(survey, now);
@@ -235,6 +239,10 @@ impl Exclusions {
         let mut evidence = self.evidence();
         let mut returning: Vec<NodeId> = Vec::new();
 
+        // A probation guards the many against the few. Where most are excluded, the fault was hardly theirs.
+        let remaining = view.live().keys().filter(|node| !self.is_excluded(**node)).count();
+        let are_most_excluded = 2 * remaining < view.live().len();
+
         for node in Vec::from_iter(self.verdict.excluded.keys().copied()) {
             let evidence = evidence.remove(&node);
             let misses_returning =
@@ -252,7 +260,11 @@ impl Exclusions {
                 exclusion.evidence = evidence;
             }
 
-            let wait_ms = if exclusion.is_on_probation { exclusion.probation_ms } else { EXCLUDED_DOWN_MS };
+            let wait_ms = match standing {
+                Standing::OnProbation if are_most_excluded => 0,
+                Standing::OnProbation => exclusion.probation_ms,
+                _ => EXCLUDED_DOWN_MS,
+            };
             if standing != Standing::Faulty && now >= since.plus_ms(wait_ms) {
                 self.verdict.returned.insert(node, exclusion.probation_ms);
                 self.verdict.excluded.remove(&node);

@@ -1,6 +1,6 @@
 //! Counts the leases that each running process has lost. Every node counts, so a change of leader forgets nothing.
 
-use crate::periods::{FLAPPING_WINDOW_MS, OVERLOAD_MS};
+use crate::periods::{COMMON_OUTAGE_SETTLE_MS, FLAPPING_WINDOW_MS, OVERLOAD_MS};
 use crate::view::View;
 use collections::SortedMap;
 use reactor::{Mono, was_paused};
@@ -16,6 +16,8 @@ struct LeaseHistory {
     session: SessionId,
     /// When it has registered again: the last `FLAPS` times within the window.
     returns: VecDeque<Mono>,
+    /// The last of them, also if it does not count against the node.
+    returned_at: Option<Mono>,
 }
 
 #[derive(Default)]
@@ -34,6 +36,7 @@ impl LostLeases {
                 history.process = live.process();
                 history.returns.clear();
             } else if history.session != live.session {
+                history.returned_at = Some(now);
                 history.returns.push_front(now);
                 history.returns.truncate(FLAPS);
                 returned.push(*node);
@@ -53,6 +56,13 @@ impl LostLeases {
         if was_paused(due, now) {
             self.overloaded_until = now.plus_ms(OVERLOAD_MS);
         }
+    }
+
+    /// Whether most nodes have just come back together, as they do after an outage of their switch.
+    pub(super) fn have_most_returned(&self, now: Mono) -> bool {
+        let is_recent = |at: Mono| now < at.plus_ms(COMMON_OUTAGE_SETTLE_MS);
+        let returned = self.nodes.values().filter(|history| history.returned_at.is_some_and(is_recent));
+        2 * returned.count() > self.nodes.len()
     }
 
     pub(super) fn count(&self, node: NodeId) -> usize {

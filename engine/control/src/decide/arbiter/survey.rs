@@ -4,10 +4,10 @@ use super::choice::{Choice, NetworkSituation, NodeTraits, ends};
 use super::cover::Nodes;
 use super::flapping::LostLeases;
 use crate::view::View;
-use meta::pg::may_serve;
+use meta::what_if::{Fate, fate_without};
 use placement::connectivity::{FaultyLink, NetworkVerdict};
 use placement::{Node, PgRecord, Pool};
-use wire::{NodeId, SliceId};
+use wire::NodeId;
 
 /// About this many PGs show whether a part can serve, and at least one of each pool. One that is overlooked still gets the members
 /// that it needs, from `director::routing`.
@@ -29,11 +29,13 @@ impl Survey<'_> {
 
         let sample = self.sample_pgs();
         let unserved_without = &|excluded: &Nodes| {
-            let stopped = sample.iter().filter(|(pool, record)| !self.serves_without(pool, record, excluded));
-            let stale = sample.iter().filter(|(pool, record)| {
-                !pool.scheme().suffice(record, |slice| self.remains(slice, excluded))
-            });
-            stopped.count() + stale.count()
+            let weight = |(pool, record): &(&Pool, &PgRecord)| match self.fate_without(pool, record, excluded)
+            {
+                Fate::Protected | Fate::Unprotected => 0,
+                Fate::Stopped => 1,
+                Fate::Unreadable => 2,
+            };
+            sample.iter().map(weight).sum()
         };
         NetworkSituation { nodes: &nodes, links, unserved_without }.choose()
     }
@@ -63,16 +65,12 @@ impl Survey<'_> {
             );
         }
 
-        sample.retain(|(pool, record)| self.serves_without(pool, record, &Nodes::new()));
+        sample.retain(|(pool, record)| self.fate_without(pool, record, &Nodes::new()) < Fate::Stopped);
         sample
     }
 
-    fn serves_without(&self, pool: &Pool, record: &PgRecord, excluded: &Nodes) -> bool {
-        let members = record.slices().into_iter().filter(|slice| self.remains(*slice, excluded));
-        may_serve(&Vec::from_iter(members), record, pool)
-    }
-
-    fn remains(&self, slice: SliceId, excluded: &Nodes) -> bool {
-        self.view.serves(slice) && self.view.home(slice).is_some_and(|home| !excluded.contains(&home.node))
+    fn fate_without(&self, pool: &Pool, record: &PgRecord, excluded: &Nodes) -> Fate {
+        let goes = |slice| self.view.home(slice).is_some_and(|home| excluded.contains(&home.node));
+        fate_without(self.view, pool, record, &goes)
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! `pg_record` says what one PG's next record is, and `routing` what faults of the network mean for it.
 //! This module knows which PGs to look at, bundles records
-//! into transactions, creates the PGs of new pools, clears away removed ones, follows placement (`placing`), and
+//! into transactions, creates the PGs of new pools, clears away removed ones, follows placement (`placing`) as far as there is room (`space`), and
 //! gives primaries back to their preferred members. Two directors at once do no harm: every write
 //! compares the record's revision.
 //!
@@ -22,6 +22,7 @@ mod placing;
 mod restored;
 mod route_table;
 mod routing;
+mod space;
 mod split;
 
 use crate::periods::{COMMON_START_MS, LEADER_SETTLE_MS, RETRY_MS};
@@ -39,9 +40,10 @@ use collections::{SortedMap, SortedSet};
 use handover::{ConsentWait, HandOvers, HandoverReason};
 use hold_down::HoldDowns;
 use pg_record::{PgSituation, begin_hand_over};
-use placement::{Assigner, PgRecord, PgTarget, PlacementError, Pool, Positions, Topology, key};
+use placement::{Assigner, NodeStats, PgRecord, PgTarget, PlacementError, Pool, Positions, Topology, key};
 use reactor::Mono;
 use route_table::RouteTable;
+use space::SpaceWatch;
 use split::{SplitOutcome, SplitTracker};
 use std::sync::Arc;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
@@ -94,6 +96,15 @@ struct PoolTargets {
     slices: Vec<Vec<SliceId>>,
     /// Only a coded pool has positions.
     positions: Vec<Positions>,
+    /// The slices that have given their copies up since.
+    evicted: SortedMap<u32, SliceId>,
+}
+
+/// A placement in progress.
+struct Placing {
+    pool: PoolId,
+    room: Arc<Topology>,
+    assigner: Assigner,
 }
 
 #[derive(Default)]
@@ -124,12 +135,12 @@ struct LeaderState {
     /// Slices that failed in the processes of their nodes seen last, or may have (`infer_failures_of_absent`). A node that is
     /// down has not repaired them.
     failed: SortedMap<NodeId, Vec<SliceId>>,
-    /// The pool that is being placed.
-    placing: Option<(PoolId, Assigner)>,
+    placing: Option<Placing>,
     /// The pools that have to be placed again.
     retarget: SortedSet<PoolId>,
     targets: SortedMap<PoolId, PoolTargets>,
     problems: SortedMap<PoolId, PlacementError>,
+    space: SpaceWatch,
     hold_downs: HoldDowns,
     routes: RouteTable,
     hand_overs: HandOvers,
@@ -249,10 +260,10 @@ impl Director {
                 }
             }
             ViewChange::Restored => leading.on_restored_change(view),
+            ViewChange::Settings => leading.retarget.extend(leading.space.short_pools()),
             ViewChange::Cluster
             | ViewChange::Scrub(_)
             | ViewChange::Lost(_)
-            | ViewChange::Settings
             | ViewChange::Hold(_)
             | ViewChange::Generation { .. }
             | ViewChange::Layers
@@ -288,6 +299,13 @@ impl Director {
         leading.dirty.extend(leading.hand_overs.due(now));
         leading.dirty.extend(leading.hold_downs.due(now));
         leading.dirty.append(&mut leading.routes.follow(view));
+    }
+
+    /// Reads a node's report of its space, if one is wanted. To be called before `plan`: without reports, every copy has room.
+    pub fn read_reports(&mut self, view: &View, report_of: &dyn Fn(NodeId) -> Option<NodeStats>, now: Mono) {
+        if let Some(leading) = &mut self.leading {
+            leading.read_reports(view, report_of, now, self.planted);
+        }
     }
 
     /// The transactions that are due. Bounded work; call again when `has_work`.
@@ -336,6 +354,7 @@ impl Director {
             now >= leading.paused_until
                 && (!leading.retarget.is_empty()
                     || leading.placing.is_some()
+                    || leading.space.is_reading()
                     || !leading.dirty.is_empty() && leading.in_flight.len() < TXNS_IN_FLIGHT)
         })
     }
@@ -524,12 +543,12 @@ impl LeaderState {
         }
 
         let no_positions = Positions::new();
-        PgTarget::new(
-            pool.code,
-            record,
-            slices,
-            targets.positions.get(pg.index as usize).unwrap_or(&no_positions),
-        )
+        let positions = targets.positions.get(pg.index as usize).unwrap_or(&no_positions);
+        let aim = PgTarget::new(pool.code, record, slices, positions)?;
+        Some(match targets.evicted.get(&pg.index) {
+            Some(slice) => aim.without(*slice),
+            None => aim,
+        })
     }
 
     /// The record to write for a PG, if any.

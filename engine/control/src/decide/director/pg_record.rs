@@ -26,15 +26,13 @@ use super::salvage::{salvage, without_given_up};
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use collections::SortedSet;
+use meta::membership::{Membership, counting_scheme, protected_minimum};
 use meta::pg::has_minimum;
 pub use meta::pg::{begin_hand_over, may_serve};
 use placement::absentee::AbsenteeUpdate;
-use placement::{DiskFailure, PgRecord, PgTarget, Pool, Scheme};
+use placement::{PgRecord, PgTarget, Pool, Scheme};
 use reactor::invariant::holds;
 use wire::{Epoch, NodeId, SessionId, SliceId};
-
-/// Members of one epoch that a primary takes: the old and the new holder of each position of the widest code.
-const ACTING_MAX: usize = 2 * wire::shard::WIDTH_MAX;
 
 /// What a decision depends on besides the record.
 #[derive(Clone, Copy)]
@@ -95,7 +93,8 @@ impl PgSituation<'_> {
             PgSituation { held: &(self.held | omitted), ..*self }.acting(record, PrimaryFence::Free)
         };
         let resigned = old.acting.first().copied().filter(|_| self.consent);
-        Router { view: self.view, pool: self.pool, record, acting_without, resigned }.route()
+        let minimum = protected_minimum(self.pool, self.planted);
+        Router { view: self.view, pool: self.pool, record, acting_without, resigned, minimum }.route()
     }
 
     fn retargeted(&self, old: &PgRecord) -> PgRecord {
@@ -104,11 +103,7 @@ impl PgSituation<'_> {
     }
 
     fn scheme(&self) -> Scheme {
-        let mut scheme = self.pool.scheme();
-        if self.planted.has(Bug::MembersCounted) {
-            scheme = Scheme::default();
-        }
-        scheme
+        counting_scheme(self.pool, self.planted)
     }
 
     fn fence(&self, record: &PgRecord) -> PrimaryFence {
@@ -130,123 +125,13 @@ impl PgSituation<'_> {
 
     /// The members of the next epoch.
     fn acting(&self, record: &PgRecord, fence: PrimaryFence) -> Vec<SliceId> {
-        let mut acting: Vec<SliceId> =
-            self.aim.target.iter().copied().filter(|slice| self.is_up(*slice)).collect();
-        let add_if_up = |acting: &mut Vec<SliceId>, slice: SliceId| {
-            if self.is_up(slice) && !acting.contains(&slice) {
-                acting.push(slice);
-            }
+        let retained = match fence {
+            PrimaryFence::Only(former) => Some(former),
+            PrimaryFence::Free | PrimaryFence::Nobody => None,
         };
-
-        // A primary that is no target has to hand over first.
-        if let PrimaryFence::Only(former) = fence
-            && record.in_sync.contains(&former)
-        {
-            add_if_up(&mut acting, former);
-        }
-
-        // Until the targets surely hold everything, the members that have the data act too.
-        let is_complete =
-            self.aim.target.iter().all(|slice| self.is_up(*slice) && record.in_sync.contains(slice))
-                && record.merging.is_empty()
-                && !self.view.holdings().are_hints_for(self.pool.id);
-        if !is_complete {
-            for slice in record.acting.iter().chain(&record.in_sync).chain(&record.merging) {
-                if record.in_sync.contains(slice) || record.merging.contains(slice) {
-                    add_if_up(&mut acting, *slice);
-                }
-            }
-        }
-
-        // Where a coded PG has no shard to spare, lapsed members may have what one in sync has lost. Emptied ones do not
-        // count: somebody may take them away at any time.
-        let scheme = self.scheme();
-        if scheme.code().is_some() && scheme.count(record, record.in_sync.iter().copied()) <= scheme.needed()
-        {
-            let is_usable =
-                |slice| self.is_up(slice) && !self.view.gone().has(slice) && !self.view.is_emptied(slice);
-            let mut lapsed = record.lapsed.clone();
-            lapsed.retain(|slice| is_usable(*slice) && !acting.contains(slice));
-            acting.extend(lapsed);
-        }
-
-        // Former members may have the blocks that the PG has lost.
-        for slice in record.former.iter().filter(|slice| !self.view.gone().has(**slice)) {
-            add_if_up(&mut acting, *slice);
-        }
-
-        // Absentees may have writes that the others have forgotten. An emptied one joins only a PG that cannot come to rely on it.
-        for slice in record.absentees.iter().map(|absentee| absentee.slice) {
-            if !self.view.gone().has(slice) && (is_complete || !self.view.is_emptied(slice)) {
-                add_if_up(&mut acting, slice);
-            }
-        }
-
-        // A member that has left only because it is suspect comes back rather than let the PG stop.
-        for slice in record.lapsed.iter().filter(|slice| self.view.suspicion(**slice).is_some()) {
-            let is_usable = !self.view.gone().has(*slice) && !self.view.is_emptied(*slice);
-            if is_usable && !has_minimum(&acting, record, self.pool, scheme) {
-                add_if_up(&mut acting, *slice);
-            }
-        }
-
-        self.within_bounds(self.without_failing(acting, record, fence), record, fence)
-    }
-
-    /// Moves that overtake each other leave more members than a primary takes. Those go first that add nothing in sync.
-    fn within_bounds(
-        &self,
-        mut acting: Vec<SliceId>,
-        record: &PgRecord,
-        fence: PrimaryFence,
-    ) -> Vec<SliceId> {
-        while acting.len() > ACTING_MAX {
-            let without = |left: Option<SliceId>| {
-                let synced = acting
-                    .iter()
-                    .copied()
-                    .filter(|slice| record.in_sync.contains(slice) && Some(*slice) != left);
-                self.scheme().count(record, synced)
-            };
-
-            let is_spare = |slice: &SliceId| {
-                fence != PrimaryFence::Only(*slice)
-                    && !record.merging.contains(slice)
-                    && without(Some(*slice)) == without(None)
-            };
-            let Some(at) = acting.iter().rposition(is_spare) else { break };
-            acting.remove(at);
-        }
-        acting
-    }
-
-    /// Members on failing slices leave as soon as enough others have everything, since each write would wait for them. Until then,
-    /// what they hold can still be read.
-    fn without_failing(
-        &self,
-        mut acting: Vec<SliceId>,
-        record: &PgRecord,
-        fence: PrimaryFence,
-    ) -> Vec<SliceId> {
-        let scheme = self.scheme();
-        let is_sound = |slice: &SliceId| record.in_sync.contains(slice) && !self.view.is_failing(*slice);
-        let sound = scheme.count(record, acting.iter().copied().filter(is_sound));
-        if sound < usize::from(self.pool.min_copies.max(1)) {
-            return acting;
-        }
-
-        let lacks_parity = scheme.code().is_some() && sound <= scheme.needed();
-        let stays = |slice: SliceId| match self.view.suspicion(slice) {
-            None => !self.view.is_failing(slice),
-            // It may have the only means to repair a bad block of the others.
-            Some(DiskFailure::Slow) => lacks_parity || record.former.contains(&slice),
-            // A worn member holds nobody up, so it stays until its replacement is complete.
-            Some(_) => true,
-        };
-        acting.retain(|slice| {
-            stays(*slice) || fence == PrimaryFence::Only(*slice) || record.merging.contains(slice)
-        });
-        acting
+        let is_up = &|slice| self.is_up(slice);
+        Membership { view: self.view, pool: self.pool, record, is_up, retained, planted: self.planted }
+            .acting()
     }
 
     /// The record of a PG whose complete copies are all given up.

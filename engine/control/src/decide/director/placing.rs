@@ -1,9 +1,9 @@
 //! Where placement wants the copies: from which slices there are to a target for every PG.
 
-use super::{LeaderState, PoolTargets};
+use super::{LeaderState, Placing, PoolTargets};
 use crate::planted::{Bug, Planted};
 use crate::view::View;
-use collections::SortedSet;
+use collections::{SortedMap, SortedSet};
 use meta::placing::{assigner_of, fits};
 use placement::{LOOKS_PER_STEP, Pool, Topology};
 use std::sync::Arc;
@@ -80,18 +80,37 @@ impl LeaderState {
     /// Follows placement, one pool after the other, in bounded steps.
     pub(super) fn place(&mut self, view: &View, planted: Planted) {
         // A placement whose inputs have changed starts over.
-        if self.placing.as_ref().is_some_and(|(pool, _)| self.retarget.contains(pool)) {
-            self.placing = None;
-        }
+        self.placing.take_if(|placing| self.retarget.contains(&placing.pool));
         if self.placing.is_none()
+            && !self.space.is_reading()
             && let Some(pool) = self.retarget.pop_first()
         {
             self.start_placing(view, pool, planted);
         }
 
-        let Some((id, assigner)) = &mut self.placing else { return };
-        let Some(targets) = assigner.step(LOOKS_PER_STEP) else { return };
-        for (index, (old, new)) in (0..).zip(assigner.previous().iter().zip(&targets)) {
+        if let Some(wanted) = self.placing.as_mut().and_then(|placing| placing.assigner.step(LOOKS_PER_STEP))
+            && let Some(placing) = self.placing.take()
+        {
+            self.finish_placing(view, &placing, wanted, planted);
+        }
+    }
+
+    fn finish_placing(
+        &mut self,
+        view: &View,
+        placing: &Placing,
+        mut wanted: Vec<Vec<SliceId>>,
+        planted: Planted,
+    ) {
+        let Placing { pool: id, room, assigner } = placing;
+        if let Some(pool) = view.pools().get(id)
+            && !planted.has(Bug::HealingIgnoresSpace)
+            && !self.admit(view, pool, room, &mut wanted)
+        {
+            return;
+        }
+
+        for (index, (old, new)) in (0..).zip(assigner.previous().iter().zip(&wanted)) {
             if old != new {
                 self.dirty.insert(PgId { pool: *id, index });
             }
@@ -99,14 +118,17 @@ impl LeaderState {
         if view.holdings().are_hints_for(*id) {
             self.dirty_pools.insert(*id);
         }
-        self.targets.insert(*id, PoolTargets { slices: targets, positions: assigner.positions() });
-        self.placing = None;
+        self.targets.insert(
+            *id,
+            PoolTargets { slices: wanted, positions: assigner.positions(), evicted: SortedMap::new() },
+        );
     }
 
     fn start_placing(&mut self, view: &View, id: PoolId, planted: Planted) {
         let Some(pool) = view.pools().get(&id) else {
             self.targets.remove(&id);
             self.problems.remove(&id);
+            self.space.forget(id);
             return;
         };
         if pool.removing {
@@ -125,7 +147,11 @@ impl LeaderState {
         }
 
         if takes_any || fit.is_ok() {
-            self.placing = assigner_of(view, pool, room).ok().map(|assigner| (id, assigner));
+            let assigner = assigner_of(view, pool, room.clone()).ok();
+            self.placing = assigner.map(|assigner| Placing { pool: id, room, assigner });
+        }
+        if self.placing.is_none() {
+            self.space.forget(id);
         }
 
         match fit {

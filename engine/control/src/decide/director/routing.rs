@@ -1,16 +1,17 @@
 //! Routes one PG around the faults of the network: a pure function of the map and the verdict (`crate::decide::arbiter`).
 //!
-//! A member on an excluded node counts as down, unless the PG needs it. Data travels only between the primary and each member, so a PG
+//! A member on an excluded node counts as down, unless the PG needs it for its redundancy (`meta::membership`). Data travels only between the primary and each member, so a PG
 //! can serve wherever one member in sync reaches enough others. Among such primaries it prefers one that no client misses.
 //!
 //! # Invariants
 //!
 //! - The members that a route leaves may serve. A PG without such a route omits nobody.
-//! - An excluded member that the primary reaches stays in sync until the pool's minimum is in sync without it.
+//! - An excluded member that the primary reaches stays in sync until the protected minimum is in sync without it.
 //! - A report counts only for a link that has an excluded end. The arbiter has yet to judge the others.
 
 use crate::view::{Drawback, View};
 use collections::SortedSet;
+use meta::membership::Shortfall;
 use meta::pg::may_serve;
 use placement::connectivity::LinkFault;
 use placement::{Feature, PgRecord, Pool};
@@ -33,7 +34,7 @@ pub struct Route {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PrimaryCost {
     is_excluded: bool,
-    /// How many members in sync it lacks for the pool's minimum.
+    /// How many members in sync it lacks for the protected minimum.
     shortfall: usize,
     uses_slow_link: bool,
     excluded_nodes: usize,
@@ -49,13 +50,6 @@ struct Candidate {
     needed: SortedSet<NodeId>,
 }
 
-/// What some members lack for the pool's minimum.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Default)]
-struct Shortfall {
-    in_sync: usize,
-    acting: usize,
-}
-
 pub(super) struct Router<'a> {
     pub view: &'a View,
     pub pool: &'a Pool,
@@ -64,6 +58,8 @@ pub(super) struct Router<'a> {
     pub acting_without: &'a dyn Fn(&SortedSet<SliceId>) -> Vec<SliceId>,
     /// The primary that has just stepped down, and is no candidate.
     pub resigned: Option<SliceId>,
+    /// The result of `protected_minimum`.
+    pub minimum: usize,
 }
 
 /// Whether any PG may need a route. Older nodes would not finish its hand-overs.
@@ -151,7 +147,7 @@ impl Router<'_> {
         });
         for slice in reserves {
             let before = self.shortfall(&(self.acting_without)(&omitted));
-            if before == Shortfall::default() {
+            if before == Shortfall::NONE {
                 break;
             }
 
@@ -164,13 +160,7 @@ impl Router<'_> {
     }
 
     fn shortfall(&self, acting: &[SliceId]) -> Shortfall {
-        let scheme = self.pool.scheme();
-        let minimum = usize::from(self.pool.min_copies.max(1));
-        let in_sync = acting.iter().copied().filter(|slice| self.record.in_sync.contains(slice));
-        Shortfall {
-            in_sync: minimum.saturating_sub(scheme.count(self.record, in_sync)),
-            acting: minimum.saturating_sub(scheme.count(self.record, acting.iter().copied())),
-        }
+        Shortfall::of(self.pool.scheme(), self.record, acting, self.minimum)
     }
 
     fn fault_between(&self, one: SliceId, other: SliceId) -> Option<LinkFault> {

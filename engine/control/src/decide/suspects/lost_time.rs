@@ -1,4 +1,4 @@
-//! The time that a disk has lost lately: that of its stalls, less what a sound disk may need for the work done in them.
+//! The time that a disk or host has lost lately: that of its stalls, less what a sound one may need for the work done in them.
 //!
 //! Fast operations do not count at all, so no number of them hides a disk's worst moments. And a sound disk loses nothing under
 //! any load, since a deep queue comes with as much work.

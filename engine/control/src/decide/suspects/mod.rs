@@ -4,8 +4,8 @@
 //! rest: they stop leading, and their copies move where there is room (`director::pg_record`). After a while without symptoms the
 //! disk is tried again, and each relapse doubles that while.
 //!
-//! A disk is *worn* if many of its reads have failed lately. It is *slow* if it keeps losing time in stalls that its load does not
-//! explain (`lost_time`), and its `peers` do not. Crawling and stuttering are the same to that measure.
+//! A disk is *worn* if many of its reads have failed lately. Whether it is *slow* beside its `peers` is for `slowness` to say, which
+//! judges `hosts` as well.
 //!
 //! # Invariants
 //!
@@ -13,55 +13,36 @@
 //!   of disks may be suspect at once, rightly or not, and every PG that could serve still does.
 //! - Every suspicion ends by itself once its symptom has.
 
+pub(crate) mod hosts;
 mod lost_time;
 pub(crate) mod peers;
+mod slowness;
 #[cfg(test)]
 mod tests;
 
 use crate::observe::mirror::Mirror;
 use crate::observe::stats::{DiskAssessment, Stats};
-use crate::periods::{CORE_REPORT_MS, SLOW_DISK_PROBATION, SUSPECT_TRIAL_MS, WORN_DISK_PROBATION};
+use crate::periods::{CORE_REPORT_MS, SLOW_DISK_PROBATION, WORN_DISK_PROBATION};
 use crate::view::View;
 use collections::SortedMap;
 use engine::msg::{StallReport, WORN_READ_ERRORS};
-use lost_time::LostTime;
 use peers::{Baseline, PeerDisks};
 use placement::{Disk, DiskFailure, FailureReason};
-use reactor::{Mono, Probation, ProbationRule};
+use reactor::Mono;
+use slowness::{Slowness, SlownessRule, Suspicion};
 use wire::DiskUuid;
 
-/// A slow disk loses at least this share of the time. So one that stays leaves a waiting client four fifths of its rate.
-const SLOW_PERCENT: u8 = 15;
-/// It also loses this many times as much as its median peer.
-const PEER_FACTOR: u8 = 3;
+/// A slow disk that stays leaves a waiting client four fifths of its rate.
+const SLOW_DISK: SlownessRule = SlownessRule { percent_min: 15, probation: SLOW_DISK_PROBATION };
 /// The lost share is published in such steps, so that it seldom changes.
 const PERCENT_STEP: u8 = 5;
-
-/// The latest suspicion of one kind against a disk. It is kept after its end, to recognise a relapse.
-struct Suspicion {
-    why: FailureReason,
-    probation: Probation,
-}
-
-impl Suspicion {
-    /// Takes a symptom: it prolongs the `latest` suspicion, or begins another.
-    fn raise(latest: &mut Option<Self>, why: FailureReason, rule: ProbationRule, now: Mono) {
-        if let Some(latest) = latest.as_mut().filter(|latest| latest.probation.is_in_force(now)) {
-            return latest.probation.restart(now);
-        }
-
-        let mut probation = latest.as_ref().map(|latest| latest.probation).unwrap_or_default();
-        probation.begin(now, rule);
-        *latest = Some(Self { why, probation });
-    }
-}
 
 /// What is known against one disk.
 #[derive(Default)]
 struct DiskHistory {
-    lost_time: LostTime,
-    slow: Option<Suspicion>,
-    worn: Option<Suspicion>,
+    slowness: Slowness,
+    /// It has the number of read errors.
+    wear: Suspicion<u64>,
     /// What was last logged.
     logged: Option<DiskFailure>,
 }
@@ -70,33 +51,22 @@ impl DiskHistory {
     /// Judges the disk, once per poll. `read_errors` are those of its worst slice.
     fn assess(&mut self, baseline: &Baseline, read_errors: u64, now: Mono) -> DiskAssessment {
         if read_errors >= WORN_READ_ERRORS {
-            let why =
-                DiskFailure::Worn.with_text(format!("too many read errors, {read_errors} within minutes"));
-            Suspicion::raise(&mut self.worn, why, WORN_DISK_PROBATION, now);
+            self.wear.raise(read_errors, WORN_DISK_PROBATION, now);
         }
-
-        self.lost_time.close_sample();
-        let percent = self.lost_time.percent(baseline);
-        if self.is_slow(percent, baseline, now) {
-            let why = DiskFailure::Slow
-                .with_text(format!("it is slow, and has stalled for {percent}% of the time"));
-            Suspicion::raise(&mut self.slow, why, SLOW_DISK_PROBATION, now);
-        }
+        self.slowness.assess(baseline, &SLOW_DISK, now);
 
         // Slowness comes first, since clients must not wait for a disk that is both.
-        let suspicion =
-            self.slow.iter().chain(&self.worn).find(|suspicion| suspicion.probation.is_in_force(now));
+        let slow = self.slowness.suspected_percent(now).map(|percent| {
+            DiskFailure::Slow.with_text(format!("it is slow, and has stalled for {percent}% of the time"))
+        });
+        let worn =
+            |errors| DiskFailure::Worn.with_text(format!("too many read errors, {errors} within minutes"));
+
+        let percent = self.slowness.percent(baseline);
         DiskAssessment {
-            suspicion: suspicion.map(|suspicion| suspicion.why.clone()),
+            suspicion: slow.or_else(|| self.wear.why(now).map(worn)),
             stalled_percent: (percent >= PERCENT_STEP).then_some(percent - percent % PERCENT_STEP),
         }
-    }
-
-    fn is_slow(&self, percent: u8, baseline: &Baseline, now: Mono) -> bool {
-        let stands_out = percent >= SLOW_PERCENT.max(baseline.stalled_percent.saturating_mul(PEER_FACTOR));
-        let is_on_trial =
-            self.slow.as_ref().is_some_and(|slow| now < slow.probation.end().plus_ms(SUSPECT_TRIAL_MS));
-        stands_out && !baseline.are_many_slow && (is_on_trial || self.lost_time.is_lasting(baseline))
     }
 
     fn log_change(&mut self, disk: &Disk, suspicion: Option<&FailureReason>) {
@@ -124,7 +94,7 @@ pub(crate) struct Suspects {
 
 impl Suspects {
     pub(crate) fn record_stalls(&mut self, disk: DiskUuid, report: StallReport) {
-        self.histories.entry(disk).or_default().lost_time.record(report);
+        self.histories.entry(disk).or_default().slowness.record(report);
     }
 
     pub(crate) fn is_due(&self, now: Mono) -> bool {

@@ -34,16 +34,16 @@ pub(super) const FLASH: SoundSpeed = SoundSpeed { operation_us: 300, byte_ns: 20
 /// 40 operations or 20 MB a second.
 const HARD_DISK: SoundSpeed = SoundSpeed { operation_us: 25_000, byte_ns: 50 };
 
-/// What a node says of one of its disks.
+/// What is known of a disk or a host that another is compared with.
 #[derive(Clone, Copy, Default)]
-pub(super) struct DiskFigures {
+pub(super) struct PeerFigures {
     /// The time per operation, or 0 if the disk is idle.
     pub(super) service_us: u64,
     pub(super) stalled_percent: u8,
     pub(super) is_slow: bool,
 }
 
-impl DiskFigures {
+impl PeerFigures {
     fn of(disk: &Disk, slices: &SortedMap<String, SliceStat>) -> Self {
         let stats = disk.slices.iter().filter_map(|slice| slices.get(&slice.id.to_string()));
         let stats: Vec<&SliceStat> = stats.filter(|stat| stat.is_open()).collect();
@@ -56,7 +56,7 @@ impl DiskFigures {
     }
 }
 
-/// What one disk is measured by.
+/// What one disk or host is measured by.
 pub(super) struct Baseline {
     speed: SoundSpeed,
     /// The share of the time that its median peer loses.
@@ -66,7 +66,7 @@ pub(super) struct Baseline {
 }
 
 impl Baseline {
-    pub(super) fn new(mut speed: SoundSpeed, others: &[DiskFigures]) -> Self {
+    pub(super) fn new(mut speed: SoundSpeed, others: &[PeerFigures]) -> Self {
         let peers = || others.iter().filter(|other| other.service_us > 0);
         speed.operation_us = match median(peers().map(|peer| peer.service_us)) {
             Some(service_us) if peers().count() >= PEERS_MIN => {
@@ -75,12 +75,14 @@ impl Baseline {
             _ => LONE_OPERATION_US,
         };
 
-        let slow = others.iter().filter(|other| other.is_slow).count();
-        Self {
-            speed,
-            stalled_percent: median(peers().map(|peer| peer.stalled_percent)).unwrap_or(0),
-            are_many_slow: slow > 0 && slow * SLOW_PART_MAX >= others.len(),
-        }
+        let stalled_percent = median(peers().map(|peer| peer.stalled_percent)).unwrap_or(0);
+        Self { speed, stalled_percent, are_many_slow: are_many_slow(others) }
+    }
+
+    /// A sound host moves as many bytes as sound flash. Without others nothing shows which end of a link is slow, so none stands out.
+    pub(super) fn of_hosts(others: &[PeerFigures]) -> Self {
+        let stalled_percent = median(others.iter().map(|other| other.stalled_percent)).unwrap_or(u8::MAX);
+        Self { speed: FLASH, stalled_percent, are_many_slow: are_many_slow(others) }
     }
 
     /// The time that a sound disk may need for some work.
@@ -88,6 +90,11 @@ impl Baseline {
         let operations_ns = work.operations.saturating_mul(self.speed.operation_us).saturating_mul(NS_PER_US);
         operations_ns.saturating_add(work.bytes.saturating_mul(self.speed.byte_ns))
     }
+}
+
+fn are_many_slow(others: &[PeerFigures]) -> bool {
+    let slow = others.iter().filter(|other| other.is_slow).count();
+    slow > 0 && slow * SLOW_PART_MAX >= others.len()
 }
 
 /// Of two in the middle, this is the greater.
@@ -107,7 +114,7 @@ struct SliceStats {
 /// The disks of all live nodes, as last read.
 #[derive(Default)]
 pub(super) struct PeerDisks {
-    nodes: SortedMap<NodeId, SortedMap<DiskUuid, DiskFigures>>,
+    nodes: SortedMap<NodeId, SortedMap<DiskUuid, PeerFigures>>,
     read_last: NodeId,
 }
 
@@ -125,7 +132,7 @@ impl PeerDisks {
                 && let Some(item) = mirror.get(&key::stats(id))
                 && let Ok(SliceStats { slices }) = serde_json::from_str(&item.value)
             {
-                let disks = node.disks.iter().map(|disk| (disk.uuid, DiskFigures::of(disk, &slices)));
+                let disks = node.disks.iter().map(|disk| (disk.uuid, PeerFigures::of(disk, &slices)));
                 self.nodes.insert(id, disks.collect());
             }
         }
@@ -138,7 +145,7 @@ impl PeerDisks {
             .values()
             .flatten()
             .filter(|(other, _)| **other != disk && kind_of(view, **other) == kind);
-        let others: Vec<DiskFigures> = others.map(|(_, figures)| *figures).collect();
+        let others: Vec<PeerFigures> = others.map(|(_, figures)| *figures).collect();
 
         let (class, is_behind_ssd) = kind;
         let speed = if class == Some(HARD_DISK_CLASS) || is_behind_ssd { HARD_DISK } else { FLASH };

@@ -1,10 +1,10 @@
 //! The policy on its own, second by second.
 
-use super::peers::{DiskFigures, FLASH};
+use super::peers::{FLASH, PeerFigures};
 use super::*;
 use engine::msg::DeviceWork;
 
-const FAST: DiskFigures = DiskFigures { service_us: 64, stalled_percent: 0, is_slow: false };
+const FAST: PeerFigures = PeerFigures { service_us: 64, stalled_percent: 0, is_slow: false };
 
 fn at(second: u64) -> Mono {
     Mono(0).plus_ms((3_600 + second) * 1000)
@@ -18,7 +18,7 @@ fn stall(second: u64, ms: u64, operations: u64) -> StallReport {
 
 /// The seconds of an hour at which a disk becomes suspect, or ceases to be. It has no load while it is.
 fn changes<R: IntoIterator<Item = StallReport>>(
-    others: &[DiskFigures],
+    others: &[PeerFigures],
     reports: impl Fn(u64) -> R,
 ) -> Vec<u64> {
     let baseline = Baseline::new(FLASH, others);
@@ -27,7 +27,7 @@ fn changes<R: IntoIterator<Item = StallReport>>(
     for second in 1..3_600 {
         let was_suspect = changes.len() % 2 == 1;
         for report in reports(second).into_iter().filter(|_| !was_suspect) {
-            history.lost_time.record(report);
+            history.slowness.record(report);
         }
         if history.assess(&baseline, 0, at(second)).suspicion.is_some() != was_suspect {
             changes.push(second);
@@ -65,11 +65,11 @@ fn a_short_spell_one_hang_hiccups_and_a_deep_queue_are_no_symptoms() {
 
 #[test]
 fn a_disk_is_judged_beside_its_peers() {
-    assert!(changes(&[DiskFigures { service_us: 16_384, ..FAST }; 2], crawls).is_empty());
-    assert!(changes(&[DiskFigures { stalled_percent: 40, ..FAST }; 2], crawls).is_empty());
-    assert!(changes(&[FAST, FAST, DiskFigures { is_slow: true, ..FAST }], crawls).is_empty());
+    assert!(changes(&[PeerFigures { service_us: 16_384, ..FAST }; 2], crawls).is_empty());
+    assert!(changes(&[PeerFigures { stalled_percent: 40, ..FAST }; 2], crawls).is_empty());
+    assert!(changes(&[FAST, FAST, PeerFigures { is_slow: true, ..FAST }], crawls).is_empty());
 
-    let too_few = [FAST, DiskFigures::default()];
+    let too_few = [FAST, PeerFigures::default()];
     assert!(changes(&too_few, crawls).is_empty());
     assert!(!changes(&too_few, |second| [stall(second, 1000, 1)]).is_empty());
 }

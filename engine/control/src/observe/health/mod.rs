@@ -19,7 +19,6 @@ use meta::txn::forecast::NodeReports;
 use meta::txn::votes::Roster;
 use meta::usage::UsageReport;
 use meta::view::View;
-use placement::key;
 use reactor::{Mono, WallMs};
 use wire::control::KeyValue;
 use wire::{NodeId, PgId, Revision};
@@ -152,10 +151,7 @@ impl HealthMonitor {
         let &HealthInputs { view, mirror, roster, now, .. } = inputs;
         if let Some(node) = round.unread.pop() {
             self.reports.0.remove(&node);
-            match NodeReports::of(&Keys::of(mirror, &[key::stats(node)])) {
-                Ok(reports) => self.reports.0.extend(reports.0),
-                Err(error) => tracing::error!(%node, %error, "a node's report cannot be read"),
-            }
+            self.reports.0.extend(mirror.report_of(node).map(|stats| (node, stats)));
             return None;
         }
 

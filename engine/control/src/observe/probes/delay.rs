@@ -48,6 +48,11 @@ impl AddedDelay {
         );
     }
 
+    /// The part of a probe's time that distance does not explain.
+    pub(super) fn added_ns(&self, answer_ns: u64) -> u64 {
+        answer_ns.saturating_sub(u64::from(self.baseline_us.unwrap_or(0)) * NS_PER_US)
+    }
+
     pub(super) fn needs_new_connection(&self) -> bool {
         self.meter.needs_new_connection()
     }
@@ -55,7 +60,7 @@ impl AddedDelay {
     /// It names the whole round trip, as `ping` would.
     pub(super) fn fault(&self) -> Option<LinkFault> {
         let round_trip_us = self.meter.round_trip_us()? + self.baseline_us?;
-        Some(LinkFault::Late { ms: round_trip_us / US_PER_MS })
+        Some(LinkFault::Late { ms: round_trip_us / US_PER_MS, stalled_percent: None })
     }
 }
 
@@ -87,7 +92,11 @@ mod tests {
     #[test]
     fn a_link_that_has_slowed_down_is_late_until_it_is_repaired() {
         for history in [&[1, 60][..], &[30, 60], &[30, 45, 60], &[60, 1, 60]] {
-            assert_eq!(fault_after(history), Some(LinkFault::Late { ms: 60 }), "{history:?}");
+            assert_eq!(
+                fault_after(history),
+                Some(LinkFault::Late { ms: 60, stalled_percent: None }),
+                "{history:?}"
+            );
         }
         assert_eq!(fault_after(&[30, 60, 35]), None);
     }

@@ -1,9 +1,10 @@
-//! Whether this node's own traffic may be what fills a queue.
+//! Whether this host's traffic may be what fills a queue.
 //!
 //! Nobody knows the capacity of a path, but it is at least what has passed lately. A saturated link goes on carrying about that
 //! much, while a faulty one that harms clients carries far less.
 
 use crate::periods::CORE_REPORT_MS;
+use engine::msg::HostTraffic;
 use reactor::Mono;
 
 /// Bytes per second that saturate no link.
@@ -17,25 +18,27 @@ const DECAY_DIVISOR: u64 = 256;
 pub(super) struct LoadGauge {
     due: Mono,
     peak_bytes: u64,
-    is_loaded: bool,
+    traffic: HostTraffic,
 }
 
 impl LoadGauge {
     pub(super) fn is_loaded(&self) -> bool {
-        self.is_loaded
+        self.traffic.is_loaded
     }
 
     /// Takes the bytes of the last second. Returns the new state if it has changed.
-    pub(super) fn update(&mut self, now: Mono, bytes: u64) -> Option<bool> {
+    pub(super) fn update(&mut self, now: Mono, bytes: u64) -> Option<HostTraffic> {
         if now < self.due {
             return None;
         }
         self.due = now.plus_ms(CORE_REPORT_MS);
         self.peak_bytes = bytes.max(self.peak_bytes - self.peak_bytes / DECAY_DIVISOR);
 
-        let was_loaded = self.is_loaded;
-        self.is_loaded = bytes >= LOADED_BYTES_MIN.max(self.peak_bytes / PEAK_DIVISOR);
-        (self.is_loaded != was_loaded).then_some(self.is_loaded)
+        let traffic = HostTraffic {
+            is_loaded: bytes >= LOADED_BYTES_MIN.max(self.peak_bytes / PEAK_DIVISOR),
+            mib_per_second: u32::try_from(bytes >> 20).unwrap_or(u32::MAX),
+        };
+        (std::mem::replace(&mut self.traffic, traffic) != traffic).then_some(traffic)
     }
 }
 
@@ -46,7 +49,8 @@ mod tests {
     #[test]
     fn traffic_that_is_small_or_has_collapsed_explains_no_queue() {
         let mut gauge = LoadGauge::default();
-        let changes = [1, 1_000, 400, 100].map(|mib| gauge.update(gauge.due, mib << 20));
-        assert_eq!(changes, [None, Some(true), None, Some(false)]);
+        let changes = [0, 1, 1_000, 400, 100].map(|mib| gauge.update(gauge.due, mib << 20));
+        let states = changes.map(|change| change.map(|traffic| traffic.is_loaded));
+        assert_eq!(states, [None, Some(false), Some(true), Some(true), Some(false)]);
     }
 }

@@ -2,23 +2,25 @@
 //!
 //! Each node probes one data core of each other node that has disks, at the address that data takes, whether or not a PG uses the
 //! link. So a verdict needs one round of reports, and an excluded node is tried without clients' requests. The data cores add the
-//! peers that only they miss (`engine::reach`).
+//! peers that only they miss (`engine::reach`). The probes' times also show which hosts are slow (`suspects::hosts`).
 //!
 //! # Invariants
 //!
 //! - The report is empty while all links are sound, and has no peer that is simply down.
 //! - Silence counts only within one session of each end. Other faults count within one process of the peer.
-//! - The report does not change for a changed figure alone.
+//! - The report does not change for a changed figure alone, unless that of a loss was far off.
 
 mod delay;
 mod load;
 
+use crate::decide::suspects::hosts::{ProbeSample, SlowHosts};
 use crate::identity::NodeIdentity;
+use crate::units::NS_PER_MS;
 use crate::view::View;
 use collections::SortedMap;
 use delay::AddedDelay;
 use engine::ToData;
-use engine::msg::CoreLinks;
+use engine::msg::{CoreLinks, HostTraffic};
 use load::LoadGauge;
 use placement::Node;
 use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault};
@@ -34,6 +36,8 @@ use wire::{CoreId, FrameKind, NodeId, SessionId, Status};
 const PROBES_PER_ROUND: u32 = 12;
 /// How many of those have full size, on average: 100 KB/s.
 const FULL_SIZE_PER_ROUND: u32 = 2;
+/// A loss is reported again when it differs by more than this fraction.
+const LOSS_TOLERANCE_DIVISOR: u8 = 3;
 
 /// Another node.
 struct ProbedNode {
@@ -48,8 +52,16 @@ struct ProbedNode {
 }
 
 impl ProbedNode {
-    fn fault(&self, is_missed_by_a_core: bool) -> Option<LinkFault> {
-        match self.prober.fault().and_then(link_fault).or(self.delay.fault()) {
+    fn link_fault(&self) -> Option<LinkFault> {
+        self.prober.fault().and_then(link_fault).or(self.delay.fault())
+    }
+
+    /// `stalled_percent` is that of a slow host.
+    fn fault(&self, is_missed_by_a_core: bool, stalled_percent: Option<u8>) -> Option<LinkFault> {
+        let ms = (self.prober.last_answer_ns() / NS_PER_MS) as u32;
+        let slowness = stalled_percent.map(|_| LinkFault::Late { ms, stalled_percent });
+
+        match self.link_fault().or(slowness) {
             _ if self.is_from_witness && self.prober.answered_at().is_none() => None,
             Some(LinkFault::Silent | LinkFault::Unresponsive) if self.session.is_none() => None,
             Some(fault) if fault.is_cut() => Some(fault),
@@ -74,6 +86,8 @@ pub(crate) struct Probes {
     /// The last report of each data core.
     cores: SortedMap<CoreId, CoreLinks>,
     load: LoadGauge,
+    port_bytes_per_second: u64,
+    slow_hosts: SlowHosts,
     report: LinkReport,
     /// How many entries all nodes' reports had at the last tick.
     reported_links: usize,
@@ -94,12 +108,18 @@ impl Probes {
         self.peers.get(&node).is_some_and(|peer| peer.prober.answered_at() >= Some(since))
     }
 
-    /// Returns whether the node's own traffic loads its links, if that has changed.
-    pub(crate) fn on_tick(&mut self, env: &mut dyn Env, view: &View, own: NodeId) -> Option<bool> {
+    pub(crate) fn set_port_traffic(&mut self, bytes_per_second: u64) {
+        self.port_bytes_per_second = bytes_per_second;
+    }
+
+    /// Returns the host's traffic, if that has changed.
+    pub(crate) fn on_tick(&mut self, env: &mut dyn Env, view: &View, own: NodeId) -> Option<HostTraffic> {
         self.follow_view(env, view, own);
 
-        let traffic_bytes = self.cores.values().map(|core| core.traffic_bytes).sum();
-        let new_load = self.load.update(env.now(), traffic_bytes);
+        // What goes by RDMA is not counted on the interface.
+        let own_bytes: u64 = self.cores.values().map(|core| core.traffic_bytes).sum();
+        let new_load = self.load.update(env.now(), own_bytes.max(self.port_bytes_per_second));
+        self.slow_hosts.poll(|node| view.live().contains_key(&node), env.now());
 
         let peers = self.peers.len() as u32;
         let stretch = peers.div_ceil(PROBES_PER_ROUND).max(1);
@@ -125,7 +145,7 @@ impl Probes {
         if has_new_suspicion {
             self.expedite(env);
         }
-        self.update_report();
+        self.update_report(env.now());
         new_load
     }
 
@@ -146,6 +166,7 @@ impl Probes {
             if !stays {
                 former_delays.insert((*id, peer.prober.addr().ip()), peer.delay.after_restart());
                 peer.prober.close(env);
+                self.slow_hosts.forget(*id);
             }
             stays
         });
@@ -171,15 +192,14 @@ impl Probes {
         }
     }
 
-    fn update_report(&mut self) {
+    fn update_report(&mut self, now: Mono) {
         self.report.peers.retain(|node, _| self.peers.contains_key(node));
 
         for (node, peer) in &self.peers {
             let is_missed = peer.session.is_some()
                 && self.cores.values().any(|core| core.silent.contains(&(*node, peer.session)));
-            let fault = peer.fault(is_missed);
-            let reported_kind = self.report.peers.get(node).map(|entry| discriminant(&entry.fault));
-            if fault.as_ref().map(discriminant) == reported_kind {
+            let fault = peer.fault(is_missed, self.slow_hosts.suspected_percent(*node, now));
+            if is_same_report(fault, self.report.peers.get(node).map(|entry| entry.fault)) {
                 continue;
             }
 
@@ -213,7 +233,7 @@ impl Probes {
         for peer in self.peers.values_mut() {
             peer.prober.restart_wait(env);
         }
-        self.update_report();
+        self.update_report(env.now());
     }
 
     fn peer_of(&mut self, conn: ConnId) -> Option<&mut ProbedNode> {
@@ -236,12 +256,24 @@ impl Probes {
         frame: &Frame,
     ) -> bool {
         let is_loaded = self.load.is_loaded() || frame.header.status == Status::Busy;
-        let Some(peer) = self.peer_of(conn) else { return false };
+        let Some((node, peer)) = self.peers.iter_mut().find(|(_, peer)| peer.prober.owns(conn)) else {
+            return false;
+        };
 
         peer.prober.on_frame(env, &data_identity(me), frame);
-        if frame.header.kind == FrameKind::Pong {
-            peer.sample_delay(env, conn, is_loaded);
+        if frame.header.kind != FrameKind::Pong {
+            return true;
         }
+        peer.sample_delay(env, conn, is_loaded);
+
+        // A fault of the link explains late answers, and its end is seen sooner.
+        let answer_ns = if peer.link_fault().is_some() { 0 } else { peer.prober.last_answer_ns() };
+        let bytes_per_second = u64::from(frame.header.traffic_mib()) << 20;
+        self.slow_hosts.record(
+            *node,
+            ProbeSample { added_ns: peer.delay.added_ns(answer_ns), bytes_per_second },
+            env.now(),
+        );
         true
     }
 
@@ -249,6 +281,18 @@ impl Probes {
         if let Some(peer) = self.peer_of(conn) {
             peer.prober.on_closed(now, reason);
         }
+    }
+}
+
+fn is_same_report(one: Option<LinkFault>, other: Option<LinkFault>) -> bool {
+    match one.zip(other) {
+        Some((LinkFault::Lossy { percent }, LinkFault::Lossy { percent: other })) => {
+            percent.abs_diff(other) <= percent.min(other) / LOSS_TOLERANCE_DIVISOR
+        }
+        Some((one, other)) => {
+            discriminant(&one) == discriminant(&other) && one.blames_peer() == other.blames_peer()
+        }
+        None => one == other,
     }
 }
 
@@ -272,7 +316,7 @@ fn link_fault(fault: PathFault) -> Option<LinkFault> {
         PathFault::Unresponsive => LinkFault::Unresponsive,
         PathFault::LargePacketsLost { mtu } => LinkFault::NoLargePackets { mtu },
         PathFault::Flapping => LinkFault::Flapping,
-        PathFault::Lossy { per_mille } => LinkFault::Lossy { percent: per_mille.div_ceil(10) as u8 },
+        PathFault::Lossy { per_mille } => LinkFault::Lossy { percent: ((per_mille + 5) / 10).max(1) as u8 },
         // It may be mere distance, which `delay` tells apart.
         PathFault::Late { .. } => return None,
     })

@@ -142,7 +142,7 @@ fn among_300_hosts_each_fault_costs_one_host_and_general_slowness_none() {
 
 #[test]
 fn a_node_that_is_worse_than_the_general_slowness_goes() {
-    let late = LinkFault::Late { ms: 30 };
+    let late = LinkFault::Late { ms: 30, stalled_percent: None };
     for (general, worse, tolerance) in
         [(late, LOSSY, Tolerance::Delay), (LOSSY, LinkFault::Unresponsive, Tolerance::Loss)]
     {

@@ -112,7 +112,9 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
             world.patch(NETWORK_VERDICT, json!({"partitioned_pgs": 1}));
         }
         ClientIsolated => report_miss(world, 1, &MissTarget::Cluster, LinkFault::Silent),
-        ClientDistant => report_miss(world, 1, &MissTarget::Cluster, LinkFault::Late { ms: 30 }),
+        ClientDistant => {
+            report_miss(world, 1, &MissTarget::Cluster, LinkFault::Late { ms: 30, stalled_percent: None })
+        }
         ClientLinkFaulty => report_miss(world, 1, &MissTarget::Node { node: NODE }, LinkFault::Silent),
         NodeUnreachable => {
             provoke(world, ClientLinkFaulty);
@@ -129,6 +131,13 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         SlicesNearlyFull => fill_slice(world, 86),
         DiskImbalanced => fill_slice(world, 60),
         Overcommitted => world.patch(key::image(IMAGE), json!({"size_bytes": 2 * SLICE_BYTES})),
+        PoolBeyondSafeLevel => {
+            world.add_node(4);
+            world.patch(
+                key::stats(NodeId(1)),
+                json!({"pgs": {PG.to_string(): {"bytes": SLICE_BYTES / 10 * 9}}}),
+            );
+        }
         PoolAtQuota => use_quota(world, &Account::Pool(POOL), 100),
         PoolNearQuota => use_quota(world, &Account::Pool(POOL), 90),
         KeyAtQuota => use_quota(world, &Account::Key("anna".into()), 100),

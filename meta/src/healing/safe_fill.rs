@@ -1,0 +1,189 @@
+//! How much a pool may hold for the loss of any one disk or host to be healed.
+//!
+//! `status` asks all the time, so this runs no placement. It gives each slice that would be left its share of PGs, rounded up, and leaves
+//! a margin for PGs of unequal size. So it errs on the safe side, and `Forecast::without` has the exact answer for one loss.
+
+use crate::placing::rule_of;
+use crate::txn::forecast::NodeReports;
+use crate::view::View;
+use collections::{SortedMap, SortedSet};
+use placement::layout::Location;
+use placement::{FailureDomain, Pool, Spot, TOLERANCE_PERCENT, Topology, pgs_per_slice};
+use serde::{Deserialize, Serialize};
+use wire::shard::Position;
+use wire::{DiskUuid, OBJECT_BLOCKS, PoolId, SliceId};
+
+/// What a pool may hold, in bytes of images, while the other pools stay as they are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SafeLevel {
+    /// For the loss of a disk. `None` if the pool has no other place for the copies of any disk, however little it holds.
+    pub disk_bytes: Option<u64>,
+    /// The same for the loss of a host.
+    pub host_bytes: Option<u64>,
+}
+
+impl SafeLevel {
+    /// What is safe against every loss that can be healed at all.
+    pub fn bytes(self) -> Option<u64> {
+        self.disk_bytes.into_iter().chain(self.host_bytes).min()
+    }
+}
+
+/// A disk or a host that stands for all that are like it.
+struct Loss {
+    domain: FailureDomain,
+    slices: SortedSet<SliceId>,
+}
+
+/// What each slice would hold of one pool.
+struct PoolShares {
+    pool: PoolId,
+    /// The pool lies on the lost slices, and has other places for their copies.
+    is_healed: bool,
+    /// The bytes that a slice stores for one byte of images.
+    parts: Vec<(SliceId, f64)>,
+}
+
+/// The estimate in progress. Each step passes over the slices a few times.
+pub struct SafeFill {
+    losses: Vec<Loss>,
+    /// The pools that have been placed without the last of `losses`.
+    shares: Vec<PoolShares>,
+    levels: SortedMap<PoolId, SafeLevel>,
+}
+
+impl SafeFill {
+    /// `room` is `View::room`.
+    pub fn new(view: &View, room: &Topology) -> Self {
+        Self { losses: distinct_losses(view, room), shares: Vec::new(), levels: SortedMap::new() }
+    }
+
+    /// Takes one step. The last returns the result. `used_bytes` says what a pool holds.
+    pub fn step(
+        &mut self,
+        view: &View,
+        room: &Topology,
+        reports: &NodeReports,
+        used_bytes: &dyn Fn(PoolId) -> u64,
+    ) -> Option<SortedMap<PoolId, SafeLevel>> {
+        let Some(loss) = self.losses.last() else { return Some(std::mem::take(&mut self.levels)) };
+
+        let last_placed = self.shares.last().map(|shares| shares.pool);
+        match view.pools().values().find(|pool| Some(pool.id) > last_placed && !pool.removing) {
+            Some(pool) => self.shares.push(PoolShares::without(loss, room, pool)),
+            None => self.finish_loss(view, room, reports, used_bytes),
+        }
+        None
+    }
+
+    fn finish_loss(
+        &mut self,
+        view: &View,
+        room: &Topology,
+        reports: &NodeReports,
+        used_bytes: &dyn Fn(PoolId) -> u64,
+    ) {
+        let Some(loss) = self.losses.pop() else { return };
+        let shares = std::mem::take(&mut self.shares);
+        let factor = overhead(view, reports, used_bytes) * (100 + TOLERANCE_PERCENT) as f64 / 100.0;
+
+        let usable_bytes = |spot: &Spot| {
+            reports.slice(spot.node, spot.slice).map_or(spot.size_bytes, |stat| stat.size_bytes)
+        };
+        let limit = f64::from(view.settings().backfillfull_percent) / 100.0;
+        let mut free_bytes: SortedMap<SliceId, f64> = room
+            .spots()
+            .iter()
+            .map(|spot| (spot.slice, usable_bytes(spot) as f64 * limit / factor))
+            .collect();
+        for PoolShares { pool, parts, .. } in &shares {
+            let pool_bytes = used_bytes(*pool) as f64;
+            for (slice, part) in parts {
+                *free_bytes.entry(*slice).or_default() -= pool_bytes * part;
+            }
+        }
+
+        for PoolShares { pool, parts, .. } in shares.iter().filter(|shares| shares.is_healed) {
+            let margins = parts.iter().filter_map(|(slice, part)| Some(free_bytes.get(slice)? / part));
+            // A negative sum becomes 0.
+            let safe_bytes = (used_bytes(*pool) as f64 + margins.fold(f64::INFINITY, f64::min)) as u64;
+
+            let level = self.levels.entry(*pool).or_default();
+            let known = match loss.domain {
+                FailureDomain::Disk => &mut level.disk_bytes,
+                FailureDomain::Host => &mut level.host_bytes,
+            };
+            *known = Some(known.map_or(safe_bytes, |known| known.min(safe_bytes)));
+        }
+    }
+}
+
+impl PoolShares {
+    fn without(loss: &Loss, room: &Topology, pool: &Pool) -> Self {
+        let rule = rule_of(pool, &room.spread(pool.id));
+        let now = pgs_per_slice(room, &rule).unwrap_or_default();
+        let is_affected = now.iter().any(|(slice, _)| loss.slices.contains(slice));
+
+        let healed = pgs_per_slice(&room.only(|spot| !loss.slices.contains(&spot.slice)), &rule);
+        let is_healed = is_affected && healed.is_ok();
+        let counts = healed.unwrap_or(now).into_iter().filter(|(_, pgs)| *pgs > 0);
+
+        let of_one_pg = shard_ratio(pool) / f64::from(pool.pg_count);
+        let parts = counts.map(|(slice, pgs)| (slice, pgs as f64 * of_one_pg)).collect();
+        Self { pool: pool.id, is_healed, parts }
+    }
+}
+
+/// The part of its PG's bytes that the largest member stores.
+fn shard_ratio(pool: &Pool) -> f64 {
+    pool.scheme().blocks(Some(Position(0))) as f64 / OBJECT_BLOCKS as f64
+}
+
+/// How many times as much the slices hold as their pools' bytes explain. Small writes to coded pools cause most of that.
+fn overhead(view: &View, reports: &NodeReports, used_bytes: &dyn Fn(PoolId) -> u64) -> f64 {
+    // In a cluster that is nearly empty, what is being erased would outweigh all else.
+    const OVERHEAD_MAX: f64 = 2.0;
+
+    let stored_bytes = |pool: &Pool| used_bytes(pool.id) as f64 * f64::from(pool.copies) * shard_ratio(pool);
+    let explained_bytes: f64 = view.pools().values().map(stored_bytes).sum();
+    let held_bytes: u64 = reports.slices().map(|(_, stat)| stat.used_bytes).sum();
+    if explained_bytes > 0.0 { (held_bytes as f64 / explained_bytes).clamp(1.0, OVERHEAD_MAX) } else { 1.0 }
+}
+
+/// One host of each shape, and its largest disk of each class. Most clusters have few shapes, however many hosts they have.
+fn distinct_losses(view: &View, room: &Topology) -> Vec<Loss> {
+    let mut hosts: SortedMap<u32, Vec<&Spot>> = SortedMap::new();
+    for spot in room.spots() {
+        hosts.entry(spot.domain(FailureDomain::Host)).or_default().push(spot);
+    }
+
+    let mut shapes: Vec<(Option<&Location>, Vec<(Option<&str>, u64)>)> = Vec::new();
+    let mut losses = Vec::new();
+    for spots in hosts.values() {
+        let mut sizes: SortedMap<(Option<&str>, DiskUuid), u64> = SortedMap::new();
+        for spot in spots {
+            *sizes.entry((room.class(spot), spot.disk)).or_default() += spot.weighted_bytes();
+        }
+        let mut disks: Vec<_> =
+            sizes.into_iter().map(|((class, disk), bytes)| (class, bytes, disk)).collect();
+        disks.sort_unstable();
+
+        let location = spots.first().and_then(|spot| view.layout.nodes.get(&spot.node));
+        let shape = (location, disks.iter().map(|(class, bytes, _)| (*class, *bytes)).collect());
+        if shapes.contains(&shape) {
+            continue;
+        }
+        shapes.push(shape);
+
+        losses.push(Loss {
+            domain: FailureDomain::Host,
+            slices: spots.iter().map(|spot| spot.slice).collect(),
+        });
+        for of_class in disks.chunk_by(|one, other| one.0 == other.0) {
+            let largest = of_class.last().map(|(_, _, disk)| *disk);
+            let slices = spots.iter().filter(|spot| Some(spot.disk) == largest).map(|spot| spot.slice);
+            losses.push(Loss { domain: FailureDomain::Disk, slices: slices.collect() });
+        }
+    }
+    losses
+}
