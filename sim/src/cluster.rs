@@ -380,7 +380,6 @@ impl Cluster {
                 memory: (self.options.memory_bytes > 0)
                     .then(|| engine::MemoryBudget::new(self.options.memory_bytes as u64).into()),
                 scrub_rate: ScrubRate::default(),
-                shares_cpu: false,
                 disk_timeout_s: engine::DISK_TIMEOUT_S,
                 disk_probe_s: engine::DISK_PROBE_S,
                 tombstones_s: self.options.tombstones_s(),
@@ -722,9 +721,10 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
     let slice_bytes =
         options.slice_bytes * if options.tight_node.is_some_and(|at| at != index) { 4 } else { 1 };
     let disk_count = if options.witness == Some(index) { 0 } else { options.disks };
-    for disk in 0..disk_count {
+    let sizes = options.disk_sizes.map_or(vec![1; disk_count], |sizes| sizes[index].to_vec());
+    for (disk, size) in sizes.into_iter().enumerate() {
         let profile = DiskProfile { spindle: options.spindle, ..options.disk };
-        let id = universe.add_disk(info((1 << 20) + slice_bytes * options.slices as u64), profile);
+        let id = universe.add_disk(info((1 << 20) + size * slice_bytes * options.slices as u64), profile);
         let number = (index * options.disks + disk) as u64;
         let node = NodeId(index as u64 + 1);
         layouts.extend(format_disk(universe, (id, ssd.as_mut()), node, number, options.slices as u64));

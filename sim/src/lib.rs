@@ -18,6 +18,7 @@ pub mod corners;
 mod disks;
 pub mod fairness;
 pub mod faults;
+pub mod healing;
 mod judge;
 mod keeper;
 mod keys;

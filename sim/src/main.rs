@@ -37,6 +37,7 @@ use std::time::{Duration, Instant};
   sim --replay-file sim/seeds.txt the failures of the past
   sim --sweep --sample 3          one fault of a drive during one outage: three cases of each scene
   sim --sweep --networks          each fault of a network, and each host that half works
+  sim --sweep --healing           each disk or host of small and full clusters fails, and then another
   sim --planted                   proof that deliberate bugs are noticed
   sim --planted --quick           the same with those that a few seeds are enough for"
 )]
@@ -78,6 +79,9 @@ struct Args {
     /// Sweep the faults of networks instead of those of drives.
     #[arg(long, requires = "sweep")]
     networks: bool,
+    /// Sweep what small and full clusters do by themselves after a fault.
+    #[arg(long, requires = "sweep", conflicts_with = "networks")]
+    healing: bool,
     /// Only the cases of the sweep whose names begin like this; `*` stands for any rest of a part: `coded,pairs/*/*/late*/data`.
     #[arg(long, value_name = "PATTERN", requires = "sweep", default_value = "*")]
     case: String,
@@ -174,6 +178,9 @@ fn main() -> ExitCode {
     }
     if args.networks {
         return sweep_command::run::<sim::networks::Scene>(&args);
+    }
+    if args.healing {
+        return sweep_command::run::<sim::healing::Scene>(&args);
     }
     if args.sweep {
         return sweep_command::run::<sim::sweep::Scene>(&args);

@@ -86,6 +86,10 @@ pub struct Options {
     pub arena_bytes: usize,
     /// Only this node has slices of that size; those of the others are larger.
     pub tight_node: Option<usize>,
+    /// The disks of each node, with their sizes in `slice_bytes`, where they are not all alike.
+    pub disk_sizes: Option<&'static [&'static [u64]]>,
+    /// The pool's failure domain is the disk, and a host may have this many members of a PG.
+    pub shards_per_host: Option<u8>,
     /// The pool's erasure code.
     pub code: Option<wire::shard::Code>,
     /// Copies in the pool, or shards.
@@ -411,6 +415,8 @@ impl Options {
             keys: false,
             racks: None,
             splits: false,
+            disk_sizes: None,
+            shards_per_host: None,
             tight_node: None,
             code: None,
         }

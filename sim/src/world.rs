@@ -469,7 +469,11 @@ impl World {
             min_copies: Some(options.min_copies),
             code: options.code,
             pg_count: Some(options.pg_count),
-            failure_domain: FailureDomain::Host,
+            failure_domain: if options.shards_per_host.is_some() {
+                FailureDomain::Disk
+            } else {
+                FailureDomain::Host
+            },
             scrub: options.scrub,
         };
         self.change("pool", |keys| txn::create_pool(keys, &spec).map(|(_, request)| request))?;

@@ -49,6 +49,8 @@ struct Judge<'a> {
     suspects: Nodes,
     /// The nodes that hypervisors have been talking to.
     primaries: Nodes,
+    /// The nodes of each PG.
+    members: Vec<Nodes>,
     /// What `status` showed at the last look.
     problems: Vec<Problem>,
     /// The request for the last snapshot.
@@ -65,6 +67,7 @@ pub(super) fn run(script: &mut Script, fault: Fault) -> Result<CaseOutcome, Over
         parts: parts::largest_serving(script.scene, fault.target, &quorums_of_pgs(script)),
         suspects: parts::suspects(script.scene, fault.target),
         primaries: script.nodes_of(&Vec::from_iter(pgs.iter().filter_map(|(_, pg)| pg.primary))),
+        members: pgs.iter().map(|(_, pg)| script.nodes_of(&pg.target)).collect(),
         problems: Vec::new(),
         snapshot: None,
         complaints: SortedMap::new(),
@@ -277,7 +280,19 @@ impl Judge<'_> {
         Err(format!("guest {} has waited from +{from} to +{to} ms", self.script.scene.machine_of(guest)))
     }
 
-    fn check_guest(&self, guest: usize) -> Result<(), String> {
+    /// Whether the guests have to bear a slow part: without it, some PG would have no member to spare.
+    fn is_rate_excused(&self, part: &Nodes) -> bool {
+        let options = &self.script.world.cluster.options;
+        let protected = options.code.map_or(1, |code| usize::from(code.data())) + 1;
+        let lacks_spare = |members: &Nodes| members.intersection(part).count() < protected;
+        self.fault.kind.only_slows() && self.members.iter().any(lacks_spare)
+    }
+
+    fn check_guest(&self, guest: usize, part: &Nodes) -> Result<(), String> {
+        if self.is_rate_excused(part) {
+            return self.check_waits(guest, self.began, FAILOVER_NS);
+        }
+
         self.check_waits(guest, self.recovered_at(), WAIT_MAX_NS)?;
         if self.fault.kind == FaultKind::Flapping {
             self.check_waits(guest, self.began, FAILOVER_NS)?;
@@ -300,7 +315,7 @@ impl Judge<'_> {
         let mut failures = Vec::new();
         for part in &self.parts {
             let guests = parts::guests_of(scene, self.fault.target, part);
-            match guests.iter().try_for_each(|guest| self.check_guest(*guest)) {
+            match guests.iter().try_for_each(|guest| self.check_guest(*guest, part)) {
                 Ok(()) => return guests,
                 Err(why) => failures.push(why),
             }

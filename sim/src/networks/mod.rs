@@ -15,8 +15,7 @@ pub use judge::CaseOutcome;
 pub use scene::Scene;
 
 use crate::run::{Planted, STEPS_MAX};
-use crate::sweep::fork;
-use crate::sweep::harness::{Guarded, SweepCase, SweepScene, Verdict};
+use crate::sweep::harness::{Guarded, SweepCase, SweepScene, Verdict, run_each_forked};
 use fault::Fault;
 use script::Script;
 use std::fmt;
@@ -47,19 +46,9 @@ impl SweepScene for Scene {
     fn run_cases(
         self,
         choose: impl FnOnce(Vec<Case>) -> Vec<Case>,
-        mut report: impl FnMut(&[Case], Verdict<CaseOutcome>),
+        report: impl FnMut(&[Case], Verdict<CaseOutcome>),
     ) -> Result<(), String> {
-        let cases = choose(self.cases()?);
-        if cases.is_empty() {
-            return Ok(());
-        }
-
-        fork::prepare();
-        let mut script = warm_up(self, None)?;
-        for case in cases {
-            report(&[case], Verdict::forked(|| case.run_in(&mut script)));
-        }
-        Ok(())
+        run_each_forked(choose(self.cases()?), || warm_up(self, None), Case::run_in, report)
     }
 }
 

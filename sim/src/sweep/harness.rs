@@ -1,6 +1,6 @@
-//! What the sweeps of drives and of networks have in common. `sim --sweep` knows them only by these traits.
+//! What the sweeps of drives, networks and small clusters have in common. `sim --sweep` knows them only by these traits.
 
-use super::fork::in_child;
+use super::fork::{self, in_child};
 use crate::run::{Planted, panic_text};
 use crate::world::{Over, World};
 use serde::de::DeserializeOwned;
@@ -66,6 +66,28 @@ impl<O: Serialize + DeserializeOwned> Verdict<O> {
     pub(crate) fn forked(run: impl FnOnce() -> Self) -> Self {
         in_child(run).unwrap_or_else(|error| Self::aborted(error.to_string()))
     }
+}
+
+/// `SweepScene::run_cases` for cases that each fork from the one script that `warm_up` makes.
+pub(crate) fn run_each_forked<C: SweepCase, S>(
+    cases: Vec<C>,
+    warm_up: impl FnOnce() -> Result<S, String>,
+    run_in: impl Fn(C, &mut S) -> Verdict<C::Outcome>,
+    mut report: impl FnMut(&[C], Verdict<C::Outcome>),
+) -> Result<(), String>
+where
+    C::Outcome: Serialize + DeserializeOwned,
+{
+    if cases.is_empty() {
+        return Ok(());
+    }
+
+    fork::prepare();
+    let mut script = warm_up()?;
+    for case in cases {
+        report(&[case], Verdict::forked(|| run_in(case, &mut script)));
+    }
+    Ok(())
 }
 
 /// A script in which a panic is a violation like any other.
