@@ -69,7 +69,6 @@ pub struct Snapshot {
 
 #[derive(Deserialize)]
 pub struct Pool {
-    pub id: u64,
     pub name: String,
     pub copies: u8,
     pub code: Option<Code>,
@@ -190,6 +189,29 @@ pub struct PoolHealth {
     pub available_bytes: i64,
 }
 
+/// What `drystone explain node` says.
+#[derive(Deserialize)]
+pub struct NodeExplanation {
+    /// It is absent for a node that is down, and from a program before 0.13.0.
+    stop: Option<StopVerdict>,
+}
+
+/// The verdict that the operator acts on.
+#[derive(PartialEq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum StopVerdict {
+    Unsafe,
+    #[serde(other)]
+    Other,
+}
+
+impl NodeExplanation {
+    /// A pause that a healthy cluster would have too is accepted, or such a cluster could never be upgraded.
+    pub fn allows_stop(&self) -> bool {
+        self.stop != Some(StopVerdict::Unsafe)
+    }
+}
+
 impl Health {
     /// All copies and all voters are there.
     pub fn is_whole(&self) -> bool {
@@ -302,6 +324,10 @@ impl Drystone {
         self.ask(&["status"]).await
     }
 
+    pub async fn explain_node(&self, id: u64) -> Result<NodeExplanation, Failure> {
+        self.ask(&["explain", "node", &id.to_string()]).await
+    }
+
     pub async fn images(&self) -> Result<Vec<Image>, Failure> {
         self.ask(&["image", "ls", "--no-users"]).await
     }
@@ -312,5 +338,21 @@ impl Drystone {
 
     pub async fn unlabel(&self, image: &str, key: &str) -> Result<(), Failure> {
         self.run(&["image", "label", image, "--remove", key]).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_an_unsafe_stop_is_refused() {
+        let allows_stop = |said| serde_json::from_value::<NodeExplanation>(said).unwrap().allows_stop();
+
+        assert!(allows_stop(json!({"stop": "safe"})));
+        assert!(allows_stop(json!({"stop": "unavoidable"})));
+        assert!(allows_stop(json!({"findings": []})));
+        assert!(!allows_stop(json!({"stop": "unsafe"})));
     }
 }

@@ -287,16 +287,27 @@ impl Round<'_> {
             }
             return Err(Error::Degraded(self.shortfall(&health).await?));
         }
-        if let Some(pod) =
-            members.iter().find_map(|node| self.pod(node).filter(|pod| self.is_outdated(node, pod)))
-        {
-            return self.evict(pod).await;
+        for node in &members {
+            if let Some(pod) = self.pod(node).filter(|pod| self.is_outdated(node, pod))
+                && let Some(member) = member(&health, node)
+            {
+                return self.restart(pod, member).await;
+            }
         }
         if members.len() < self.nodes.len() {
             waiting("not every Node has joined")
         } else {
             closed.and(served)
         }
+    }
+
+    /// Has a node's outdated pod replaced, if the cluster allows the node to stop.
+    async fn restart(&self, pod: &Pod, member: &Member) -> Result<(), Error> {
+        let Member { id, host, .. } = member;
+        if !self.drystone.explain_node(*id).await?.allows_stop() {
+            return waiting(format!("Node {host} may not stop now: `drystone explain node {id}` says why"));
+        }
+        self.evict(pod).await
     }
 
     /// Has an outdated pod replaced. An eviction takes turns with those of `kubectl drain`.

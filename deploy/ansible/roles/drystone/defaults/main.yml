@@ -73,7 +73,7 @@ drystone_service_address: ""
 
 # Whether a host that is no node yet erases what is on its disks. For -e and --limit, not for the inventory.
 drystone_wipe_disks: false
-# Whether all copies and voters must be there before and after a serving node is restarted.
+# Whether all copies and voters must be there before and after a serving node is restarted, and `drystone explain node` must allow it.
 drystone_wait_clean: true
 # How long to wait for that, and for a node to serve or to get further with opening its disks.
 drystone_wait_seconds: 600

@@ -37,7 +37,10 @@
   ansible.builtin.import_tasks: look.yml
 
 - name: Wait for the cluster before a restart
-  ansible.builtin.include_tasks: clean.yml
+  ansible.builtin.include_tasks: "{{ drystone_wait }}"
+  loop: [clean.yml, may_stop.yml]
+  loop_control:
+    loop_var: drystone_wait
   when: drystone_state.stale and drystone_state.serves
 
 # Not blocking: the node may need hosts that come after it. The systemd module would take two tasks, and a run that is cut off
