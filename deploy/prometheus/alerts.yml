@@ -48,7 +48,7 @@ groups:
           max by (kind, subject) (drystone_problem{
             severity="note",
             kind!~"access_open|overcommitted",
-            kind!~"single_voter|no_redundancy|scrub_disabled"
+            kind!~"single_voter|no_redundancy|scrub_disabled|pool_beyond_safe_level"
           })
         for: 1h
         labels: {severity: info}
@@ -356,8 +356,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Recovery of {{ $value }} Drystone placement groups waits for space"
-          description: "A slice has reached the threshold backfillfull. It goes on by itself when there is space."
+          description: "It would take the room that clients need, and goes on by itself when there is more. `drystone status` says what to add."
           runbook: "docs/operate/troubleshooting.md#recovery_too_full"
+      - alert: DrystonePoolBeyondSafeLevel
+        expr: max by (subject) (drystone_problem{kind="pool_beyond_safe_level"})
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "Drystone pool {{ $labels.subject }} is too full to be sure of healing the loss of a disk or host"
+          description: "It holds more than drystone_pool_safe_bytes. Add disks or hosts, or keep a spare disk at hand."
+          runbook: "docs/operate/troubleshooting.md#pool_beyond_safe_level"
       - alert: DrystoneFlagSet
         expr: max by (flag) (drystone_flag) > 0
         for: 24h

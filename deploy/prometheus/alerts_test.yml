@@ -532,6 +532,26 @@ tests:
               runbook: "docs/operate/troubleshooting.md#too_few_pgs"
       - {alertname: DrystoneTooFewPgs, eval_time: 90m, exp_alerts: []}
 
+  - name: a pool beyond its safe level raises one alert, however many nodes say so
+    interval: 1m
+    input_series:
+      - series: drystone_problem{instance="a", kind="pool_beyond_safe_level", severity="note", subject="ssd"}
+        values: 1+0x70 stale
+      - series: drystone_problem{instance="b", kind="pool_beyond_safe_level", severity="note", subject="ssd"}
+        values: 1+0x70 stale
+    alert_rule_test:
+      - {alertname: DrystonePoolBeyondSafeLevel, eval_time: 30m, exp_alerts: []}
+      - eval_time: 65m
+        alertname: DrystonePoolBeyondSafeLevel
+        exp_alerts:
+          - exp_labels: {severity: info, subject: ssd}
+            exp_annotations:
+              summary: "Drystone pool ssd is too full to be sure of healing the loss of a disk or host"
+              description: "It holds more than drystone_pool_safe_bytes. Add disks or hosts, or keep a spare disk at hand."
+              runbook: "docs/operate/troubleshooting.md#pool_beyond_safe_level"
+      - {alertname: DrystoneHealthNote, eval_time: 65m, exp_alerts: []}
+      - {alertname: DrystonePoolBeyondSafeLevel, eval_time: 75m, exp_alerts: []}
+
   - name: a problem that a node's own alert covers is not repeated
     interval: 1m
     input_series:
