@@ -37,14 +37,22 @@ import { table } from "./table.js";
 const HOUR_MS = 3_600_000;
 const SPANS_MS = [120_000, 900_000, HOUR_MS];
 const POOLS_MAX = 4;
+const DOWN_KINDS = ["node_down", "domain_down"];
 const HEADLINES = { ok: "All is well", warning: "The cluster needs attention", error: "Some data cannot be read or written" };
 
+/** Whether the PGs only lack the copies of hosts that are down. The list of problems says all about that. @param {Status} now */
+function lacksOnlyHosts({ nodes, problem_list: problems }) {
+  const isOfDownHost = (/** @type {Status["problem_list"][number]} */ { kind, cause }) =>
+    kind === "pgs_degraded" && cause != null && DOWN_KINDS.includes(problems[cause]?.kind ?? "");
+  return nodes.some(({ up }) => !up) && problems.filter(({ kind }) => kind.startsWith("pgs_")).every(isOfDownHost);
+}
+
 /** What `explain` says of those subjects that are in trouble. @param {Status} now */
-function explanations({ pgs, nodes, disks, pools }) {
+function explanations(now) {
+  const { pgs, disks, pools } = now;
   const isFull = (/** @type {Status["disks"][number]} */ disk) => fullness(share(disk.used_bytes, disk.size_bytes)) !== "idle";
-  const down = nodes.find(({ up }) => !up);
   return [
-    pgs.clean < pgs.total ? live("explain", { subject: "pg" }) : down && live("explain", { subject: "node", name: `${down.id}` }),
+    pgs.clean < pgs.total && !lacksOnlyHosts(now) && live("explain", { subject: "pg" }),
     (disks.some(isFull) || pools.some((pool) => pool.too_full > 0)) && live("explain", { subject: "full" }, RARELY_MS),
     disks.some((disk) => disk.slow_beside_us) && live("explain", { subject: "slow" }, 10_000),
   ].flatMap((source) => (source && !source.old && source.data) || []);

@@ -77,13 +77,17 @@ export function poolState(pool) {
   if (pool.too_full > 0) return badge("warning", "too full to recover");
   if (pool.degraded > 0) return badge("warning", "lacks copies");
   if (fullness(share(pool.used_bytes, pool.capacity_bytes)) !== "idle") return badge("warning", "nearly full");
+  if (pool.safe_bytes != null && pool.used_bytes > pool.safe_bytes) return badge("warning", "beyond safe level");
   return pool.clean < pool.pgs ? badge("idle", "moving") : badge("ok", "clean");
 }
+
+/** @param {number} id */
+const statusOf = (id) => status().data?.pools.find((each) => each.id === id);
 
 /** @param {Item<"pools">} pool */
 function stateCell({ id, name, removing }) {
   if (removing) return badge("idle", "being removed");
-  const own = status().data?.pools.find((each) => each.id === id);
+  const own = statusOf(id);
   return [own ? poolState(own) : NONE, h("div", {}, quotaBadge(accountOf("pools", name)))];
 }
 
@@ -97,6 +101,13 @@ const protection = ({ code, copies, domain, classes }) => [
 function quotaCell({ name }) {
   const own = accountOf("pools", name);
   return [own?.quota.bytes ? bytes(own.quota.bytes) : none(), h("small", {}, describeLimits(own?.limits))];
+}
+
+/** @param {Item<"pools">} pool */
+function safeLevelCell({ id }) {
+  const safeBytes = statusOf(id)?.safe_bytes;
+  if (safeBytes == null) return none();
+  return h("span", { title: "Up to this much data, the loss of a disk or host can be healed." }, bytes(safeBytes));
 }
 
 /** @param {Item<"pools">} pool */
@@ -125,6 +136,7 @@ export function poolList() {
         { title: "PGs", omit, look: "number minor", cell: (pool) => count(pool.pg_count) },
         { title: "Provisioned", omit, look: "number minor", cell: (pool) => bytes(pool.provisioned_bytes) },
         { title: "Quota", omit, look: "number minor", cell: quotaCell },
+        { title: "Safe up to", omit, look: "number minor", cell: safeLevelCell },
         { title: "Used", omit, sort: "used_bytes", look: "wide", cell: (pool) => usage(pool.used_bytes, pool.capacity_bytes) },
         { title: "", omit, cell: poolActions },
       ],

@@ -7,9 +7,11 @@ import pytest
 from playwright.sync_api import expect
 
 from browser import log_in, region, visit
-from rig import Cluster
+from rig import Cluster, until
 
 pytestmark = pytest.mark.refused
+
+EXPLANATION_MS = 1000
 
 
 def seconds_until_a_kill_is_seen(page, cluster):
@@ -23,6 +25,11 @@ def seconds_until_a_kill_is_seen(page, cluster):
         expect(health).to_contain_text("2 of 3 hosts up")
         expect(health).to_contain_text("start node 3")
         expect(health.locator("li.detail", has_text="a metadata voter is missing")).to_be_visible()
+        expect(health.locator("li.detail", has_text="lack copies").first).to_be_visible()
+        # The page asks `explain` only after it has seen the problem.
+        page.wait_for_timeout(EXPLANATION_MS)
+        for words in ("node 3 (host3) is down", "start node 3"):
+            expect(health.locator("li", has_text=words)).to_have_count(1)
         health.locator("li", has_text="start node 3").get_by_role("link", name="Troubleshooting").click()
         expect(region(page, "What to do")).to_contain_text("Start the node, or replace its host.")
         expect(region(page, "What to do")).to_contain_text("/usr/share/doc/drystone/docs/operate/replace-host.md")
@@ -123,3 +130,22 @@ def test_a_full_pool_is_not_shown_as_clean(tab, tmp_path):
         assert problems
         for problem in problems:
             expect(region(tab, "Health")).to_contain_text(problem["sentence"].replace("`", ""))
+
+
+@pytest.mark.nightly
+def test_a_pool_beyond_its_safe_level_is_marked(tab, tmp_path):
+    with Cluster(tmp_path, hosts=1, disks=3, disk_bytes=128 << 20) as cluster:
+        cluster.found()
+        cluster.call("pool create small --copies 2 --failure-domain disk --pgs 16")
+        until(lambda: cluster.call("status")["pools"][0]["safe_bytes"])
+        log_in(tab, cluster.link())
+        visit(tab, "pools")
+        expect(tab.get_by_role("columnheader", name="Safe up to")).to_be_visible()
+        expect(tab.get_by_title("the loss of a disk or host can be healed")).to_contain_text("MiB")
+        expect(tab.get_by_role("table").locator(".badge.ok")).to_have_text("clean")
+
+        data = tmp_path / "data"
+        safe_mib = cluster.call("status")["pools"][0]["safe_bytes"] >> 20
+        data.write_bytes(b"x" * ((safe_mib + 4) << 20))
+        cluster.call("image import", data, "hog")
+        expect(tab.get_by_role("table").locator(".badge.warning")).to_have_text("beyond safe level")
