@@ -106,7 +106,8 @@ impl Plan {
         match forecast.below_minimum {
             0 => plan.extend(["no PG falls below its minimum of copies"]),
             count => plan.warn(format!(
-                "{} fewer complete copies than the minimum until new ones are made",
+                "{} fewer complete copies than the minimum of the pool. Until new ones are made, stored data \
+                 is less protected than the pool demands, and a write waits for its object to be copied",
                 counted(count, "PG has", "PGs have")
             )),
         }
