@@ -355,7 +355,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Recovery of {{ $value }} Drystone placement groups waits for space"
+          summary: "Recovery of Drystone placement groups waits for space"
           description: "It would take the room that clients need, and goes on by itself when there is more. `drystone status` says what to add."
           runbook: "docs/operate/troubleshooting.md#recovery_too_full"
       - alert: DrystonePoolBeyondSafeLevel
