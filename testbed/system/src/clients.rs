@@ -2,15 +2,67 @@
 
 use crate::pace::Pace;
 use crate::pattern;
-use collections::SortedMap;
-use drystone::OpenMode;
+use collections::{SortedMap, SortedSet};
+use drystone::{OpenMode, blocking};
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
+use support_os::process::spawn_thread;
 
 const BLOCK: u64 = 4096;
+
+/// Numbered blocks of one size, in whatever a client stores them. A call waits for as long as it takes, and panics at an error.
+pub trait Medium {
+    const BLOCK_BYTES: usize;
+
+    /// The block is durable when this returns.
+    fn write(&self, block: u64, data: &[u8]);
+
+    /// Only of a block that has been written.
+    fn read(&self, block: u64) -> Vec<u8>;
+
+    /// Whether the block has the pattern of this seed.
+    fn holds(&self, block: u64, seed: u64) -> bool {
+        self.read(block) == pattern(seed, Self::BLOCK_BYTES)
+    }
+}
+
+impl Medium for blocking::Image {
+    const BLOCK_BYTES: usize = BLOCK as usize;
+
+    fn write(&self, block: u64, data: &[u8]) {
+        self.write_at(block * BLOCK, data).unwrap();
+    }
+
+    fn read(&self, block: u64) -> Vec<u8> {
+        let mut data = vec![0; Self::BLOCK_BYTES];
+        self.read_at(block * BLOCK, &mut data).unwrap();
+        data
+    }
+}
+
+/// What one of several clients writes. Each has blocks of its own.
+#[derive(Clone, Copy)]
+struct Script {
+    client: u64,
+    clients: u64,
+    blocks: u64,
+}
+
+impl Script {
+    /// The block and the seed of each round, without end.
+    fn writes(self) -> impl Iterator<Item = (u64, u64)> {
+        let mut seed = self.client;
+        std::iter::repeat_with(move || {
+            seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            let block = (seed >> 33) % (self.blocks / self.clients) * self.clients + self.client;
+            (block, seed)
+        })
+    }
+}
 
 #[derive(Default)]
 struct Shared {
@@ -22,6 +74,17 @@ struct Shared {
     pause: AtomicU64,
 }
 
+impl Shared {
+    fn timed<T>(&self, operation: impl FnOnce() -> T) -> T {
+        let watch = Stopwatch::start();
+        let result = operation();
+
+        let took = u64::try_from(watch.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.slowest.fetch_max(took, Ordering::Relaxed);
+        result
+    }
+}
+
 /// Running clients. Any error of theirs is a panic, which `finish` passes on.
 pub struct Clients {
     shared: Arc<Shared>,
@@ -30,13 +93,28 @@ pub struct Clients {
 
 impl Clients {
     /// This many clients of image `i`, each with blocks of its own below `image_bytes`.
-    #[allow(clippy::disallowed_methods, reason = "clients beside a cluster of processes")]
     pub fn start(addresses: &[SocketAddr], count: u64, image_bytes: u64) -> Self {
+        let addresses = addresses.to_vec();
+        Self::start_on(count, image_bytes / BLOCK, move || {
+            let client = blocking::Cluster::connect(&addresses, drystone::Options::default()).unwrap();
+            client.open("i", OpenMode::ReadWrite).unwrap()
+        })
+    }
+
+    /// The same on this many blocks of any medium, which each client opens in its own thread.
+    pub fn start_on<M: Medium>(
+        count: u64,
+        blocks: u64,
+        open: impl FnOnce() -> M + Clone + Send + 'static,
+    ) -> Self {
         let shared = Arc::new(Shared::default());
-        let start = |seed| {
-            let (shared, addresses) = (shared.clone(), addresses.to_vec());
-            std::thread::spawn(move || run(&addresses, seed, count, image_bytes / BLOCK, &shared))
+        let start = |client| {
+            let script = Script { client, clients: count, blocks };
+            let shared = shared.clone();
+            let open = open.clone();
+            spawn_thread("client", move || run(&open(), script, &shared)).unwrap()
         };
+
         let threads = (0..count).map(start).collect();
         Self { shared, threads }
     }
@@ -49,6 +127,11 @@ impl Clients {
     /// Waits for this many further operations.
     pub fn more(&self, count: u64) {
         self.shared.pace.wait_for(count, || self.threads.iter().any(|thread| thread.is_finished()));
+    }
+
+    /// The rounds that they have ended, each with one write.
+    pub fn rounds(&self) -> u64 {
+        self.shared.pace.rounds()
     }
 
     /// The longest operation that ended since this was asked last.
@@ -70,41 +153,19 @@ impl Drop for Clients {
     }
 }
 
-fn run(
-    addresses: &[SocketAddr],
-    seed: u64,
-    clients: u64,
-    blocks: u64,
-    shared: &Shared,
-) -> SortedMap<u64, u64> {
-    let client = drystone::blocking::Cluster::connect(addresses, drystone::Options::default()).unwrap();
-    let image = client.open("i", OpenMode::ReadWrite).unwrap();
+fn run<M: Medium>(medium: &M, script: Script, shared: &Shared) -> SortedMap<u64, u64> {
     let mut written = SortedMap::new();
-    let mut read = vec![0; BLOCK as usize];
-    let mut state = seed;
-    while !shared.stop.load(Ordering::Relaxed) {
-        state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        let block = (state >> 33) % (blocks / clients) * clients + seed;
+    for (block, seed) in script.writes().take_while(|_| !shared.stop.load(Ordering::Relaxed)) {
         if let Some(before) = written.get(&block) {
-            image.read_at(block * BLOCK, &mut read).unwrap();
-            assert!(
-                read == pattern(*before, BLOCK as usize),
-                "block {block} lost its last acknowledged write"
-            );
+            let is_kept = shared.timed(|| medium.holds(block, *before));
+            assert!(is_kept, "block {block} lost its last acknowledged write");
         }
-        let data = pattern(state, BLOCK as usize);
-        for write in [true, false] {
-            let watch = Stopwatch::start();
-            if write {
-                image.write_at(block * BLOCK, &data).unwrap();
-            } else {
-                image.read_at(block * BLOCK, &mut read).unwrap();
-                assert!(read == data, "block {block} does not read as written");
-            }
-            let took = watch.elapsed().as_micros();
-            shared.slowest.fetch_max(u64::try_from(took).unwrap_or(u64::MAX), Ordering::Relaxed);
-        }
-        written.insert(block, state);
+
+        let data = pattern(seed, M::BLOCK_BYTES);
+        shared.timed(|| medium.write(block, &data));
+        assert!(shared.timed(|| medium.read(block)) == data, "block {block} does not read as written");
+        written.insert(block, seed);
+
         shared.pace.end_round();
         if let ms @ 1.. = shared.pause.load(Ordering::Relaxed) {
             std::thread::park_timeout(Duration::from_millis(ms));
@@ -113,12 +174,44 @@ fn run(
     written
 }
 
-/// Reads back what the clients wrote.
+/// Reads back what the clients wrote to image `i`.
 pub fn verify(cluster: &super::TestCluster, written: &SortedMap<u64, u64>) {
-    let image = cluster.client().open("i", OpenMode::ReadOnly).unwrap();
-    let mut read = vec![0; BLOCK as usize];
+    verify_on(&cluster.client().open("i", OpenMode::ReadOnly).unwrap(), written);
+}
+
+/// The same on any medium.
+pub fn verify_on(medium: &impl Medium, written: &SortedMap<u64, u64>) {
     for (block, seed) in written {
-        image.read_at(block * BLOCK, &mut read).unwrap();
-        assert!(read == pattern(*seed, BLOCK as usize), "block {block} lost its last acknowledged write");
+        assert!(medium.holds(*block, *seed), "block {block} lost its last acknowledged write");
     }
+}
+
+/// Checks a copy that was taken beside a single client of this many blocks. `rounds` are those that the client had ended before and
+/// after that. The copy must show one moment in between: all writes up to it, and no later one.
+pub fn verify_copy<M: Medium>(copy: &M, blocks: u64, rounds: RangeInclusive<u64>) {
+    let mut writes = Script { client: 0, clients: 1, blocks }.writes();
+    let mut before = SortedMap::new();
+    for (block, seed) in writes.by_ref().take(*rounds.start() as usize) {
+        before.insert(block, seed);
+    }
+    assert!(!before.is_empty(), "the client had written nothing");
+
+    let copied: SortedMap<u64, Vec<u8>> = before.keys().map(|block| (*block, copy.read(*block))).collect();
+    let differs = |block, seed| copied.get(&block).is_some_and(|data| *data != pattern(seed, M::BLOCK_BYTES));
+    let mut differing: SortedSet<u64> =
+        before.iter().filter(|(block, seed)| differs(**block, **seed)).map(|(block, _)| *block).collect();
+
+    // The write of a round that had not ended may be in the copy too, so there is one write for each number of the range.
+    for (block, seed) in writes.take(rounds.clone().count()) {
+        if differing.is_empty() {
+            break;
+        }
+
+        if differs(block, seed) {
+            differing.insert(block);
+        } else {
+            differing.remove(&block);
+        }
+    }
+    assert!(differing.is_empty(), "the copy shows no moment of the rounds {rounds:?}");
 }

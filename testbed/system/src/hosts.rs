@@ -1,7 +1,8 @@
 //! Hosts as `drystone cluster` sets them up: a directory and an address each, with the default ports, in a network of their own.
 
-use crate::{TestDir, binary, chance, failure, said, settling, temp_dir, wait_until};
+use crate::{LIMIT, TestDir, binary, chance, failure, said, settling, temp_dir, wait_until};
 use node::config::ConfigFile;
+use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 use std::ffi::OsString;
@@ -9,6 +10,13 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use support_os::deadline::Deadline;
+use support_os::overrides::SMALL_THRESHOLDS_VARIABLE;
+use support_os::process::wait_for_exit;
+
+const SMALL_NODE: &str = "--set cores=1 --set cpus=[] --set meta_bytes='16M' --set buffer_bytes='16M'";
+/// All hosts of a test share the machine's processors, so none may pin its cores.
+const UNPINNED_NODE: &str = "--set cpus=[]";
 
 /// Runs the calling test again in namespaces of its own, and there its body.
 pub fn isolated(body: impl FnOnce()) {
@@ -58,6 +66,8 @@ pub struct Host {
     pub name: String,
     pub address: String,
     node: Option<Child>,
+    /// The flags of `setup` that set keys of its configuration.
+    settings: &'static str,
     variables: Vec<(&'static str, OsString)>,
     dir: TestDir,
 }
@@ -69,12 +79,19 @@ impl Host {
             name: format!("h{number}"),
             address: format!("127.0.0.{number}"),
             node: None,
+            settings: SMALL_NODE,
             variables: chance::variables(chance::write_seed(dir.path())),
             dir,
         };
         host.blank("a", 512);
         host.blank("b", 512);
         host
+    }
+
+    /// Gives it the product's own sizes and thresholds, in place of those for tests. This comes before `setup`.
+    pub fn use_defaults(&mut self) {
+        self.settings = UNPINNED_NODE;
+        self.variables.retain(|(name, _)| *name != SMALL_THRESHOLDS_VARIABLE);
     }
 
     /// A running cluster with one disk of this many MiB on each host, and its token.
@@ -122,10 +139,9 @@ impl Host {
 
     /// The line of `cluster create` or `cluster join` with this host's flags.
     pub fn setup(&self, words: &str) -> String {
-        let small = "--set cores=1 --set cpus=[] --set meta_bytes='16M' --set buffer_bytes='16M'";
         format!(
-            "cluster {words} --no-start --data-dir var --host {} --address {} {small}",
-            self.name, self.address
+            "cluster {words} --no-start --data-dir var --host {} --address {} {}",
+            self.name, self.address, self.settings
         )
     }
 
@@ -195,6 +211,20 @@ impl Host {
     pub fn start(&mut self) {
         self.spawn();
         self.wait_for_log("ready {");
+    }
+
+    /// Ends its node as systemd does.
+    pub fn stop(&mut self) {
+        let node = self.node.as_mut().unwrap();
+        kill_process(Pid::from_child(node), Signal::TERM).unwrap();
+
+        let ended = wait_for_exit(node, Deadline::after(LIMIT)).unwrap();
+        assert!(
+            ended.is_some_and(|status| status.success()),
+            "the node of {} stops with {ended:?}",
+            self.name
+        );
+        self.node = None;
     }
 
     /// Kills its node, and waits until the kernel has given the ports back.

@@ -31,16 +31,20 @@ impl Pace {
         }
     }
 
+    /// The rounds that have ended.
+    pub fn rounds(&self) -> u64 {
+        self.rounds.load(Ordering::Relaxed)
+    }
+
     /// Waits for this many further rounds.
     pub fn wait_for(&self, rounds: u64, has_failed: impl Fn() -> bool) {
-        let done = || self.rounds.load(Ordering::Relaxed);
-        let until = done() + rounds;
+        let until = self.rounds() + rounds;
 
         self.full_speed_until.store(u64::MAX, Ordering::Relaxed);
         wait_until("operations to go on", || {
             assert!(!has_failed(), "a client has failed");
-            done() >= until
+            self.rounds() >= until
         });
-        self.full_speed_until.store(done() + BURST_ROUNDS, Ordering::Relaxed);
+        self.full_speed_until.store(self.rounds() + BURST_ROUNDS, Ordering::Relaxed);
     }
 }

@@ -6,7 +6,6 @@ mod evictions;
 mod full_pool;
 mod hosts;
 mod missed_hosts;
-mod network;
 
 use files_protocol::{Create, Credentials, FileKind, Files, Op};
 use rustix::process::Signal;

@@ -1,7 +1,7 @@
 //! Three clients that each write a file under a lock, and see to it that the next one still has its lock: one by FUSE, and two by
 //! NFS 4.1 at the service address.
 
-use super::network::SERVICE_ADDRESS;
+use crate::network::SERVICE_ADDRESS;
 use rustix::fs::{FlockOperation, flock};
 use rustix::net::sockopt;
 use std::fs::File;

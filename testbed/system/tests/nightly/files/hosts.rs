@@ -1,7 +1,7 @@
 //! Hosts that die, and links that fail, under clients with locks.
 
 use super::clients::Clients;
-use super::network::Network;
+use crate::network::Network;
 use rustix::process::Signal;
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,6 +1,6 @@
 //! The clients' host misses one host of a cluster in which nothing else is wrong.
 
-use super::network::Network;
+use crate::network::Network;
 use admin::cluster::Cluster;
 use meta::problems::ProblemKind;
 use rustix::process::Signal;

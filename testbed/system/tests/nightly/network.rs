@@ -1,4 +1,4 @@
-//! Three hosts on one switch, each with a network of its own, a node and a service. The test and its mounts are a fourth host there.
+//! Hosts on one switch, each with a network of its own, a node and a service. The test and its mounts are a further host there.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
@@ -13,27 +13,44 @@ use testbed_system::{LIMIT, wait_until};
 pub const SERVICE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50)), 2049);
 
 pub struct Network {
-    pub hosts: [Host; 3],
-    services: [Option<Child>; 3],
+    pub hosts: Vec<Host>,
+    services: Vec<Option<Child>>,
 }
 
 impl Network {
-    /// With the exported file system `home`. Only inside `isolated`.
-    pub fn start() -> Self {
+    /// The switch alone. Only inside `isolated`.
+    pub fn without_hosts() -> Self {
         run("mount -t tmpfs none /run");
         run("ip link add switch address 02:00:00:00:00:fe up type bridge");
         run("ip address add 192.0.2.254/24 dev switch");
+        Self { hosts: Vec::new(), services: Vec::new() }
+    }
+
+    /// Connects a further host, on which nothing runs yet.
+    pub fn plug_in(&mut self) -> &mut Host {
+        let index = self.hosts.len();
+        let mut host = Host::new(index as u8 + 1);
+        host.address = format!("192.0.2.{}", index + 1);
+
+        run(&format!("ip netns add {index}"));
+        run(&format!("ip link add port{index} up master switch type veth peer name eth0 netns {index}"));
+        for line in
+            ["link set lo up", "link set eth0 up", &format!("address add {}/24 dev eth0", host.address)]
+        {
+            run(&format!("ip -n {index} {line}"));
+        }
+
+        self.services.push(None);
+        self.hosts.push(host);
+        &mut self.hosts[index]
+    }
+
+    /// Three hosts with the exported file system `home`. Only inside `isolated`.
+    pub fn start() -> Self {
+        let mut network = Self::without_hosts();
         let mut token = String::new();
-        let hosts = std::array::from_fn(|index| {
-            let mut host = Host::new(index as u8 + 1);
-            host.address = format!("192.0.2.{}", index + 1);
-            run(&format!("ip netns add {index}"));
-            run(&format!("ip link add port{index} up master switch type veth peer name eth0 netns {index}"));
-            for line in
-                ["link set lo up", "link set eth0 up", &format!("address add {}/24 dev eth0", host.address)]
-            {
-                run(&format!("ip -n {index} {line}"));
-            }
+        for index in 0..3 {
+            let host = network.plug_in();
             in_network(index, || {
                 match index {
                     0 => token = host.create("--disk a"),
@@ -41,8 +58,9 @@ impl Network {
                 }
                 host.start();
             });
-            host
-        });
+        }
+
+        let hosts = &network.hosts;
         wait_until("three voters", || hosts.iter().all(|host| host.voters() == [1, 2, 3]));
         for line in [
             "pool create p --copies 3 --pgs 8",
@@ -53,7 +71,6 @@ impl Network {
         ] {
             hosts[0].ok(line);
         }
-        let mut network = Self { hosts, services: [None, None, None] };
         (0..3).for_each(|index| network.start_service(index));
         network.leader();
         network
@@ -103,7 +120,7 @@ impl Network {
     fn wait_for_one(&self, what: &str, is_it: impl Fn(usize) -> bool) -> usize {
         let mut found = None;
         wait_until(what, || {
-            found = (0..3).find(|index| self.services[*index].is_some() && is_it(*index));
+            found = (0..self.hosts.len()).find(|index| self.services[*index].is_some() && is_it(*index));
             found.is_some()
         });
         found.unwrap()
