@@ -3,6 +3,7 @@
 //! Control only: no client data takes this way. Each direction has a type of its own, so a core handles all that it can receive.
 
 pub use crate::disk_health::{Fault, WORN_READ_ERRORS};
+pub use crate::fullness::FullSlices;
 pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
 pub use crate::rights::ImageName;
@@ -167,10 +168,7 @@ pub enum ToData {
     /// This core's part of `Settings::recovery_rate`, in bytes a second.
     RecoveryRate(Option<std::num::NonZeroU64>),
     /// The slices of the cluster that are so full that clients may put nothing more on them.
-    Full {
-        /// The whole set, which replaces the previous one.
-        slices: SortedSet<SliceId>,
-    },
+    Full(FullSlices),
     /// The images that are at a quota, and get no more space. `None` while the cluster has no quota of bytes.
     OverQuota(Option<Arc<SortedSet<ImageId>>>),
     /// The volumes that may have lost data.

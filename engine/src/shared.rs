@@ -10,7 +10,7 @@
 use crate::compaction::Compactor;
 use crate::config::{CLIENT_OPS_MAX, DataCoreConfig, OUTBOX_MAX, PURGE_PARALLEL, SLICES_MAX};
 use crate::fairness::Fairness;
-use crate::fullness::JustFull;
+use crate::fullness::{FullSlices, JustFull};
 use crate::gather::Gather;
 use crate::hash::Table;
 use crate::holds::Holds;
@@ -33,7 +33,7 @@ use crate::share::{BackgroundShare, BackgroundTurn};
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
 use crate::stripe::Coders;
-use collections::{SortedMap, SortedSet};
+use collections::SortedMap;
 use placement::{Preference, Settings};
 use reactor::invariant::impossible;
 use reactor::session::Gate;
@@ -92,7 +92,7 @@ pub(crate) struct Shared {
 pub(crate) struct ClusterSettings {
     pub(crate) settings: Settings,
     /// Slices of any node that are to get no new data from clients.
-    pub(crate) full: SortedSet<SliceId>,
+    pub(crate) full: FullSlices,
     pub(crate) holds: Holds,
     pub(crate) images: Images,
     pub(crate) layers: LayerTable,

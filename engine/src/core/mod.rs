@@ -172,7 +172,7 @@ impl DataCore {
 
         self.lower_in_flight_bounds();
         self.shared.rest_stores(env);
-        self.shared.just_full.expire(env.now());
+        self.shared.just_full.expire(&self.shared.cluster_settings.full, env.now());
         self.shared.fairness.tick(env.now());
         self.poll_disks(env);
         self.shared.publish_slice_stats();
@@ -213,7 +213,7 @@ impl DataCore {
             ToData::RecoveryRate(rate) => self.shared.rounds.recovery_rate.set(rate),
             ToData::Losses { volumes } => self.shared.cluster_settings.images.with_losses = volumes,
             ToData::OverQuota(images) => self.shared.cluster_settings.images.over_quota = images,
-            ToData::Full { slices } => self.shared.cluster_settings.full = slices,
+            ToData::Full(full) => self.shared.cluster_settings.full = full,
             ToData::Hold { image, hold } => self.shared.cluster_settings.holds.update(image, hold),
             ToData::Generation { image, generation } => {
                 self.shared.cluster_settings.holds.set_generation(image, generation);
@@ -261,6 +261,7 @@ impl DataCore {
     #[inline]
     fn pump_background(&mut self, env: &mut dyn Env) {
         let now = env.now();
+        self.shared.share.set_operations(self.shared.ops.len());
         if self.shared.share.is_window_over(now) {
             self.shared.share.close_window(now, || env.busy_ns());
         }

@@ -107,7 +107,7 @@ impl Primary {
 
         let may_pass_full = || op.client.is_some() && op.header.flags & FLAG_FULL != 0;
         if self.lacks_space_for(cx, op.kind, op.object(), op.mask) && !may_pass_full() {
-            return Some(Status::NoSpace);
+            return Some(self.refusal_for_space(cx, op.object()));
         }
         None
     }

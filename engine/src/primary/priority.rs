@@ -21,7 +21,7 @@ use crate::rounds::Urgency;
 use crate::slab::Key;
 use engine_store::Presence;
 use reactor::invariant::OrBug;
-use wire::{ObjectId, Status};
+use wire::{ObjectId, SliceId, Status};
 
 /// Whether a change needs new blocks or a new record.
 fn takes_space(cx: &PgContext, kind: OpKind, object: ObjectId, mask: u32) -> bool {
@@ -67,8 +67,19 @@ impl Primary {
 
     /// Whether a change takes space while one of the copies lies on a full slice.
     pub(super) fn is_full_for(&self, cx: &PgContext, kind: OpKind, object: ObjectId, mask: u32) -> bool {
-        let copies = self.members.iter().map(|member| member.slice).chain([self.slice]);
-        cx.shared.is_any_full(copies) && takes_space(cx, kind, object, mask)
+        cx.shared.is_any_full(self.slices()) && takes_space(cx, kind, object, mask)
+    }
+
+    fn slices(&self) -> impl Iterator<Item = SliceId> {
+        self.members.iter().map(|member| member.slice).chain([self.slice])
+    }
+
+    /// The answer to a change for which `lacks_space_for` holds.
+    #[cold]
+    pub(super) fn refusal_for_space(&self, cx: &PgContext, object: ObjectId) -> Status {
+        let is_over_quota = cx.shared.cluster_settings.images.is_over_quota(object.image);
+        let is_passing = !is_over_quota && cx.shared.awaits_eviction(self.slices(), cx.env.now());
+        if is_passing { Status::Busy } else { Status::NoSpace }
     }
 
     /// Like `is_full_for`, but the image's quota counts too. Compaction is exempt from that, as it is how removed snapshots make room.

@@ -2,6 +2,7 @@
 
 use super::bad_copies::end_write;
 use super::cluster::*;
+use crate::fullness::{EVICTION_GRACE_MS, FullSlices};
 use crate::{PgState, ToControl, ToData};
 use engine_store::Presence;
 use placement::{ScrubDepth, Settings};
@@ -20,7 +21,7 @@ fn set(c: &mut Cluster, settings: Settings) {
 
 fn full(c: &mut Cluster, slices: &[SliceId]) {
     for node in 0..3 {
-        c.tell(node, ToData::Full { slices: slices.iter().copied().collect() });
+        c.tell(node, ToData::Full(FullSlices { slices: slices.iter().copied().collect(), may_evict: false }));
     }
 }
 
@@ -435,4 +436,18 @@ fn a_deletion_reaches_a_member_that_lacks_the_object_over_its_next_connection() 
     c.wait("on its way", |c| c.world.borrow().held_kinds(0, 2).contains(&FrameKind::SubDelete));
     c.world.borrow_mut().lose(0, 2);
     assert_eq!(c.status(delete), Status::Ok);
+}
+
+#[test]
+fn a_write_is_asked_to_wait_for_an_eviction_before_it_is_refused() {
+    let mut c = Cluster::new(5);
+    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
+    let conn = c.dial(0, 1);
+    c.tell(0, ToData::Full(FullSlices { slices: [slice(2)].into(), may_evict: true }));
+
+    for expected in [Status::Busy, Status::Busy, Status::NoSpace] {
+        let request = c.write(conn, 9, 0, 2);
+        assert_eq!(c.status(request), expected);
+        c.pass(EVICTION_GRACE_MS * 2 / 3);
+    }
 }

@@ -109,9 +109,10 @@ impl ControlCore {
             ViewChange::Pg(pg) => self.on_pg_change(pg),
             ViewChange::Pool(pool) => self.on_pool_change(pool),
             ViewChange::Live { node, .. } => {
-                self.node.feed.set_full(self.node.view.full());
+                self.node.feed.set_full(&self.node.view);
                 self.node.feed.mark_all_dirty(self.node.view.pgs_of_node(node));
             }
+            ViewChange::Drain(_) => self.node.feed.set_full(&self.node.view),
             ViewChange::Node(node) => {
                 self.node.feed.mark_own_dirty(&self.node.view);
                 if node == self.node.config.node {
@@ -134,7 +135,6 @@ impl ControlCore {
             ViewChange::Restored
             | ViewChange::Scrub(_)
             | ViewChange::Layers
-            | ViewChange::Drain(_)
             | ViewChange::Layout
             | ViewChange::Cluster
             | ViewChange::Image(_)

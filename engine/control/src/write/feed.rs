@@ -10,7 +10,7 @@ use crate::config::{FEED_BACKLOG, FEEDS_PER_STEP};
 use crate::decide::fence::ReadFence;
 use crate::view::{PgEntry, View};
 use collections::{SortedMap, SortedSet};
-use engine::msg::{ImageEnd, Member, PgUpdate};
+use engine::msg::{FullSlices, ImageEnd, Member, PgUpdate};
 use engine::{MeshMessage, ToData};
 use meta::salvage::may_return;
 use placement::Settings;
@@ -73,7 +73,7 @@ pub struct Feed {
     /// The node is registered.
     is_open: bool,
     /// The content of the last `ToData::Full`.
-    full: SortedSet<SliceId>,
+    full: FullSlices,
     /// The content of the last `ToData::RecoveryRate`.
     recovery_rate: Option<NonZeroU64>,
     /// The content of the last `ToData::Losses`.
@@ -129,10 +129,11 @@ impl Feed {
     }
 
     /// The slices on which clients are to put nothing more.
-    pub fn set_full(&mut self, slices: SortedSet<SliceId>) {
-        if slices != self.full {
-            self.replace(|| ToData::Full { slices: slices.clone() });
-            self.full = slices;
+    pub fn set_full(&mut self, view: &View) {
+        let full = FullSlices { slices: view.full(), may_evict: view.lacks_hardware() };
+        if full != self.full {
+            self.replace(|| ToData::Full(full.clone()));
+            self.full = full;
         }
     }
 
