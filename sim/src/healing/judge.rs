@@ -20,12 +20,17 @@ const HANG_NS: Nanos = 15 * SEC;
 const DETECTION_S: u64 = 30;
 /// The same for what shows only in statistics: a loss of two percent, or read errors.
 const SLOW_DETECTION_S: u64 = 120;
+/// A worn disk shows its errors to scrubs, which are asked for this often.
+const SCRUB_PERIOD_S: u64 = 5;
 /// The cluster has done what it will do when no PG has changed for this long.
 const QUIET_S: u64 = 6;
 const SETTLE_LIMIT_S: u64 = 240;
-/// The guest adds up to half as much data again, but only what the sound cluster would take with room to spare.
-const GROWN_PERCENT_MAX: u64 = 88;
-const GROWTH_PERCENT_PER_S: usize = 2;
+/// The guest adds up to half as much data again, but only what the sound cluster would take with one more PG on a disk.
+const GROWN_PERCENT_MAX: u64 = 84;
+/// It takes this many seconds for a percent. On a disk of 4 TB that would be 20 GB a second.
+const GROWTH_S_PER_PERCENT: u64 = 2;
+/// By how much the used space of these small slices varies between two collections of their garbage, in percent of their size.
+const GARBAGE_PERCENT: i64 = 4;
 /// How long a host is away for a reboot, and a dead part takes to be noticed.
 const OUTAGE_S: u64 = 4;
 const READ_BACK_LIMIT_S: u64 = 120;
@@ -143,10 +148,20 @@ impl Judge<'_> {
         safe_bytes.is_some_and(|bytes| assessment.spaces[&pool].used_bytes <= bytes)
     }
 
+    /// The forecast for the death of the faulty part, if each slice were fuller by this many percent.
+    fn forecast_loss(&self, percent: i64) -> Forecast {
+        let (view, mut reports) = self.script.map();
+        for stat in reports.0.values_mut().flat_map(|stats| stats.slices.values_mut()) {
+            stat.used_bytes =
+                stat.used_bytes.saturating_add_signed(stat.size_bytes.cast_signed() * percent / 100);
+        }
+        Forecast::without(&view, &reports, &self.script.slices_of(self.fault.part))
+    }
+
     fn play_death(&mut self) -> Result<CaseOutcome, Over> {
         let part = self.fault.part;
-        let (view, reports) = self.script.map();
-        let forecast = Forecast::without(&view, &reports, &self.script.slices_of(part));
+        let forecast = self.forecast_loss(-GARBAGE_PERCENT);
+        let most_lacking = self.forecast_loss(GARBAGE_PERCENT).lacking_room;
         let was_safe = self.is_within_safe_level(part.role());
 
         self.script.kill(part);
@@ -157,9 +172,9 @@ impl Judge<'_> {
         let problems = problems_of(&self.script.world.cluster);
         let has = |kind| problems.iter().any(|problem| problem.kind == kind);
         if forecast.unplaced.is_empty() {
-            let lacking = forecast.lacking_room;
-            self.require(degraded == lacking, "forecast", || {
-                format!("{degraded} PGs are degraded, not {lacking}")
+            let lacking = forecast.lacking_room..=most_lacking;
+            self.require(lacking.contains(&degraded), "forecast", || {
+                format!("{degraded} PGs are degraded, not {lacking:?}")
             })?;
             self.require(!was_safe || degraded == 0, "unwarned", || format!("{degraded} PGs are degraded"))?;
         }
@@ -196,8 +211,8 @@ impl Judge<'_> {
         while !self.is_named(part) {
             let status = self.status();
             self.require(waited_s < limit_s, "unnamed", || format!("status has: {status}"))?;
-            if kind == FaultKind::Worn {
-                self.begin_reading();
+            if kind == FaultKind::Worn && waited_s % SCRUB_PERIOD_S == 0 {
+                self.script.scrub()?;
             }
             self.serve_second()?;
             waited_s += 1;
@@ -249,9 +264,9 @@ impl Judge<'_> {
     fn grow(&mut self) -> Result<(), Over> {
         self.stage = "the growth";
         let filled = self.script.scene.fill_percent;
-        for percent in (filled..=GROWN_PERCENT_MAX.min(filled * 3 / 2)).step_by(GROWTH_PERCENT_PER_S) {
+        for percent in filled..=GROWN_PERCENT_MAX.min(filled * 3 / 2) {
             self.script.write_up_to(percent);
-            self.serve_second()?;
+            self.serve_for(GROWTH_S_PER_PERCENT)?;
         }
 
         while !self.script.guest.borrow().is_done() {

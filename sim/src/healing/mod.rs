@@ -1,4 +1,4 @@
-//! The sweep of small clusters: what a cluster does by itself after a fault must do no harm.
+//! The sweep of healing: what a cluster does by itself after a fault must do no harm.
 //!
 //! A `Scene` is a few hosts with one pool, filled to some level by a guest (`scene`, `guest`, `script`). Each `Case` forks from it. One
 //! disk or host has a fault (`fault`), the guest adds data, hosts are rebooted, and a second part dies. `judge` follows all that.

@@ -1,7 +1,7 @@
 //! The clusters of the sweep.
 
 use crate::options::Options;
-use sim_env::clock::US;
+use sim_env::clock::{MS, US};
 use sim_env::disk::DiskProfile;
 use sim_env::net::NetOptions;
 use std::fmt;
@@ -92,7 +92,8 @@ impl Scene {
             pg_count: (units * MEMBERS_PER_UNIT / u64::from(copies)) as u32,
             image_bytes: IMAGE_OBJECTS * wire::OBJECT_BYTES as u64,
             near: false,
-            net: NetOptions::default(),
+            // A process that goes on finds its sockets' data at once.
+            net: NetOptions { retransmit_ns: MS, ..NetOptions::default() },
             disk: DiskProfile { read_ns: 70 * US, write_ns: 20 * US, ..quiet.disk },
             discard_bytes: 0,
             drift_ppm: 200,

@@ -12,10 +12,10 @@ use collections::SortedSet;
 use engine_control::txn::change::change_settings;
 use engine_control::txn::forecast::NodeReports;
 use engine_control::txn::layout::{DiskChange, set_disks};
-use engine_control::txn::{AdminError, Keys, disks, nodes};
+use engine_control::txn::{AdminError, Keys, disks, nodes, want_scrub};
 use engine_control::view::View;
 use placement::layout::{self, Spread};
-use placement::{DrainScope, Image, PgRecord, Pool, Retired, key};
+use placement::{DrainScope, Image, PgRecord, Pool, Retired, ScrubDepth, key};
 use sim_env::clock::{MS, Nanos, SEC};
 use sim_env::disk::SimDisk;
 use sim_env::net::{Fabric, Impairment};
@@ -204,7 +204,18 @@ impl Script {
         self.world.run_to(end)?;
 
         let violations = std::mem::take(&mut self.guest.borrow_mut().violations);
-        violations.into_iter().next().map_or(Ok(()), |why| Err(self.fail(why)))
+        let Some(violation) = violations.into_iter().next() else { return Ok(()) };
+        Err(self.fail(format!("{violation}; the slices have {}", self.fill_levels())))
+    }
+
+    /// How full each slice is, and with how many PGs.
+    fn fill_levels(&self) -> String {
+        let (view, reports) = self.map();
+        let levels = reports.slices().map(|(slice, stat)| {
+            let percent = (stat.used_bytes * 100).checked_div(stat.size_bytes).unwrap_or(0);
+            format!("{percent} % in {} PGs", view.pgs_of_slice(slice).count())
+        });
+        Vec::from_iter(levels).join(", ")
     }
 
     pub(super) fn kill(&mut self, part: Part) {
@@ -238,6 +249,15 @@ impl Script {
                 );
             }
         }
+    }
+
+    /// Has every PG read all its copies.
+    pub(super) fn scrub(&mut self) -> Result<(), Over> {
+        let pgs = self.world.cluster.board.borrow().pgs();
+        for (pg, _) in pgs {
+            self.world.change("scrub", |keys| want_scrub(keys, pg, ScrubDepth::Deep))?;
+        }
+        Ok(())
     }
 
     /// The transaction that empties a part, or its refusal.
