@@ -2,7 +2,7 @@
 
 use super::Occupancy;
 use crate::view::View;
-use collections::SortedMap;
+use collections::{SortedMap, SortedSet};
 use placement::{PgRecord, Pool, Settings, Topology};
 use wire::shard::Position;
 use wire::{OBJECT_BLOCKS, PgId, PoolId, SliceId};
@@ -14,6 +14,8 @@ pub struct Ledger<'a> {
     /// Where new copies may go.
     pub(super) room: &'a Topology,
     pub(super) occupancy: &'a Occupancy,
+    /// The slices that a forecast takes for dead, although they serve.
+    lost: SortedSet<SliceId>,
     /// It stands in for the PGs that have not been reported.
     mean_pg_bytes: SortedMap<PoolId, u64>,
     /// What comes, less what leaves.
@@ -44,13 +46,28 @@ impl<'a> Placed<'a> {
 impl<'a> Ledger<'a> {
     pub fn new(view: &'a View, room: &'a Topology, occupancy: &'a Occupancy) -> Self {
         let means = view.pools().keys().filter_map(|pool| Some((*pool, occupancy.mean_pg_bytes(*pool)?)));
-        let mut ledger =
-            Self { view, room, occupancy, mean_pg_bytes: means.collect(), change_bytes: SortedMap::new() };
+        let mut ledger = Self {
+            view,
+            room,
+            occupancy,
+            lost: SortedSet::new(),
+            mean_pg_bytes: means.collect(),
+            change_bytes: SortedMap::new(),
+        };
 
         for pg in view.pgs().keys().filter_map(|id| Placed::of(view, *id)) {
             ledger.add_moves_of(pg);
         }
         ledger
+    }
+
+    /// The same as if these slices had died. The room has to lack them, too.
+    pub fn without(self, lost: SortedSet<SliceId>) -> Self {
+        Self { lost, ..self }
+    }
+
+    pub(crate) fn serves(&self, slice: SliceId) -> bool {
+        self.view.serves(slice) && !self.lost.contains(&slice)
     }
 
     fn add_moves_of(&mut self, pg: Placed<'_>) {
