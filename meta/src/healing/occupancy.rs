@@ -1,6 +1,6 @@
 //! The sizes of slices and PGs, as the nodes have last reported them.
 
-use crate::txn::forecast::NodeReports;
+use crate::reports::NodeReports;
 use crate::view::View;
 use collections::SortedMap;
 use placement::key::parse_pg_name;
@@ -33,7 +33,7 @@ impl PgSize {
         let lacking_bytes = (bytes / stat.objects.max(1)).saturating_mul(stat.missing);
 
         let size = Self { epoch: stat.epoch, bytes, lacking_bytes, is_too_full: is(PgWord::TooFull) };
-        is(PgWord::Active).then_some(size)
+        (is(PgWord::Active) || stat.objects > 0).then_some(size)
     }
 }
 
