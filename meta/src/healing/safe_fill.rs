@@ -4,7 +4,7 @@
 //! a margin for PGs of unequal size. So it errs on the safe side, and `Forecast::without` has the exact answer for one loss.
 
 use crate::placing::rule_of;
-use crate::txn::forecast::NodeReports;
+use crate::reports::NodeReports;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use placement::layout::Location;

@@ -3,29 +3,20 @@
 use super::{AdminError, Keys};
 use crate::healing::{Ledger, Occupancy};
 use crate::placing::{assigner_of, fits};
+pub use crate::reports::NodeReports;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
-use placement::{NodeStats, PgRecord, PgStat, Pool, SliceStat, Topology, key};
+use placement::{NodeStats, Pool, Topology, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::sync::Arc;
 use wire::control::MetaRequest;
-use wire::{DiskUuid, NodeId, OBJECT_BLOCKS, OBJECT_BYTES, PgId, SliceId};
+use wire::{DiskUuid, NodeId, OBJECT_BLOCKS, PgId, SliceId};
 
 /// How fast a disk is assumed to be filled beside clients. Drives and networks differ tenfold: durations are rough.
 pub const FILL_BYTES_PER_SECOND: u64 = 100 << 20;
 
-/// What the nodes report of themselves.
-#[derive(Clone, Debug, Default)]
-pub struct NodeReports(pub SortedMap<NodeId, NodeStats>);
-
 impl NodeReports {
-    /// What is reported of all slices.
-    pub fn slices(&self) -> impl Iterator<Item = (SliceId, &SliceStat)> {
-        let named = self.0.values().flat_map(|stats| &stats.slices);
-        named.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)))
-    }
-
     /// Reads `key::STATS`. A node that is primary of very many PGs reports in several pieces.
     pub fn of(keys: &Keys) -> Result<Self, AdminError> {
         let mut whole: SortedMap<NodeId, NodeStats> = SortedMap::new();
@@ -35,39 +26,6 @@ impl NodeReports {
             whole.entry(node).and_modify(|stats| stats.pgs.append(&mut piece.pgs)).or_insert(piece);
         }
         Ok(Self(whole))
-    }
-
-    /// The latest report of a PG, of whichever epoch.
-    pub fn latest(&self, pg: PgId) -> Option<&PgStat> {
-        let name = pg.to_string();
-        self.0.values().filter_map(|stats| stats.pgs.get(&name)).max_by_key(|stat| stat.epoch)
-    }
-
-    /// What the primary of this very record reports.
-    pub fn pg(&self, pg: PgId, record: &PgRecord) -> Option<&PgStat> {
-        self.latest(pg).filter(|stat| stat.epoch == record.epoch && record.primary.is_some())
-    }
-
-    /// Like [`Self::pg`], without a search through the reports of all nodes.
-    pub fn of_primary(&self, view: &View, pg: PgId, record: &PgRecord) -> Option<&PgStat> {
-        let node = view.home(record.primary?)?.node;
-        self.0.get(&node)?.pgs.get(&pg.to_string()).filter(|stat| stat.epoch == record.epoch)
-    }
-
-    /// What a slice's node reports.
-    pub fn slice(&self, node: NodeId, slice: SliceId) -> Option<&SliceStat> {
-        self.0.get(&node)?.slices.get(&slice.to_string())
-    }
-
-    /// Bytes of the average object: few are written in full.
-    pub fn object_bytes(&self) -> u64 {
-        let mut used_bytes = 0;
-        let mut objects: u64 = 0;
-        for stat in self.0.values().flat_map(|stats| stats.slices.values()) {
-            used_bytes += stat.used_bytes;
-            objects += stat.objects;
-        }
-        (used_bytes / objects.max(1)).min(OBJECT_BYTES as u64)
     }
 }
 
@@ -111,11 +69,10 @@ impl Forecast {
     pub fn without(view: &View, reports: &NodeReports, lost: &SortedSet<SliceId>) -> Self {
         let room = Arc::new(view.room().only(|spot| !lost.contains(&spot.slice)));
         let occupancy = Occupancy::of(reports);
-        let ledger = Ledger::new(view, &room, &occupancy);
+        let ledger = Ledger::new(view, &room, &occupancy).without(lost.clone());
         let mut forecaster = Forecaster {
             view,
             reports,
-            lost,
             room: &room,
             unlimited: ledger.clone(),
             ledger,
@@ -136,7 +93,6 @@ impl Forecast {
 struct Forecaster<'a> {
     view: &'a View,
     reports: &'a NodeReports,
-    lost: &'a SortedSet<SliceId>,
     room: &'a Arc<Topology>,
     /// It has the copies that the director admits.
     ledger: Ledger<'a>,
@@ -154,10 +110,6 @@ struct Forecaster<'a> {
 }
 
 impl Forecaster<'_> {
-    fn serves(&self, slice: SliceId) -> bool {
-        self.view.serves(slice) && !self.lost.contains(&slice)
-    }
-
     fn note_wanted(&mut self, pool: &Pool, targets: &[Vec<SliceId>]) {
         for (pg, entry) in self.view.pgs_of_pool(pool.id) {
             let Some(target) = targets.get(pg.index as usize).filter(|_| self.pg_bytes(*pg) > 0) else {
@@ -189,8 +141,8 @@ impl Forecaster<'_> {
 
         for (pg, entry) in view.pgs_of_pool(pool.id) {
             let in_sync = &entry.record.in_sync;
-            let complete =
-                scheme.count(&entry.record, in_sync.iter().copied().filter(|slice| self.serves(*slice)));
+            let complete = scheme
+                .count(&entry.record, in_sync.iter().copied().filter(|slice| self.ledger.serves(*slice)));
             if complete < usize::from(pool.min_copies) {
                 self.forecast.below_minimum += 1;
             }
@@ -257,3 +209,6 @@ impl Forecaster<'_> {
         self.forecast
     }
 }
+
+#[cfg(test)]
+mod tests;
