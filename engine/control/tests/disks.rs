@@ -4,9 +4,9 @@ use crate::rig::*;
 use collections::SortedMap;
 use engine::msg::{DamagedPart, Fault, Opened, OpenedDisk};
 use engine::{ToControl, ToData};
-use engine_control::Phase;
 use engine_control::periods::MARK_MS;
 use engine_control::txn::{self, PoolSpec};
+use engine_control::{ControlConfig, Phase, StartupCause, StartupProblem};
 use placement::{
     Disk, DiskRecord, FailureDomain, LogMark, NewDisk, PgRecord, Retired, Slice, SliceMark, SliceStat, key,
 };
@@ -335,6 +335,45 @@ fn off_the_map_it_is_forgotten(rig: &mut Rig, nodes: &[usize], client: &mut Clie
         _ => None,
     });
     assert_eq!(forgotten, [slice(2, 0), slice(2, 1)], "the cores are told, once");
+}
+
+#[test]
+fn the_problem_of_a_disk_that_was_missing_at_the_start_ends_when_the_disk_is_retired() {
+    const PATH: &str = "/dev/old";
+    let (mut rig, nodes, mut client) = cluster(&[]);
+    let problems = |rig: &Rig| rig.core(nodes[0]).view().nodes()[&wire::NodeId(2)].problems.clone();
+
+    let mut config = rig.config(2);
+    let disk = config.disks[0].uuid;
+    config.disks[0].path = PATH.into();
+    rig.kill(nodes[1]);
+    let with_disk = rig.start(config, Some(nodes[1]));
+    rig.until(10_000, "the start with the disk", |rig| registered(rig, &[with_disk]));
+
+    let missing = |path: &str| StartupProblem {
+        disk: Some(path.into()),
+        what: format!("{path}: it is missing"),
+        cause: StartupCause::Other,
+    };
+    let both = vec![missing(PATH), missing("/dev/other")];
+    let config = ControlConfig { disks: Vec::new(), problems: both, ..rig.config(2) };
+    rig.kill(with_disk);
+    let without_disk = rig.start_opening(config, Some(with_disk));
+    rig.until(10_000, "the start without it", |rig| problems(rig).len() == 2);
+
+    retire(&mut rig, &mut client, disk);
+    rig.until(5_000, "its problem alone to end", |rig| problems(rig) == [missing("/dev/other").what]);
+
+    // The process does not bring it back when it registers again.
+    let session = rig.status(without_disk).session;
+    rig.cut(without_disk, true);
+    rig.run(5_000);
+    rig.cut(without_disk, false);
+    rig.until(5_000, "another registration", |rig| {
+        rig.status(without_disk).session != session && registered(rig, &[without_disk])
+    });
+    rig.run(500);
+    assert_eq!(problems(&rig), [missing("/dev/other").what]);
 }
 
 #[test]

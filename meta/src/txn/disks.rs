@@ -271,12 +271,16 @@ fn is_acting(view: &View, slice: SliceId) -> bool {
     entries.any(|entry| entry.record.primary_session.is_some() && entry.record.acting.contains(&slice))
 }
 
-/// Takes retired disks of one node off the map, once no primary works with them.
+/// Takes retired disks of one node off the map, once no primary works with them. That the node has missed one is no problem then.
 pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
     let may_go = |disk: &Disk| {
         is_retired(view, disk.uuid) && !disk.slices.iter().any(|slice| is_acting(view, slice.id))
     };
     let mut node = view.nodes().values().find(|node| node.disks.iter().any(may_go))?.clone();
+    let problem_of = |disk: &Disk| Some(format!("{}: {}", disk.path, node.problem_of(disk)?));
+    let ended: Vec<String> = node.disks.iter().filter(|disk| may_go(disk)).filter_map(problem_of).collect();
+
+    node.problems.retain(|problem| !ended.contains(problem));
     node.disks.retain(|disk| !may_go(disk));
 
     Some(MetaRequest::Txn {
