@@ -44,8 +44,9 @@ impl LayoutMetrics {
             let disk = node.and_then(|node| {
                 node.disks.iter().find(|disk| disk.slices.iter().any(|one| one.id == slice))
             });
-            let (class, paired) =
-                disk.map(|disk| crate::decide::suspects::peers::kind_of(view, disk.uuid)).unwrap_or_default();
+            let (class, paired) = disk
+                .map(|disk| crate::observe::slowness::peers::kind_of(view, disk.uuid))
+                .unwrap_or_default();
             self.classes
                 .with_label_values::<&str>(&[
                     &slice.to_string(),

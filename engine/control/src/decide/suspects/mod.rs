@@ -4,8 +4,8 @@
 //! rest: they stop leading, and their copies move where there is room (`director::pg_record`). After a while without symptoms the
 //! disk is tried again, and each relapse doubles that while.
 //!
-//! A disk is *worn* if many of its reads have failed lately. Whether it is *slow* beside its `peers` is for `slowness` to say, which
-//! judges `hosts` as well.
+//! A disk is *worn* if many of its reads have failed lately. Whether it is *slow* beside its peers is for `observe::slowness` to say,
+//! which judges hosts as well.
 //!
 //! # Invariants
 //!
@@ -13,23 +13,19 @@
 //!   of disks may be suspect at once, rightly or not, and every PG that could serve still does.
 //! - Every suspicion ends by itself once its symptom has.
 
-pub(crate) mod hosts;
-mod lost_time;
-pub(crate) mod peers;
-mod slowness;
 #[cfg(test)]
 mod tests;
 
 use crate::observe::mirror::Mirror;
+use crate::observe::slowness::peers::{Baseline, PeerDisks};
+use crate::observe::slowness::{Slowness, SlownessRule, Suspicion};
 use crate::observe::stats::{DiskAssessment, Stats};
 use crate::periods::{CORE_REPORT_MS, SLOW_DISK_PROBATION, WORN_DISK_PROBATION};
 use crate::view::View;
 use collections::SortedMap;
 use engine::msg::{StallReport, WORN_READ_ERRORS};
-use peers::{Baseline, PeerDisks};
 use placement::{Disk, DiskFailure, FailureReason};
 use reactor::Mono;
-use slowness::{Slowness, SlownessRule, Suspicion};
 use wire::DiskUuid;
 
 /// A slow disk that stays leaves a waiting client four fifths of its rate.

@@ -1,7 +1,7 @@
 //! The policy on its own, second by second.
 
-use super::peers::{FLASH, PeerFigures};
 use super::*;
+use crate::observe::slowness::peers::{FLASH, PeerFigures};
 use engine::msg::DeviceWork;
 
 const FAST: PeerFigures = PeerFigures { service_us: 64, stalled_percent: 0, is_slow: false };

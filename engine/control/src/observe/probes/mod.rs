@@ -2,7 +2,7 @@
 //!
 //! Each node probes one data core of each other node that has disks, at the address that data takes, whether or not a PG uses the
 //! link. So a verdict needs one round of reports, and an excluded node is tried without clients' requests. The data cores add the
-//! peers that only they miss (`engine::reach`). The probes' times also show which hosts are slow (`suspects::hosts`).
+//! peers that only they miss (`engine::reach`). The probes' times also show which hosts are slow (`slowness::hosts`).
 //!
 //! # Invariants
 //!
@@ -13,8 +13,8 @@
 mod delay;
 mod load;
 
-use crate::decide::suspects::hosts::{ProbeSample, SlowHosts};
 use crate::identity::NodeIdentity;
+use crate::observe::slowness::hosts::{ProbeSample, SlowHosts};
 use crate::units::NS_PER_MS;
 use crate::view::View;
 use collections::SortedMap;
@@ -321,3 +321,6 @@ fn link_fault(fault: PathFault) -> Option<LinkFault> {
         PathFault::Late { .. } => return None,
     })
 }
+
+#[cfg(test)]
+mod tests;

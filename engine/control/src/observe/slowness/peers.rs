@@ -24,23 +24,23 @@ const NS_PER_US: u64 = 1_000;
 
 /// A speed that counts as sound, however fast the peers are.
 #[derive(Clone, Copy)]
-pub(super) struct SoundSpeed {
+pub(crate) struct SoundSpeed {
     operation_us: u64,
     byte_ns: u64,
 }
 
 /// 3,300 operations or 50 MB a second.
-pub(super) const FLASH: SoundSpeed = SoundSpeed { operation_us: 300, byte_ns: 20 };
+pub(crate) const FLASH: SoundSpeed = SoundSpeed { operation_us: 300, byte_ns: 20 };
 /// 40 operations or 20 MB a second.
 const HARD_DISK: SoundSpeed = SoundSpeed { operation_us: 25_000, byte_ns: 50 };
 
 /// What is known of a disk or a host that another is compared with.
 #[derive(Clone, Copy, Default)]
-pub(super) struct PeerFigures {
+pub(crate) struct PeerFigures {
     /// The time per operation, or 0 if the disk is idle.
-    pub(super) service_us: u64,
-    pub(super) stalled_percent: u8,
-    pub(super) is_slow: bool,
+    pub(crate) service_us: u64,
+    pub(crate) stalled_percent: u8,
+    pub(crate) is_slow: bool,
 }
 
 impl PeerFigures {
@@ -57,16 +57,16 @@ impl PeerFigures {
 }
 
 /// What one disk or host is measured by.
-pub(super) struct Baseline {
+pub(crate) struct Baseline {
     speed: SoundSpeed,
     /// The share of the time that its median peer loses.
-    pub(super) stalled_percent: u8,
+    pub(crate) stalled_percent: u8,
     /// So many others are suspect for slowness that emptying one more would only overload the rest.
     pub(super) are_many_slow: bool,
 }
 
 impl Baseline {
-    pub(super) fn new(mut speed: SoundSpeed, others: &[PeerFigures]) -> Self {
+    pub(crate) fn new(mut speed: SoundSpeed, others: &[PeerFigures]) -> Self {
         let peers = || others.iter().filter(|other| other.service_us > 0);
         speed.operation_us = match median(peers().map(|peer| peer.service_us)) {
             Some(service_us) if peers().count() >= PEERS_MIN => {
@@ -113,14 +113,14 @@ struct SliceStats {
 
 /// The disks of all live nodes, as last read.
 #[derive(Default)]
-pub(super) struct PeerDisks {
+pub(crate) struct PeerDisks {
     nodes: SortedMap<NodeId, SortedMap<DiskUuid, PeerFigures>>,
     read_last: NodeId,
 }
 
 impl PeerDisks {
     /// Reads the statistics of the next nodes in turn.
-    pub(super) fn refresh(&mut self, mirror: &Mirror, view: &View) {
+    pub(crate) fn refresh(&mut self, mirror: &Mirror, view: &View) {
         let live = view.live();
         self.nodes.retain(|node, _| live.contains_key(node));
 
@@ -138,7 +138,7 @@ impl PeerDisks {
         }
     }
 
-    pub(super) fn baseline(&self, view: &View, disk: DiskUuid) -> Baseline {
+    pub(crate) fn baseline(&self, view: &View, disk: DiskUuid) -> Baseline {
         let kind = kind_of(view, disk);
         let others = self
             .nodes

@@ -6,7 +6,7 @@
 //! alike, and none stands out. The result goes into the node's report of its links, and the arbiter decides.
 
 use super::peers::{Baseline, PeerFigures};
-use super::slowness::{Slowness, SlownessRule};
+use super::{Slowness, SlownessRule};
 use crate::periods::{CORE_REPORT_MS, SLOW_HOST_PROBATION};
 use crate::units::{NS_PER_MS, NS_PER_S};
 use collections::SortedMap;
@@ -95,6 +95,7 @@ impl SlowHosts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::ops::Range;
 
     const PROBE_MS: u64 = 250;
 
@@ -129,5 +130,50 @@ mod tests {
         assert_eq!(suspected_at(&[3, 4, 3], 0), [None; 3]);
         assert_eq!(suspected_at(&[0, 1], 0), [None; 2]);
         assert_eq!(suspected_at(&[4], 0), [None]);
+    }
+
+    /// Node 1 of three answers no probe promptly in these seconds. Returns those at which it becomes suspect, or ceases to be.
+    fn changes(slow_seconds: Range<u64>, bytes_per_second: u64) -> Vec<u64> {
+        let mut hosts = SlowHosts::default();
+        let mut changes = Vec::new();
+        for ms in (0..600_000).step_by(PROBE_MS as usize) {
+            let now = Mono(0).plus_ms(ms);
+            let second = ms / 1_000;
+            for node in (0..3).map(NodeId) {
+                let is_late = node == NodeId(1) && slow_seconds.contains(&second);
+                let added_ns = if is_late { 50 * NS_PER_MS } else { 0 };
+                hosts.record(node, ProbeSample { added_ns, bytes_per_second }, now);
+            }
+
+            hosts.poll(|_| true, now);
+            let was_suspect = changes.len() % 2 == 1;
+            if hosts.suspected_percent(NodeId(1), now).is_some() != was_suspect {
+                changes.push(second);
+            }
+        }
+        changes
+    }
+
+    #[test]
+    fn a_host_that_turns_slow_is_suspect_within_30_seconds_and_cleared_after_its_probation() {
+        let slow_seconds = 100..200;
+        let [found, cleared] = changes(slow_seconds.clone(), 0)[..] else {
+            panic!("it is suspect not just once")
+        };
+        assert!((slow_seconds.start..slow_seconds.start + 30).contains(&found), "{found}");
+
+        let earliest = slow_seconds.end + SLOW_HOST_PROBATION.term.min_ms / 1_000;
+        assert!((earliest..earliest + 30).contains(&cleared), "{cleared}");
+    }
+
+    #[test]
+    fn a_short_spell_of_slowness_is_no_symptom() {
+        assert!(changes(100..112, 0).is_empty());
+    }
+
+    #[test]
+    fn a_full_port_explains_late_answers_unless_it_carries_a_tenth_of_a_gigabit() {
+        assert!(changes(100..200, 118_000_000).is_empty());
+        assert!(!changes(100..200, 11_800_000).is_empty());
     }
 }

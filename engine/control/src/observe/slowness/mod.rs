@@ -1,10 +1,14 @@
 //! Whether a disk or a host is slow: it keeps losing time that its load does not explain (`lost_time`), and its peers do not. Crawling
 //! and stuttering are the same to that measure.
 
-use super::lost_time::LostTime;
-use super::peers::Baseline;
+pub(crate) mod hosts;
+mod lost_time;
+pub(crate) mod peers;
+
 use crate::periods::SUSPECT_TRIAL_MS;
 use engine::msg::StallReport;
+use lost_time::LostTime;
+use peers::Baseline;
 use reactor::{Mono, Probation, ProbationRule};
 
 /// What is slow loses this many times as much as its median peer.
@@ -12,14 +16,14 @@ const PEER_FACTOR: u8 = 3;
 
 /// The latest suspicion of one kind. It is kept after its end, to recognise a relapse.
 #[derive(Default)]
-pub(super) struct Suspicion<Why> {
+pub(crate) struct Suspicion<Why> {
     latest: Option<Why>,
     probation: Probation,
 }
 
 impl<Why> Suspicion<Why> {
     /// Takes a symptom: it prolongs the suspicion, or begins another.
-    pub(super) fn raise(&mut self, why: Why, rule: ProbationRule, now: Mono) {
+    pub(crate) fn raise(&mut self, why: Why, rule: ProbationRule, now: Mono) {
         if self.probation.is_in_force(now) {
             return self.probation.restart(now);
         }
@@ -29,7 +33,7 @@ impl<Why> Suspicion<Why> {
     }
 
     /// The symptom with which it began, while it is in force.
-    pub(super) fn why(&self, now: Mono) -> Option<&Why> {
+    pub(crate) fn why(&self, now: Mono) -> Option<&Why> {
         self.latest.as_ref().filter(|_| self.probation.is_in_force(now))
     }
 
@@ -39,31 +43,31 @@ impl<Why> Suspicion<Why> {
 }
 
 /// What differs between disks and hosts.
-pub(super) struct SlownessRule {
+pub(crate) struct SlownessRule {
     /// What is slow loses at least this share of the time.
     pub percent_min: u8,
     pub probation: ProbationRule,
 }
 
 #[derive(Default)]
-pub(super) struct Slowness {
+pub(crate) struct Slowness {
     lost_time: LostTime,
     /// It has the lost share in percent.
     suspicion: Suspicion<u8>,
 }
 
 impl Slowness {
-    pub(super) fn record(&mut self, report: StallReport) {
+    pub(crate) fn record(&mut self, report: StallReport) {
         self.lost_time.record(report);
     }
 
     /// The share of the time that was lost lately.
-    pub(super) fn percent(&self, baseline: &Baseline) -> u8 {
+    pub(crate) fn percent(&self, baseline: &Baseline) -> u8 {
         self.lost_time.percent(baseline)
     }
 
     /// To be called once per poll.
-    pub(super) fn assess(&mut self, baseline: &Baseline, rule: &SlownessRule, now: Mono) {
+    pub(crate) fn assess(&mut self, baseline: &Baseline, rule: &SlownessRule, now: Mono) {
         self.lost_time.close_sample();
         let percent = self.percent(baseline);
 
@@ -76,7 +80,7 @@ impl Slowness {
     }
 
     /// The lost share with which the suspicion began, while it is in force.
-    pub(super) fn suspected_percent(&self, now: Mono) -> Option<u8> {
+    pub(crate) fn suspected_percent(&self, now: Mono) -> Option<u8> {
         self.suspicion.why(now).copied()
     }
 }
