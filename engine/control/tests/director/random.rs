@@ -159,6 +159,22 @@ fn stays_safe_and_heals(mut world: World, nodes: u64, history: Vec<Step>) -> Res
     Ok(())
 }
 
+#[test]
+fn hand_overs_come_to_rest_when_an_excluded_target_is_cut_from_another_member() {
+    let history = vec![Step::Die(1), Step::Exclude(3, 1), Step::Join];
+    stays_safe_and_heals(World::new(3, 3, 3), 3, history).unwrap();
+
+    let history = vec![Step::Die(1), Step::Exclude(2, 3), Step::Exclude(5, 3), Step::Join];
+    stays_safe_and_heals(World::coded(4, 2, 2), 4, history).unwrap();
+
+    let drain = Step::Drain(1, Some(DrainScope::Primaries));
+    let history = vec![Step::Failing(1), Step::Join, Step::Exclude(4, 1), drain];
+    stays_safe_and_heals(World::new(3, 2, 2), 3, history).unwrap();
+
+    let history = vec![Step::Exclude(1, 4), Step::Join, Step::Exclude(3, 4)];
+    stays_safe_and_heals(World::coded(3, 2, 1), 3, history).unwrap();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 

@@ -40,6 +40,8 @@ struct PrimaryCost {
     excluded_nodes: usize,
     /// A client misses it, or it is drained or failing. So a client's word neither holds up a drain nor puts others on a bad disk.
     is_unwanted: bool,
+    /// It acts only for as long as it leads.
+    is_leaving: bool,
 }
 
 /// A possible primary, and the members that it would do without.
@@ -109,19 +111,30 @@ impl Router<'_> {
     /// `None` if the PG cannot serve under this primary.
     fn candidate(&self, primary: SliceId, members: &SortedSet<SliceId>) -> Option<Candidate> {
         let omitted = self.omitted_by(primary, members);
-        let acting = (self.acting_without)(&omitted);
+        let mut acting = (self.acting_without)(&omitted);
+
+        // The present primary may be the only one that reaches all targets. If it left, one would lapse, and it would lead again.
+        let is_leaving =
+            self.record.primary == Some(primary) && members.contains(&primary) && !acting.contains(&primary);
+        if is_leaving {
+            acting.push(primary);
+        }
         if !acting.contains(&primary) || !may_serve(&acting, self.record, self.pool) {
             return None;
         }
 
-        let excluded = acting.iter().filter(|slice| self.is_excluded(**slice));
-        let needed: SortedSet<NodeId> = excluded.filter_map(|slice| self.node_of(*slice)).collect();
+        let needed = self.excluded_nodes(&acting);
+
+        // Nobody joins in a hand-over. If those who have yet to join counted, the director would reject each successor in turn.
+        let in_sync: Vec<SliceId> =
+            acting.iter().copied().filter(|slice| self.record.in_sync.contains(slice)).collect();
         let cost = PrimaryCost {
             is_excluded: self.is_excluded(primary),
             shortfall: self.shortfall(&acting).in_sync,
-            uses_slow_link: acting.iter().any(|slice| self.fault_between(primary, *slice).is_some()),
-            excluded_nodes: needed.len(),
+            uses_slow_link: in_sync.iter().any(|slice| self.fault_between(primary, *slice).is_some()),
+            excluded_nodes: self.excluded_nodes(&in_sync).len(),
             is_unwanted: self.is_missed(primary) || self.view.drawback(primary) != Drawback::None,
+            is_leaving,
         };
         Some(Candidate { primary, cost, omitted, needed })
     }
@@ -152,11 +165,22 @@ impl Router<'_> {
             }
 
             omitted.remove(&slice);
-            if self.shortfall(&(self.acting_without)(&omitted)) >= before {
+            let after = self.shortfall(&(self.acting_without)(&omitted));
+
+            // A move does not go on to a member that is cut from another: once it was complete, one of them would have to leave again.
+            let is_cut =
+                members.iter().any(|other| self.fault_between(slice, *other).is_some_and(LinkFault::is_cut));
+            let helps = if is_cut { after.present() < before.present() } else { after < before };
+            if !helps {
                 omitted.insert(slice);
             }
         }
         omitted
+    }
+
+    fn excluded_nodes(&self, members: &[SliceId]) -> SortedSet<NodeId> {
+        let excluded = members.iter().filter(|slice| self.is_excluded(**slice));
+        excluded.filter_map(|slice| self.node_of(*slice)).collect()
     }
 
     fn shortfall(&self, acting: &[SliceId]) -> Shortfall {
