@@ -65,6 +65,8 @@ mod tests {
     const PROCESS: SessionId = SessionId(11);
     const OWN: SliceId = SliceId(100);
     const POOL: PoolId = PoolId(1);
+    /// The PG that has given one of its two copies up.
+    const VACANT: u32 = 5;
 
     fn put(view: &mut View, key: &str, value: &impl Serialize) {
         let value = serde_json::to_string(value).unwrap();
@@ -142,10 +144,28 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_whole_elsewhere_may_go() {
+    fn only_what_is_whole_elsewhere_or_was_given_up_may_go() {
         let view = view(Some(PROCESS));
-        let expected = OrphanScope::Of { pg_count: 8, settled: [0].into() };
+        let expected = OrphanScope::Of { pg_count: 8, settled: [0, VACANT].into() };
         assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, POOL), expected);
+    }
+
+    #[test]
+    fn a_pg_with_a_vacancy_keeps_a_copy_while_it_recovers_has_no_primary_or_counts_on_that_copy() {
+        let vacant = record(&[200], &[200], &[200]);
+        for record in [
+            record(&[300], &[200, 300], &[200]),
+            record(&[200], &[], &[200]),
+            PgRecord { merging: vec![SliceId(300)], ..vacant.clone() },
+            PgRecord { lapsed: vec![OWN], ..vacant.clone() },
+            PgRecord { former: vec![OWN], ..vacant.clone() },
+        ] {
+            let mut view = view(Some(PROCESS));
+            put(&mut view, &key::pg(PgId { pool: POOL, index: VACANT }), &record);
+
+            let expected = OrphanScope::Of { pg_count: 8, settled: [0].into() };
+            assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, POOL), expected, "{record:?}");
+        }
     }
 
     #[test]
@@ -156,7 +176,7 @@ mod tests {
         let replaced = PgRecord { absentees, ..record(&[200, 300], &[200, 300], &[200, 300]) };
         put(&mut view, &key::pg(PgId { pool: POOL, index: 0 }), &replaced);
 
-        let expected = OrphanScope::Of { pg_count: 8, settled: [].into() };
+        let expected = OrphanScope::Of { pg_count: 8, settled: [VACANT].into() };
         assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, POOL), expected);
     }
 
@@ -166,7 +186,7 @@ mod tests {
         let late = serde_json::json!({"100": {"absence": {"epoch": 2, "in_sync": [200]}}});
         put(&mut view, &placement::late::late_key(PgId { pool: POOL, index: 0 }), &late);
 
-        let expected = OrphanScope::Of { pg_count: 8, settled: [].into() };
+        let expected = OrphanScope::Of { pg_count: 8, settled: [VACANT].into() };
         assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, POOL), expected);
     }
 

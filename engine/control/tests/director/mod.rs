@@ -7,6 +7,7 @@ mod network;
 mod random;
 mod reach;
 mod restored;
+mod space;
 mod suspects;
 mod world;
 

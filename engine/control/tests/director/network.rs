@@ -5,7 +5,7 @@ use engine_control::Planted;
 use engine_control::arbiter::Arbiter;
 use engine_control::director::Director;
 use engine_control::director::pg_record::PgRequest;
-use engine_control::periods::EXCLUSION_PROBATION;
+use engine_control::periods::{COMMON_OUTAGE_SETTLE_MS, EXCLUSION_PROBATION};
 use engine_control::reconciler::Reconciler;
 use engine_control::txn::votes::Roster;
 use engine_control::view::PgEntry;
@@ -19,6 +19,7 @@ use wire::{NodeId, SessionId, SliceId};
 
 const SILENT: LinkFault = LinkFault::Silent;
 const LOSSY: LinkFault = LinkFault::Lossy { percent: 10 };
+const SLOW: LinkFault = LinkFault::Late { ms: 50, stalled_percent: Some(60) };
 const NOBODY: [u64; 0] = [];
 /// From the report of a cut to the last record.
 const REACTION_MS: u64 = 700;
@@ -117,11 +118,17 @@ impl Network {
 
     /// The nodes are without a lease for two seconds of five.
     fn flap(&mut self, nodes: &[u64]) {
+        self.lose_leases(nodes, 2_000);
+        self.run(3_000);
+    }
+
+    /// The nodes' processes are without a lease for this long, and have just registered again.
+    fn lose_leases(&mut self, nodes: &[u64], ms: u64) {
         let before = self.world.view.live().clone();
         for node in nodes {
             self.world.expire(*node);
         }
-        self.run(2_000);
+        self.run(ms);
 
         for node in nodes {
             self.world.dead.remove(node);
@@ -131,7 +138,6 @@ impl Network {
                 Live { session: SessionId(self.world.sessions), first_session: Some(old.process()), ..old };
             self.world.put(&key::live(NodeId(*node)), &live);
         }
-        self.run(3_000);
     }
 
     fn change_leader(&mut self) {
@@ -290,24 +296,117 @@ fn the_wrong_end_of_a_first_link_returns_at_once() {
 }
 
 #[test]
-fn a_lossy_node_acts_only_while_the_minimum_needs_it() {
-    for world in [World::new(3, 3, 2), World::coded(3, 2, 1)] {
-        let mut network = Network::new(world);
-        network.report(&between(&[1, 3], &[2]), LOSSY);
-        network.run(6_000);
-        assert!(!network.acts(2));
+fn a_lossy_or_slow_node_acts_only_while_the_redundancy_of_new_writes_needs_it() {
+    for fault in [LOSSY, SLOW] {
+        for min_copies in [2, 1] {
+            let mut network = Network::new(World::new(3, 3, min_copies));
+            network.report(&between(&[1, 3], &[2]), fault);
+            network.run(6_000);
+            assert!(!network.acts(2));
+
+            network.world.expire(3);
+            network.run(1_500);
+            assert_eq!(network.world.primaries_of(1), PGS as usize);
+            assert_eq!(network.verdict().needed, [NodeId(2)].into());
+            assert!(network.records().all(|record| record.in_sync.len() == 2));
+
+            network.world.register(3);
+            network.run(1_500);
+            assert!(!network.acts(2) && network.records().all(|record| network.serves(record)));
+        }
+    }
+}
+
+#[test]
+fn a_lossy_or_slow_node_keeps_the_only_parity_and_leads_nothing_so_that_another_host_may_die() {
+    for fault in [LOSSY, SLOW] {
+        let mut network = Network::new(World::coded(3, 2, 1));
+        network.report(&between(&[1, 3], &[2]), fault);
+        network.run(8_000);
+        assert_eq!(network.excluded(), [2]);
+        assert_eq!(network.verdict().needed, [NodeId(2)].into());
+        assert_eq!(network.world.primaries_of(2), 0);
+        assert!(network.records().all(|record| record.is_whole(3)));
 
         network.world.expire(3);
         network.run(1_500);
-        if network.world.view.scheme(POOL).code().is_none() {
-            assert_eq!(network.world.primaries_of(1), PGS as usize);
-            assert_eq!(network.verdict().needed, [NodeId(2)].into());
-        }
-
-        network.world.register(3);
-        network.run(1_500);
-        assert!(!network.acts(2) && network.records().all(|record| network.serves(record)));
+        assert_eq!(network.world.primaries_of(1), PGS as usize);
     }
+}
+
+#[test]
+fn a_lossy_node_is_left_out_of_a_code_that_has_another_parity() {
+    let mut network = Network::new(World::coded(4, 2, 2));
+    network.report(&between(&[1, 3, 4], &[2]), LOSSY);
+    network.run(6_000);
+    assert!(!network.acts(2) && network.records().all(|record| network.serves(record)));
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn the_planted_preference_for_speed_leaves_new_writes_without_parity() {
+    let mut world = World::coded(3, 2, 1);
+    world.director = Director::new(Planted::with(engine_control::planted::Bug::SpeedBeforeRedundancy));
+    world.director.lead(&world.view, world.now);
+
+    let mut network = Network::new(world);
+    network.report(&between(&[1, 3], &[2]), LOSSY);
+    network.run(8_000);
+    assert!(!network.acts(2));
+}
+
+#[test]
+fn the_host_that_is_reported_as_slow_goes_and_not_its_reporter_and_it_returns_when_the_report_ends() {
+    for (reporter, slow) in [(3, 1), (1, 3)] {
+        let mut network = Network::new(World::new(3, 3, 2));
+        network.report(&[(reporter, slow)], SLOW);
+        network.run(6_000);
+        assert_eq!(network.excluded(), [slow]);
+
+        network.report(&[], SLOW);
+        network.run(EXCLUSION_PROBATION.term.min_ms + 5_000);
+        assert!(network.is_clean());
+    }
+}
+
+#[test]
+fn no_host_is_excluded_while_the_links_come_back_one_by_one_after_a_common_outage() {
+    let mut network = Network::new(World::new(5, 3, 2));
+    network.lose_leases(&[1, 2, 3, 4, 5], 30_000);
+
+    let links = all_of_five();
+    for left in [10, 7, 4, 2, 0] {
+        network.report(&links[..left], SILENT);
+        for _ in 0..10 {
+            network.run(100);
+            assert_eq!(network.excluded(), NOBODY, "{left} links are left");
+        }
+    }
+    network.run(10_000);
+    assert!(network.is_clean() && network.verdict().returned.is_empty());
+}
+
+#[test]
+fn a_cut_that_outlasts_a_common_outage_is_judged_and_the_outage_of_a_minority_delays_nothing() {
+    for (away, wait_ms) in [(&[1, 2, 3, 4, 5][..], COMMON_OUTAGE_SETTLE_MS), (&[3, 4], 0)] {
+        let mut network = Network::new(World::new(5, 3, 2));
+        network.lose_leases(away, 2_000);
+        network.report(&between(&[1, 2, 3, 4], &[5]), SILENT);
+        network.run(wait_ms + REACTION_MS);
+        assert_eq!(network.excluded(), [5], "{away:?}");
+    }
+}
+
+#[test]
+fn when_most_hosts_are_excluded_they_return_without_probation() {
+    let mut network = Network::new(World::new(5, 3, 2));
+    network.report(&all_of_five(), SILENT);
+    network.run(REACTION_MS);
+    assert_eq!(network.excluded().len(), 4);
+
+    network.report(&[], SILENT);
+    network.run(REACTION_MS);
+    assert_eq!(network.excluded(), NOBODY);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The metadata store, the director's view of it, and everybody who acts on it, driven by hand. Every record
 //! written is checked.
 
+use super::space::report_of;
 use collections::{SortedMap, SortedSet};
 use engine_control::Planted;
 use engine_control::director::gone::RetiredSlices;
@@ -36,6 +37,8 @@ pub struct World {
     pub dead: SortedSet<u64>,
     /// The node whose disk has gone back in time last.
     pub gone_back: u64,
+    /// The size of each PG. Without it the nodes report nothing, and every copy has room.
+    pub pg_bytes: Option<u64>,
 }
 
 pub fn node(id: u64) -> Node {
@@ -60,7 +63,7 @@ pub fn node(id: u64) -> Node {
 }
 
 /// What the engine relies on in a coded pool, counted without `Scheme`.
-fn check_positions(pool: &Pool, old: Option<&PgRecord>, new: &PgRecord) {
+fn check_positions(pool: &Pool, old: Option<&PgRecord>, new: &PgRecord, targets_min: u8) {
     let needed = usize::from(pool.code.unwrap().data());
     for slice in new.slices().iter().chain(&new.lapsed) {
         let position = new.positions.get(slice).unwrap_or_else(|| panic!("{slice} has no position: {new:?}"));
@@ -72,7 +75,8 @@ fn check_positions(pool: &Pool, old: Option<&PgRecord>, new: &PgRecord) {
     }
     let count =
         |list: &[SliceId]| list.iter().map(|slice| new.positions[slice]).collect::<SortedSet<_>>().len();
-    assert_eq!([new.target.len(), count(&new.target)], [usize::from(pool.copies); 2], "{new:?}");
+    assert_eq!(count(&new.target), new.target.len(), "two targets have one position: {new:?}");
+    assert!(new.target.len() >= targets_min.into(), "too few positions have a target: {new:?}");
     assert!(count(&new.in_sync) >= needed, "too few positions are in sync: {new:?}");
     if new.primary.is_some() {
         assert!(count(&new.acting) >= pool.min_copies.into(), "too few positions act: {new:?}");
@@ -102,6 +106,7 @@ impl World {
             holders: SortedMap::new(),
             dead: SortedSet::new(),
             gone_back: 0,
+            pg_bytes: None,
         };
         world.director.lead(&world.view, world.now);
         for id in 1..=nodes {
@@ -165,7 +170,9 @@ impl World {
             let new = &entry.record;
             assert!(!new.in_sync.is_empty(), "{pg}: nobody is in sync: {new:?}");
             if let Some(pool) = self.view.pools().get(&pg.pool).filter(|pool| pool.code.is_some()) {
-                check_positions(pool, before.get(pg).map(|entry| &entry.record), new);
+                // Only a lack of room leaves a position vacant.
+                let targets_min = if self.pg_bytes.is_some() { pool.min_copies } else { pool.copies };
+                check_positions(pool, before.get(pg).map(|entry| &entry.record), new, targets_min);
             }
             if let Some(primary) = new.primary {
                 assert!(new.acting.contains(&primary), "{pg}: primary does not act: {new:?}");
@@ -239,6 +246,11 @@ impl World {
     /// Lets the director work; `late` keeps its transactions back.
     pub fn direct(&mut self, late: bool) {
         for _ in 0..50 {
+            if let Some(pg_bytes) = self.pg_bytes {
+                let report_of = |node| Some(report_of(&self.view, pg_bytes, node));
+                self.director.read_reports(&self.view, &report_of, self.now);
+            }
+
             let plans = self.director.plan(&self.view, self.now);
             if plans.is_empty() && !self.director.has_work(self.now) {
                 break;
