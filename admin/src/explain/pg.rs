@@ -482,6 +482,7 @@ mod tests {
             irreplaceable: Default::default(),
             findings: Default::default(),
             advice: Default::default(),
+            stop: None,
         };
         explainer.explain_all_pgs();
         explainer

@@ -310,3 +310,49 @@ impl Operation for Remove {
         Ok(outcome)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use wire::Revision;
+    use wire::control::{Change, KeyValue};
+
+    /// The node that `node drain` takes in a cluster whose nodes, from 1 on, are on these hosts.
+    fn drained(hosts: &[&str], node: serde_json::Value) -> Result<NodeId, Error> {
+        let mut current = ClusterState::default();
+        for (id, host) in (1..).map(NodeId).zip(hosts) {
+            let record = json!({"id": id, "host": host, "control": "127.0.0.1:1", "cores": [], "disks": []});
+            let key = placement::key::node(id);
+            let item = KeyValue { key, value: record.to_string(), mod_revision: Revision(1), lease: None };
+            current.view.apply(&Change::Put(item));
+        }
+
+        let request: Drain = serde_json::from_value(json!({"node": node})).unwrap();
+        node_named(&current, &request.node.unwrap())
+    }
+
+    #[test]
+    fn a_node_is_drained_by_its_number_or_by_the_name_of_its_host() {
+        for node in [json!(2), json!("2"), json!("beta")] {
+            assert_eq!(drained(&["alpha", "beta"], node).unwrap(), NodeId(2));
+        }
+    }
+
+    #[test]
+    fn a_number_names_a_host_only_if_no_node_has_it() {
+        assert_eq!(drained(&["2", "17"], json!("2")).unwrap(), NodeId(2));
+        assert_eq!(drained(&["17", "2"], json!("17")).unwrap(), NodeId(1));
+    }
+
+    #[test]
+    fn a_host_that_is_unknown_or_has_several_nodes_is_not_drained() {
+        let hosts = ["alpha", "beta", "beta"];
+        assert!(matches!(drained(&hosts, json!("gamma")), Err(Error::NotFound { .. })));
+
+        let Err(Error::Refused { why, .. }) = drained(&hosts, json!("beta")) else {
+            panic!("it is not refused")
+        };
+        assert!(why.contains('2') && why.contains('3') && !why.contains('1'), "{why}");
+    }
+}
