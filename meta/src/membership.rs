@@ -11,15 +11,15 @@ use wire::SliceId;
 /// Members of one epoch that a primary takes: the old and the new holder of each position of the widest code.
 const ACTING_MAX: usize = 2 * wire::shard::WIDTH_MAX;
 
-/// The fewest members with which a PG serves, and a new write outlasts the loss of one of them, if the pool allows that at all.
-pub fn protected_minimum(pool: &Pool, planted: Planted) -> usize {
+/// The fewest members with which a PG serves, and a new write outlasts the loss of one disk or host, if the pool allows that at all.
+pub fn protected_minimum(view: &View, pool: &Pool, planted: Planted) -> usize {
     let serving = usize::from(pool.min_copies.max(1));
     if planted.has(Bug::SpeedBeforeRedundancy) {
         return serving;
     }
 
-    let with_one_spare = pool.scheme().needed() + 1;
-    serving.max(with_one_spare.min(pool.copies.into()))
+    let with_spares = pool.scheme().needed() + usize::from(view.members_per_host(pool));
+    serving.max(with_spares.min(pool.copies.into()))
 }
 
 /// The scheme by which members are counted.
@@ -49,6 +49,11 @@ impl Shortfall {
             )
         };
         Self { in_sync: among(&record.in_sync), acting: among(members), targets: among(&record.target) }
+    }
+
+    /// What is lacking now, and not only after the moves in progress.
+    pub fn present(self) -> Self {
+        Self { targets: 0, ..self }
     }
 }
 
@@ -120,7 +125,7 @@ impl Membership<'_> {
     }
 
     fn minimum(&self) -> usize {
-        protected_minimum(self.pool, self.planted)
+        protected_minimum(self.view, self.pool, self.planted)
     }
 
     fn count(&self, members: &[SliceId]) -> usize {
@@ -175,3 +180,6 @@ impl Membership<'_> {
         acting
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -6,7 +6,7 @@
 use crate::membership::{Membership, protected_minimum};
 use crate::pg::may_serve;
 use crate::planted::Planted;
-use crate::txn::votes::Roster;
+use crate::roster::Roster;
 use crate::view::View;
 use placement::{PgRecord, Pool};
 use schemars::JsonSchema;
@@ -38,7 +38,7 @@ pub fn fate_without(view: &View, pool: &Pool, record: &PgRecord, goes: &dyn Fn(S
         Membership { view, pool, record, is_up: &remains, retained: None, planted: Planted::none() }.acting();
     if !may_serve(&acting, record, pool) {
         Fate::Stopped
-    } else if scheme.count(record, acting) < protected_minimum(pool, Planted::none()) {
+    } else if scheme.count(record, acting) < protected_minimum(view, pool, Planted::none()) {
         Fate::Unprotected
     } else {
         Fate::Protected
@@ -47,11 +47,14 @@ pub fn fate_without(view: &View, pool: &Pool, record: &PgRecord, goes: &dyn Fn(S
 
 /// Whether a slice is left out of a PG because its node is cut off. A node that is only slow comes back where it is needed.
 pub fn is_cut_off(view: &View, record: &PgRecord, slice: SliceId) -> bool {
-    let exclusion = view.home(slice).and_then(|home| view.connectivity.verdict().excluded.get(&home.node));
-    let is_cut = exclusion.is_some_and(|exclusion| {
+    view.home(slice).is_some_and(|home| has_cut_link(view, home.node)) && !record.acting.contains(&slice)
+}
+
+/// Whether a node is excluded for a link that carries nothing.
+fn has_cut_link(view: &View, node: NodeId) -> bool {
+    view.connectivity.verdict().excluded.get(&node).is_some_and(|exclusion| {
         !exclusion.is_on_probation && exclusion.evidence.links.iter().any(|link| link.fault.is_cut())
-    });
-    is_cut && !record.acting.contains(&slice)
+    })
 }
 
 /// Whether a node may be stopped now.
@@ -124,11 +127,14 @@ impl StopImpact {
     }
 
     fn add_vote(&mut self, view: &View, roster: &Roster, node: NodeId) {
+        // A voter that is excluded as lossy or slow still votes.
         let votes = |voter: &NodeId| {
-            view.takes_part(*voter) && view.live().get(voter).is_some_and(|live| live.cannot_vote.is_none())
+            !has_cut_link(view, *voter)
+                && view.live().get(voter).is_some_and(|live| live.cannot_vote.is_none())
         };
+        let remaining = roster.voters.iter().filter(|voter| **voter != node && votes(voter)).count();
 
-        if roster.voters.contains(&node) && votes(&node) && roster.spare_voters(view) == 0 {
+        if roster.voters.contains(&node) && votes(&node) && remaining <= roster.voters.len() / 2 {
             self.loses_majority = true;
             self.raise_verdict(roster.voters.iter().all(votes));
         }
@@ -140,3 +146,6 @@ impl StopImpact {
         self.verdict = self.verdict.max(verdict);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -207,7 +207,7 @@ impl PgTarget {
                 other if other == slice => {}
                 // What was only found on disks is no record yet, and may have no whole target to stay with.
                 _ if !is_made && record.target.len() < code.width().into() => {
-                    drop(aim.positions.remove(&slice))
+                    aim.positions.remove(&slice);
                 }
                 other => return Some(Self { clash: Some([other, slice]), ..Self::of(record) }),
             }

@@ -141,7 +141,9 @@ impl Explainer<'_> {
 
         for slice in slices.iter().take(LISTED_MAX) {
             let name = self.state.slice_name(slice.id);
-            self.report(format!("  {name}: {}% of {}", slice.percent, ByteSize(slice.stat.size_bytes)));
+            let size = ByteSize(slice.stat.size_bytes);
+            let remark = if self.state.view.serves(slice.id) { "" } else { ", and out of service" };
+            self.report(format!("  {name}: {}% of {size}{remark}", slice.percent));
         }
     }
 

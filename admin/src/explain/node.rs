@@ -153,6 +153,7 @@ impl Explainer<'_> {
         } else if let Some((pool, _)) = forecast.unplaced.first() {
             format!("pool {pool} would stay degraded until it is replaced, for lack of another place")
         } else if forecast.lacking_room > 0 {
+            self.advise("add disks or hosts, or keep a spare disk at hand");
             let pgs = counted(forecast.lacking_room, "PG", "PGs");
             format!("{pgs} would stay degraded until it is replaced, for lack of room")
         } else {

@@ -78,12 +78,12 @@ impl Ledger<'_> {
         let mut sound = target.iter().filter(|slice| !is_missing(self.view, self.room, **slice)).count();
         let suspects = target
             .iter()
-            .filter(|slice| is_missing(self.view, self.room, **slice) && self.view.serves(**slice))
+            .filter(|slice| is_missing(self.view, self.room, **slice) && self.serves(**slice))
             .count();
 
         let mut refused = Vec::new();
         for &slice in wanted.iter().filter(|slice| !target.contains(slice)) {
-            let is_spare = sound >= protected_minimum(pg.pool, Planted::none());
+            let is_spare = sound >= protected_minimum(self.view, pg.pool, Planted::none());
             let percent = if is_spare { spare_percent } else { self.view.settings().backfillfull_percent };
             let bytes = self.arriving_bytes(pg, slice);
 
@@ -116,7 +116,7 @@ impl Ledger<'_> {
                 Some(domain) => domain_of(member) == Some(domain),
                 None => node_of(member) == node_of(slice),
             });
-            (is_replaced, !self.view.serves(slice))
+            (is_replaced, !self.serves(slice))
         });
 
         let free_places = wanted.len() - list.len();

@@ -30,7 +30,8 @@ enum EvictionCost {
 }
 
 impl Occupancy {
-    /// The slices on which clients are about to run out of room. One that is erasing may have enough soon, unless it is full already.
+    /// The slices on which clients are about to run out of room, or have taken the room of a copy that healing is making. One that is
+    /// erasing may have enough soon, unless it is full already.
     pub fn pressed_slices(&self, view: &View) -> Vec<SliceId> {
         let Settings { backfillfull_percent, full_percent, .. } = *view.settings();
         let full = view.full();
@@ -40,11 +41,25 @@ impl Occupancy {
             let sum_of_limits = u128::from(backfillfull_percent) + u128::from(full_percent);
             let is_halfway =
                 u128::from(used.used_bytes) * 2 * 100 >= u128::from(used.size_bytes) * sum_of_limits;
-            if view.serves(*slice) && (full.contains(slice) || (is_halfway && !used.is_erasing)) {
+            let is_short = is_halfway || self.has_stuck_copy(view, *slice);
+            if view.serves(*slice) && (full.contains(slice) || (is_short && !used.is_erasing)) {
                 pressed.push(*slice);
             }
         }
         pressed
+    }
+
+    /// Whether a slice refuses the rest of a copy.
+    fn has_stuck_copy(&self, view: &View, slice: SliceId) -> bool {
+        let percent = view.settings().backfillfull_percent;
+        let is_stuck = |pg: Placed<'_>| {
+            !pg.record.in_sync.contains(&slice) && self.pgs.get(&pg.id).is_some_and(|size| size.is_too_full)
+        };
+
+        self.slices
+            .get(&slice)
+            .is_some_and(|used| Settings::reaches(used.used_bytes, used.size_bytes, percent))
+            && view.pgs_of_slice(slice).filter_map(|pg| Placed::of(view, pg)).any(is_stuck)
     }
 }
 
@@ -213,7 +228,7 @@ impl Ledger<'_> {
             return None;
         }
 
-        let is_spare = remaining >= protected_minimum(pool, Planted::none());
+        let is_spare = remaining >= protected_minimum(view, pool, Planted::none());
         Some(if is_spare { EvictionCost::SpareCopy } else { EvictionCost::Redundancy })
     }
 

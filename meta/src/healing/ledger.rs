@@ -39,8 +39,12 @@ impl<'a> Placed<'a> {
     /// What a member stores of this many bytes of images. The first position has the most.
     fn part_of(self, bytes: u64, slice: SliceId) -> u64 {
         let position = self.record.positions.get(&slice).copied().unwrap_or(Position(0));
-        bytes.saturating_mul(self.pool.scheme().blocks(Some(position))) / OBJECT_BLOCKS as u64
+        shard_bytes(self.pool, position, bytes)
     }
+}
+
+fn shard_bytes(pool: &Pool, position: Position, bytes: u64) -> u64 {
+    bytes.saturating_mul(pool.scheme().blocks(Some(position))) / OBJECT_BLOCKS as u64
 }
 
 impl<'a> Ledger<'a> {
@@ -92,11 +96,20 @@ impl<'a> Ledger<'a> {
 
     /// The size of a complete copy or shard.
     pub(super) fn copy_bytes(&self, pg: Placed<'_>, slice: SliceId) -> u64 {
-        let reported = self.occupancy.pgs.get(&pg.id).map(|size| size.bytes);
-        pg.part_of(reported.or(self.mean_pg_bytes.get(&pg.id.pool).copied()).unwrap_or(0), slice)
+        pg.part_of(self.pg_bytes(pg), slice)
     }
 
-    /// The part of that which the slice's own report includes.
+    /// The same for a slice that is yet to be found.
+    pub fn new_copy_bytes(&self, pg: PgId) -> u64 {
+        Placed::of(self.view, pg).map_or(0, |pg| shard_bytes(pg.pool, Position(0), self.pg_bytes(pg)))
+    }
+
+    fn pg_bytes(&self, pg: Placed<'_>) -> u64 {
+        let reported = self.occupancy.pgs.get(&pg.id).map(|size| size.bytes);
+        reported.or(self.mean_pg_bytes.get(&pg.id.pool).copied()).unwrap_or(0)
+    }
+
+    /// The part of a copy which the slice's own report includes.
     fn held_bytes(&self, pg: Placed<'_>, slice: SliceId) -> u64 {
         let record = pg.record;
         if !self.occupancy.slices.contains_key(&slice) {
@@ -161,6 +174,6 @@ impl<'a> Ledger<'a> {
     /// The size of an average copy or shard of a pool.
     pub fn mean_copy_bytes(&self, pool: &Pool) -> u64 {
         let pg_bytes = self.mean_pg_bytes.get(&pool.id).copied().unwrap_or(0);
-        pg_bytes.saturating_mul(pool.scheme().blocks(Some(Position(0)))) / OBJECT_BLOCKS as u64
+        shard_bytes(pool, Position(0), pg_bytes)
     }
 }

@@ -8,6 +8,7 @@ use crate::txn::{counted, format_bytes};
 use crate::view::View;
 use collections::SortedSet;
 use placement::{FailureDomain, PgRecord, Pool, Topology};
+use wire::PgId;
 
 /// A vacancy waits for space if a slice has no room for this many average copies. Otherwise the director is about to fill it.
 const TIGHT_COPIES: u64 = 2;
@@ -16,18 +17,19 @@ const TIGHT_COPIES: u64 = 2;
 pub(super) struct Withheld<'a> {
     pool: &'a Pool,
     records: Vec<&'a PgRecord>,
-    missing_copies: u64,
+    /// The PG of each copy that is missing.
+    missing: Vec<PgId>,
 }
 
 impl<'a> Withheld<'a> {
     /// The PGs that may be withheld. `None` if there are none, or the pool has no other place for its copies.
     pub(super) fn candidates(view: &'a View, room: &Topology, pool: &'a Pool) -> Option<Self> {
-        let mut withheld = Self { pool, records: Vec::new(), missing_copies: 0 };
-        for (_, entry) in view.pgs_of_pool(pool.id) {
+        let mut withheld = Self { pool, records: Vec::new(), missing: Vec::new() };
+        for (pg, entry) in view.pgs_of_pool(pool.id) {
             let vacant = vacancies(view, room, pool, &entry.record);
             if vacant > 0 {
                 withheld.records.push(&entry.record);
-                withheld.missing_copies += vacant as u64;
+                withheld.missing.extend(std::iter::repeat_n(pg, vacant));
             }
         }
         (!withheld.records.is_empty() && fits(room, pool).is_ok()).then_some(withheld)
@@ -52,8 +54,10 @@ impl<'a> Withheld<'a> {
             self.pool.name,
             counted(self.records.len(), "PG", "PGs")
         );
-        let disk_bytes =
-            copy_bytes.saturating_mul(self.missing_copies).saturating_mul(100) / u64::from(percent.max(1));
+        // The largest PGs are the likeliest to have found no room, so their mean size would not do.
+        let missing_bytes =
+            self.missing.iter().map(|pg| ledger.new_copy_bytes(*pg)).fold(0, u64::saturating_add);
+        let disk_bytes = missing_bytes.saturating_mul(100) / u64::from(percent.max(1));
         let remedy = format!(
             "replace what has failed, add at least {} of disks{}, or remove data",
             format_bytes(disk_bytes),

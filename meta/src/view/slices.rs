@@ -3,7 +3,7 @@
 use super::{Drawback, View};
 use collections::SortedSet;
 use placement::layout::Weight;
-use placement::{DiskFailure, DrainScope, Feature, Topology};
+use placement::{DiskFailure, DrainScope, FailureDomain, Feature, Pool, Topology};
 use wire::{NodeId, SessionId, SliceId};
 
 impl View {
@@ -38,6 +38,12 @@ impl View {
         self.live.values().flat_map(|live| &live.full).copied().collect()
     }
 
+    /// Whether some node is out, or some slice has failed or is failing.
+    pub fn lacks_hardware(&self) -> bool {
+        !self.out.is_empty()
+            || self.live.values().any(|live| !live.failed.is_empty() || !live.failing.is_empty())
+    }
+
     /// Whether copies are to leave a slice before it fails.
     pub fn is_failing(&self, slice: SliceId) -> bool {
         let live = self.home(slice).and_then(|home| self.live.get(&home.node));
@@ -51,6 +57,12 @@ impl View {
             return Some(DiskFailure::Slow);
         }
         live.worn.contains(&slice).then_some(DiskFailure::Worn)
+    }
+
+    /// The most members of a PG that one host has. A pool that promises nothing for hosts counts disks, and so has one.
+    pub fn members_per_host(&self, pool: &Pool) -> u8 {
+        let spread = self.layout.pools.get(&pool.id).filter(|_| pool.failure_domain == FailureDomain::Disk);
+        spread.and_then(|spread| spread.most(pool.failure_domain)).unwrap_or(1)
     }
 
     /// What speaks against a slice as a primary.

@@ -117,3 +117,12 @@ fn a_lossy_host_would_come_back_and_one_that_is_cut_off_would_not() {
         assert_eq!(impact(&cluster, 1), expected, "{fault:?}");
     }
 }
+
+#[test]
+fn a_lossy_voter_counts_for_the_majority_and_one_that_is_cut_off_does_not() {
+    for (fault, loses_majority) in [(LinkFault::Lossy { percent: 2 }, false), (LinkFault::Silent, true)] {
+        let mut cluster = Cluster::new(4, 1, THREE_COPIES);
+        exclude(&mut cluster, 3, fault);
+        assert_eq!(impact(&cluster, 1).loses_majority, loses_majority, "{fault:?}");
+    }
+}

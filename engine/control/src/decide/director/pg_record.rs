@@ -93,7 +93,7 @@ impl PgSituation<'_> {
             PgSituation { held: &(self.held | omitted), ..*self }.acting(record, PrimaryFence::Free)
         };
         let resigned = old.acting.first().copied().filter(|_| self.consent);
-        let minimum = protected_minimum(self.pool, self.planted);
+        let minimum = protected_minimum(self.view, self.pool, self.planted);
         Router { view: self.view, pool: self.pool, record, acting_without, resigned, minimum }.route()
     }
 

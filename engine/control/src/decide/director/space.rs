@@ -91,8 +91,7 @@ impl LeaderState {
 
         let nodes = view.live().len() as u64;
         self.space.next_poll = now.plus_ms(CORE_REPORT_MS.max(nodes * SPACE_POLL_PER_NODE_MS));
-        let lacks_hardware = !self.failed.is_empty() || !self.out.is_empty();
-        lacks_hardware
+        view.lacks_hardware()
             || !self.space.shortages.is_empty()
             || view.live().values().any(|live| !live.full.is_empty())
     }
