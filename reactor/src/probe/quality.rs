@@ -18,6 +18,8 @@ const SAMPLES_MIN: u32 = 32;
 /// Samples after which counting begins again.
 const SAMPLES_MAX: u32 = 128;
 
+/// The samples of an episode that have a loss by definition.
+const CHOSEN_SAMPLES: u32 = 2;
 /// Segments after which a fault's loss is measured anew. At two percent, eight of them are lost.
 const MEASURED_SEGMENTS_MIN: u64 = 400;
 
@@ -35,7 +37,19 @@ struct LossEpisode {
     lossy_samples: u32,
     segments: u64,
     lost: u64,
+    /// The retransmissions among them that were needless, because only the acknowledgement had been lost.
+    needless: u64,
     was_loaded: bool,
+}
+
+impl LossEpisode {
+    /// The loss at the moment when it counts as a fault. The first and the last sample were chosen for their losses, and are left out.
+    fn estimate_per_mille(&self) -> u16 {
+        let observed = self.lost.saturating_sub(self.needless) * 1000 / self.segments;
+        let lossy_share = u64::from(self.lossy_samples - CHOSEN_SAMPLES) * u64::from(self.samples);
+        let whole = u64::from(self.lossy_samples) * u64::from(self.samples - CHOSEN_SAMPLES);
+        (observed * lossy_share / whole).max(SOUND_PER_MILLE) as u16
+    }
 }
 
 /// Estimates a path's loss from the counters of its connections.
@@ -62,25 +76,27 @@ impl LossMeter {
         let segments = sent.segments.wrapping_sub(self.counted.segments);
         // The counter falls when a retransmission turns out to have been needless.
         let lost = sent.retransmitted.saturating_sub(self.counted.retransmitted);
+        let needless = self.counted.retransmitted.saturating_sub(sent.retransmitted);
         self.counted = sent;
         if segments == 0 || (lost == 0 && self.episode.is_none()) {
             return;
         }
 
-        self.measure(segments, lost);
+        self.measure(segments, lost, needless);
         self.clean_samples = if lost == 0 { self.clean_samples + 1 } else { 0 };
         let episode = self.episode.get_or_insert_default();
         episode.samples += 1;
         episode.lossy_samples += u32::from(lost > 0);
         episode.segments += u64::from(segments);
         episode.lost += u64::from(lost.min(segments));
+        episode.needless += u64::from(needless);
         episode.was_loaded |= is_loaded && lost > 0;
 
         let per_mille = episode.lost * 1000 / episode.segments;
         let limit = if episode.was_loaded { LOSSY_LOADED_PER_MILLE } else { LOSSY_PER_MILLE };
         if episode.samples >= SAMPLES_MIN && episode.lossy_samples >= LOSSY_SAMPLES_MIN && per_mille >= limit
         {
-            self.per_mille.get_or_insert(per_mille as u16);
+            self.per_mille.get_or_insert(episode.estimate_per_mille());
         }
 
         let is_complete = episode.samples >= SAMPLES_MAX;
@@ -93,8 +109,8 @@ impl LossMeter {
         }
     }
 
-    /// The samples that have shown a fault began with a loss, and were the first to pass the limit. So they overstate it.
-    fn measure(&mut self, segments: u32, lost: u32) {
+    /// Only paths that happened to lose much are called lossy early, so the samples after that give the better figure.
+    fn measure(&mut self, segments: u32, lost: u32, needless: u32) {
         let Some(per_mille) = &mut self.per_mille else {
             self.measured_segments = 0;
             self.measured_lost = 0;
@@ -102,7 +118,8 @@ impl LossMeter {
         };
 
         self.measured_segments += u64::from(segments);
-        self.measured_lost += u64::from(lost.min(segments));
+        self.measured_lost =
+            (self.measured_lost + u64::from(lost.min(segments))).saturating_sub(needless.into());
         if self.measured_segments >= MEASURED_SEGMENTS_MIN {
             *per_mille = (self.measured_lost * 1000 / self.measured_segments).max(SOUND_PER_MILLE) as u16;
         }
