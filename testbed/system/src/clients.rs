@@ -215,3 +215,57 @@ pub fn verify_copy<M: Medium>(copy: &M, blocks: u64, rounds: RangeInclusive<u64>
     }
     assert!(differing.is_empty(), "the copy shows no moment of the rounds {rounds:?}");
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::RefCell;
+
+    const BLOCKS: u64 = 8;
+
+    #[derive(Default)]
+    struct Memory(RefCell<SortedMap<u64, Vec<u8>>>);
+
+    impl Medium for Memory {
+        const BLOCK_BYTES: usize = 16;
+
+        fn write(&self, block: u64, data: &[u8]) {
+            self.0.borrow_mut().insert(block, data.to_vec());
+        }
+
+        fn read(&self, block: u64) -> Vec<u8> {
+            self.0.borrow()[&block].clone()
+        }
+    }
+
+    /// It has the writes of the first rounds, except for one that it may have skipped.
+    fn copy_of(rounds: usize, skipped: Option<usize>) -> Memory {
+        let copy = Memory::default();
+        let writes = Script { client: 0, clients: 1, blocks: BLOCKS }.writes().take(rounds);
+        for (round, (block, seed)) in writes.enumerate() {
+            if Some(round) != skipped {
+                copy.write(block, &pattern(seed, Memory::BLOCK_BYTES));
+            }
+        }
+        copy
+    }
+
+    #[test]
+    fn a_copy_may_show_any_moment_while_it_was_taken() {
+        for rounds in 100..=111 {
+            verify_copy(&copy_of(rounds, None), BLOCKS, 100..=110);
+        }
+    }
+
+    #[test]
+    #[should_panic(expected = "shows no moment")]
+    fn a_copy_may_not_lack_a_write_from_before() {
+        verify_copy(&copy_of(99, None), BLOCKS, 100..=110);
+    }
+
+    #[test]
+    #[should_panic(expected = "shows no moment")]
+    fn a_copy_may_not_have_a_write_without_the_one_before_it() {
+        verify_copy(&copy_of(105, Some(103)), BLOCKS, 100..=110);
+    }
+}

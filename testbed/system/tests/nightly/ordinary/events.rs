@@ -14,6 +14,8 @@ const SWITCH_RESTART_TIME: Duration = Duration::from_secs(180);
 /// In this time the cluster heals by itself, as far as it has room.
 const TIME_UNTIL_REPLACEMENT: Duration = Duration::from_secs(45);
 const HOST_OF_DEAD_DRIVE: usize = 1;
+/// A drive that holds this much has got copies, and not only its own structures.
+const FIRST_COPIES_BYTES: u64 = 32 << 20;
 
 fn let_pass(time: Duration) {
     let deadline = Deadline::after(time);
@@ -49,6 +51,7 @@ pub fn lose_and_replace_drive(site: &mut Site) {
 
     let new = site.insert_drive(HOST_OF_DEAD_DRIVE);
     site.ok_on(HOST_OF_DEAD_DRIVE, &format!("disk replace {old} {new}"));
+    wait_for_data_on(site, &new);
 }
 
 /// Every host loses its carrier, the clients' too. Nobody does anything.
@@ -92,13 +95,17 @@ pub fn cut_power(site: &mut Site) {
 pub fn add_host(site: &mut Site) {
     assert_eq!(site.members, NEW_HOST, "the switch has a port for one new host");
     site.join_next_host();
+    for drive in &site.drives[NEW_HOST] {
+        wait_for_data_on(site, drive.device.to_str().unwrap());
+    }
+}
 
-    // Until the first copies move, the cluster is as clean as it will be afterwards.
-    let name = &site.network.hosts[NEW_HOST].name;
-    wait_until("data on the new host", || {
+/// Until the first copies move to a new drive, the cluster may be as clean as it will be afterwards.
+fn wait_for_data_on(site: &Site, path: &str) {
+    wait_until(&format!("data on {path}"), || {
         let disks = site.first_host().json("disk ls");
-        let mut new_disks = disks.as_array().unwrap().iter().filter(|disk| disk["host"] == **name);
-        new_disks.any(|disk| disk["used_bytes"].as_u64().unwrap() > disk["size_bytes"].as_u64().unwrap() / 10)
+        let disk = disks.as_array().unwrap().iter().find(|disk| disk["path"] == path);
+        disk.is_some_and(|disk| disk["used_bytes"].as_u64() >= Some(FIRST_COPIES_BYTES))
     });
 }
 
