@@ -203,8 +203,8 @@ pub const SPINDLE_PAUSE_MAX_MS: u64 = 1_000;
 pub const SPINDLE_CATCH_UP_MS: u64 = 250;
 /// What recovering an object costs beside its bytes, in bytes.
 pub const RECOVERY_COST_BYTES: u64 = 32 << 10;
-/// Each of its bytes counts this many times: it is read, sent, received and written, and without the batches that halve a client's cost.
-pub const RECOVERY_PASSES: u64 = 8;
+/// Each of its bytes counts this many times: it is read, sent, received and written, and displaces the clients' data from the caches.
+pub const RECOVERY_PASSES: u64 = 5;
 /// Pause before an object that could not be recovered is tried again, in milliseconds.
 pub const RECOVERY_RETRY_MS: u64 = 1_000;
 /// Blocks that are good on no copy are given up after this long, in milliseconds: longer than a controller is away that
@@ -293,12 +293,3 @@ pub const CLOSE_LIMIT_MS: u64 = 5_000;
 /// Messages for the control core that may wait for room in the mesh before reports are dropped (they are
 /// repeated): several per PG.
 pub const OUTBOX_MAX: usize = 8_192;
-
-pub fn knob(name: &'static str, default: u64) -> u64 {
-    static K: std::sync::LazyLock<Vec<(String, u64)>> = std::sync::LazyLock::new(|| {
-        std::env::vars()
-            .filter_map(|(k, v)| Some((k.strip_prefix("K_")?.to_owned(), v.parse().ok()?)))
-            .collect()
-    });
-    K.iter().find(|(k, _)| k == name).map_or(default, |(_, v)| *v)
-}

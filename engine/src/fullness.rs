@@ -16,8 +16,9 @@ use wire::SliceId;
 
 /// How long a slice counts as full after its last report, in milliseconds. By then the metadata lists it.
 const VALID_MS: u64 = 3_000;
-/// How long changes wait for an eviction, in milliseconds: some rounds of reports, and the erasing.
-pub(crate) const EVICTION_GRACE_MS: u64 = 10_000;
+/// How long changes wait for an eviction, in milliseconds: some rounds of reports, and the erasing. It ends before a client
+/// reports its request as stalled.
+pub(crate) const EVICTION_GRACE_MS: u64 = 8_000;
 
 /// What the metadata says of full slices.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

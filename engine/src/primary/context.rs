@@ -132,11 +132,7 @@ impl<'a> PgContext<'a> {
 
         // Where it costs no credit, it still takes its place in a hard disk's piece.
         let is_free = self.shared.cluster_settings.prefers_recovery();
-        self.charge(if is_free {
-            0
-        } else {
-            RECOVERY_COST_BYTES + crate::config::knob("PASSES", RECOVERY_PASSES) * bytes
-        });
+        self.charge(if is_free { 0 } else { RECOVERY_COST_BYTES + RECOVERY_PASSES * bytes });
     }
 
     /// Charges for reading the blocks of a mask, and for writing them once.

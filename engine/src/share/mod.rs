@@ -10,7 +10,8 @@
 //! Where neither has room, the *floor* holds: every client operation that ends earns credit, and pieces spend it. So the background gets a
 //! fixed part of a busy core's work, however fast the machine is.
 //!
-//! Pieces are small, since a piece is what an operation may have to wait for: a scrub reads 32 KiB of an object at once.
+//! Pieces are small, since a piece is what an operation may have to wait for: a scrub reads 32 KiB of an object at once. Where clients
+//! have nothing in flight for a good part of the time, pieces begin in those gaps.
 //!
 //! A hard disk serves one operation at a time, so its own time is what counts (`spindle`).
 
@@ -23,7 +24,7 @@ pub use spindle::Spindle;
 pub(crate) use spindle::{SpindleAccount, SpindleUser};
 
 use crate::config::{
-    BACKGROUND_CREDIT_MAX_BYTES, BACKGROUND_SHARE, CLIENT_IDLE_MS, CLIENT_OP_COST_BYTES, Fraction, knob,
+    BACKGROUND_CREDIT_MAX_BYTES, BACKGROUND_SHARE, CLIENT_IDLE_MS, CLIENT_OP_COST_BYTES, Fraction,
 };
 use pace::{ClientWindow, Pace};
 use reactor::Mono;
@@ -58,6 +59,10 @@ pub(crate) struct BackgroundShare {
     /// The same for the clients of other primaries, whose changes come to this core as a member.
     member_idle_at: Mono,
 
+    /// Clients' operations in flight, and the changes of other primaries' clients.
+    operations: usize,
+    member_changes: usize,
+
     window_end: Mono,
     /// When the window began, and the core's busy time then. `None` if it began without clients.
     window_start: Option<(Mono, u64)>,
@@ -75,17 +80,25 @@ impl BackgroundShare {
     pub(crate) fn earn(&mut self, arrived: Mono, now: Mono, bytes: u64) {
         let Fraction { part, whole } = BACKGROUND_SHARE;
         let earned = (CLIENT_OP_COST_BYTES + bytes) * part / whole;
-        self.credit = self
-            .credit
-            .saturating_add_unsigned(earned)
-            .min(knob("CREDIT", BACKGROUND_CREDIT_MAX_BYTES as u64) as i64);
+        self.credit = self.credit.saturating_add_unsigned(earned).min(BACKGROUND_CREDIT_MAX_BYTES);
         self.idle_at = now.plus_ms(CLIENT_IDLE_MS);
         self.clients.add(now.since(arrived));
+    }
+
+    #[inline]
+    pub(crate) fn set_operations(&mut self, operations: usize) {
+        self.operations = operations;
+    }
+
+    #[inline]
+    pub(crate) fn begin_member_change(&mut self) {
+        self.member_changes += 1;
     }
 
     /// A change of another primary's client has ended. It earns nothing here, as its primary does.
     #[inline]
     pub(crate) fn end_member_change(&mut self, arrived: Mono, now: Mono) {
+        self.member_changes = self.member_changes.saturating_sub(1);
         self.member_idle_at = now.plus_ms(CLIENT_IDLE_MS);
         self.clients.add(now.since(arrived));
     }
@@ -97,7 +110,7 @@ impl BackgroundShare {
 
     /// Begins the next window. The core's busy time is read only beside clients.
     pub(crate) fn close_window(&mut self, now: Mono, read_busy_ns: impl FnOnce() -> u64) {
-        self.window_end = now.plus_ms(knob("WINDOW", WINDOW_MS));
+        self.window_end = now.plus_ms(WINDOW_MS);
         let clients = std::mem::take(&mut self.clients);
         let start = self.window_start.take();
         if self.is_alone(now) {
@@ -111,12 +124,12 @@ impl BackgroundShare {
 
         let length_ns = now.since(began);
         let busy_ns = busy_ns.saturating_sub(busy_before_ns).min(length_ns);
-        let spare_ns =
-            (length_ns * knob("BUSY", BUSY_PERCENT_MAX) / 100).cast_signed() - busy_ns.cast_signed();
+        let spare_ns = (length_ns * BUSY_PERCENT_MAX / 100).cast_signed() - busy_ns.cast_signed();
         self.spare_ns = (self.spare_ns + spare_ns).clamp(-SPARE_NS_MAX, SPARE_NS_MAX);
         if busy_ns * 100 > length_ns * UNHURRIED_BUSY_PERCENT_MAX {
             self.loaded_at = now;
         }
+
         self.pace.record(clients, length_ns, now);
     }
 
@@ -124,7 +137,13 @@ impl BackgroundShare {
         now >= self.idle_at.max(self.member_idle_at)
     }
 
+    /// Whether a piece may begin now without credit.
     fn has_room(&self) -> bool {
+        let awaits_gap = self.pace.has_gaps() && self.operations + self.member_changes > 0;
+        self.has_spare_time() && !awaits_gap
+    }
+
+    fn has_spare_time(&self) -> bool {
         self.spare_ns >= 0 && self.pace.pieces() > 0
     }
 
@@ -160,7 +179,7 @@ impl BackgroundShare {
         if now >= self.idle_at {
             // Idle time earns no credit.
             self.credit = 0;
-        } else if self.has_room() {
+        } else if self.has_spare_time() {
             // Spare time stands in for the floor, and leaves no debt.
             self.credit = 0i64.saturating_sub_unsigned(bytes);
         } else {

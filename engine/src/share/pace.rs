@@ -4,7 +4,7 @@
 //! operations then as its baseline, and doubles the pieces until that time has grown by more than is tolerated. Rounds are short, since
 //! the clients' own load changes the baseline.
 
-use crate::config::{RECOVERY_PARALLEL, knob};
+use crate::config::RECOVERY_PARALLEL;
 use reactor::Mono;
 
 /// The length of a round, in milliseconds.
@@ -18,6 +18,10 @@ const SHALLOW_TOLERANCE_PERCENT: u64 = 25;
 const DEEP_TOLERANCE_PERCENT: u64 = 10;
 /// The floor may have one more piece in flight for this many of the clients' operations.
 const OPERATIONS_PER_FLOOR_PIECE: u64 = 16;
+/// Clients leave gaps while the time of their operations adds up to less than this percentage of all time.
+const GAPLESS_PERCENT: u64 = 75;
+/// The pieces in flight while they do. The next operation may have to wait for them all.
+const GAP_PIECES_MAX: usize = 2;
 
 /// The operations of clients that have ended in some time.
 #[derive(Clone, Copy, Default)]
@@ -53,6 +57,8 @@ pub(super) struct Pace {
     raised_pieces: usize,
     /// How many operations clients have had in flight, on average.
     depth: u64,
+    /// They have had none for a good part of the time.
+    has_gaps: bool,
     /// The windows since the last step, and their length.
     sample: ClientWindow,
     sample_ns: u64,
@@ -61,12 +67,16 @@ pub(super) struct Pace {
 impl Pace {
     /// The pieces that the drives have room for. With none, the background has only its floor.
     pub(super) fn pieces(&self) -> usize {
-        let fewest = if self.depth < knob("DEEP", DEEP_QUEUE) { knob("FEWEST", 1) as usize } else { 0 };
+        let fewest = usize::from(self.depth < DEEP_QUEUE);
         self.raised_pieces.max(fewest)
     }
 
+    pub(super) fn has_gaps(&self) -> bool {
+        self.has_gaps
+    }
+
     pub(super) fn floor_pieces(&self) -> usize {
-        (1 + (self.depth / knob("PER", OPERATIONS_PER_FLOOR_PIECE)) as usize).min(RECOVERY_PARALLEL)
+        (1 + (self.depth / OPERATIONS_PER_FLOOR_PIECE) as usize).min(RECOVERY_PARALLEL)
     }
 
     /// Takes a window that has ended.
@@ -79,16 +89,15 @@ impl Pace {
         }
 
         let ClientWindow { operations, total_ns } = std::mem::take(&mut self.sample);
-        self.depth = total_ns / std::mem::take(&mut self.sample_ns).max(1);
+        let sample_ns = std::mem::take(&mut self.sample_ns).max(1);
+        self.depth = total_ns / sample_ns;
+        self.has_gaps = total_ns < sample_ns * GAPLESS_PERCENT / 100;
         self.step(total_ns / operations, now);
     }
 
     fn step(&mut self, mean_ns: u64, now: Mono) {
-        let tolerance_percent = if self.depth < knob("DEEP", DEEP_QUEUE) {
-            knob("TOL", SHALLOW_TOLERANCE_PERCENT)
-        } else {
-            DEEP_TOLERANCE_PERCENT
-        };
+        let tolerance_percent =
+            if self.depth < DEEP_QUEUE { SHALLOW_TOLERANCE_PERCENT } else { DEEP_TOLERANCE_PERCENT };
 
         match self.stage {
             Stage::Baseline => {
@@ -114,6 +123,7 @@ impl Pace {
     }
 
     fn raise(&mut self) {
-        self.raised_pieces = (2 * self.pieces()).clamp(1, knob("MOST", RECOVERY_PARALLEL as u64) as usize);
+        let most = if self.has_gaps { GAP_PIECES_MAX } else { RECOVERY_PARALLEL };
+        self.raised_pieces = (2 * self.pieces()).clamp(1, most);
     }
 }

@@ -174,4 +174,25 @@ mod tests {
         assert!((1_990..=2_010).contains(&pieces_beside_a_client(10 * MS)));
         assert!((95..=100).contains(&pieces_beside_a_client(3_600_000 * MS)));
     }
+
+    #[test]
+    fn the_background_gets_more_than_half_of_a_hard_disk_of_which_clients_use_a_tenth() {
+        let spindle = Arc::<Spindle>::default();
+        let mut account = SpindleAccount::new(spindle.clone(), 0);
+        let mut busy_ns = 0;
+        let mut background_ns = 0;
+
+        for step in 1..=10_000 {
+            let now = Mono(step * 10 * MS);
+            let user = match spindle.turn(now) {
+                _ if step % 10 == 1 => SpindleUser::Client,
+                BackgroundTurn::Wait(_) => continue,
+                _ => SpindleUser::Background,
+            };
+            busy_ns += 10 * MS;
+            account.on_completion(now, busy_ns);
+            background_ns += account.bill(now, user);
+        }
+        assert!((50_000 * MS..70_000 * MS).contains(&background_ns), "{background_ns}");
+    }
 }

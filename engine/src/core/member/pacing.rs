@@ -36,7 +36,9 @@ impl DataCore {
     /// A sub-operation goes to its store.
     #[inline]
     pub(super) fn begin_sub(&mut self, sub: SubOp) -> Key {
-        if may_wait(&sub.header)
+        if is_clients_write(&sub.header) {
+            self.shared.share.begin_member_change();
+        } else if may_wait(&sub.header)
             && let Some(slice) = self.shared.slices.get_mut(sub.at).or_bug()
         {
             slice.background_subs += 1;
