@@ -16,9 +16,9 @@ use wire::{NodeId, SliceId};
 /// How a PG fares, the worst last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Fate {
-    /// It serves, with at least its `protected_minimum`.
+    /// It serves, with at least its `protected_minimum` of complete members.
     Protected,
-    /// It serves, and the loss of one more member would lose new writes.
+    /// It serves, and the loss of one more member may lose data.
     Unprotected,
     /// It has its data, and too few members to serve.
     Stopped,
@@ -36,9 +36,10 @@ pub fn fate_without(view: &View, pool: &Pool, record: &PgRecord, goes: &dyn Fn(S
 
     let acting =
         Membership { view, pool, record, is_up: &remains, retained: None, planted: Planted::none() }.acting();
+    let complete = acting.iter().copied().filter(|slice| record.in_sync.contains(slice));
     if !may_serve(&acting, record, pool) {
         Fate::Stopped
-    } else if scheme.count(record, acting) < protected_minimum(view, pool, Planted::none()) {
+    } else if scheme.count(record, complete) < protected_minimum(view, pool, Planted::none()) {
         Fate::Unprotected
     } else {
         Fate::Protected

@@ -38,7 +38,7 @@ struct Loss {
 /// What each slice would hold of one pool.
 struct PoolShares {
     pool: PoolId,
-    /// The pool lies on the lost slices, and has other places for their copies.
+    /// The pool lies on the lost slices, outlasts their loss, and has other places for their copies.
     is_healed: bool,
     /// The bytes that a slice stores for one byte of images.
     parts: Vec<(SliceId, f64)>,
@@ -125,7 +125,8 @@ impl PoolShares {
         let is_affected = now.iter().any(|(slice, _)| loss.slices.contains(slice));
 
         let healed = pgs_per_slice(&room.only(|spot| !loss.slices.contains(&spot.slice)), &rule);
-        let is_healed = is_affected && healed.is_ok();
+        let has_redundancy = usize::from(pool.copies) > pool.scheme().needed();
+        let is_healed = is_affected && has_redundancy && healed.is_ok();
         let counts = healed.unwrap_or(now).into_iter().filter(|(_, pgs)| *pgs > 0);
 
         let of_one_pg = shard_ratio(pool) / f64::from(pool.pg_count);

@@ -106,6 +106,8 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
     // There only where a disk has failed, or something has a problem.
     assert!(wanted.remove("drystone_slice_failed") && wanted.remove("drystone_image_problem"));
     assert!(wanted.remove("drystone_cluster_problem") && wanted.remove("drystone_problem"));
+    // A pool with one copy has no safe level.
+    assert!(wanted.remove("drystone_pool_safe_bytes"));
     // These need an NVMe drive. The guest's test `a_drives_critical_warning_is_a_problem` demands the same names.
     for name in ["wear_ratio", "spare_ratio", "spare_threshold_ratio", "critical_warning"] {
         assert!(wanted.remove(format!("drystone_nvme_{name}").as_str()));
