@@ -30,7 +30,7 @@ const GROWN_PERCENT_MAX: u64 = 84;
 /// It takes this many seconds for a percent. On a disk of 4 TB that would be 20 GB a second.
 const GROWTH_S_PER_PERCENT: u64 = 2;
 /// By how much the used space of these small slices varies between two collections of their garbage, in percent of their size.
-const GARBAGE_PERCENT: i64 = 4;
+const GARBAGE_PERCENT: i64 = 6;
 /// How long a host is away for a reboot, and a dead part takes to be noticed.
 const OUTAGE_S: u64 = 4;
 const READ_BACK_LIMIT_S: u64 = 120;
