@@ -96,6 +96,8 @@ impl ControlCore {
     fn follow_pg_reports(&mut self) {
         let node = &mut self.node;
         let lacks_reports = self.route.uplink().is_some_and(|uplink| uplink.lacks_pg_reports());
+        // An uplink also subscribes between two ticks, when it has connected.
+        node.server.lacks_pg_reports |= lacks_reports;
 
         if node.server.lacks_pg_reports && !lacks_reports && node.mirror.is_ready() {
             node.server.lacks_pg_reports = false;
