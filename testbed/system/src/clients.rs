@@ -266,6 +266,11 @@ mod tests {
     #[test]
     #[should_panic(expected = "shows no moment")]
     fn a_copy_may_not_have_a_write_without_the_one_before_it() {
-        verify_copy(&copy_of(105, Some(103)), BLOCKS, 100..=110);
+        // The next write must not cover the one that is skipped.
+        let writes = Script { client: 0, clients: 1, blocks: BLOCKS }.writes();
+        let blocks: Vec<u64> = writes.take(110).map(|(block, _)| block).collect();
+        let skipped = (100..109).find(|round| blocks[*round] != blocks[round + 1]).unwrap();
+
+        verify_copy(&copy_of(skipped + 2, Some(skipped)), BLOCKS, 100..=110);
     }
 }
