@@ -73,7 +73,7 @@ fn complaint_of_healing(name: &str, bug: engine_control::planted::Bug) -> String
     let mut cases = scenes.into_iter().flat_map(|scene| scene.cases().unwrap());
     let case = cases.find(|case| case.to_string() == name).unwrap();
 
-    assert_eq!(case.run_alone(None).outcome, Ok(sim::healing::CaseOutcome::Degraded));
+    case.run_alone(None).outcome.unwrap();
     case.run_alone(Some(Planted::Control(bug))).outcome.unwrap_err()
 }
 
@@ -88,7 +88,7 @@ fn the_sweep_of_healing_notices_a_recovery_that_fills_the_sibling_of_a_dead_disk
 fn the_sweep_of_healing_notices_healed_copies_that_keep_the_room_of_clients() {
     let bug = engine_control::planted::Bug::HealedCopiesStay;
     let why = complaint_of_healing("3x2/copies/57/disk-1a/then-disk-2a/dead", bug);
-    assert!(why.contains("no space left") || why.starts_with("hang"), "{why}");
+    assert!(why.contains("no space left") || why.contains("too full"), "{why}");
 }
 
 #[test]

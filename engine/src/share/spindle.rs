@@ -127,7 +127,8 @@ mod tests {
     fn pieces_beside_a_client(piece_ns: u64) -> u64 {
         let spindle = Arc::<Spindle>::default();
         let mut heads = [0, 1].map(|_| SpindleAccount::new(spindle.clone(), 0));
-        let (mut now, mut pieces) = (Mono(0), 0);
+        let mut now = Mono(0);
+        let mut pieces = 0;
         while now.0 < 100_000 * MS {
             now = now.plus_ms(10);
             heads[0].on_completion(now, now.0);

@@ -297,10 +297,15 @@ fn a_light_load_leaves_recovery_the_time_between_its_operations() {
     assert_eq!(recovered(&c), OBJECTS);
 }
 
-/// The objects that are recovered while a write is in flight, before its client counts as gone.
+/// The objects that are recovered while a write of a light load is in flight, before its client counts as gone.
 fn recovered_beside_a_write(prefer: placement::Preference) -> u64 {
     let settings = Settings { prefer, ..Settings::default() };
     let (mut c, conn) = recovering_beside_a_client(settings);
+    for _ in 0..25 {
+        c.pass(crate::config::CLIENT_IDLE_MS / 4);
+        c.get(conn, 0, 0);
+    }
+
     c.world.borrow_mut().hold(0, 1);
     c.write(conn, OBJECTS, 0, 1);
     c.wait("the write to be in flight", |c| c.nodes[&0].core.shared.ops.len() > 0);
@@ -311,7 +316,7 @@ fn recovered_beside_a_write(prefer: placement::Preference) -> u64 {
 }
 
 #[test]
-fn recovery_waits_for_a_busy_core_unless_it_is_preferred() {
+fn recovery_waits_for_a_gap_in_a_light_load_unless_it_is_preferred() {
     assert!(recovered_beside_a_write(placement::Preference::Clients) <= 1);
     assert!(recovered_beside_a_write(placement::Preference::Recovery) >= 16);
 }

@@ -151,6 +151,9 @@ fn overhead(view: &View, reports: &NodeReports, used_bytes: &dyn Fn(PoolId) -> u
     if explained_bytes > 0.0 { (held_bytes as f64 / explained_bytes).clamp(1.0, OVERHEAD_MAX) } else { 1.0 }
 }
 
+/// Where a host is, and the class and size of each of its disks.
+type HostShape<'a> = (Option<&'a Location>, Vec<(Option<&'a str>, u64)>);
+
 /// One host of each shape, and its largest disk of each class. Most clusters have few shapes, however many hosts they have.
 fn distinct_losses(view: &View, room: &Topology) -> Vec<Loss> {
     let mut hosts: SortedMap<u32, Vec<&Spot>> = SortedMap::new();
@@ -158,7 +161,7 @@ fn distinct_losses(view: &View, room: &Topology) -> Vec<Loss> {
         hosts.entry(spot.domain(FailureDomain::Host)).or_default().push(spot);
     }
 
-    let mut shapes: Vec<(Option<&Location>, Vec<(Option<&str>, u64)>)> = Vec::new();
+    let mut shapes: Vec<HostShape<'_>> = Vec::new();
     let mut losses = Vec::new();
     for spots in hosts.values() {
         let mut sizes: SortedMap<(Option<&str>, DiskUuid), u64> = SortedMap::new();

@@ -101,7 +101,7 @@ fn a_stop_is_safe_if_a_suspect_disk_would_come_back_and_says_so() {
     cluster.suspect(suspect);
     cluster.leave_out(|slice| slice == suspect);
 
-    assert_eq!(impact(&cluster, 1), StopImpact { on_suspects: PGS, ..HARMLESS });
+    assert_eq!(impact(&cluster, 1), StopImpact { on_suspects: PGS, unprotected: PGS, ..HARMLESS });
 }
 
 #[test]
@@ -109,9 +109,10 @@ fn a_lossy_host_would_come_back_and_one_that_is_cut_off_would_not() {
     let four_copies = Redundancy::Copies { copies: 4, min_copies: 3 };
     let unsafe_for_all = StopImpact { verdict: StopVerdict::Unsafe, stopped: PGS, ..HARMLESS };
 
-    for (fault, expected) in
-        [(LinkFault::Lossy { percent: 2 }, HARMLESS), (LinkFault::Silent, unsafe_for_all)]
-    {
+    // It has to catch up before it counts as a copy.
+    let safe = StopImpact { unprotected: PGS, ..HARMLESS };
+
+    for (fault, expected) in [(LinkFault::Lossy { percent: 2 }, safe), (LinkFault::Silent, unsafe_for_all)] {
         let mut cluster = Cluster::new(4, 1, four_copies);
         exclude(&mut cluster, 4, fault);
         assert_eq!(impact(&cluster, 1), expected, "{fault:?}");

@@ -22,6 +22,7 @@ pub(super) struct BusyClock {
 }
 
 impl BusyClock {
+    #[allow(clippy::disallowed_methods, reason = "the file is in the kernel's memory, so nothing blocks")]
     pub(super) fn read_ns(&mut self) -> u64 {
         let stats = self.stats.get_or_insert_with(|| File::open(SCHEDULER_STATS).ok());
         let queued_ns = stats.as_ref().and_then(queued_ns).unwrap_or(0);

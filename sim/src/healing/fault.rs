@@ -53,7 +53,7 @@ pub(super) enum FaultKind {
     Dead,
     /// A disk crawls, or a host runs only for moments.
     Slow,
-    /// So many reads of a disk have failed that it is suspect.
+    /// A disk is suspect for its read errors.
     Worn,
     /// A host's link loses a few of its packets.
     Lossy,

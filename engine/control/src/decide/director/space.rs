@@ -20,7 +20,7 @@ const FREED_DIVISOR: u64 = 4;
 enum Shortage {
     /// The size of its PGs is not known yet.
     Reports,
-    /// One of these slices has to fall below so many bytes.
+    /// One of these slices has to fall below its mark, in bytes.
     Room(SortedMap<SliceId, u64>),
 }
 
