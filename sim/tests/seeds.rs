@@ -68,6 +68,7 @@ fn the_judge_of_the_sweep_notices_a_bad_block_that_stays() {
 }
 
 /// What the sweep of healing says of a case that passes without the bug.
+#[cfg(test)]
 fn complaint_of_healing(name: &str, bug: engine_control::planted::Bug) -> String {
     let scenes = sim::healing::Scene::all();
     let mut cases = scenes.into_iter().flat_map(|scene| scene.cases().unwrap());
