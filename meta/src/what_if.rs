@@ -1,6 +1,6 @@
 //! What if these slices go? Plans, refusals, `explain` and the arbiter all ask here, and the installer and the operator ask `explain`.
 //!
-//! The answer comes from the director's own rules: `membership` for what happens at once, and `healing` for what is made up for later
+//! The answer comes from the director's own rules: `membership` for what happens at once, and `healing` for what is re-replicated later
 //! (`Forecast::without`). So it is what then happens.
 
 use crate::membership::{Membership, protected_minimum};

@@ -25,7 +25,7 @@ enum EvictionCost {
     /// The copy is still being made.
     Progress,
     SpareCopy,
-    /// The PG is then as it was right after the loss that healing had made up for.
+    /// The PG is then as it was right after the loss, before it was re-replicated.
     Redundancy,
 }
 

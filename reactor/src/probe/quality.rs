@@ -20,7 +20,7 @@ const SAMPLES_MAX: u32 = 128;
 
 /// The samples of an episode that have a loss by definition.
 const CHOSEN_SAMPLES: u32 = 2;
-/// Segments after which a fault's loss is measured anew. At two percent, eight of them are lost.
+/// Segments after which a fault's loss is measured again. At two percent, eight of them are lost.
 const MEASURED_SEGMENTS_MIN: u64 = 400;
 
 /// The round-trip time from which a path is late, in microseconds: several times that between two sites of one city.
