@@ -143,7 +143,10 @@ impl Ledger<'_> {
             let share =
                 round.impairments.get(&pg.id.pool).and_then(|impairment| impairment.shares.get(&slice));
             let is_surplus = share.is_some_and(|share| *count > *share);
-            if round.evictions.contains_key(&pg.id) || !(is_surplus || self.have_others_room(pg, slice)) {
+            // A move that is called off costs the PG nothing.
+            let is_move = cost == EvictionCost::Progress && self.leaving_holders(pg).next().is_some();
+            let may_go = is_surplus || is_move || self.have_others_room(pg, slice);
+            if round.evictions.contains_key(&pg.id) || !may_go {
                 continue;
             }
 
@@ -207,8 +210,9 @@ impl Ledger<'_> {
             || !record.merging.is_empty()
             || view.troubles().lost(id).is_some()
             || view.troubles().late_copies(id).next().is_some();
-        // Placement would at once want such a move again.
-        let is_plain_move = self.leaving_holders(pg).any(|holder| !is_missing(view, self.room, holder));
+        // Placement would at once want such a move again. It wants none to a missing slice: that comes from an eviction.
+        let is_plain_move = !is_missing(view, self.room, slice)
+            && self.leaving_holders(pg).any(|holder| !is_missing(view, self.room, holder));
         if is_in_trouble
             || is_plain_move
             || self.copy_bytes(pg, slice) == 0

@@ -222,6 +222,37 @@ fn the_only_parity_moves_back_to_a_suspect_disk_instead_of_being_given_up() {
 }
 
 #[test]
+fn a_move_back_to_a_suspect_disk_is_called_off_when_clients_have_taken_its_room() {
+    let suspect = SliceId(30);
+    let mut cluster = Cluster::new(3, 2, TWO_PLUS_ONE);
+    cluster.suspect(suspect);
+    cluster.heal();
+    cluster.fill(47);
+
+    let Eviction { pg, target, .. } = evictions(&cluster).remove(0);
+    let mut record = cluster.view.pgs()[&pg].record.clone();
+    record.positions.insert(suspect, record.positions[&SIBLING]);
+    record.acting.push(suspect);
+    record.target = target;
+    cluster.put(placement::key::pg(pg), &record);
+
+    let mut reports = cluster.reports();
+    for stats in reports.0.values_mut() {
+        if let Some(stat) = stats.slices.get_mut(&suspect.to_string()) {
+            stat.used_bytes = DISK_BYTES / 100 * 91;
+        }
+        if let Some(stat) = stats.pgs.get_mut(&pg.to_string()) {
+            stat.state = "active+toofull".into();
+        }
+    }
+
+    let occupancy = Occupancy::of(&reports);
+    assert!(occupancy.pressed_slices(&cluster.view).contains(&suspect));
+    let called_off = Ledger::new(&cluster.view, &cluster.view.room(), &occupancy).evict(&[suspect]);
+    assert!(matches!(&called_off[..], [eviction] if eviction.pg == pg && eviction.target.contains(&SIBLING)));
+}
+
+#[test]
 fn the_safe_level_depends_on_the_disks_that_are_left_to_take_the_copies() {
     // Each is `backfillfull`, less the margin for unequal PGs, times the PGs of a slice before the loss over those after it.
     for (hosts, disks, of_disk, of_host) in

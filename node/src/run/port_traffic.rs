@@ -31,7 +31,7 @@ pub fn watch(is_for_data: impl Fn(IpAddr) -> bool, status: &Arc<ControlStatus>, 
             if let Some((at, before)) = last.replace((Instant::now(), bytes)) {
                 let busier = bytes.iter().zip(before).map(|(now, before)| now.saturating_sub(before)).max();
                 let bytes_per_second = (busier.unwrap_or(0) as f64 / at.elapsed().as_secs_f64()) as u64;
-                // A full ring loses the message, and the next poll makes up for it.
+                // A full ring loses the message, and the next poll sends a newer one.
                 drop(control.post(ToControl::PortTraffic { bytes_per_second }.into_mesh()));
             }
             std::thread::sleep(POLL_INTERVAL);

@@ -35,10 +35,6 @@ impl SweepScene for Scene {
         scene::all()
     }
 
-    fn turn(self) -> usize {
-        Self::all().into_iter().take_while(|scene| *scene != self).count()
-    }
-
     fn cases(self) -> Result<Vec<Case>, String> {
         Ok(Fault::all_in(self).into_iter().map(|fault| Case { scene: self, fault }).collect())
     }

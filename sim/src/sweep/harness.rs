@@ -17,7 +17,10 @@ pub trait SweepScene: Copy + Display + Sync {
     fn all() -> Vec<Self>;
 
     /// A number that differs between similar scenes, so that a stride takes other cases of each.
-    fn turn(self) -> usize;
+    fn turn(self) -> usize {
+        let name = self.to_string();
+        Self::all().into_iter().take_while(|scene| scene.to_string() != name).count()
+    }
 
     /// Its cases, or what went wrong even before any fault.
     fn cases(self) -> Result<Vec<Self::Case>, String>;

@@ -24,12 +24,19 @@ use crate::periods::{CORE_REPORT_MS, SLOW_DISK_PROBATION, WORN_DISK_PROBATION};
 use crate::view::View;
 use collections::SortedMap;
 use engine::msg::{StallReport, WORN_READ_ERRORS};
-use placement::{Disk, DiskFailure, FailureReason};
+use placement::{Disk, DiskFailure, FailureReason, SliceStat};
 use reactor::Mono;
 use wire::DiskUuid;
 
 /// A slow disk that stays leaves a waiting client four fifths of its rate.
 const SLOW_DISK: SlownessRule = SlownessRule { percent_min: 15, probation: SLOW_DISK_PROBATION };
+/// The fewest objects that cannot be read on a worn disk.
+const WORN_READ_ERRORS_MIN: u64 = 20;
+
+/// A slice with few objects could fail to read them all without reaching `WORN_READ_ERRORS`, so half of them are enough.
+fn is_worn(stat: &SliceStat) -> bool {
+    stat.read_errors >= (stat.objects / 2).clamp(WORN_READ_ERRORS_MIN, WORN_READ_ERRORS)
+}
 /// The lost share is published in such steps, so that it seldom changes.
 const PERCENT_STEP: u8 = 5;
 
@@ -44,9 +51,9 @@ struct DiskHistory {
 }
 
 impl DiskHistory {
-    /// Judges the disk, once per poll. `read_errors` are those of its worst slice.
-    fn assess(&mut self, baseline: &Baseline, read_errors: u64, now: Mono) -> DiskAssessment {
-        if read_errors >= WORN_READ_ERRORS {
+    /// Judges the disk, once per poll. `wear` is the read errors of its worst slice, if they are too many.
+    fn assess(&mut self, baseline: &Baseline, wear: Option<u64>, now: Mono) -> DiskAssessment {
+        if let Some(read_errors) = wear {
             self.wear.raise(read_errors, WORN_DISK_PROBATION, now);
         }
         self.slowness.assess(baseline, &SLOW_DISK, now);
@@ -105,10 +112,10 @@ impl Suspects {
 
         for disk in own {
             let slices = disk.slices.iter().filter_map(|slice| stats.slice(slice.id));
-            let read_errors = slices.map(|stat| stat.read_errors).max().unwrap_or(0);
+            let wear = slices.filter(|stat| is_worn(stat)).map(|stat| stat.read_errors).max();
 
             let history = self.histories.entry(disk.uuid).or_default();
-            let assessment = history.assess(&self.peers.baseline(view, disk.uuid), read_errors, now);
+            let assessment = history.assess(&self.peers.baseline(view, disk.uuid), wear, now);
             history.log_change(disk, assessment.suspicion.as_ref());
             for slice in &disk.slices {
                 stats.set_assessment(slice.id, &assessment);

@@ -29,7 +29,7 @@ fn changes<R: IntoIterator<Item = StallReport>>(
         for report in reports(second).into_iter().filter(|_| !was_suspect) {
             history.slowness.record(report);
         }
-        if history.assess(&baseline, 0, at(second)).suspicion.is_some() != was_suspect {
+        if history.assess(&baseline, None, at(second)).suspicion.is_some() != was_suspect {
             changes.push(second);
         }
     }
@@ -78,11 +78,18 @@ fn a_disk_is_judged_beside_its_peers() {
 fn a_worn_disk_is_tried_again_after_hours() {
     let baseline = Baseline::new(FLASH, &[]);
     let mut history = DiskHistory::default();
-    let mut assess =
-        |errors, second| history.assess(&baseline, errors, at(second)).suspicion.map(|why| why.code);
+    let mut assess = |wear, second| history.assess(&baseline, wear, at(second)).suspicion.map(|why| why.code);
 
-    assert_eq!(assess(WORN_READ_ERRORS - 1, 0), None);
-    assert_eq!(assess(WORN_READ_ERRORS, 1), Some(DiskFailure::Worn));
-    assert_eq!(assess(0, 6 * 3_600), Some(DiskFailure::Worn));
-    assert_eq!(assess(0, 6 * 3_600 + 1), None);
+    assert_eq!(assess(None, 0), None);
+    assert_eq!(assess(Some(WORN_READ_ERRORS), 1), Some(DiskFailure::Worn));
+    assert_eq!(assess(None, 6 * 3_600), Some(DiskFailure::Worn));
+    assert_eq!(assess(None, 6 * 3_600 + 1), None);
+}
+
+#[test]
+fn a_slice_with_few_objects_is_worn_with_fewer_errors() {
+    for (objects, fewest_errors) in [(1_000_000, WORN_READ_ERRORS), (48, 24), (5, WORN_READ_ERRORS_MIN)] {
+        let with = |read_errors| is_worn(&SliceStat { objects, read_errors, ..SliceStat::default() });
+        assert!(with(fewest_errors) && !with(fewest_errors - 1), "{objects} objects");
+    }
 }
