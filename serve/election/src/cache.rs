@@ -1,4 +1,4 @@
-//! The leaders that a service runs. Those that are in use always stay, and the idle ones are a cache of *warm* leaders.
+//! The leaders that a service runs. Those that are in use always stay, and the oldest `warm_max` are a cache of *warm* leaders.
 //!
 //! A warm leader spares the next client the wait for a start, and lets `status` show the volume's usage. It is also the only kind that
 //! a gateway before 0.12.0 finds, since that cannot ask for a leader. So the cache is filled ahead of any demand, and it evicts the leader
@@ -81,28 +81,27 @@ impl LeaderCache {
 
     /// Stops the idle leaders for which the cache has no room.
     pub(crate) fn evict(&mut self, context: &StepContext<'_>, host: &mut dyn Host) {
-        let mut idle = Vec::new();
-        let mut in_use = 0;
-        for (image, leader) in self.leaders.iter().filter(|(_, leader)| !leader.is_stopping) {
-            if self.is_idle(*image, context) {
-                idle.push((leader.start_number, *image));
-            } else {
-                in_use += 1;
-            }
-        }
-        idle.sort_unstable();
+        let running = self.leaders.iter().filter(|(_, leader)| !leader.is_stopping);
+        let mut by_age = Vec::from_iter(running.map(|(image, leader)| (leader.start_number, *image)));
+        by_age.sort_unstable();
+
+        let is_idle = |(_, image): &&(u64, ImageId)| self.is_idle(*image, context);
+        let idle = Vec::from_iter(by_age.iter().filter(is_idle).map(|(_, image)| *image));
+        let in_use = by_age.len() - idle.len();
+        // A leader keeps its place in the cache while it is in use.
+        let warm = by_age.iter().take(self.bounds.warm_max).filter(is_idle).count();
 
         // The cache shrinks so that one slot stays free, or idle leaders would keep out a volume that is needed.
         let spare_slots = self.bounds.leaders_max.saturating_sub(in_use + 1);
-        let mut kept = self.bounds.warm_max.min(spare_slots);
+        let mut kept = warm.min(spare_slots);
         if context.planted.has(Bug::CacheNeverShrinks) {
-            kept = self.bounds.warm_max;
+            kept = warm;
         }
         if context.planted.has(Bug::IdleLeaderStays) {
             kept = spare_slots;
         }
 
-        for (_, image) in idle.into_iter().skip(kept) {
+        for image in idle.into_iter().skip(kept) {
             self.stop(image, host);
             host.note_retirement(image);
         }
