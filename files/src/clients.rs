@@ -1,20 +1,22 @@
 //! Clients, their leases, and the files that they have open.
 //!
-//! A lease lives in the leader's memory, and a new leader gives each its whole time. So locks need not be reclaimed.
+//! A new leader gives each lease that has not expired its whole time. So locks need not be reclaimed. `silence` has what follows a lease.
 //!
 //! A client's id is its fence: every change names it, and is refused from the client's eviction on. A client that is evicted only
 //! because its buffers or replays come too late is *fenced*: its locks and open files wait for the id under which it rejoins.
 
 use crate::inode::InodeRow;
+use crate::silence::Silence;
 use crate::state::{Outcome, STEP_ROWS, State};
 use collections::SortedSet;
-use files_protocol::{Body, ClientId, Credentials, Error, EvictionCause, Inode, LEASE_S, OWNER_BYTES_MAX};
-use reactor::Mono;
+use files_protocol::{Body, ClientId, Credentials, Error, GATEWAY_LABEL, Inode, OWNER_BYTES_MAX};
 use reactor::invariant::OrBug;
 use volume::{Owner, Result, Steps, params, require};
 
 /// The most clients of one file system.
 const CLIENTS_MAX: usize = 16_384;
+/// No row of `clients` has this id.
+pub(crate) const NO_CLIENT: u64 = 0;
 /// The most files that one client has open.
 const OPENS_MAX: u64 = 1 << 20;
 /// The settings with this prefix are the tombstones of clients that have lost locks or open files. They form a ring.
@@ -33,7 +35,9 @@ pub(crate) struct ClientLease {
     /// The gateway through which the client has joined last. Requests that another still brings are older.
     /// A fenced client has the complement, so that the leaders of all releases refuse it.
     pub gateway: i64,
-    expires: Mono,
+    /// The client is a gateway itself, and has only reservations.
+    pub is_gateway: bool,
+    pub silence: Silence,
     pub opens: u64,
     pub locks: u64,
 }
@@ -50,22 +54,24 @@ impl ClientLease {
 }
 
 impl State {
-    fn lease_end(&self) -> Mono {
-        self.now.mono.plus_ms(LEASE_S * 1000)
-    }
-
     pub(crate) fn load_leases(&mut self) -> Result {
-        let sql = "SELECT name, id, verifier, via FROM clients";
-        let rows: Vec<(i64, u64, i64, i64)> = self.db.query_all(sql, [], |row| row.try_into())?;
-        let expires = self.lease_end();
+        let sql = "SELECT name, id, verifier, via, instr(label, ?) IS 1 FROM clients";
+        let rows: Vec<(i64, u64, i64, i64, bool)> =
+            self.db.query_all(sql, [GATEWAY_LABEL], |row| row.try_into())?;
+        let silence = Silence::beginning(self.now.mono);
 
-        for (name, id, verifier, gateway) in rows {
+        for (name, id, verifier, gateway, is_gateway) in rows {
             let opens = self.count_rows("SELECT count(*) FROM opens WHERE client = ?", id)?;
             let locks = self.count_rows("SELECT count(*) FROM locks WHERE client = ?", id)?;
-            self.leases
-                .insert(ClientId(name as u64), ClientLease { id, verifier, gateway, expires, opens, locks });
+            let lease = ClientLease { id, verifier, gateway, is_gateway, silence, opens, locks };
+            self.leases.insert(ClientId(name as u64), lease);
         }
         Ok(())
+    }
+
+    /// Runs a query whose only column is the `name` of clients.
+    pub(crate) fn query_clients(&self, sql: &str, values: impl rusqlite::Params) -> Result<Vec<ClientId>> {
+        self.db.query_all(sql, values, |row| Ok(ClientId(row.get::<_, i64>(0)?.cast_unsigned())))
     }
 
     fn count_rows(&mut self, sql: &str, client: u64) -> Result<u64> {
@@ -90,10 +96,7 @@ impl State {
     }
 
     pub(crate) fn renew(&mut self, client: ClientId) -> Result<ClientLease, Error> {
-        let expires = self.lease_end();
-        let lease = self.leases.untracked().get_mut(&client).ok_or(Error::Expired)?;
-        lease.expires = expires;
-        Ok(*lease)
+        self.hear(client).ok_or(Error::Expired)
     }
 
     pub(crate) fn join(
@@ -105,13 +108,15 @@ impl State {
     ) -> Outcome<Body> {
         let client = caller.client.ok_or(Error::Invalid)?;
         require(label.len() <= OWNER_BYTES_MAX, Error::NameTooLong)?;
-        let existing = self.leases.get(&client).copied();
+        let existing = self.hear(client);
+        if existing.is_none() && self.leases.len() >= CLIENTS_MAX {
+            self.evict_longest_silent()?;
+        }
         require(existing.is_some() || self.leases.len() < CLIENTS_MAX, Error::TooMany)?;
 
         // SQLite stores all 64 bits only as a signed integer.
         let gateway = gateway as i64;
         let verifier = verifier as i64;
-        let expires = self.lease_end();
         self.must_commit = true;
 
         if let Some(lease) = existing
@@ -119,7 +124,7 @@ impl State {
         {
             let sql = "UPDATE clients SET via = ?, label = ? WHERE id = ?";
             self.db.execute(sql, params![gateway, label, lease.id])?;
-            self.leases.insert(client, ClientLease { gateway, expires, ..lease });
+            self.leases.insert(client, ClientLease { gateway, ..lease });
             return Ok(Body::Joined { kept: true });
         }
 
@@ -128,7 +133,11 @@ impl State {
         let mut ids =
             self.db.query_all(sql, params![client.0 as i64, verifier, gateway, label], |row| row.get(0))?;
         let id = ids.pop().ok_or(Error::Io)?;
-        self.leases.insert(client, ClientLease { id, verifier, gateway, expires, opens: 0, locks: 0 });
+
+        let is_gateway = label.starts_with(GATEWAY_LABEL);
+        let silence = Silence::beginning(self.now.mono);
+        self.leases
+            .insert(client, ClientLease { id, verifier, gateway, is_gateway, silence, opens: 0, locks: 0 });
         Ok(Body::Joined { kept: false })
     }
 
@@ -136,6 +145,7 @@ impl State {
     pub(crate) fn evict(&mut self, client: ClientId) -> Result {
         let Some(lease) = self.leases.remove(&client) else { return Ok(()) };
         self.db.execute("DELETE FROM clients WHERE id = ?", [lease.id])?;
+        self.db.attempt(|| self.remove_silence(&lease))?;
         self.must_commit = true;
 
         let locks = self.db.execute("DELETE FROM locks WHERE client = ?", [lease.id])?;
@@ -195,10 +205,11 @@ impl State {
         Ok(Body::Joined { kept: true })
     }
 
-    /// A set that has every gateway with a client, fenced or not.
-    pub(crate) fn gateways_with_clients(&self) -> SortedSet<u64> {
+    /// A set that has every gateway with such a client, fenced or not.
+    pub(crate) fn gateways_with_clients(&self, counts: impl Fn(&ClientLease) -> bool) -> SortedSet<u64> {
         self.leases
             .values()
+            .filter(|lease| counts(lease))
             .flat_map(|lease| [lease.gateway, !lease.gateway])
             .map(i64::cast_unsigned)
             .collect()
@@ -217,36 +228,6 @@ impl State {
             self.evict(client)?;
         }
         Ok(())
-    }
-
-    pub(crate) fn evict_expired(&mut self) -> Result {
-        let expired: Vec<(ClientId, ClientLease)> = self
-            .leases
-            .iter()
-            .filter(|(_, lease)| lease.expires <= self.now.mono)
-            .map(|(client, lease)| (*client, *lease))
-            .take(STEP_ROWS as usize)
-            .collect();
-
-        for (client, lease) in expired {
-            // An eviction that meets a lost page is tried again after another lease.
-            if self.step(|state| state.evict_silent(client))?.is_none() {
-                self.leases.insert(client, ClientLease { expires: self.lease_end(), ..lease });
-            }
-        }
-        Ok(())
-    }
-
-    fn evict_silent(&mut self, client: ClientId) -> Result {
-        self.record_eviction(client, EvictionCause::Expired)?;
-        self.evict_by_force(client)
-    }
-
-    /// Time in which the leader itself has not run must not count against its clients.
-    pub(crate) fn extend_leases(&mut self, stalled_ns: u64) {
-        for lease in self.leases.untracked().values_mut() {
-            lease.expires = lease.expires.plus_ns(stalled_ns);
-        }
     }
 
     /// Records that the caller has a file open, so that it outlives its last name.

@@ -4,16 +4,16 @@
 //! every takeover, so writers also wait for the marks, which are stored. A mark that is still there proves that no other client
 //! has had a write lock.
 
+use crate::clients::NO_CLIENT;
 use crate::inode::InodeRow;
 use crate::leases::{Access, Leases, expiry_of};
 use crate::state::{Outcome, Progress, STEP_ROWS, State};
 use collections::SortedMap;
-use files_protocol::{Body, Call, Credentials, FOURTH_FORMAT, Inode, LeaseMode, LockKind, Op, Share, Time};
+use files_protocol::{
+    Body, Call, ClientId, Credentials, FOURTH_FORMAT, Inode, LeaseMode, LockKind, Op, Share, Time,
+};
 use reactor::Mono;
 use volume::{Result, params};
-
-/// No client's row has this id.
-const NO_CLIENT: u64 = 0;
 
 /// What a leader keeps in memory about delegations.
 #[derive(Default)]
@@ -100,12 +100,11 @@ impl Delegations<'_> {
             return Ok(false);
         }
 
-        let sql = "SELECT c.via FROM shares s CROSS JOIN clients c ON c.id = s.client
+        let sql = "SELECT c.name FROM shares s CROSS JOIN clients c ON c.id = s.client
             WHERE s.inode = ? AND s.client != ? AND s.access & ? LIMIT ?";
         let values = [inode.0, own, Share::DELEGATED.into(), STEP_ROWS];
-        let gateways: Vec<i64> =
-            db.attempt(|| db.query_all(sql, values, |row| row.get(0)))?.unwrap_or_default();
-        if gateways.is_empty() {
+        let clients = db.attempt(|| self.state.query_clients(sql, values))?.unwrap_or_default();
+        if clients.is_empty() {
             return Ok(false);
         }
 
@@ -116,9 +115,12 @@ impl Delegations<'_> {
             }
         }
 
-        // A gateway that has expired was waited for once, and is not again for each file.
-        let may_return = self.is_in_grace
-            || gateways.iter().any(|gateway| self.leases.mode(gateway.cast_unsigned()).is_some());
+        // A gateway or client that has expired was waited for once, and is not again for each file.
+        let is_heard = |client: &ClientId| {
+            let lease = self.state.lease(Some(*client)).ok().filter(|_| !self.state.has_expired(*client));
+            lease.is_some_and(|lease| self.leases.mode(lease.gateway.cast_unsigned()).is_some())
+        };
+        let may_return = self.is_in_grace || clients.iter().any(is_heard);
         let now = self.state.now.mono;
         if may_return && now < *self.waits.deadlines.entry(inode).or_insert(expiry_of(now)) {
             return Ok(true);

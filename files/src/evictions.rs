@@ -94,8 +94,8 @@ impl State {
         let Ok(lease) = self.lease(Some(client)) else { return Ok(()) };
 
         // Gateways and NFSv3 hosts simply stop renewing when they are idle.
-        let may_hold_files =
-            lease.locks > 0 || lease.opens > 0 || self.lapses.contains(lease.gateway.cast_unsigned());
+        let is_lapsed_mount = !lease.is_gateway && self.lapses.contains(lease.gateway.cast_unsigned());
+        let may_hold_files = lease.locks > 0 || lease.opens > 0 || is_lapsed_mount;
         if cause == EvictionCause::Expired && !may_hold_files {
             return Ok(());
         }

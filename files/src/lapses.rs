@@ -88,6 +88,8 @@ impl Lapse {
 pub(crate) struct Lapses {
     by_gateway: SortedMap<u64, Lapse>,
     uncached: SortedSet<u64>,
+    /// The gateways whose clients have all expired. Their buffers may still land, but nothing waits for them.
+    expired: SortedSet<u64>,
     listed: usize,
     /// An upper bound of the rows of touched files.
     stored: usize,
@@ -106,7 +108,7 @@ fn voucher(hold: HoldNumber) -> u64 {
 }
 
 /// The number after the prefix, and the value, of each setting that has such a name.
-fn numbered_settings(db: &Database, prefix: &str) -> Result<Vec<(u64, u64)>> {
+pub(crate) fn numbered_settings(db: &Database, prefix: &str) -> Result<Vec<(u64, u64)>> {
     // The colon follows the digits in ASCII.
     let sql = "SELECT name, value FROM settings WHERE name BETWEEN ?1 AND ?1 || ':'";
     let rows: Vec<(String, u64)> = db.query_all(sql, [prefix], |row| row.try_into())?;
@@ -179,6 +181,7 @@ impl Lapses {
 
     /// Returns whether the gateway's leases had lapsed.
     pub(crate) fn end(&mut self, db: &Database, gateway: u64) -> Result<bool> {
+        self.expired.remove(&gateway);
         if self.uncached.remove(&gateway) {
             db.attempt(|| db.execute("DELETE FROM settings WHERE name = ?", [setting_of(gateway)]))?;
         }
@@ -250,12 +253,29 @@ impl Lapses {
         self.by_gateway.contains_key(&gateway)
     }
 
-    /// Whether any of these mounts may come back with buffers.
+    /// Returns whether the gateway has only just expired.
+    pub(crate) fn set_expired(&mut self, gateway: u64, has_expired: bool) -> bool {
+        if !has_expired {
+            self.expired.remove(&gateway);
+        }
+        has_expired && self.expired.insert(gateway)
+    }
+
+    fn awaited(&self) -> impl Iterator<Item = (&u64, &Lapse)> {
+        self.by_gateway.iter().filter(|(gateway, _)| !self.expired.contains(gateway))
+    }
+
+    /// Whether any mount that has not expired may come back with buffers.
     pub(crate) fn may_have_buffers(&self) -> bool {
-        self.by_gateway.iter().any(|(gateway, lapse)| match &lapse.files {
-            LeasedFiles::Known(leases) => leases.values().any(|is_exclusive| *is_exclusive),
-            LeasedFiles::AllBelow(_) => !self.uncached.contains(gateway),
-        })
+        self.awaited().any(|(gateway, _)| self.may_have_buffers_of(*gateway))
+    }
+
+    pub(crate) fn may_have_buffers_of(&self, gateway: u64) -> bool {
+        match self.by_gateway.get(&gateway).map(|lapse| &lapse.files) {
+            Some(LeasedFiles::Known(leases)) => leases.values().any(|is_exclusive| *is_exclusive),
+            Some(LeasedFiles::AllBelow(_)) => !self.uncached.contains(&gateway),
+            None => false,
+        }
     }
 
     /// Whether the gateway is known to have been subscribed at this leader.
@@ -281,6 +301,6 @@ impl Lapses {
     }
 
     pub(crate) fn may_be_open(&self, inode: Inode) -> bool {
-        self.by_gateway.values().any(|lapse| lapse.files.contains(inode))
+        self.awaited().any(|(_, lapse)| lapse.files.contains(inode))
     }
 }

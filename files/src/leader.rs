@@ -83,6 +83,8 @@ pub struct FileSystemVolume {
     ended_replays: SortedSet<u64>,
     /// The open transaction has changes that have been answered.
     has_volatile_changes: bool,
+    /// See [`FileSystemConfig::is_closed`].
+    is_closed: bool,
     /// The requests that have to be tried again, followed by the new ones.
     queue: VecDeque<QueuedRequest>,
     /// There is work that needs no completion, so the next turn is due at once.
@@ -123,6 +125,7 @@ impl VolumeKind for FileSystemVolume {
             buffer_recalls,
             ended_replays: SortedSet::new(),
             has_volatile_changes: false,
+            is_closed: config.is_closed,
             queue: VecDeque::new(),
             is_runnable: false,
             unsent: Vec::new(),
@@ -134,6 +137,7 @@ impl VolumeKind for FileSystemVolume {
     fn take_over(&mut self) -> Result<bool> {
         let state = &mut self.state;
         let has_leases = state.step(State::load_leases)?.is_some();
+        state.step(State::load_silences)?;
         state.step(|state| state.remove_orphaned_shares())?;
 
         let last_hold = state.db.attempt(|| volume::last_hold(&state.db))?.flatten();
@@ -171,6 +175,8 @@ impl VolumeKind for FileSystemVolume {
     fn set_config(&mut self, config: FileSystemConfig) {
         self.set_limits(config.limits);
         self.state.planted = config.planted;
+        self.state.keep_expired_ms = config.keep_expired_ms();
+        self.is_closed = config.is_closed;
 
         if config.flush_request > self.buffer_recalls.requested {
             self.buffer_recalls.requested = config.flush_request;
@@ -228,8 +234,9 @@ impl VolumeKind for FileSystemVolume {
         self.state.holds(!self.state.must_commit);
 
         // This comes before any lease is renewed, or that one would get the time twice.
-        if now.mono > tick_at {
-            self.state.extend_leases(now.mono.since(tick_at));
+        let unheard_since = if self.is_closed { self.state.now.mono } else { tick_at };
+        if now.mono > unheard_since {
+            self.state.discount_silence(now.mono.since(unheard_since));
         }
         self.state.now = now;
         self.state.changed.get_mut().clear();
@@ -247,6 +254,9 @@ impl VolumeKind for FileSystemVolume {
 
         self.reserve_inode_numbers()?;
         self.serve_queue(outbox)?;
+        if self.state.has_outdated_silences {
+            self.state.store_silences()?;
+        }
         self.maintain_holders(outbox)?;
         self.advance_buffer_recalls()
     }
@@ -579,6 +589,8 @@ impl FileSystemVolume {
                 outbox.push(reply_to, Ok(reply));
             }
             Err(error) => {
+                self.state.has_lacked_space |= matches!(error, Error::NoSpace | Error::Quota);
+
                 // A leader that only reads refuses all changes, and its successor may take them.
                 if let Op::Replay { op, .. } = &call.op
                     && outbox.write_fault.is_none()
@@ -679,6 +691,11 @@ impl FileSystemVolume {
 
         if let Some(fault) = outbox.write_fault {
             require(!must_be_durable(&call.op), error_of(fault))?;
+        }
+
+        // The eviction is committed before its rival goes on.
+        if state.displace_expired(call)? {
+            return Ok(Progress::Partial);
         }
 
         match call.op {

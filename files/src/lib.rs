@@ -41,6 +41,7 @@ mod replay;
 mod reserved;
 mod retention;
 mod shares;
+mod silence;
 mod space_grants;
 mod state;
 

@@ -1,6 +1,6 @@
 //! Advisory locks on ranges of bytes. The locks of one owner on one file do not overlap, and neighbours of one kind are one row.
 
-use crate::clients::ClientLease;
+use crate::clients::{ClientLease, NO_CLIENT};
 use crate::inode::InodeRow;
 use crate::state::{Outcome, State, clamp_to_sql};
 use files_protocol::{Body, ClientId, Credentials, Error, HeldLock, Inode, Lock, LockKind, OWNER_BYTES_MAX};
@@ -15,8 +15,6 @@ const FULL_POOL_LOCKS_MAX: u64 = 256;
 const LISTED_MAX: u64 = 100;
 /// Offsets are stored with this bit flipped, so that they sort as signed numbers.
 const SIGN_BIT: u64 = 1 << 63;
-/// No row of `clients` has this id.
-const NO_CLIENT: u64 = 0;
 
 /// A query for the columns that `read_lock` wants.
 macro_rules! select {
@@ -125,6 +123,17 @@ impl State {
              ORDER BY l.first LIMIT 1"
         );
         self.db.query_row(sql, params![inode.0, last, first, is_write, client, lock.owner], read_lock)
+    }
+
+    /// The clients other than `own` whose locks conflict with this one.
+    pub(crate) fn conflicting_lockers(&self, own: u64, inode: Inode, lock: &Lock) -> Result<Vec<ClientId>> {
+        let sql = "SELECT DISTINCT c.name FROM locks l JOIN clients c ON c.id = l.client
+            WHERE l.inode = ? AND l.first <= ? AND l.last >= ? AND (l.writes OR ?) AND l.client != ?";
+        let is_write = lock.kind == LockKind::Write;
+        self.query_clients(
+            sql,
+            params![inode.0, encode_offset(lock.last), encode_offset(lock.first), is_write, own],
+        )
     }
 
     /// The locks of the same owner that overlap or adjoin this one, in order.

@@ -4,7 +4,8 @@
 //! A retained file that nobody has open is *hidden*: it is stale and counts for no quota, until `Op::Revive` asks for it. So clients
 //! that cache names still learn at once that theirs is out of date.
 //!
-//! A mount opens a file under its lease alone. If that has lapsed, the file is *pinned*: it stays retained until the lapse ends.
+//! A mount opens a file under its lease alone. If that has lapsed, the file is *pinned*: it stays retained until the lapse ends, or the
+//! mount expires.
 //!
 //! In the tables it is a file that a former client has open. A leader that knows nothing of retention simply deletes it.
 

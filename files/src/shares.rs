@@ -2,7 +2,7 @@
 
 use crate::inode::InodeRow;
 use crate::state::{Outcome, STEP_ROWS, State, clamp_to_sql};
-use files_protocol::{Body, Credentials, Error, Inode, SECOND_FORMAT, Share};
+use files_protocol::{Body, ClientId, Credentials, Error, Inode, SECOND_FORMAT, Share};
 use volume::{Result, params, require};
 
 impl State {
@@ -18,12 +18,16 @@ impl State {
 
     pub(crate) fn test_share(&self, caller: &Credentials, file: &InodeRow, share: Share) -> Outcome<Body> {
         let client = self.share_holder(caller)?;
+        let conflicting = self.conflicting_sharers(client, file.id, share)?;
+        Ok(if conflicting.is_empty() { Body::None } else { Body::ShareConflict })
+    }
 
-        // The reservations of former clients are removed in steps, and count no longer.
-        let sql = "SELECT 1 FROM shares s CROSS JOIN clients c ON c.id = s.client
-            WHERE s.inode = ? AND s.client != ? AND (s.deny & ? OR s.access & ?) LIMIT 1";
-        let conflict = self.db.query_u64(sql, params![file.id.0, client, share.access, share.deny])?;
-        Ok(if conflict.is_some() { Body::ShareConflict } else { Body::None })
+    /// The clients other than `own` whose reservations conflict with this one.
+    pub(crate) fn conflicting_sharers(&self, own: u64, inode: Inode, share: Share) -> Result<Vec<ClientId>> {
+        // The reservations of former clients are removed in steps, and do not count.
+        let sql = "SELECT c.name FROM shares s CROSS JOIN clients c ON c.id = s.client
+            WHERE s.inode = ? AND s.client != ? AND (s.deny & ? OR s.access & ?)";
+        self.query_clients(sql, params![inode.0, own, share.access, share.deny])
     }
 
     pub(crate) fn add_share(&mut self, caller: &Credentials, file: &InodeRow, share: Share) -> Outcome<Body> {

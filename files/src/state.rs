@@ -11,6 +11,7 @@ use crate::retention::Retention;
 use crate::space_grants::{Entitlement, SpaceGrants};
 use collections::SortedMap;
 use files_protocol::{ClientId, Error, Handle, IdempotencyKey, Inode, Receipt, Reply, Time};
+use placement::files::KEEP_EXPIRED_S;
 use placement::losses::Ledger;
 use reactor::{Mono, Planted};
 use std::cell::{Cell, RefCell};
@@ -33,10 +34,20 @@ pub struct FileSystemConfig {
     pub limits: Limits,
     /// Raising this number asks for all buffers, ahead of a snapshot: see [`flushed`](crate::FileSystemVolume::flushed).
     pub flush_request: u64,
+    /// How long a silent client keeps what nobody wants, in seconds. `None` is [`KEEP_EXPIRED_S`].
+    pub keep_expired_s: Option<u64>,
+    /// The volume's tenant is suspended, so that its clients may have no way to renew their leases.
+    pub is_closed: bool,
     /// The simulator lowers the bound on cache leases, so that it is reached.
     pub holder_leases_max: Option<usize>,
     /// Only the simulator plants a bug.
     pub planted: Planted<Bug>,
+}
+
+impl FileSystemConfig {
+    pub(crate) fn keep_expired_ms(&self) -> u64 {
+        self.keep_expired_s.unwrap_or(KEEP_EXPIRED_S).saturating_mul(1000)
+    }
 }
 
 /// The result of something that can refuse the operation.
@@ -100,6 +111,14 @@ pub(crate) struct State {
     /// The row of `inodes` that was found last, as it is stored now. Most requests begin at the same file as the one before.
     pub cached_inode: Cell<Option<InodeRow>>,
     pub leases: UndoMap<ClientId, ClientLease>,
+    /// The longest silence of a client that is not evicted.
+    pub keep_expired_ms: u64,
+    /// At the last tick some client had expired.
+    pub has_expired_clients: bool,
+    /// A client has been heard whose silence is stored.
+    pub has_outdated_silences: bool,
+    /// A request has been refused for lack of space since the last tick.
+    pub has_lacked_space: bool,
     /// A lost page has kept the takeover from counting all open files and locks.
     pub are_counts_partial: bool,
     pub retention: Retention,
@@ -168,6 +187,10 @@ impl State {
             next_inode,
             cached_inode: Cell::new(None),
             leases: UndoMap::default(),
+            keep_expired_ms: config.keep_expired_ms(),
+            has_expired_clients: false,
+            has_outdated_silences: false,
+            has_lacked_space: false,
             are_counts_partial: false,
             retention: Retention::default(),
             lapses: Lapses::default(),

@@ -66,8 +66,8 @@ pub(crate) trait Lead: 'static {
     /// Whether the call shows that somebody uses the volume.
     fn is_use(call: &CallOf<Self>) -> bool;
 
-    /// The supervisor describes every volume as a store. This takes what applies to the kind.
-    fn config(config: StoreConfig, flush_request: u64) -> <Self::Kind as VolumeKind>::Config;
+    /// The supervisor describes every volume both ways. This takes what applies to the kind, and the limits of the store.
+    fn config(store: StoreConfig, file_system: FileSystemConfig) -> <Self::Kind as VolumeKind>::Config;
 
     fn request(origin: CallOrigin, call: CallOf<Self>) -> <Self::Kind as VolumeKind>::Request;
 
@@ -101,8 +101,8 @@ impl Lead for files::Leader {
         true
     }
 
-    fn config(config: StoreConfig, flush_request: u64) -> FileSystemConfig {
-        FileSystemConfig { limits: config.limits, flush_request, ..FileSystemConfig::default() }
+    fn config(store: StoreConfig, file_system: FileSystemConfig) -> FileSystemConfig {
+        FileSystemConfig { limits: store.limits, ..file_system }
     }
 
     fn request(origin: CallOrigin, mut call: CallOf<Self>) -> files::Request {
@@ -161,8 +161,8 @@ impl Lead for s3::Leader {
         !matches!(call.op, s3_protocol::Op::StoreKeys(s3_protocol::KeySelection::Newest))
     }
 
-    fn config(config: StoreConfig, _: u64) -> StoreConfig {
-        config
+    fn config(store: StoreConfig, _: FileSystemConfig) -> StoreConfig {
+        store
     }
 
     fn request(origin: CallOrigin, call: CallOf<Self>) -> s3::Request {

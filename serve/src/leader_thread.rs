@@ -8,6 +8,7 @@ use crate::lead::{CallOrigin, Lead, LeaderStats};
 use crate::locked;
 use crate::losses::LossWatch;
 use client::{AdminError, ImageHandle, OpenMode};
+use files::FileSystemConfig;
 use meta::flushes::LeaderRecord;
 use placement::files::{LEADS_MAX, leader_key};
 use placement::key;
@@ -46,8 +47,8 @@ pub(crate) struct SharedState {
     /// A changed admission, until the thread has taken it.
     pub admission: Option<Admission>,
     pub config: StoreConfig,
-    /// The revision of the newest request for a flush.
-    pub flush_request: u64,
+    /// What only a file system has. Its `flush_request` is the revision of the newest request.
+    pub file_system: FileSystemConfig,
     /// The newest format of the volume's kind that all services can lead.
     pub format: u32,
     /// The volume's share of what the service has for caches.
@@ -489,7 +490,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             }
 
             let config = StoreConfig { limits, ..shared.config };
-            leader.set_config(L::config(config, shared.flush_request));
+            leader.set_config(L::config(config, shared.file_system));
         }
 
         if self.is_busy(&shared, &stats) {
@@ -525,8 +526,10 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         let has_work = stats.retained > 0 || leader.has_garbage() || stats.work_due_ms == Some(0);
         // The services have to know when the store needs its next leader.
         let owes_record = self.published.as_ref().is_none_or(|last| last.work_due_ms != stats.work_due_ms);
+        // The clients of a closed volume never expire.
+        let has_clients = stats.clients + stats.locks + stats.leases > 0 && !shared.file_system.is_closed;
 
-        has_worked || has_backlog || has_work || owes_record || stats.clients + stats.locks + stats.leases > 0
+        has_worked || has_backlog || has_work || owes_record || has_clients
     }
 
     fn publish(&mut self, now: Mono, stats: &LeaderStats) {

@@ -555,8 +555,14 @@ impl Supervisor {
             planted: Planted::none(),
         };
 
+        let file_system = files::FileSystemConfig {
+            keep_expired_s: options.keep_expired_s,
+            is_closed: admission.is_suspended,
+            ..files::FileSystemConfig::default()
+        };
         let shared = SharedState {
             config,
+            file_system,
             cache_bytes: self.cache_budget_bytes / self.leaders.len().max(1) as u64,
             date: date.map(|date| (date.read_at, date.date_ms)),
             ..SharedState::default()
@@ -594,7 +600,8 @@ impl Supervisor {
             shared.date = latest.date;
             shared.cache_bytes = latest.cache_bytes;
             shared.format = election.format(*image);
-            shared.flush_request = self.view.files.flush_request(*image).0;
+            shared.file_system = latest.file_system;
+            shared.file_system.flush_request = self.view.files.flush_request(*image).0;
 
             let published_flush = self.view.files.flushes.get(image).map(|progress| progress.flushed.0);
             let lacks_flush = published_flush < shared.stats.and_then(|stats| stats.flushed);

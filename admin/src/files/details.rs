@@ -128,6 +128,8 @@ pub struct FsDetails {
     pub quota_bytes: Option<u64>,
     /// The limit on `files`. Null if there is none.
     pub quota_files: Option<u64>,
+    /// How long a silent client keeps the locks and open files that no other client wants, in seconds.
+    pub keep_expired_s: u64,
     /// The networks that may mount the file system by NFS.
     pub exports: Vec<Export>,
     /// How to mount the file system by NFS. Null if it is not exported, or if no address is known.
@@ -189,6 +191,7 @@ impl FsDetails {
             files: leader.map(|leader| leader.files),
             quota_bytes: options.quota_bytes,
             quota_files: options.quota_files,
+            keep_expired_s: options.keep_expired_s.unwrap_or(files::KEEP_EXPIRED_S),
             exports: options.exports,
             mount,
             directories: directories.collect(),

@@ -15,7 +15,7 @@ use crate::files::{
 };
 use crate::plan::Plan;
 use crate::standalone::loopback_warning;
-use crate::units::{ByteSize, Count, typed};
+use crate::units::{ByteSize, Count, Seconds, typed};
 use crate::words::START_SERVE;
 use clap::Args;
 use collections::SortedMap;
@@ -179,18 +179,25 @@ impl Operation for Create {
 /// Limits a file system. What is not given stays as it is.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[group(required = true, multiple = true, args = ["quota", "max_files"])]
+#[group(required = true, multiple = true, args = ["quota", "max_files", "keep_expired"])]
 pub struct Limit {
     /// The file system.
     pub name: String,
     #[command(flatten)]
     #[serde(flatten)]
     pub limits: FsLimits,
+    /// How long a client that is cut off keeps the locks and open files that no other client wants [a new file system: 1d].
+    #[arg(long, value_name = "TIME")]
+    pub keep_expired: Option<Seconds>,
 }
 
 pub struct PlannedFsChange {
     image: Image,
-    change: FsChange,
+    changes: Vec<FsChange>,
+}
+
+fn describe_keep_expired(seconds: u64) -> String {
+    format!("a silent client keeps what no other wants for {}, and at least for its lease", Seconds(seconds))
 }
 
 impl Operation for Limit {
@@ -200,34 +207,51 @@ impl Operation for Limit {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let quota = QuotaChange::new(self.limits.quota, self.limits.max_files)?;
-        require(!quota.is_empty(), "set no limit", "give one")?;
+        require(!quota.is_empty() || self.keep_expired.is_some(), "set no limit", "give one")?;
 
         let image = cluster.file_system(&self.name)?;
-        let change = FsChange::Quota { bytes: quota.bytes, files: quota.count };
-        let after: FsOptions =
-            cluster.dry_run(Edit::FileSystem { image: image.id, change: change.clone() })?;
+        let mut changes = Vec::new();
+        let mut effects = Vec::new();
+        if !quota.is_empty() {
+            let change = FsChange::Quota { bytes: quota.bytes, files: quota.count };
+            let after: FsOptions =
+                cluster.dry_run(Edit::FileSystem { image: image.id, change: change.clone() })?;
+            changes.push(change);
+            effects.push(format!(
+                "its quota from now on: {}",
+                describe_fs_quota(after.quota_bytes, after.quota_files)
+            ));
+        }
+        if let Some(time) = self.keep_expired {
+            let change = FsChange::KeepExpired(time.0);
+            cluster.dry_run::<FsOptions>(Edit::FileSystem { image: image.id, change: change.clone() })?;
+            changes.push(change);
+            effects.push(describe_keep_expired(time.0));
+        }
 
-        let effect =
-            format!("its quota from now on: {}", describe_fs_quota(after.quota_bytes, after.quota_files));
-        Ok(Planned::Proceed(
-            PlannedFsChange { image, change },
-            Plan::new(format!("limit file system {}", self.name), effect),
-        ))
+        let plan = Plan::new(format!("limit file system {}", self.name), effects.join("; "));
+        Ok(Planned::Proceed(PlannedFsChange { image, changes }, plan))
     }
 
     fn apply(
         &self,
         cluster: &mut Cluster,
         _: &dyn Context,
-        PlannedFsChange { image, change }: Self::Subject,
+        PlannedFsChange { image, changes }: Self::Subject,
     ) -> ApplyResult<Self> {
-        cluster.change_file_system(image.id, change)?;
+        for change in changes {
+            cluster.change_file_system(image.id, change)?;
+        }
+
         let details = FsDetails::read(cluster, image.id)?;
-        let text = format!(
+        let mut text = format!(
             "{}: quota {}",
             display_name(&image.name),
             describe_fs_quota(details.quota_bytes, details.quota_files)
         );
+        if self.keep_expired.is_some() {
+            text += &format!("; {}", describe_keep_expired(details.keep_expired_s));
+        }
 
         let mut notes = Vec::new();
         if exceeds(details.used_bytes, details.quota_bytes) || exceeds(details.files, details.quota_files) {

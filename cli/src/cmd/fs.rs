@@ -39,10 +39,11 @@ pub enum FsCommand {
         /// Its name
         name: String,
     },
-    /// Change the quota of a file system, also while it is in use
+    /// Change the quota of a file system, or how long it waits for silent clients, also while it is in use
     #[command(after_help = "Examples:
   drystone fs set home --quota 2TiB
-  drystone fs set home --quota none --max-files 1000000")]
+  drystone fs set home --quota none --max-files 1000000
+  drystone fs set home --keep-expired 1h")]
     Set(WithConsent<files::Limit>),
     /// Give a file system another name; mounts continue, and new ones need that name
     #[command(alias = "mv")]

@@ -27,6 +27,10 @@ impl Protocol for FilesProtocol {
         matches!(call.op, Op::SetQuota { .. })
     }
 
+    fn settles_state(call: &Call) -> bool {
+        call.op.settles_state()
+    }
+
     fn take_durability(call: &Call, answer: &mut Answer) -> Option<Durability> {
         let reply = answer.as_mut().ok().filter(|_| call.op.changes_client_state())?;
         match reply.body {

@@ -5,7 +5,8 @@ use crate::direct::{DirectEnv, DirectWrite, WriteKind};
 use crate::images::{RETRY_DELAY_MS, to_file_error};
 use client::{ImageHandle, IoError};
 use files_protocol::{
-    Answer, ClientId, Credentials, Error, Handle, IO_BYTES_MAX, Inode, LEADER_WRITE_BYTES_MAX, Op,
+    Answer, ClientId, Credentials, Error, GATEWAY_LABEL, Handle, IO_BYTES_MAX, Inode, LEADER_WRITE_BYTES_MAX,
+    Op,
 };
 use reactor::IoBuf;
 use volume::Range;
@@ -67,7 +68,7 @@ impl DirectEnv for VolumeAccess {
 
     fn join_op(&self) -> Op {
         let verifier = self.gateway.state().hub.next_id();
-        Op::Join { verifier, label: format!("gateway on {}", drystone::this_program().host) }
+        Op::Join { verifier, label: format!("{GATEWAY_LABEL}{}", drystone::this_program().host) }
     }
 
     fn with_reservation<T>(&self, change: impl FnOnce(&mut Range) -> T) -> T {

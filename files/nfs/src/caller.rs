@@ -174,19 +174,27 @@ impl<'a, H: Host> Caller<'a, H> {
     /// Checks the export that applies to a file, and maps the caller's identity as that export says.
     pub(crate) async fn authorize(&'a self, file: Handle) -> Result<FsAccess<'a, H>, Status> {
         let export = self.export_of(file).await?;
+        let looked_up = if export.look_up_groups && squash(self.user.uid, &export) == self.user.uid {
+            self.server.host.groups(self.user.uid).await
+        } else {
+            None
+        };
+        Ok(self.access_under(export, file, looked_up.as_ref().unwrap_or(&self.user.groups)))
+    }
+
+    /// The same by the export of the current handle alone, for a request that touches no file.
+    pub(crate) fn authorize_without_leader(&'a self, file: Handle) -> Result<FsAccess<'a, H>, Status> {
+        Ok(self.access_under(self.check_export(file.image)?, file, &self.user.groups))
+    }
+
+    fn access_under(&'a self, export: Export, file: Handle, groups: &[u32]) -> FsAccess<'a, H> {
         self.peer.note_file_system(file.image);
 
         let uid = squash(self.user.uid, &export);
         let gid = squash(self.user.gid, &export);
-        let looked_up = if export.look_up_groups && uid == self.user.uid {
-            self.server.host.groups(uid).await
-        } else {
-            None
-        };
-        let groups = looked_up.as_ref().unwrap_or(&self.user.groups);
         let groups = groups.iter().map(|group| squash(*group, &export)).collect();
 
-        Ok(FsAccess {
+        FsAccess {
             caller: self,
             format: self.handle_format.get(),
             credentials: Credentials { uid, gid, groups, ..Credentials::default() },
@@ -194,7 +202,7 @@ impl<'a, H: Host> Caller<'a, H> {
             allows_unstable_writes: export.unstable_writes,
             allows_delegations: export.delegations,
             may_delay: true,
-        })
+        }
     }
 }
 

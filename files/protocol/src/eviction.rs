@@ -32,7 +32,7 @@ pub enum EvictionCause {
 impl fmt::Display for EvictionCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Expired => write!(f, "it was silent for {LEASE_S} s"),
+            Self::Expired => write!(f, "it was silent for {LEASE_S} s or more"),
             Self::Operator => write!(f, "an operator broke its locks"),
             Self::Conflict { path, changed_by } => {
                 write!(f, "its unsynced change of {path:?} conflicts with a later one")?;

@@ -58,7 +58,10 @@ pub const ENTRIES_MAX: u32 = 1000;
 /// Longest name of a lock's owner, and longest label of a client.
 pub const OWNER_BYTES_MAX: usize = 1024;
 
-/// How long the locks and open files of a silent client last, in seconds.
+/// How the label begins of the client under which a gateway reserves addresses.
+pub const GATEWAY_LABEL: &str = "gateway on ";
+
+/// How long a silent client keeps its locks and open files against others who want them, in seconds.
 pub const LEASE_S: u64 = 90;
 /// How long the data at the addresses of a [`Body::Map`] stays there, in milliseconds.
 pub const MAP_VALID_MS: u64 = 2_000;

@@ -543,6 +543,24 @@ impl Op {
         }
     }
 
+    /// Whether a gateway passes the operation on although the file system is closed. These give no new access: they keep or end what a
+    /// client holds, or store what it has been told is written.
+    pub fn settles_state(&self) -> bool {
+        match self {
+            Self::Open { read, write } => !read && !write,
+            Self::Lock { lock, reclaim } => *reclaim || lock.kind == LockKind::None,
+            Self::Subscribe(mode) => mode.is_none(),
+            Self::Join { .. } | Self::Rejoin(_) | Self::Renew | Self::Leave | Self::TestEvicted => true,
+            Self::Close | Self::AddShare(_) | Self::DowngradeShare(_) | Self::Return(_) | Self::Cancel(_) => {
+                true
+            }
+            Self::Flush(_) | Self::Replay { .. } | Self::Sync | Self::Reserve | Self::Abandon { .. } => true,
+            // A gateway needs these for the others.
+            Self::Format | Self::Locate { .. } | Self::ListLocks { .. } | Self::ListShares { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Whether the operation changes what a client has open or locked. A leader that only reads applies it in memory, if at all, and
     /// answers `Body::Applied(false)` in place of `Body::None`. The gateway then repeats it to the next leader.
     pub fn changes_client_state(&self) -> bool {

@@ -155,17 +155,21 @@ impl FileSystemVolume {
         Ok(())
     }
 
-    /// A mount without a client has no open files, and can flush nothing.
+    /// A mount without a client has no open files, and can flush nothing. One that has expired pins no removed files.
     pub(super) fn end_abandoned_lapses(&mut self) -> Result {
         let gateways = self.state.lapses.gateways();
         if gateways.is_empty() {
             return Ok(());
         }
 
-        let present = self.state.gateways_with_clients();
+        let now = self.state.now.mono;
+        let present = self.state.gateways_with_clients(|_| true);
+        let awaited = self.state.gateways_with_clients(|lease| !lease.silence.has_expired(now));
         for gateway in gateways {
             if !present.contains(&gateway) {
                 self.end_lapse(gateway)?;
+            } else if self.state.lapses.set_expired(gateway, !awaited.contains(&gateway)) {
+                self.state.retention.unpin_all(now);
             }
         }
         Ok(())

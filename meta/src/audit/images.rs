@@ -472,6 +472,10 @@ impl<S: Source> Classifier<'_, S> {
             let keep_deleted_s = new.keep_deleted_s.unwrap_or(files::KEEP_DELETED_S);
             self.events.push(image_event("changed").with("keep_deleted_s", keep_deleted_s));
         }
+        if old.keep_expired_s != new.keep_expired_s {
+            let seconds = new.keep_expired_s.unwrap_or(placement::files::KEEP_EXPIRED_S);
+            self.events.push(image_event("changed").with("keep_expired_s", seconds));
+        }
         if old.policy_dialect != new.policy_dialect {
             let dialect = new.policy_dialect.unwrap_or_default();
             self.events.push(image_event("changed").with("policy_dialect", dialect.name()));

@@ -177,6 +177,8 @@ pub enum FsChange {
     UnexportDirectory(ExportPath, Vec<Network>),
     /// Chooses how a store's policies are judged.
     PolicyDialect(PolicyDialect),
+    /// Sets `FsOptions::keep_expired_s`.
+    KeepExpired(u64),
 }
 
 /// The port that a store is to have.
@@ -254,6 +256,9 @@ impl FsChange {
             Self::Export(_) | Self::ExportDirectory(_) if kind != Kind::FileSystem => {
                 Err(FilesRefusal::IsOtherKind(Kind::FileSystem, image_name.to_owned()))
             }
+            Self::KeepExpired(_) if kind != Kind::FileSystem => {
+                Err(FilesRefusal::IsOtherKind(Kind::FileSystem, image_name.to_owned()))
+            }
             Self::Store { .. } | Self::PolicyDialect(_) if kind != Kind::Store => {
                 Err(FilesRefusal::IsOtherKind(Kind::Store, image_name.to_owned()))
             }
@@ -302,6 +307,9 @@ impl FsChange {
                     options.domains = domains.iter().map(|domain| domain.to_ascii_lowercase()).collect();
                 }
                 options.keep_deleted_s = limit(keep_deleted_s, options.keep_deleted_s);
+            }
+            Self::KeepExpired(seconds) => {
+                options.keep_expired_s = Some(*seconds).filter(|seconds| *seconds != files::KEEP_EXPIRED_S);
             }
             Self::Note(_) => {}
         }

@@ -42,6 +42,8 @@ pub const WARM_LEADERS: usize = 64;
 pub const STORE_PORT: u16 = 9000;
 /// How long a store keeps the data of a deleted object for downloads in flight, by default.
 pub const KEEP_DELETED_S: u64 = 15 * 60;
+/// How long a file system's silent client keeps the locks and open files that nobody else wants, by default.
+pub const KEEP_EXPIRED_S: u64 = 24 * 3600;
 
 /// What a volume holds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
@@ -167,6 +169,9 @@ pub struct FsOptions {
     /// How long a store keeps the data of deleted objects; [`KEEP_DELETED_S`] if not set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_deleted_s: Option<u64>,
+    /// How long a file system keeps what a silent client holds; [`KEEP_EXPIRED_S`] if not set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_expired_s: Option<u64>,
     /// How a store's policies are judged. `None` is the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy_dialect: Option<PolicyDialect>,

@@ -62,8 +62,8 @@ impl<L: Lead> LeaderLoop<'_, L> {
         let event_loop = &self.pump.event_loop;
         let identity = identify(&mut event_loop.borrow_mut(), self.task.plan.image, self.pump.handle);
         let now = self.task.now(&mut event_loop.borrow_mut());
-        let SharedState { config, flush_request, .. } = *locked(&self.task.shared);
-        let config = L::config(config, flush_request);
+        let SharedState { config, file_system, .. } = *locked(&self.task.shared);
+        let config = L::config(config, file_system);
 
         let pump = self.pump.clone();
         let device = ImageDevice::boxed(event_loop, pump.handle, move || pump.handle_events());

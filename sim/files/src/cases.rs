@@ -7,6 +7,7 @@ mod evictions;
 mod late_replays;
 mod lock_queue;
 mod scene;
+mod silence;
 mod times;
 
 use crate::cuts;

@@ -422,6 +422,8 @@ impl World {
         let Some(mut leader) = self.leader.take() else { return self.take_over() };
         leader.set_config(FileSystemConfig {
             limits: self.limits,
+            // At the end no client is waited for.
+            keep_expired_s: self.groups.is_empty().then_some(LEASE_S),
             planted: self.bug.into(),
             ..FileSystemConfig::default()
         });

@@ -109,6 +109,23 @@ impl<P: Protocol> CallQueue<P> {
         self.volatile_releases.clear();
     }
 
+    /// Fails the awaited calls that have not been sent, unless they `may_pass`. Returns whether there were any.
+    pub(crate) fn refuse_unsent(&mut self, may_pass: impl Fn(&P::Call) -> bool, error: P::Error) -> bool {
+        let is_refused = |pending: &PendingCall<P>| {
+            pending.sent_at.is_none() && pending.promise.is_some() && !may_pass(&pending.call)
+        };
+        let refused = self.pending.iter().filter(|(_, pending)| is_refused(pending)).map(|(id, _)| *id);
+        let refused: Vec<u64> = refused.collect();
+
+        for id in &refused {
+            if let Some(promise) = self.pending.remove(id).and_then(|pending| pending.promise) {
+                promise.resolve(Err(error));
+            }
+        }
+        self.send_queue.retain(|id| self.pending.contains_key(id));
+        !refused.is_empty()
+    }
+
     /// Drops the calls whose callers have stopped waiting. Those that were sent stay, as they count against the leader's bound.
     pub(crate) fn drop_cancelled_calls(&mut self) {
         self.pending.retain(|_, pending| {

@@ -352,10 +352,18 @@ impl<P: Protocol> Hub<P> {
         }
 
         let mut timeout = Duration::MAX;
+        // The leader of a closed volume serves no tenant's key at all.
+        let may_settle = !self.event_loop.client().is_restricted();
         for (volume, route) in &mut self.routes {
-            // The calls to a suspended tenant's volume wait, as if its leader were out of reach. So do all until the catalog tells.
-            let is_closed = self.catalog.volumes().is_none() || self.catalog.is_suspended(volume.image);
-            if is_closed && volume.snapshot.is_none() {
+            let is_live = volume.snapshot.is_none();
+            let is_closed = is_live && self.catalog.is_suspended(volume.image);
+            if is_closed && route.calls.refuse_unsent(|call| may_settle && P::settles_state(call), P::DENIED)
+            {
+                timeout = Duration::ZERO;
+            }
+
+            // Calls wait until the catalog tells whether their volume is closed.
+            if (is_live && self.catalog.volumes().is_none()) || (is_closed && !may_settle) {
                 route.disconnect(&mut self.event_loop);
                 continue;
             }
@@ -369,7 +377,7 @@ impl<P: Protocol> Hub<P> {
             }
 
             if leader.is_some() && route.is_waiting_for_connection() {
-                timeout = CONNECT_POLL_INTERVAL;
+                timeout = timeout.min(CONNECT_POLL_INTERVAL);
             } else if route.oldest_remote_call().is_some() {
                 timeout = timeout.min(Duration::from_nanos(self.next_leader_note.since(now)));
             }

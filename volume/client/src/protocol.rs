@@ -30,6 +30,11 @@ pub trait Protocol: 'static {
         false
     }
 
+    /// Whether the call only keeps or ends what its client holds, and so also goes to a closed volume.
+    fn settles_state(_call: &Self::Call) -> bool {
+        false
+    }
+
     /// Takes out of an answer what it says about the call's durability.
     fn take_durability(_call: &Self::Call, _answer: &mut AnswerOf<Self>) -> Option<Durability> {
         None

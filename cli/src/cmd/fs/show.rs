@@ -35,7 +35,9 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result
         .used_bytes
         .zip(about.files)
         .map(|(bytes, files)| format!("{} in {}", ByteSize(bytes), counted(files, "file", "files")));
-    let mut lines = volume::info_lines((Kind::FileSystem, name), (status, of_image), &why, &[quota], used);
+    let expired = format!("expired   clients are kept for {}", admin::units::Seconds(about.keep_expired_s));
+    let settings = [quota, expired];
+    let mut lines = volume::info_lines((Kind::FileSystem, name), (status, of_image), &why, &settings, used);
     for (path, export) in about.all_exports() {
         lines.push(format!(
             "export    {} ({})",

@@ -2,6 +2,9 @@
 //!
 //! A job that has copied a file and closed the copy has no descriptor on which it could hear that the copy was lost. So its process
 //! group becomes *misled*: as long as it lives, it can neither remove nor replace a file from before the loss.
+//!
+//! A job that has created a name may take that for a lock, which another host has got. So after a lost change of names, the group's next
+//! change of any kind fails.
 
 use collections::SortedMap;
 use files_protocol::{Inode, LEASE_S};
@@ -22,6 +25,8 @@ struct Loss {
     time: Mono,
     /// The first file that the mount has created since. Inode numbers rise.
     first_new: Option<Inode>,
+    /// A change of names is lost, and no call of the group has failed since.
+    is_unreported: bool,
 }
 
 /// The kernel's limit on process ids bounds both maps.
@@ -49,13 +54,22 @@ impl Dependents {
     }
 
     pub fn mislead(&mut self, group: ProcessGroup, now: Mono) {
-        self.misled.insert(group, Loss { time: now, first_new: None });
+        let is_unreported = self.misled.get(&group).is_some_and(|loss| loss.is_unreported);
+        self.misled.insert(group, Loss { time: now, first_new: None, is_unreported });
     }
 
-    pub fn mislead_unsynced(&mut self, now: Mono) {
+    pub fn mislead_unsynced(&mut self, now: Mono, has_lost_names: bool) {
         for group in std::mem::take(&mut self.unsynced).into_keys() {
             self.mislead(group, now);
+            if let Some(loss) = self.misled.get_mut(&group) {
+                loss.is_unreported |= has_lost_names;
+            }
         }
+    }
+
+    /// Whether a group has yet to hear of a lost change of names. This counts as telling it.
+    pub fn take_unreported(&mut self, group: ProcessGroup) -> bool {
+        self.misled.get_mut(&group).is_some_and(|loss| std::mem::take(&mut loss.is_unreported))
     }
 
     pub fn note_created(&mut self, inode: Inode) {

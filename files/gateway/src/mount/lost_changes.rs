@@ -29,6 +29,17 @@ impl<E: MountEnv> RequestContext<E> {
         if evictions == self.client.costly_evictions() { Ok(()) } else { Err(Error::Io) }
     }
 
+    /// Fails a process group's first change, or open for writing, after one of its changes of names was lost, since that may have been a lock.
+    pub(super) fn report_lost_names(&self) -> Result<(), Error> {
+        let mut dependents = self.client.dependents.borrow_mut();
+        if !dependents.has_misled() || self.client.planted.has(Bug::ChangeAfterLostName) {
+            return Ok(());
+        }
+
+        let is_unreported = dependents.take_unreported(self.client.env.process_group(self.thread));
+        if is_unreported { Err(Error::Io) } else { Ok(()) }
+    }
+
     async fn find(&self, directory: Handle, name: &[u8]) -> Option<Handle> {
         let lookup = Op::Lookup { name: name.to_vec() };
         // The change itself meets the same error.

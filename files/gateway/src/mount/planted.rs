@@ -6,6 +6,8 @@ pub enum Bug {
     WriteAfterEviction,
     /// A program whose copy was lost can still remove the original.
     RemoveAfterLoss,
+    /// A program whose new name was lost goes on without an error.
+    ChangeAfterLostName,
     /// A read of pages that meets a truncation is answered like any other.
     ShortReadAtOnce,
     /// A request for a lock overtakes the release of a closed file.

@@ -79,13 +79,19 @@ impl<E: MountEnv> RequestContext<E> {
         if op.is_write() {
             self.interrupt.note_change();
         }
-        if op.changes_files() && self.client.is_write_back() {
+        let may_build_on_loss = op.changes_files() && self.client.is_write_back();
+        if may_build_on_loss {
+            self.report_lost_names()?;
             Box::pin(self.check_for_losses(&op)).await?;
         }
         let is_stat = op == Op::GetAttr;
         let is_creation = matches!(op, Op::Create(_));
 
         let answer = self.client.call(credentials, self.handle, self.fh, op).await;
+        // A change that was under way at the loss fails by itself, and that is the group's report.
+        if may_build_on_loss && answer == Err(Error::Io) {
+            self.report_lost_names()?;
+        }
         if let Ok(reply) = &answer {
             self.note_reply(reply, is_creation);
             for attr in reply.child.iter().chain([&reply.attr]) {
@@ -279,7 +285,13 @@ impl<E: MountEnv> RequestContext<E> {
 
         // Nothing in a snapshot goes away by itself, so its readers need not be known.
         if self.handle.snapshot.is_none() || op.is_write() {
+            let is_for_writing = op.is_write();
             let attr = self.call(op).await.map_err(errno)?.attr;
+            // The descriptors from before a loss are fenced. A failed write would not do: libraries try it again at `close`.
+            if is_for_writing {
+                self.report_lost_names().map_err(errno)?;
+            }
+
             self.client.reserve_executable(&attr, open.fh, flags).await?;
             self.client.prepare_reply(&attr).await;
         }

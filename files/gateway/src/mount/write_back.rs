@@ -175,14 +175,19 @@ impl<E: MountEnv> MountClient<E> {
 
     /// Turns the volatile changes that could not be replayed into late errors.
     pub(super) fn report_failed_replays(self: &Rc<Self>) {
-        for (call, error) in self.env.with_change_log(ChangeLog::take_failures).into_iter().flatten() {
+        let failures = self.env.with_change_log(ChangeLog::take_failures).unwrap_or_default();
+        if failures.is_empty() {
+            return;
+        }
+
+        let mut has_lost_names = false;
+        for (call, error) in failures {
             let Op::Replay { receipt, op } = call.op else { continue };
-            self.state.borrow_mut().has_lost_replays = true;
-            self.dependents.borrow_mut().mislead_unsynced(self.env.now());
 
             // A file whose creation is lost has no path.
             let op: Option<Op> = decode(&op);
             if let Some(name) = op.as_ref().and_then(Op::changed_name).map(String::from_utf8_lossy) {
+                has_lost_names = true;
                 self.warn_about(
                     call.handle.inode,
                     format!("a change of the entry {name:?} is lost: {error}"),
@@ -199,6 +204,9 @@ impl<E: MountEnv> MountClient<E> {
                 self.report_late(file, error, lost);
             }
         }
+
+        self.state.borrow_mut().has_lost_replays = true;
+        self.dependents.borrow_mut().mislead_unsynced(self.env.now(), has_lost_names);
     }
 
     /// Makes durable all that the leader has answered.

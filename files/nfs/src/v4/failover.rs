@@ -64,6 +64,11 @@ impl<'a, H: Host> Compound<'a, H> {
         target: &mut LeasedFile<'a, H>,
         kind: ChangeKind,
     ) -> Result<Option<Reply>, Status> {
+        // The client uses none of its mounts until this is answered. A leader that stops has answered all changes that it has made.
+        if self.caller.server.is_stopped(target.file.image) {
+            return Ok(None);
+        }
+
         target.fs.credentials.idempotency_key = None;
         let request = self.request.ok_or(Status::SERVERFAULT)?;
         let key = request.idempotency_key(self.op_index, kind);

@@ -9,6 +9,7 @@ use files_protocol::{
     Body, ClientId, Credentials, Error, Files, Handle, HeldLock, Lock, LockKind, Op, Reply,
 };
 use reactor::Mono;
+use std::rc::Rc;
 use wire::ImageId;
 
 /// A serial that no lease has.
@@ -24,6 +25,8 @@ pub(super) enum LeaseAction {
     Release(Handle),
     /// Ends the locks and share reservations that the client has not reclaimed. It may have given them up while it had no gateway.
     Sweep,
+    /// Joins the leader, and repeats the reclaims of a provisional lease.
+    Confirm,
 }
 
 /// Background work at a leader, which no client waits for.
@@ -37,7 +40,7 @@ pub(crate) struct LeaseTask {
 }
 
 impl LeaseTask {
-    fn credentials(&self) -> Credentials {
+    pub(super) fn credentials(&self) -> Credentials {
         Credentials { client: self.id_at_leader, ..Credentials::default() }
     }
 
@@ -68,11 +71,13 @@ impl<H: Host> Server<H> {
             LeaseAction::Leave => files.call(&credentials, root, Op::Leave).await.map(drop),
             LeaseAction::Release(file) => self.release(task, &credentials, file).await,
             LeaseAction::Sweep => self.sweep(task, &credentials).await,
+            LeaseAction::Confirm => self.confirm(task).await,
         };
 
         // Nobody waits for the result, so an error matters only if it says that the lease is gone.
         let is_lost = match result {
             Err(Error::Expired) => true,
+            Err(_) if task.action == LeaseAction::Confirm => true,
             Err(Error::Stale) => task.action == LeaseAction::Renew,
             _ => false,
         };
@@ -82,7 +87,7 @@ impl<H: Host> Server<H> {
     }
 
     /// Returns `None` if the task's lease has ended.
-    fn with_lease<T>(&self, task: LeaseTask, visit: impl FnOnce(&mut Lease) -> T) -> Option<T> {
+    pub(super) fn with_lease<T>(&self, task: LeaseTask, visit: impl FnOnce(&mut Lease) -> T) -> Option<T> {
         self.state.borrow_mut().lease_mut(task.clientid, task.image, task.lease).map(visit)
     }
 
@@ -163,6 +168,25 @@ pub(super) struct LeasedFile<'a, H> {
     pub(super) clientid: u64,
     /// The lease's serial. This is `NO_LEASE` in a snapshot, which needs none, and on a dead session.
     pub(super) lease: u64,
+    /// This keeps the lease from ending for lack of use.
+    _user: Option<Rc<()>>,
+}
+
+impl<'a, H> LeasedFile<'a, H> {
+    fn without_lease(fs: FsAccess<'a, H>, file: Handle, clientid: u64) -> Self {
+        Self { fs, file, clientid, lease: NO_LEASE, _user: None }
+    }
+
+    pub(super) fn under(
+        lease: &mut Lease,
+        now: Mono,
+        fs: FsAccess<'a, H>,
+        file: Handle,
+        clientid: u64,
+    ) -> Self {
+        lease.used = now;
+        Self { fs, file, clientid, lease: lease.serial, _user: Some(lease.users.clone()) }
+    }
 }
 
 impl<'a, H: Host> Compound<'a, H> {
@@ -172,33 +196,38 @@ impl<'a, H: Host> Compound<'a, H> {
         if self.dead_session.is_some() {
             // Told to try later, the client would send its change as a new request.
             fs.may_delay = false;
-            return Ok(LeasedFile { fs, file, clientid: NO_CLIENTID, lease: NO_LEASE });
+            return Ok(LeasedFile::without_lease(fs, file, NO_CLIENTID));
         }
 
         let clientid = self.clientid()?;
         fs.may_delay = !self.has_changed;
         if file.snapshot.is_some() {
-            return Ok(LeasedFile { fs, file, clientid, lease: NO_LEASE });
+            return Ok(LeasedFile::without_lease(fs, file, clientid));
         }
 
+        let now = self.caller.server.now();
         let join = {
             let mut state = self.state();
             let client = state.client_mut(clientid)?;
             fs.credentials.client = client.id_at_leader;
-            if let Some(lease) = client.leases.get(&file.image) {
-                return Ok(LeasedFile { fs, file, clientid, lease: lease.serial });
+            match client.leases.get_mut(&file.image) {
+                Some(lease) if lease.unconfirmed.is_some() => return Err(Status::DELAY),
+                Some(lease) => return Ok(LeasedFile::under(lease, now, fs, file, clientid)),
+                None => {}
             }
 
             if client.losses_seen != client.losses {
                 return Err(Status::DELAY);
             }
-            Op::Join { verifier: client.verifier, label: client.label.clone() }
+            client.join()
         };
 
-        let sent_at = self.caller.server.now();
         let reply = fs.call(Handle::root(file.image), join).await?;
-        let lease = self.record_lease(clientid, file.image, sent_at, &reply)?;
-        Ok(LeasedFile { fs, file, clientid, lease })
+        let serial = self.record_lease(clientid, file.image, now, &reply)?;
+
+        let mut state = self.state();
+        let lease = state.lease_mut(clientid, file.image, serial).filter(|lease| lease.unconfirmed.is_none());
+        Ok(LeasedFile::under(lease.ok_or(Status::DELAY)?, now, fs, file, clientid))
     }
 
     /// Records the lease that `Op::Join` has brought, unless a concurrent request was first. Returns the lease's serial.

@@ -157,10 +157,19 @@ impl<'a, H: Host> Compound<'a, H> {
         let range = read_range(args)?;
         let locker = self.read_locker(args)?;
 
-        let mut target = self.ensure_lease(self.current_file_or(Status::ISDIR)?).await?;
+        let file = self.current_file_or(Status::ISDIR)?;
+        let mut provisional = None;
         if is_reclaim {
             self.check_may_reclaim()?;
-        } else {
+            provisional = Box::pin(self.provisional_target(file)).await?;
+        }
+
+        let is_provisional = provisional.is_some();
+        let mut target = match provisional {
+            Some(target) => target,
+            None => self.ensure_lease(file).await?,
+        };
+        if !is_reclaim {
             self.check_reclaim_complete()?;
             self.sweep(&target).await?;
         }
@@ -177,7 +186,9 @@ impl<'a, H: Host> Compound<'a, H> {
 
         let delegation = self.state().find_delegation(target.clientid, target.file);
         let lock = new_lock(owner.name.clone(), kind, range);
-        if is_reclaim {
+        if is_provisional {
+            self.defer_reclaim(&target, [Op::Lock { lock, reclaim: true }])?;
+        } else if is_reclaim {
             self.reclaim_lock(&mut target, lock, out).await?;
         } else {
             let result =

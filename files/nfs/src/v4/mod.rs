@@ -16,6 +16,7 @@ mod lock;
 mod lock_waiters;
 mod names;
 mod open;
+mod provisional;
 mod recall;
 mod session;
 mod share;

@@ -154,6 +154,13 @@ impl<'a, H: Host> Compound<'a, H> {
         }
         self.state().check_grant_limits(self.clientid()?)?;
 
+        if is_reclaim
+            && let Some(target) =
+                Box::pin(self.provisional_target(self.current_file_or(Status::ISDIR)?)).await?
+        {
+            return self.open_provisionally(&target, owner, share, out);
+        }
+
         let serial_at_start = self.state().serial;
         let OpenLookup { change, created } = match (&claim, &create_how) {
             (OpenClaim::Name(name), Some(create_how)) => {
@@ -228,6 +235,27 @@ impl<'a, H: Host> Compound<'a, H> {
         self.return_stateid(stateid, out);
         self.write_open_result(&change, attrs_set, out);
         write_delegation(delegation, wanted_delegation, out);
+        Ok(())
+    }
+
+    /// A client that had a delegation gets none, and so reclaims the opens and locks that it has made under it.
+    fn open_provisionally(
+        &mut self,
+        target: &LeasedFile<'a, H>,
+        owner: &[u8],
+        share: Share,
+        out: &mut Writer,
+    ) -> Result<(), Status> {
+        if share.access & OPEN4_SHARE_ACCESS_WRITE != 0 && target.fs.is_read_only {
+            return Err(Status::ROFS);
+        }
+
+        self.defer_reclaim(target, [UNCHECKED_OPEN, Op::AddShare(share)])?;
+        let stateid = self.record_open(target, owner, share)?;
+
+        self.return_stateid(stateid, out);
+        self.write_open_result(&ChangeInfo::default(), 0, out);
+        write_delegation(None, 0, out);
         Ok(())
     }
 

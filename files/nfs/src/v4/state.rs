@@ -12,19 +12,22 @@ use super::subscription::DelegationTask;
 use crate::handle::HandleFormat;
 use crate::{Peer, Status, digest};
 use collections::{SortedMap, SortedSet};
-use files_protocol::{ClientId, Handle, LEASE_S, Share};
+use files_protocol::{ClientId, Handle, LEASE_S, Op, Share};
 use reactor::Mono;
 use std::collections::VecDeque;
 use std::mem::discriminant;
 use std::net::SocketAddr;
-use std::rc::Weak;
+use std::rc::{Rc, Weak};
 use wire::ImageId;
 
 /// The most opens and lock owners of all clients together.
 const GRANTS_MAX: usize = 1 << 18;
 const CLIENT_GRANTS_MAX: usize = 1 << 16;
 const LEASE_MS: u64 = LEASE_S * 1000;
-const RENEWAL_INTERVAL_MS: u64 = LEASE_MS / 3;
+/// A lease at a leader outlasts the client's own by up to this much.
+const RENEWAL_INTERVAL_MS: u64 = 5_000;
+/// A lease without opens and locks ends after this long without use. NFSv4 tells a server nothing of an unmount.
+const UNUSED_MS: u64 = 30_000;
 /// How long a client is told that it has lost state. Linux searches for that state after every such reply.
 const REVOCATION_NOTICE_MS: u64 = 10_000;
 const CLOSE_BUCKETS: usize = 32;
@@ -126,6 +129,12 @@ pub(super) struct Lease {
     pub(super) serial: u64,
     pub(super) renewed: Mono,
     pub(super) is_renewing: bool,
+    /// When a request has last needed it.
+    pub(super) used: Mono,
+    /// Each request that is using it has a clone.
+    pub(super) users: Rc<()>,
+    /// The reclaims that the leader has yet to confirm, in order. `None` unless the lease is provisional: see `provisional`.
+    pub(super) unconfirmed: Option<VecDeque<(Handle, Op)>>,
     /// The leader still knew the client when it joined through this gateway.
     pub(super) was_kept: bool,
     /// The leader may have locks or share reservations from another gateway's time that the client has not reclaimed.
@@ -187,16 +196,52 @@ pub(super) struct Client {
 }
 
 impl Client {
+    pub(super) fn join(&self) -> Op {
+        Op::Join { verifier: self.verifier, label: self.label.clone() }
+    }
+
     pub(super) fn task(&self, clientid: u64, image: ImageId, action: LeaseAction) -> LeaseTask {
         let lease = self.leases.get(&image).map_or(NO_LEASE, |lease| lease.serial);
         LeaseTask { clientid, id_at_leader: self.id_at_leader, image, lease, action }
+    }
+
+    /// Ends the leases that protect nothing, so that their file systems can become idle.
+    fn end_unused_leases(
+        &mut self,
+        clientid: u64,
+        grants: &SortedMap<GrantId, Grant>,
+        now: Mono,
+        tasks: &mut VecDeque<LeaseTask>,
+    ) {
+        let is_unused = |lease: &Lease| {
+            now >= lease.used.plus_ms(UNUSED_MS) && Rc::strong_count(&lease.users) == 1 && !lease.needs_sweep
+        };
+        let mut unused: SortedSet<ImageId> =
+            self.leases.iter().filter(|(_, lease)| is_unused(lease)).map(|(image, _)| *image).collect();
+        if unused.is_empty() {
+            return;
+        }
+
+        // A lease with grants is looked at again only after another while, since that costs a pass over them.
+        for grant in self.grants.iter().filter_map(|id| grants.get(id)) {
+            if unused.remove(&grant.file.image)
+                && let Some(lease) = self.leases.get_mut(&grant.file.image)
+            {
+                lease.used = now;
+            }
+        }
+
+        for image in unused {
+            tasks.push_back(self.task(clientid, image, LeaseAction::Leave));
+            self.leases.remove(&image);
+        }
     }
 
     /// Renews the leases that are older than the client's last request, so that none ends before the one that the client counts on.
     fn queue_renewals(&mut self, clientid: u64, now: Mono, tasks: &mut VecDeque<LeaseTask>) {
         for (image, lease) in &mut self.leases {
             let is_due = self.last_seen > lease.renewed && now >= lease.renewed.plus_ms(RENEWAL_INTERVAL_MS);
-            if !is_due || lease.is_renewing {
+            if !is_due || lease.is_renewing || lease.unconfirmed.is_some() {
                 continue;
             }
 
@@ -455,7 +500,9 @@ impl StateTable {
         }
     }
 
-    /// Expires the clients that have been silent for a whole lease, and renews the leases of the others.
+    /// Forgets the clients that have been silent for a whole lease, and looks after the leases of the others.
+    ///
+    /// The fault may be this gateway's, so only the leaders expire a client. One that returns reclaims what they have kept for it.
     pub(crate) fn tick(&mut self, now: Mono) {
         // A client that waits for us is not silent.
         for session in self.sessions.values() {
@@ -465,10 +512,10 @@ impl StateTable {
             }
         }
 
-        let mut expired = Vec::new();
+        let mut silent = Vec::new();
         for (clientid, client) in &mut self.clients {
             if now >= client.last_seen.plus_ms(LEASE_MS) {
-                expired.push(*clientid);
+                silent.push(*clientid);
                 continue;
             }
 
@@ -478,11 +525,12 @@ impl StateTable {
                 client.revoked_delegations.clear();
             }
             client.lost_opens.expire(client.last_seen);
+            client.end_unused_leases(*clientid, &self.grants, now, &mut self.tasks);
             client.queue_renewals(*clientid, now, &mut self.tasks);
         }
 
-        for clientid in expired {
-            self.expire_client(clientid);
+        for clientid in silent {
+            self.remove_client(clientid);
         }
     }
 }
@@ -509,23 +557,54 @@ mod tests {
         assert_eq!(ranges.0, [range(10, 19), range(30, 39), range(1, 8)]);
     }
 
-    #[test]
-    fn a_lease_is_renewed_while_its_client_is_heard_and_given_up_when_it_is_not() {
+    const IMAGE: ImageId = ImageId(7);
+
+    fn at(seconds: u64) -> Mono {
+        Mono(0).plus_ms(seconds * 1000)
+    }
+
+    /// A client with a lease, which was last heard after 29 seconds.
+    fn with_client(has_open_file: bool) -> StateTable {
         let mut state = StateTable::new(1);
-        let at = |seconds: u64| Mono(0).plus_ms(seconds * 1000);
-        let leases = SortedMap::from([(ImageId(7), Lease::default())]);
+        let leases = SortedMap::from([(IMAGE, Lease::default())]);
         state.clients.insert(1, Client { leases, last_seen: at(29), ..Client::default() });
 
+        if has_open_file {
+            let kind = GrantKind::Open(Share::default());
+            let open = Grant { clientid: 1, file: Handle::root(IMAGE), owner: Vec::new(), seqid: 0, kind };
+            state.upsert_grant(open, |_| ()).unwrap();
+        }
+        state
+    }
+
+    fn actions_in(state: &mut StateTable, seconds: std::ops::Range<u64>) -> Vec<(u64, LeaseAction)> {
         let mut actions = Vec::new();
-        for second in 29..200 {
+        for second in seconds {
             state.tick(at(second));
             actions.extend(state.tasks.drain(..).map(|task| (second, task.action)));
-            if let Some(lease) = state.lease_mut(1, ImageId(7), 0) {
+            if let Some(lease) = state.lease_mut(1, IMAGE, 0) {
                 lease.is_renewing = false;
             }
         }
+        actions
+    }
 
-        assert_eq!(actions, [(30, LeaseAction::Renew), (29 + LEASE_S, LeaseAction::Leave)]);
+    #[test]
+    fn a_lease_is_renewed_while_its_client_is_heard_and_left_to_the_leader_when_it_is_not() {
+        let mut state = with_client(true);
+
+        assert_eq!(actions_in(&mut state, 29..200), [(29, LeaseAction::Renew)]);
         assert!(state.clients.is_empty());
+    }
+
+    #[test]
+    fn a_lease_without_opens_ends_once_no_request_uses_it() {
+        let mut state = with_client(false);
+        let request = state.lease_mut(1, IMAGE, 0).unwrap().users.clone();
+        assert_eq!(actions_in(&mut state, 29..40), [(29, LeaseAction::Renew)]);
+
+        drop(request);
+        assert_eq!(actions_in(&mut state, 40..50), [(40, LeaseAction::Leave)]);
+        assert!(state.clients[&1].leases.is_empty());
     }
 }

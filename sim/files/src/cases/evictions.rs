@@ -215,6 +215,8 @@ fn each_eviction_is_recorded_once_with_its_cause_and_outlasts_its_leader() {
     scene.ask(OTHER, ROOT, create("taken")).unwrap();
     scene.replay();
 
+    scene.config.keep_expired_s = Some(LEASE_S);
+    scene.poll(0);
     scene.volume.pass(LEASE_S + 2);
     scene.take_over();
     scene.join(OTHER);

@@ -21,7 +21,7 @@ impl World {
 }
 
 #[test]
-fn only_the_descriptors_of_an_idle_mount_and_an_unchanged_file_go_on() {
+fn the_descriptors_of_a_mount_go_on_unless_it_was_replaced() {
     let [uncached, idle, overwritten, locking, broken, other] = [0, 1, 2, 3, 4, 5];
     let root = handle_of(Inode::ROOT);
     let mut world = World::new(2, None);
@@ -57,7 +57,49 @@ fn only_the_descriptors_of_an_idle_mount_and_an_unchanged_file_go_on() {
             Ok(log.stat().await?.size as usize)
         });
         let expected =
-            if host == uncached || host == idle { Ok(2 * encode(0).len()) } else { Err(Errno::IO) };
+            if host == overwritten || host == broken { Err(Errno::IO) } else { Ok(2 * encode(0).len()) };
         assert_eq!(result, expected, "host {host}");
+    }
+}
+
+/// Two mounts make the same directory as a lock, and the first loses it with its leader. Returns the results of its next two changes.
+fn changes_after_a_lost_mkdir(bug: Option<Bug>, exists: bool) -> [Result<(), Errno>; 2] {
+    let root = handle_of(Inode::ROOT);
+    let mut world = World::new(2, bug);
+    world.set_up().unwrap();
+    let loser = (0..HOSTS).find(|host| world.mounts[*host].mount.is_write_back()).unwrap();
+    let winner = (loser + 1) % HOSTS;
+
+    let run = world.run_on(loser, async move |process| {
+        let run = process.mkdir(root, "run").await.unwrap();
+        process.mount.sync_all().await.unwrap();
+        process.mkdir(run, "lock").await.unwrap();
+        run
+    });
+    world.add_episode(loser, Trouble::CutOff, world.now.mono_ms() + 20_000);
+    world.take_over().unwrap();
+
+    let lock = files_protocol::Create::new(b"lock", files_protocol::FileKind::Directory, 0o755);
+    world.run_on(winner, async move |process| {
+        process.change(run, Op::Create(lock)).await.unwrap();
+        process.create(run, "existing").await.unwrap();
+    });
+
+    world.run_on(loser, async move |process| {
+        process.mount.env.sleep(30_000).await;
+        let change = async || match exists {
+            true => process.open(run, "existing", AccessMode::WriteOnly).await.map(drop),
+            false => process.mkdir(run, "new").await.map(drop),
+        };
+        [change().await, change().await]
+    })
+}
+
+#[test]
+fn the_next_change_of_a_program_whose_mkdir_is_lost_fails() {
+    let bug = Bug::Mount(files_gateway::mount::Bug::ChangeAfterLostName);
+    for exists in [false, true] {
+        assert_eq!(changes_after_a_lost_mkdir(None, exists), [Err(Errno::IO), Ok(())]);
+        assert_eq!(changes_after_a_lost_mkdir(Some(bug), exists), [Ok(()), Ok(())]);
     }
 }

@@ -6,23 +6,21 @@ use super::tenants::Tenants;
 use drystone::{IoError, OpenMode, blocking};
 use s3_protocol::AccessKey;
 use serde_json::{Value, json};
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
+use testbed_nfs_client::v4::Session;
 use testbed_nfs_client::{Connection, Error, Status, v3};
 use testbed_system::api::Service;
 use testbed_system::files::mounted::Mounted;
 use testbed_system::hosts::assert_says;
 use testbed_system::nbd::{self, Attached, Raw};
 use testbed_system::s3::http_client::S3;
-use testbed_system::{LIMIT, binary, pattern, wait_until};
+use testbed_system::{binary, pattern, wait_until};
 
 /// What the manual promises.
 const CLOSING_LIMIT: Duration = Duration::from_secs(10);
-/// A request that is served takes far less.
-const SILENCE: Duration = Duration::from_secs(1);
 
 impl Tenants {
     fn create_key(&self, name: &str, flags: &str) -> String {
@@ -94,21 +92,6 @@ impl Tenants {
     }
 }
 
-type Request = Box<dyn FnOnce() + Send>;
-
-/// Runs each request on a thread, and reports its name when it has been served.
-fn in_background(requests: Vec<(&'static str, Request)>) -> mpsc::Receiver<&'static str> {
-    let (sender, served) = mpsc::channel();
-    for (name, request) in requests {
-        let sender = sender.clone();
-        std::thread::spawn(move || {
-            request();
-            let _ = sender.send(name);
-        });
-    }
-    served
-}
-
 #[test]
 fn tenants_names_never_overlap_and_other_overlaps_are_named() {
     let rig = Tenants::single();
@@ -168,10 +151,15 @@ fn a_suspension_or_removal_closes_s3_nfs_mounts_and_disks_whichever_key_they_use
     let mount = Mounted::by(rig.command("hypervisor", ""), "acme.home", directory, &[]);
     let data = pattern(1, 4096);
     let attached = rig.attach();
+    let session = |name: &str| Session::begin(Connection::to(ports[0]).unwrap(), name, 1).unwrap();
 
     for (round, closing) in ["key edit acme --suspend", "key rm acme"].into_iter().enumerate() {
         let mut disk = Raw::connect(&attached.socket, "acme.vm");
         disk.write(0, &data).unwrap();
+        let mut holder = session(closing);
+        let top = holder.mount("acme.home").unwrap();
+        let mut locked = holder.open(&top, "locked", 0o666, 0).unwrap();
+        holder.lock(&mut locked, (0, 1), false).unwrap();
 
         let began = Instant::now();
         rig.ok("root", closing);
@@ -189,23 +177,21 @@ fn a_suspension_or_removal_closes_s3_nfs_mounts_and_disks_whichever_key_they_use
             ),
         );
 
-        let put = s3.put("/pics/object").body("text");
-        let mut writer = Connection::to(ports[0]).unwrap();
-        let file = file.clone();
-        let new_file = mount.at(format!("new{round}"));
-        let served = in_background(vec![
-            ("S3", Box::new(move || drop(put.ok()))),
-            ("NFS", Box::new(move || _ = writer.write(&file, 0, b"more").unwrap())),
-            ("mount", Box::new(move || std::fs::write(new_file, "text").unwrap())),
-        ]);
+        let put = || s3.put("/pics/object").body("text").send().status;
+        let write = || std::fs::write(mount.at(format!("new{round}")), "text").map_err(|error| error.kind());
+        assert_eq!(put(), 403, "{closing}");
+        assert_eq!(nfs.write(&file, 0, b"more").map(drop), Err(Error::Status(Status::ACCESS)));
+        assert_eq!(write(), Err(ErrorKind::PermissionDenied));
         neighbour.put("/pics/object").body("text").ok();
-        assert_eq!(rig.severities("s3/acme.s3"), ["note"]);
-        assert_eq!(served.recv_timeout(SILENCE), Err(mpsc::RecvTimeoutError::Timeout), "{closing}");
+
+        // What a client releases meanwhile is free afterwards.
+        assert_eq!(holder.close(&locked), Ok(()));
 
         rig.ok("root", "key edit acme --resume");
-        for _ in 0..3 {
-            served.recv_timeout(LIMIT).unwrap();
-        }
+        wait_until("S3", || put() == 200);
+        wait_until("NFS", || nfs.write(&file, 0, b"more").is_ok());
+        wait_until("the mount", || write().is_ok());
+        assert_eq!(session(&format!("other {round}")).is_locked(&locked.file, (0, 1)), Ok(false));
         assert_eq!(nfs.contents(&old_file).unwrap(), b"text");
         assert_eq!(rig.json("fs info acme.idle")["state"], "stopped");
     }

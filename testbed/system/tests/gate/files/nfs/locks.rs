@@ -83,3 +83,36 @@ fn an_evicted_client_cannot_recover_its_opens_for_writing_but_can_open_anew() {
     assert_eq!(reclaim("never seen", &data.file), Ok(()));
     assert_eq!(user.get("data").unwrap(), b"new");
 }
+
+#[test]
+fn reclaims_do_not_wait_for_a_stopped_file_system_and_count_once_its_leader_confirms_them() {
+    let rig = Rig::small(2);
+    export_with(&rig, "");
+    let user = User::keyless(&rig, "home");
+    let (mut other, root) = session(&rig, 1, "other");
+    let names = ["evicted", "kept"];
+    let opens = names.map(|name| {
+        let (mut client, _) = session(&rig, 0, name);
+        let mut open = client.open(&root, name, 0o666, 0).unwrap();
+        client.lock(&mut open, ALL, false).unwrap();
+        open
+    });
+
+    let Body::Locks(locks) = user.call(user.root, Op::ListLocks { after: 0 }).unwrap().body else { panic!() };
+    user.call(user.root, Op::Evict(locks[0].client)).unwrap();
+    rig.cluster.run("fs stop home");
+
+    let [mut evicted, mut kept] = [0, 1].map(|index| {
+        let mut moved = Session::resume(connect(&rig, 1, 1), names[index], 1).unwrap();
+        let mut open = moved.reopen(&opens[index].file).unwrap();
+        moved.lock(&mut open, ALL, true).unwrap();
+        moved.end_reclaims().unwrap();
+        (moved, open)
+    });
+
+    rig.cluster.run("fs start home");
+    assert_eq!(kept.0.write(&kept.1, 0, b"kept"), Ok(()));
+    assert_eq!(other.is_locked(&kept.1.file, ALL), Ok(true));
+    assert_eq!(evicted.0.write(&evicted.1, 0, b"late"), refused(Status::EXPIRED));
+    assert_eq!(user.get("evicted").unwrap(), b"");
+}
