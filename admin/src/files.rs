@@ -27,7 +27,7 @@ pub(crate) use removal::{OBJECT_LOCK_WARNING, check_removable, wait_until_closed
 pub(crate) use services::reads_serving;
 pub use services::{FilesStatus, ServiceDetails, Services};
 pub use stores::StoreDetails;
-pub(crate) use stores::endpoints;
+pub(crate) use stores::{HTTP_PORT, HTTPS_PORT, endpoints, shared_endpoints};
 
 use crate::Error;
 use crate::cluster::Cluster;

@@ -37,6 +37,7 @@ pub mod quotas;
 pub mod rates;
 pub mod repair_lock;
 pub mod retirement;
+pub mod s3_traffic;
 pub mod salvage;
 pub mod scrape;
 pub mod secret_files;

@@ -29,6 +29,7 @@ pub mod raw;
 pub mod relocate;
 pub mod repair;
 pub mod resize;
+pub mod s3_endpoint;
 pub mod scrub;
 pub mod secure;
 pub mod send;
@@ -80,6 +81,7 @@ pub fn definitions() -> impl Iterator<Item = &'static Definition> {
         voters::OPERATIONS,
         files::OPERATIONS,
         stores::OPERATIONS,
+        s3_endpoint::OPERATIONS,
         key::OPERATIONS,
         secure::OPERATIONS,
         join::OPERATIONS,

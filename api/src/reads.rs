@@ -13,13 +13,13 @@ use admin::listings::images::{ImageFilter, ListedImage};
 use admin::listings::{self, images};
 use admin::operations::{key, pool, trash};
 use admin::quotas::{self, KeyScope};
+use admin::s3_traffic::{self, Bill};
 use admin::state::ClusterState;
 use admin::units::Seconds;
 use admin::usage::{self, SpaceUsage};
 use admin::users::QueryScope;
 use admin_volumes::{access_keys, buckets, locks, objects, quota};
 use meta::image_order::{FoundImages, ImageSearch};
-use meta::usage::UsageReport;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::cmp::Reverse;
@@ -76,30 +76,40 @@ struct TenantsQuery {
     keys: Option<String>,
     /// List only the keys whose names contain this text, ignoring case.
     search: Option<String>,
-    /// List only so many keys: those that store the most, the largest first.
+    /// List only so many keys: those that store the most, the largest first. In `s3_traffic`, those that have sent the most.
     largest: Option<usize>,
 }
 
 impl TenantsQuery {
-    fn read(self, cluster: &mut Cluster) -> Result<UsageReport, Error> {
+    fn read(self, cluster: &mut Cluster) -> Result<Bill, Error> {
         let names = self.keys.as_ref().map(|text| Vec::from_iter(text.split(',')));
         let scope = match names.as_deref() {
             _ if self.largest == Some(0) => KeyScope::Named(String::new()),
             Some([name]) => KeyScope::Named((*name).to_owned()),
             _ => KeyScope::All,
         };
+        let prefix = match &scope {
+            KeyScope::Named(name) => Some(name.clone()).filter(|name| !name.is_empty()),
+            _ => Some(String::new()),
+        };
         let mut report = quotas::usage_in(cluster, scope)?;
 
         let search = self.search.unwrap_or_default().to_lowercase();
-        report.keys.retain(|row| {
-            let is_named = names.as_ref().is_none_or(|names| names.contains(&row.name.as_str()));
-            is_named && row.name.to_lowercase().contains(&search)
-        });
+        let is_selected = |name: &str| {
+            names.as_ref().is_none_or(|names| names.contains(&name)) && name.to_lowercase().contains(&search)
+        };
+        report.keys.retain(|row| is_selected(&row.name));
+
+        let mut s3_traffic =
+            prefix.map(|prefix| s3_traffic::read(cluster, &prefix)).transpose()?.unwrap_or_default();
+        s3_traffic.retain(|row| is_selected(&row.tenant));
         if let Some(count) = self.largest {
             report.keys.sort_by_key(|row| Reverse(row.used.bytes));
             report.keys.truncate(count);
+            s3_traffic.sort_by_key(|row| Reverse(row.total.sent_bytes));
+            s3_traffic.truncate(count);
         }
-        Ok(report)
+        Ok(Bill { usage: report, s3_traffic })
     }
 }
 
@@ -254,7 +264,7 @@ fn cluster_routes() -> Vec<Route> {
         .costly(),
         Route::read(
             "usage/tenants",
-            "What keys and pools use, and their quotas.",
+            "What keys and pools use, their quotas, and the S3 traffic of tenants.",
             |context, query: TenantsQuery| query.read(context.cluster),
         ),
         Route::read("settings", "Flags and thresholds.", |context, NoFields {}| context.cluster.settings()),

@@ -15,7 +15,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support_http::{ConnectionGroup, ConnectionTable, Tls};
+use support_http::{ConnectionTable, Tls};
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -243,7 +243,7 @@ async fn accept_http(
 ) {
     let table = ConnectionTable::new(REQUESTS_MAX);
     loop {
-        let (stream, slot) = table.accept(listener, ConnectionGroup::default()).await;
+        let (stream, slot) = table.accept(listener).await;
         let closing = wait_for_shutdown(shutdown.clone());
         connections.spawn(support_http::serve_connection(stream, slot, api.clone(), closing));
     }

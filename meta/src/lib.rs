@@ -37,6 +37,8 @@ mod reports;
 pub mod restored;
 pub mod rights;
 mod roster;
+pub mod s3_endpoint;
+pub mod s3_traffic;
 pub mod salvage;
 pub mod selection;
 pub mod sends;

@@ -29,6 +29,7 @@ mod pools;
 mod problem;
 mod quotas;
 mod restore;
+mod s3_endpoint;
 mod services;
 mod transfer;
 mod work;
@@ -50,6 +51,7 @@ pub use pools::too_few_domains_advice;
 pub use problem::{Facts, LostRange, Problem, Scope, Subject};
 pub use quotas::of_quotas;
 pub use restore::UnconfirmedRestore;
+pub use s3_endpoint::why_shared_port_unanswered;
 pub use work::{JobBlocker, Jobs, is_down, jobs, wait_of};
 
 use crate::key::{LEFT_OUT, SEND_HISTORY, SENDING};
@@ -80,6 +82,7 @@ pub fn reads() -> Vec<String> {
         key::HOLDS,
         placement::files::SERVICES,
         placement::files::ADDRESS,
+        crate::s3_endpoint::S3_ENDPOINT,
         placement::quotas::POOL_QUOTAS,
         crate::mounts::MOUNTS,
         crate::wanted::WANTED,

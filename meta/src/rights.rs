@@ -5,6 +5,8 @@
 mod tests;
 
 use crate::key::{CLOCK, CLUSTER_NAME, LOSSES, NOTES, SEND_HISTORY, SENDING};
+use crate::s3_endpoint::S3_ENDPOINT;
+use crate::s3_traffic::S3_TRAFFIC;
 use crate::view::View;
 use placement::access::{self, MayOpen};
 use placement::key::{self, Key};
@@ -23,8 +25,9 @@ pub const CLIENT_DENIED: &str =
 /// What a monitor does not see.
 const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
 /// The keys that every user sees.
-const COMMON_KEYS: [&str; 11] = [
+const COMMON_KEYS: [&str; 12] = [
     key::CLUSTER,
+    S3_ENDPOINT,
     CLUSTER_NAME,
     key::SETTINGS,
     CLOCK,
@@ -99,6 +102,8 @@ pub fn sees(view: &View, rights: &Rights, key: &str) -> bool {
         pool_name(pg.pool).is_some_and(|name| rights.sees_all_of(name))
     } else if let Some(tenant) = key.strip_prefix(tenants::SUSPENDED) {
         sees_suspension(rights, tenant)
+    } else if let Some(tenant) = key.strip_prefix(S3_TRAFFIC) {
+        rights.images == crate::txn::tenants::patterns(tenant)
     } else {
         COMMON_KEYS.contains(&key) || is_below(&COMMON_PREFIXES)
     }

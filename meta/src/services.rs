@@ -63,6 +63,23 @@ pub struct ServiceDetails {
     /// The IDs of the master keys that its S3 has. `None` before release 0.12.0, without S3, and above [`LISTED_MASTER_KEYS_MAX`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub master_keys: Option<Vec<String>>,
+    /// The ports of its S3. `None` without S3, and in releases that have no shared port.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub s3_ports: Option<S3Ports>,
+}
+
+/// The ports on which a service answers S3.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct S3Ports {
+    /// The stores' own ports on which it listens.
+    pub own: Vec<u16>,
+    /// The shared port on which it listens, or has failed to.
+    pub shared: Option<u16>,
+    /// Why it does not listen there.
+    pub shared_failure: Option<String>,
+    /// Whether the reason is that the port is in use.
+    pub is_shared_in_use: bool,
 }
 
 /// The whole record of a service.
@@ -123,7 +140,16 @@ impl Record {
 
     /// Whether it answers S3 for a store.
     pub fn serves_store(&self, store: ImageId) -> bool {
-        self.s3.as_ref().is_some_and(|s3| s3.stores.contains(&store))
+        self.shared_port().is_some() || self.s3.as_ref().is_some_and(|s3| s3.stores.contains(&store))
+    }
+
+    pub fn s3_ports(&self) -> Option<&S3Ports> {
+        self.details.as_ref()?.s3_ports.as_ref()
+    }
+
+    /// The shared port, if it listens there.
+    pub fn shared_port(&self) -> Option<u16> {
+        self.s3_ports().filter(|ports| ports.shared_failure.is_none())?.shared
     }
 
     /// The IDs of its master keys, if it says which it has.
@@ -142,7 +168,7 @@ impl Record {
         if kind == Kind::Store { formats.s3 } else { formats.files }
     }
 
-    fn has_s3(&self) -> bool {
+    pub fn has_s3(&self) -> bool {
         self.s3.as_ref().is_some_and(|s3| s3.address.is_some())
     }
 
@@ -180,7 +206,10 @@ impl Record {
                 continue;
             }
             match &self.s3 {
-                Some(s3) if self.has_s3_at(address) => gaps.ports += usize::from(!s3.stores.contains(&image)),
+                Some(s3) if self.has_s3_at(address) => {
+                    let is_open = s3.stores.contains(&image) || options.port == self.shared_port();
+                    gaps.ports += usize::from(!is_open);
+                }
                 _ => gaps.s3 = true,
             }
         }

@@ -37,6 +37,7 @@ pub mod send_history;
 pub mod snapshots;
 pub mod split;
 pub mod spread;
+pub mod store_addresses;
 pub mod tenants;
 mod text;
 pub mod votes;

@@ -1,14 +1,13 @@
 //! The parts of a service that listen: NFS, S3, the API and metrics. One that cannot start, or that ends, is reported and tried again.
 
 use crate::nfs_server::NfsServer;
-use crate::s3_server::S3Server;
+use crate::s3_meter::Meter;
+use crate::s3_ports::PortRules;
+use crate::s3_server::{S3Server, ServedStores};
 use crate::{Settings, client_error};
 use admin::Error;
 use admin::cluster::Contact;
-use admin::files::ReservedPorts;
-use collections::SortedMap;
 use meta::view::View;
-use placement::files::FsOptions;
 use reactor::{Backoff, Framing, Mono, Token};
 use serve_election::PartFailure;
 use std::net::SocketAddr;
@@ -17,7 +16,6 @@ use support_http::Tls;
 use support_metrics::http::Http;
 use support_os::supervised::{SupervisedThread, ThreadFailure};
 use volume_client::{ClientConfig, EventLoop};
-use wire::ImageId;
 
 /// How often missing parts are started and certificates are read, in milliseconds.
 const RETRY_MS: u64 = 2_000;
@@ -234,12 +232,13 @@ impl Parts {
 
     pub(crate) fn reconcile_stores(
         &mut self,
-        stores: &SortedMap<ImageId, FsOptions>,
-        reserved: &ReservedPorts,
+        view: &View,
+        rules: &PortRules,
+        meter: &mut Meter,
         setup: &ClientConfig,
     ) {
         if let Some(s3) = &mut self.s3.running
-            && let Err(error) = s3.reconcile(stores, reserved, setup)
+            && let Err(error) = s3.reconcile(ServedStores::of(view), rules, meter, setup)
         {
             self.s3.stop(S3Server::stop);
             self.s3.fail(error);

@@ -1,23 +1,30 @@
-//! The S3 part of a service: a port for each store, and the workers that serve those ports.
+//! The S3 part of a service: the stores that it answers for, their ports, and the workers that serve those.
 
 use crate::leader_thread::LocalGateway;
 use crate::parts::PartThread;
+use crate::s3_meter::Meter;
+use crate::s3_ports::{NewListener, PortRules, Ports};
+use crate::s3_routes::{PortTarget, RouteTable, Shutdown, StoreContext};
 use crate::s3_worker::{PortContext, S3Worker, WorkerCommand, WorkerHandle, total_connections};
 use crate::{Settings, access_log, client_error, space};
 use admin::Error;
-use admin::files::ReservedPorts;
+use admin::files::strip_volume_prefix;
 use collections::SortedMap;
-use meta::services::LISTED_MASTER_KEYS_MAX;
+use meta::problems::why_leaderless;
+use meta::s3_endpoint::{Claimant, DomainOwners, EndpointSettings};
+use meta::services::{LISTED_MASTER_KEYS_MAX, S3Ports};
 use meta::view::View;
-use placement::compat;
-use placement::files::{FsOptions, ListenFailure, S3Service};
+use placement::ImageState;
+use placement::files::{Kind, PolicyDialect, S3Service};
 use rustix::process::{Resource, getrlimit};
 use s3_crypto::MasterKeyFile;
 use s3_gateway::StoreProtocol;
 use s3_http::{EndpointConfig, StoreCondition, TrustedProxies};
 use s3_protocol::KeyId;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use support_http::{ConnectionTable, Tls};
 use tokio::sync::watch;
@@ -35,11 +42,60 @@ const DESCRIPTORS_PER_RESERVED: usize = 3;
 /// The kernel lowers it to `net.core.somaxconn`.
 const LISTEN_BACKLOG: i32 = REQUESTS_MAX as i32;
 
-/// Dropping it ends the accept loop, and asks the port's connections to close.
-struct StorePort {
-    number: u16,
-    listener: TcpListener,
-    context: Arc<PortContext>,
+/// What the metadata says of how a store is reached.
+#[derive(Clone, PartialEq, Eq)]
+struct StoreSpec {
+    name: String,
+    port: Option<u16>,
+    domains: Vec<String>,
+    policy_dialect: PolicyDialect,
+}
+
+/// All that the routes and ports follow from.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub(crate) struct ServedStores {
+    endpoint: EndpointSettings,
+    /// The stores that can be reached on some port.
+    stores: SortedMap<ImageId, StoreSpec>,
+}
+
+impl ServedStores {
+    /// A stopped store is among them, so that its clients wait, and so is a closed one, so that its clients are told.
+    pub(crate) fn of(view: &View) -> Self {
+        let endpoint = view.files.s3_endpoint.clone();
+
+        let mut stores = SortedMap::new();
+        for (image, options) in view.volumes(Kind::Store) {
+            if image.state() == ImageState::Ready && endpoint.port_of(&options).is_some() {
+                let spec = StoreSpec {
+                    name: strip_volume_prefix(&image.name).to_owned(),
+                    port: options.port,
+                    domains: options.domains,
+                    policy_dialect: options.policy_dialect.unwrap_or_default(),
+                };
+                stores.insert(image.id, spec);
+            }
+        }
+        Self { endpoint, stores }
+    }
+
+    fn ports(&self) -> SortedMap<PortTarget, u16> {
+        let own =
+            self.stores.iter().filter_map(|(image, spec)| Some((PortTarget::Store(*image), spec.port?)));
+        own.chain(self.endpoint.port.map(|port| (PortTarget::Shared, port))).collect()
+    }
+
+    fn domain_owners(&self) -> DomainOwners {
+        let stores = self.stores.iter();
+        let claimants =
+            stores.map(|(image, spec)| Claimant { store: *image, name: &spec.name, domains: &spec.domains });
+        DomainOwners::new(&self.endpoint, claimants)
+    }
+}
+
+/// Dropping it ends the tasks that follow the store.
+struct ServedStore {
+    context: Arc<StoreContext>,
     _shutdown: watch::Sender<()>,
 }
 
@@ -50,10 +106,11 @@ pub(crate) struct S3Server {
     access_log_thread: Option<PartThread>,
     /// The gateway of each worker.
     pub gateways: Vec<LocalGateway<StoreProtocol>>,
-    /// Why a store's port is not open.
-    failures: SortedMap<ImageId, String>,
-    failure_codes: SortedMap<ImageId, ListenFailure>,
-    ports: SortedMap<ImageId, StorePort>,
+    served: ServedStores,
+    stores: SortedMap<ImageId, ServedStore>,
+    ports: Ports,
+    /// The service has lost its lease.
+    is_cut_off: Arc<AtomicBool>,
     /// The connections of all ports, from the first port on.
     table: Option<ConnectionTable>,
     worker_count: usize,
@@ -88,7 +145,7 @@ fn new_connection_table() -> ConnectionTable {
 }
 
 impl S3Server {
-    /// The workers start only with the first store.
+    /// The workers start only with the first port.
     pub(crate) fn new(ip: IpAddr, settings: &Settings) -> Result<Self, Error> {
         let tls = load_tls(settings).map_err(|why| Error::refused("answer S3 with TLS", why))?;
         let (access_log, access_log_thread) =
@@ -117,9 +174,10 @@ impl S3Server {
             access_log_path: settings.s3_access_log.clone(),
             access_log_thread,
             gateways: Vec::new(),
-            failures: SortedMap::new(),
-            failure_codes: SortedMap::new(),
-            ports: SortedMap::new(),
+            served: ServedStores::default(),
+            stores: SortedMap::new(),
+            ports: Ports::new(ip, LISTEN_BACKLOG),
+            is_cut_off: Arc::default(),
             table: None,
             worker_count: worker_count.clamp(1, WORKERS_MAX),
             workers: Vec::new(),
@@ -134,8 +192,9 @@ impl S3Server {
         );
 
         let keys = self.config.master_keys.keys();
-        failures
-            .extend(self.ports.values().find_map(|port| port.context.needed_master_key.check(&keys).err()));
+        failures.extend(
+            self.stores.values().find_map(|store| store.context.needed_master_key.check(&keys).err()),
+        );
 
         if let Some(path) = &self.access_log_path
             && let Err(why) = access_log::open(path)
@@ -157,22 +216,24 @@ impl S3Server {
     pub(crate) fn update_conditions(&self, view: &View) {
         let keys = self.config.master_keys.keys();
 
-        for (store, port) in &self.ports {
+        for (store, ServedStore { context, .. }) in &self.stores {
             // If no gateway has the key, they all go on serving the objects that need none.
             let is_elsewhere = |id: &KeyId| {
                 let gateways = view.files.records.values().filter(|record| record.serves_store(*store));
                 gateways.filter_map(|record| record.master_keys()).any(|ids| ids.contains(&id.to_string()))
             };
 
-            port.context.config.condition.set(StoreCondition {
+            let is_stopped = view.layers().options.get(store).is_some_and(|options| options.fs.stopped);
+            context.config.condition.set(StoreCondition {
                 space_limit: view.image_records().get(store).and_then(|image| space::limit_met(view, image)),
-                missing_master_key: port.context.needed_master_key.missing_in(&keys).filter(is_elsewhere),
+                missing_master_key: context.needed_master_key.missing_in(&keys).filter(is_elsewhere),
+                is_down: is_stopped || why_leaderless(view, *store).is_some(),
             });
         }
     }
 
     fn start_worker(&mut self, setup: ClientConfig) -> Result<(), Error> {
-        let (worker, handle) = S3Worker::new();
+        let (worker, handle) = S3Worker::new(self.config.tls.clone(), self.is_cut_off.clone());
         self.workers.push(handle);
 
         let buffer_bytes = BUFFER_BYTES / self.worker_count;
@@ -186,118 +247,120 @@ impl S3Server {
         Ok(())
     }
 
-    /// Opens and closes ports, so that exactly these stores are served. A stopped store keeps its port, so that its clients wait.
+    pub(crate) fn set_cut_off(&self, is_cut_off: bool) {
+        self.is_cut_off.store(is_cut_off, Relaxed);
+    }
+
+    /// Changes the routes and the ports, so that exactly these stores are served.
     pub(crate) fn reconcile(
         &mut self,
-        stores: &SortedMap<ImageId, FsOptions>,
-        reserved: &ReservedPorts,
+        served: ServedStores,
+        rules: &PortRules,
+        meter: &mut Meter,
         setup: &ClientConfig,
     ) -> Result<(), Error> {
-        while !stores.is_empty() && self.threads.len() < self.worker_count {
+        let ports = served.ports();
+        while !ports.is_empty() && self.threads.len() < self.worker_count {
             self.start_worker(setup.clone())?;
         }
 
-        self.ports
-            .retain(|image, port| stores.get(image).is_some_and(|options| options.port == Some(port.number)));
-
-        let previous_failures = std::mem::take(&mut self.failures);
-        self.failure_codes.clear();
-        for (&image, options) in stores {
-            let Some(number) = options.port else { continue };
-
-            if let Err(why) = self.reconcile_port(image, number, options, reserved) {
-                let is_in_use = why.kind() == std::io::ErrorKind::AddrInUse;
-                self.failure_codes.insert(image, ListenFailure { port: number, is_in_use });
-
-                let failure = format!("{}{}: {why}", compat::CANNOT_LISTEN, SocketAddr::new(self.ip, number));
-                if previous_failures.get(&image) != Some(&failure) {
-                    tracing::warn!("S3: {failure}");
-                }
-                self.failures.insert(image, failure);
-            }
-        }
-        Ok(())
-    }
-
-    fn reconcile_port(
-        &mut self,
-        image: ImageId,
-        number: u16,
-        options: &FsOptions,
-        reserved: &ReservedPorts,
-    ) -> std::io::Result<()> {
-        if let Some(why) = reserved.conflict(number) {
-            self.ports.remove(&image);
-            return Err(std::io::Error::other(why));
+        // A worker has the routes before it gets the first connection of a new port.
+        if served != self.served {
+            self.served = served;
+            self.update_routes(meter);
         }
 
-        let is_current = |port: &StorePort| {
-            port.context.domains == options.domains
-                && port.context.config.policy_dialect == options.policy_dialect.unwrap_or_default()
-        };
-        if self.ports.get(&image).is_some_and(is_current) {
-            return Ok(());
-        }
-        self.open_port(image, number, options)
-    }
-
-    #[allow(clippy::disallowed_methods, reason = "these connections are Tokio's")]
-    fn open_port(&mut self, image: ImageId, number: u16, options: &FsOptions) -> std::io::Result<()> {
-        // When only the domains or the dialect change, the socket and the counters are kept.
-        let counts = match self.ports.get(&image) {
-            Some(previous) => previous.context.counts.clone(),
-            None => Arc::default(),
-        };
-        let listener = match self.ports.remove(&image) {
-            Some(previous) => previous.listener,
-            None => TcpListener::bind((self.ip, number))?,
-        };
-        net_tcp::prepare_for_failover(&listener);
-        rustix::net::listen(&listener, LISTEN_BACKLOG)?;
-        listener.set_nonblocking(true)?;
-
-        let (shutdown_sender, shutdown) = watch::channel(());
-        let context = Arc::new(PortContext {
-            image,
-            domains: options.domains.clone(),
-            config: EndpointConfig {
-                policy_dialect: options.policy_dialect.unwrap_or_default(),
-                condition: Default::default(),
-                ..self.config.clone()
-            },
-            needed_master_key: Default::default(),
-            source_ip_buckets: Default::default(),
-            counts,
-            shutdown,
-        });
-        if let Some(acceptor) = self.workers.first() {
+        for NewListener { target, listener, shutdown } in self.ports.reconcile(&ports, rules) {
+            let Some(acceptor) = self.workers.first() else { break };
             acceptor.send(WorkerCommand::Accept {
-                port: context.clone(),
-                listener: listener.try_clone()?,
+                port: PortContext { target, shutdown },
+                listener,
                 table: self.table.get_or_insert_with(new_connection_table).clone(),
                 workers: self.workers.clone(),
             });
         }
-
-        self.ports.insert(image, StorePort { number, listener, context, _shutdown: shutdown_sender });
         Ok(())
+    }
+
+    fn update_routes(&mut self, meter: &mut Meter) {
+        let mut earlier = std::mem::take(&mut self.stores);
+        for (&image, spec) in &self.served.stores {
+            let mut domains = spec.domains.clone();
+            domains.extend(self.served.endpoint.host_of(image, &spec.name));
+
+            let unchanged = earlier.remove(&image).filter(|ServedStore { context, .. }| {
+                context.domains == domains && context.config.policy_dialect == spec.policy_dialect
+            });
+            let store =
+                unchanged.unwrap_or_else(|| self.new_store(image, domains, spec.policy_dialect, meter));
+            self.stores.insert(image, store);
+        }
+
+        let stores = self.stores.iter().map(|(image, store)| (*image, store.context.clone())).collect();
+        let table = Arc::new(RouteTable { stores, owners: self.served.domain_owners() });
+        for worker in &self.workers {
+            worker.send(WorkerCommand::Route(table.clone()));
+        }
+    }
+
+    fn new_store(
+        &self,
+        image: ImageId,
+        domains: Vec<String>,
+        policy_dialect: PolicyDialect,
+        meter: &mut Meter,
+    ) -> ServedStore {
+        let (sender, shutdown) = Shutdown::new();
+        let context = Arc::new(StoreContext {
+            image,
+            domains,
+            config: EndpointConfig { policy_dialect, condition: Default::default(), ..self.config.clone() },
+            needed_master_key: Default::default(),
+            source_ip_buckets: Default::default(),
+            counts: meter.counters(image),
+            shutdown,
+        });
+
+        if let Some(worker) = self.workers.first() {
+            worker.send(WorkerCommand::Follow(context.clone()));
+        }
+        ServedStore { context, _shutdown: sender }
     }
 
     /// The S3 part of the service's record. `address` is where clients reach the service.
     pub(crate) fn record(&self, address: Option<IpAddr>) -> S3Service {
-        S3Service {
-            address,
-            is_tls: self.config.tls.is_some(),
-            stores: self.ports.keys().copied().collect(),
-            failures: self.failures.clone(),
-            failure_codes: self.failure_codes.clone(),
+        let mut record = S3Service { address, is_tls: self.config.tls.is_some(), ..S3Service::default() };
+        for (target, _) in self.ports.open() {
+            if let PortTarget::Store(store) = target {
+                record.stores.push(store);
+            }
+        }
+
+        for (target, failure) in &self.ports.failures {
+            if let PortTarget::Store(store) = target {
+                record.failures.insert(*store, failure.text.clone());
+                record.failure_codes.insert(*store, failure.code);
+            }
+        }
+        record
+    }
+
+    /// The ports for the service's record.
+    pub(crate) fn port_details(&self) -> S3Ports {
+        let own = self.ports.open().filter(|(target, _)| *target != PortTarget::Shared);
+        let failure = self.ports.failures.get(&PortTarget::Shared);
+        S3Ports {
+            own: own.map(|(_, number)| number).collect(),
+            shared: self.served.endpoint.port,
+            shared_failure: failure.map(|failure| failure.text.clone()),
+            is_shared_in_use: failure.is_some_and(|failure| failure.code.is_in_use),
         }
     }
 
     /// For each store, a bucket whose policy may take a proxy's address for the client's.
     pub(crate) fn source_ip_buckets(&self) -> SortedMap<ImageId, String> {
-        let ports = self.ports.iter();
-        ports.filter_map(|(image, port)| Some((*image, port.context.source_ip_buckets.first()?))).collect()
+        let stores = self.stores.iter();
+        stores.filter_map(|(image, store)| Some((*image, store.context.source_ip_buckets.first()?))).collect()
     }
 
     pub(crate) fn connections(&self) -> usize {
@@ -305,7 +368,7 @@ impl S3Server {
     }
 
     pub(crate) fn stats_by_store(&self) -> impl Iterator<Item = (ImageId, s3_http::EndpointStats)> {
-        self.ports.iter().map(|(image, port)| (*image, port.context.counts.snapshot()))
+        self.stores.iter().map(|(image, store)| (*image, store.context.counts.snapshot()))
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -314,7 +377,7 @@ impl S3Server {
 
     /// Closes the ports. The threads end when the requests in flight have.
     pub(crate) fn stop(mut self) -> Vec<PartThread> {
-        self.ports.clear();
+        self.ports.close_all();
         for worker in &self.workers {
             worker.send(WorkerCommand::Stop);
         }

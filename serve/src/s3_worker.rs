@@ -4,26 +4,24 @@
 
 use crate::client_error;
 use crate::leader_thread::LocalGateway;
-use crate::master_key::NeededMasterKey;
+use crate::s3_routes::{PortDirectory, PortTarget, RouteTable, Shutdown, StoreContext, WorkerRoutes};
 use admin::Error;
 use admin::error::doing;
-use futures_util::future::{Either, select};
-use s3_gateway::{Gateway, StoreProtocol};
-use s3_http::{Endpoint, EndpointConfig, EndpointCounters, SourceIpBuckets};
+use futures_util::future::{Either, join, select};
+use s3_gateway::{Gateway, Store, StoreProtocol};
+use s3_http::Router;
 use std::net::{TcpListener, TcpStream};
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
-use support_http::{ConnectionGroup, ConnectionSlot, ConnectionTable};
+use support_http::{ConnectionSlot, ConnectionTable, Tls};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 use volume_client::{ClientConfig, Hub, VolumeRef};
-use wire::ImageId;
 
 /// How long requests in flight may take when the service stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,42 +31,26 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// What the connections to one store's port share. A change of the store's domains replaces it.
+/// What the connections to one port share.
+#[derive(Clone)]
 pub(crate) struct PortContext {
-    pub image: ImageId,
-    pub domains: Vec<String>,
-    pub config: EndpointConfig,
-    pub needed_master_key: NeededMasterKey,
-    pub source_ip_buckets: SourceIpBuckets,
-    pub counts: Arc<EndpointCounters>,
-    /// Nothing is ever sent on this channel. Its sender is dropped when the port is closed.
-    pub shutdown: watch::Receiver<()>,
-}
-
-impl PortContext {
-    fn is_open(&self) -> bool {
-        self.shutdown.has_changed().is_ok()
-    }
-
-    fn closed(&self) -> impl Future<Output = ()> + use<> {
-        let mut shutdown = self.shutdown.clone();
-        async move {
-            // The error is the signal.
-            let _ = shutdown.changed().await;
-        }
-    }
+    pub target: PortTarget,
+    pub shutdown: Shutdown,
 }
 
 pub(crate) struct AcceptedConnection {
-    port: Arc<PortContext>,
+    port: PortContext,
     stream: TcpStream,
     slot: ConnectionSlot,
 }
 
 /// The bound on connections also bounds the commands that wait for a worker.
 pub(crate) enum WorkerCommand {
+    Route(Arc<RouteTable>),
+    /// Asks a store's leader for what the service reports of it, until the context is replaced.
+    Follow(Arc<StoreContext>),
     Accept {
-        port: Arc<PortContext>,
+        port: PortContext,
         listener: TcpListener,
         table: ConnectionTable,
         workers: Vec<WorkerHandle>,
@@ -107,47 +89,20 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// One worker's endpoint for each open port.
-#[derive(Default)]
-struct EndpointCache(Vec<CachedEndpoint>);
-
-struct CachedEndpoint {
-    port: Arc<PortContext>,
-    endpoint: Rc<Endpoint>,
-}
-
-impl EndpointCache {
-    fn get_or_create(&mut self, port: &Arc<PortContext>, gateway: &Gateway) -> Rc<Endpoint> {
-        self.0.retain(|cached| cached.port.is_open());
-        if let Some(cached) = self.0.iter().find(|cached| Arc::ptr_eq(&cached.port, port)) {
-            return cached.endpoint.clone();
-        }
-
-        let store = gateway.store(port.image);
-        let endpoint = Rc::new(Endpoint::new(
-            store,
-            port.domains.clone(),
-            port.config.clone(),
-            port.counts.clone(),
-            port.source_ip_buckets.clone(),
-        ));
-        self.0.push(CachedEndpoint { port: port.clone(), endpoint: endpoint.clone() });
-        endpoint
-    }
-}
-
 pub(crate) struct S3Worker {
     commands: UnboundedReceiver<WorkerCommand>,
+    tls: Option<Tls>,
+    is_cut_off: Arc<AtomicBool>,
     connections: Arc<AtomicUsize>,
 }
 
 impl S3Worker {
-    pub(crate) fn new() -> (Self, WorkerHandle) {
+    pub(crate) fn new(tls: Option<Tls>, is_cut_off: Arc<AtomicBool>) -> (Self, WorkerHandle) {
         let (sender, receiver) = unbounded_channel();
         let connections = Arc::new(AtomicUsize::new(0));
 
         let handle = WorkerHandle { commands: sender, connections: connections.clone() };
-        (Self { commands: receiver, connections }, handle)
+        (Self { commands: receiver, tls, is_cut_off, connections }, handle)
     }
 
     /// Runs until the worker is stopped or its gateway fails. `ready` is told how local leaders reach that gateway.
@@ -160,6 +115,7 @@ impl S3Worker {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(client_error)?;
         let gateway = Gateway::start(setup, buffer_bytes).map_err(client_error)?;
+        gateway.outlast_outages();
 
         let local = gateway
             .with_hub(|hub| LocalGateway::new(hub.event_loop.poster(), hub.local_answers(), hub.session()));
@@ -175,25 +131,28 @@ impl S3Worker {
     }
 
     async fn handle_commands(mut self, gateway: Gateway) -> Result<(), Error> {
-        let mut endpoints = EndpointCache::default();
+        let routes = Rc::new(WorkerRoutes::new(gateway.clone(), self.is_cut_off.clone()));
 
         while let Some(command) = self.commands.recv().await {
             match command {
+                WorkerCommand::Route(table) => routes.replace_table(&table),
+                WorkerCommand::Follow(store) => {
+                    spawn_local(follow_store(gateway.store(store.image), store));
+                }
                 WorkerCommand::Accept { port, listener, table, workers } => {
                     // An error ends the worker, which the supervisor reports and restarts.
                     let listener = tokio::net::TcpListener::from_std(listener)
                         .map_err(doing("accept S3 connections"))?;
-                    spawn_local(follow_master_key(port.clone(), gateway.store(port.image)));
-                    spawn_local(follow_source_ip_buckets(port.clone(), gateway.store(port.image)));
                     spawn_local(async move {
                         let accepting = accept_loop(&port, listener, &table, &workers);
-                        select(pin!(accepting), pin!(port.closed())).await;
+                        select(pin!(accepting), pin!(port.shutdown.clone().wait())).await;
                     });
                 }
                 WorkerCommand::Serve(connection) => {
-                    let endpoint = endpoints.get_or_create(&connection.port, &gateway);
+                    let directory = PortDirectory { routes: routes.clone(), target: connection.port.target };
+                    let router = Rc::new(Router::new(directory, self.tls.clone()));
                     let guard = ConnectionGuard(self.connections.clone());
-                    spawn_local(serve_connection(connection, endpoint, guard));
+                    spawn_local(serve_connection(connection, router, guard));
                 }
                 WorkerCommand::Stop => break,
             }
@@ -221,28 +180,30 @@ async fn drive_gateway(gateway: Gateway, local: LocalGateway<StoreProtocol>) -> 
     gateway.drive(update_local_leaders).await.map_err(client_error)
 }
 
-async fn follow_master_key(port: Arc<PortContext>, store: s3_gateway::Store) {
-    select(pin!(port.needed_master_key.follow(store)), pin!(port.closed())).await;
+async fn follow_store(store: Store, context: Arc<StoreContext>) {
+    let following =
+        join(context.needed_master_key.follow(store.clone()), follow_source_ip_buckets(&store, &context));
+    select(pin!(following), pin!(context.shutdown.clone().wait())).await;
 }
 
-async fn follow_source_ip_buckets(port: Arc<PortContext>, store: s3_gateway::Store) {
-    while port.is_open() {
+async fn follow_source_ip_buckets(store: &Store, context: &StoreContext) {
+    loop {
         // An idle store is not woken for this.
-        if store.has_leader() {
-            port.source_ip_buckets.recheck(&store).await;
+        if store.has_leader() && !store.is_closed() {
+            context.source_ip_buckets.recheck(store).await;
         }
         sleep(RECHECK_INTERVAL).await;
     }
 }
 
 async fn accept_loop(
-    port: &Arc<PortContext>,
+    port: &PortContext,
     listener: tokio::net::TcpListener,
     table: &ConnectionTable,
     workers: &[WorkerHandle],
 ) {
     loop {
-        let (stream, slot) = table.accept(&listener, ConnectionGroup(port.image.0)).await;
+        let (stream, slot) = table.accept(&listener).await;
 
         // A connection that Tokio cannot hand over is closed, and its client tries again.
         if let Ok(stream) = stream.into_std()
@@ -254,11 +215,15 @@ async fn accept_loop(
     }
 }
 
-async fn serve_connection(connection: AcceptedConnection, endpoint: Rc<Endpoint>, _guard: ConnectionGuard) {
+async fn serve_connection(
+    connection: AcceptedConnection,
+    router: Rc<Router<PortDirectory>>,
+    _guard: ConnectionGuard,
+) {
     let AcceptedConnection { port, stream, slot } = connection;
 
     // A connection that Tokio cannot register is closed, and its client tries again.
     if let Ok(stream) = tokio::net::TcpStream::from_std(stream) {
-        support_http::serve_connection(stream, slot, endpoint, port.closed()).await;
+        support_http::serve_connection(stream, slot, router, port.shutdown.wait()).await;
     }
 }

@@ -7,6 +7,8 @@ use crate::metrics::{MetricsSnapshot, VolumeStats};
 use crate::parts::Parts;
 use crate::readings::ClusterReadings;
 use crate::rechecks::Rechecks;
+use crate::s3_meter::Meter;
+use crate::s3_ports::PortRules;
 use crate::{Settings, client_error, locked, master_key, space};
 use admin::Error;
 use admin::cluster::Contact;
@@ -56,7 +58,7 @@ const HTTP_NOT_FOUND: u16 = 404;
 const HTTP_INTERNAL_SERVER_ERROR: u16 = 500;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const WATCHED_PREFIXES: [&str; 21] = [
+const WATCHED_PREFIXES: [&str; 23] = [
     wire::subscription::ASK_NO_DISKS,
     meta::mounts::MOUNTS,
     meta::wanted::WANTED,
@@ -74,6 +76,8 @@ const WATCHED_PREFIXES: [&str; 21] = [
     access::ACCESS,
     access::KEYS,
     placement::tenants::SUSPENDED,
+    placement::tenants::TENANTS,
+    meta::s3_endpoint::S3_ENDPOINT,
     records::SERVICES,
     records::ADDRESS,
     placement::losses::VOLUME_LOSSES,
@@ -104,6 +108,7 @@ struct Supervisor {
     parts: Parts,
     leaders: SortedMap<ImageId, LeaderThread>,
     rechecks: Rechecks,
+    meter: Meter,
     cache_budget_bytes: u64,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
@@ -135,6 +140,7 @@ pub(crate) fn run(
     // Where the size of the memory is unknown, it sets no bound.
     let memory_bytes = available_memory(Path::new("/")).unwrap_or(u64::MAX);
     let mut supervisor = Supervisor {
+        meter: Meter::new(contact, event_loop.client().session()),
         event_loop,
         setup,
         host: settings.host.clone().unwrap_or_else(support_os::host_name),
@@ -238,7 +244,7 @@ impl Supervisor {
 
         let now = self.event_loop.mono();
         let volumes = self.volumes(now);
-        self.reconcile_stores(&volumes);
+        self.reconcile_stores(now);
 
         // Starting a part takes time, and the lease must be judged by the time after that.
         let now = self.event_loop.mono();
@@ -380,6 +386,7 @@ impl Supervisor {
         if let Some(s3) = &self.parts.s3.running {
             s3.update_conditions(&self.view);
         }
+        self.meter.step(&self.view, self.event_loop.client().is_restricted(), now);
 
         // A service has to know the date before it can take over a store.
         let may_lead_store = self.keyring.is_some() && self.view.volumes(Kind::Store).next().is_some();
@@ -419,12 +426,18 @@ impl Supervisor {
             s3_bound: s3.map(|server| server.ip),
             candidate_for: None,
             ports: self.parts.ports(),
-            part_failures: self.parts.failures().chain(self.rechecks.failure()).collect(),
+            part_failures: self
+                .parts
+                .failures()
+                .chain(self.rechecks.failure())
+                .chain(self.meter.failure())
+                .collect(),
             clock_waits: self.clock_waits(),
             source_ip_buckets: s3.map(|server| server.source_ip_buckets()).unwrap_or_default(),
             is_excluded: self.is_excluded(),
             leads_on_demand: None,
             master_keys: s3.and_then(|server| server.master_key_ids()),
+            s3_ports: s3.map(|server| server.port_details()),
         };
 
         // A record without this part would say that the service's release cannot lead stores.
@@ -475,9 +488,14 @@ impl Supervisor {
 
             let lacks_date = kind == Kind::Store && self.readings.date.is_none();
             let can_lead = can_accept_gateways && !lacks_date && self.view.pools().contains_key(&image.pool);
+            let mut options = self.options(image.id);
+            if kind == Kind::Store {
+                options.port = self.view.files.s3_endpoint.port_of(&options);
+            }
+
             let volume = Volume {
                 kind,
-                options: self.options(image.id),
+                options,
                 can_lead,
                 is_needed: self.view.is_needed(image.id),
                 work_due_ms: self.view.files.work_due_ms.get(&image.id).copied(),
@@ -496,16 +514,17 @@ impl Supervisor {
         shared.stats.is_some().then_some(Activity { used_at, has_had_client: shared.uses > 0 })
     }
 
-    fn reconcile_stores(&mut self, volumes: &Volumes) {
-        let mut stores = SortedMap::new();
-        for (image, volume) in volumes {
-            if volume.kind == Kind::Store {
-                stores.insert(*image, volume.options.clone());
-            }
-        }
+    fn reconcile_stores(&mut self, now: Mono) {
+        let address = self.parts.s3.running.as_ref().and_then(|server| self.advertised_ip(server.ip));
+        let own_session = self.event_loop.client().session().to_string();
+        let mut others = self.view.files.s3.iter().filter(|(session, _)| **session != own_session);
 
-        let reserved = ReservedPorts::new(self.view.nodes().values(), self.parts.ports());
-        self.parts.reconcile_stores(&stores, &reserved, &self.setup);
+        let rules = PortRules {
+            reserved: ReservedPorts::new(self.view.nodes().values(), self.parts.ports()),
+            has_sibling: address.is_some() && others.any(|(_, s3)| s3.address == address),
+            now,
+        };
+        self.parts.reconcile_stores(&self.view, &rules, &mut self.meter, &self.setup);
     }
 
     fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
@@ -697,6 +716,7 @@ impl Supervisor {
         }
 
         let drained = self.parts.drain();
+        self.meter.finish(&self.view);
         closed.and(drained)
     }
 }
@@ -758,6 +778,10 @@ impl Host for Supervisor {
     }
 
     fn note_lease(&mut self, is_valid: bool) {
+        if let Some(s3) = &self.parts.s3.running {
+            s3.set_cut_off(!is_valid);
+        }
+
         if is_valid {
             tracing::info!(target: OUTAGE_LOG, "this service has its lease again");
         } else {

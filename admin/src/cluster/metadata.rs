@@ -321,7 +321,7 @@ impl Cluster {
         Ok(Some(decode(&item)?))
     }
 
-    pub(super) fn item(&mut self, key: &str) -> Result<Option<KeyValue>, Error> {
+    pub(crate) fn item(&mut self, key: &str) -> Result<Option<KeyValue>, Error> {
         // A key sorts before all others that have it as their prefix.
         let page = self.read_page(key, 1)?;
         Ok(page.items.into_iter().find(|item| item.key == key))

@@ -104,7 +104,15 @@ fn of_plan(refusal: &PlanError) -> Kind {
         | PlanError::Importing { .. }
         | PlanError::Shrinking { .. }
         | PlanError::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
-        PlanError::Files(FilesRefusal::PortTaken(_)) => Kind::InUse,
+        PlanError::Files(
+            FilesRefusal::PortTaken(_)
+            | FilesRefusal::PortShared(_)
+            | FilesRefusal::PortOfStore(..)
+            | FilesRefusal::PortInUse(..)
+            | FilesRefusal::DomainTaken(_)
+            | FilesRefusal::DomainShared(_)
+            | FilesRefusal::DomainOfStore(..),
+        ) => Kind::InUse,
         PlanError::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
         PlanError::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,
         PlanError::Access(AccessRefusal::TooManyKeys | AccessRefusal::TooManySuspended) => Kind::Full,

@@ -2,7 +2,7 @@
 
 use super::Explainer;
 use crate::Error;
-use crate::files::{display_name, endpoints, start_command, strip_volume_prefix};
+use crate::files::{display_name, endpoints, shared_endpoints, start_command, strip_volume_prefix};
 use crate::units::ByteSize;
 use collections::SortedSet;
 use meta::problems::{ProblemKind, Scope, name_of, why_leaderless};
@@ -117,14 +117,20 @@ impl Explainer<'_> {
 
     fn report_endpoints(&mut self, store: &Image) {
         let view = &self.state.view;
-        let Some(port) = view.layers.options.get(&store.id).and_then(|options| options.fs.port) else {
+        let options =
+            view.layers.options.get(&store.id).map(|options| options.fs.clone()).unwrap_or_default();
+        let Some(port) = view.files.s3_endpoint.port_of(&options) else {
             let argument = last_word(strip_volume_prefix(&store.name));
             self.report("it has no port, so no service answers for it");
             self.advise(format!("`drystone s3 set --port auto {argument}` gives it one"));
             return;
         };
 
-        let urls = endpoints(&view.files, store.id, port);
+        let urls = if options.port.is_some() {
+            endpoints(&view.files, store.id, port)
+        } else {
+            shared_endpoints(&view.files)
+        };
         self.report(format!("its endpoints: {}", some_of(&urls)));
     }
 }

@@ -8,6 +8,7 @@ use crate::family::{ImageDetails, ParentSnapshot, ScheduleRule};
 use crate::units::ByteSize;
 use collections::SortedMap;
 use meta::problems::why_leaderless;
+use meta::s3_endpoint::S3_ENDPOINT;
 use meta::selection::ImageSet;
 use meta::view::View;
 use placement::files::{self, Export, ExportPath, FsOptions, Kind};
@@ -215,7 +216,7 @@ pub(super) struct VolumeMetadata {
 impl VolumeMetadata {
     pub(super) fn read_for(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         let mut prefixes = vec![key::image(image), key_of(layers::OPTIONS, image), key::hold(image)];
-        prefixes.extend([key::POOLS, files::SERVICES, files::ADDRESS].map(str::to_owned));
+        prefixes.extend([key::POOLS, files::SERVICES, files::ADDRESS, S3_ENDPOINT].map(str::to_owned));
         Self::read(cluster, &prefixes)
     }
 

@@ -3,6 +3,7 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use collections::SortedMap;
+use meta::s3_endpoint::S3_ENDPOINT;
 use meta::selection::ImageSet;
 use meta::services::Record;
 use meta::txn::{counted, some_of};
@@ -18,7 +19,12 @@ pub(super) type ServiceRecords = SortedMap<String, Record>;
 
 /// The prefixes of the keys that say which services run, and what they lead.
 pub(crate) fn reads_serving() -> Vec<String> {
-    vec![ImageSet::Volumes.in_table(key::HOLDS), SERVICES.to_owned(), ADDRESS.to_owned()]
+    vec![
+        ImageSet::Volumes.in_table(key::HOLDS),
+        SERVICES.to_owned(),
+        ADDRESS.to_owned(),
+        S3_ENDPOINT.to_owned(),
+    ]
 }
 
 /// An IP address as it stands before a colon in a URL or in the source of a mount.

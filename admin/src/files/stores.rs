@@ -6,13 +6,18 @@ use super::{FsDetails, ImageAttributes, VolumeState, VolumeStatus};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::family::ImageDetails;
-use meta::problems::why_unanswered;
+use meta::problems::{why_shared_port_unanswered, why_unanswered};
+use meta::s3_endpoint::{DomainOwners, ProxyAddress};
+use meta::services::Record;
 use meta::txn::last_word;
 use meta::view::FileMap;
 use placement::files::{KEEP_DELETED_S, Kind, ListenFailure, PolicyDialect, S3Service};
 use schemars::JsonSchema;
 use serde::Serialize;
 use wire::ImageId;
+
+pub(crate) const HTTP_PORT: u16 = 80;
+pub(crate) const HTTPS_PORT: u16 = 443;
 
 /// An S3 store with its state and settings. Every field is always present.
 #[derive(Serialize, JsonSchema)]
@@ -22,8 +27,14 @@ pub struct StoreDetails {
     pub name: String,
     #[serde(flatten)]
     pub status: VolumeStatus,
-    /// The TCP port on which the services answer for the store. If it is null, none does.
+    /// The TCP port on which the services answer for the store. If it is null, none does, except on `shared_port`.
     pub port: Option<u16>,
+    /// The port that all stores share, if the store has a host name there. Otherwise null.
+    pub shared_port: Option<u16>,
+    /// The store's URL on the shared port, or at the proxy in front of it. Null if it has none.
+    pub shared_endpoint: Option<String>,
+    /// The domains for which it does not answer on the shared port, because they overlap those of another store.
+    pub contested_domains: Vec<String>,
     /// The store's domain names.
     pub domains: Vec<String>,
     /// The best URL to give to clients. Null if no service answers for the store.
@@ -49,26 +60,32 @@ pub struct StoreDetails {
     /// Whether some service is about to lead the store, or to listen for it.
     #[serde(skip)]
     pub(crate) is_starting: bool,
-    /// Whether some service has found the store's port in use on its host.
+    /// The hosts on which another program has the store's port.
     #[serde(skip)]
-    pub(crate) is_port_in_use: bool,
+    pub(crate) port_in_use_on: Vec<String>,
 }
 
 impl StoreDetails {
     pub fn read(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         let details = ImageDetails::read(cluster, image)?;
-        let metadata = VolumeMetadata::read_for(cluster, image)?;
-        Ok(Self::new(details, &metadata))
+        let mut metadata = VolumeMetadata::read_for(cluster, image)?;
+
+        // Whether a domain is contested depends on all other stores.
+        if metadata.view.files.s3_endpoint.port.is_some() && !metadata.options(image).domains.is_empty() {
+            metadata = VolumeMetadata::read_for_all(cluster)?;
+        }
+        Ok(Self::new(details, &metadata, &metadata.view.domain_owners()))
     }
 
     /// Reads all stores outside the trash, sorted by name.
     pub fn read_all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
         let images = read_volume_images(cluster, Kind::Store)?;
         let metadata = VolumeMetadata::read_for_all(cluster)?;
-        Ok(images.into_iter().map(|details| Self::new(details, &metadata)).collect())
+        let owners = metadata.view.domain_owners();
+        Ok(images.into_iter().map(|details| Self::new(details, &metadata, &owners)).collect())
     }
 
-    fn new(details: ImageDetails, metadata: &VolumeMetadata) -> Self {
+    fn new(details: ImageDetails, metadata: &VolumeMetadata, owners: &DomainOwners) -> Self {
         // In the metadata a store has the records of a file system, and its objects count as files.
         let volume = FsDetails::new(details, metadata);
         let id = volume.status.id;
@@ -78,22 +95,42 @@ impl StoreDetails {
         let can_be_served = matches!(volume.status.state, VolumeState::Served | VolumeState::Unserved)
             && volume.status.unserved_because.is_none();
         let awaits_leader = can_be_served && volume.status.state == VolumeState::Unserved;
-        let mut awaits_listener = false;
-        let mut is_port_in_use = false;
+        let shared_port = map.s3_endpoint.shared_port_of(&options);
+        let awaits_listener = options.port.is_some_and(|port| {
+            map.records.values().any(|record| record.has_s3() && !has_tried_to_listen(record, id, port))
+        });
+
         let mut listen_problem = None;
-        if can_be_served && let Some(port) = options.port {
-            awaits_listener = !map.gateways().all(|(_, s3)| has_tried_to_listen(s3, id, port));
-            is_port_in_use = map.gateways().any(|(_, s3)| has_found_in_use(s3, id, port));
+        if can_be_served && options.port.or(shared_port).is_some() {
             listen_problem = why_unanswered(&metadata.view, id, &last_word(&volume.name));
         }
+        if can_be_served && shared_port.is_some() && listen_problem.is_none() {
+            listen_problem =
+                why_shared_port_unanswered(&metadata.view).map(|(why, advice)| (why, advice.to_owned()));
+        }
+
+        let lost = owners.lost.iter().filter(|claim| claim.store == id && shared_port.is_some());
+        let contested_domains = Vec::from_iter(lost.map(|claim| claim.domain.clone()));
+        let own_domain = options.domains.iter().find(|domain| !contested_domains.contains(domain));
+        let shared_host = map.s3_endpoint.host_of(id, &volume.name).or(own_domain.cloned());
+        let shared_endpoint = shared_host.and_then(|host| shared_endpoint(map, &host));
 
         let domain = options.domains.first();
+        let own_endpoint =
+            options.port.and_then(|port| best_endpoint(map, &metadata.services, id, port, domain));
         Self {
             name: volume.name,
             status: volume.status,
             port: options.port,
-            endpoint: options.port.and_then(|port| best_endpoint(map, &metadata.services, id, port, domain)),
-            endpoints: options.port.map(|port| endpoints(map, id, port)).unwrap_or_default(),
+            shared_port,
+            contested_domains,
+            endpoint: own_endpoint.or(shared_endpoint.clone()),
+            shared_endpoint,
+            endpoints: match options.port {
+                Some(port) => endpoints(map, id, port),
+                None => shared_port.map(|_| shared_endpoints(map)).unwrap_or_default(),
+            },
+            port_in_use_on: options.port.map(|port| hosts_using(map, id, port)).unwrap_or_default(),
             domains: options.domains,
             unanswered_because: listen_problem.map(|(reason, advice)| format!("{reason}; {advice}")),
             used_bytes: volume.used_bytes,
@@ -104,7 +141,6 @@ impl StoreDetails {
             policy_dialect: options.policy_dialect.unwrap_or_default(),
             attributes: volume.attributes,
             is_starting: awaits_leader || awaits_listener,
-            is_port_in_use,
         }
     }
 
@@ -116,28 +152,69 @@ impl StoreDetails {
         if self.status.state == VolumeState::Stopped {
             return Some(format!("store {name} is stopped: see `drystone s3 start {argument}`"));
         }
-        let Some(port) = self.port else {
+        let Some(port) = self.port.or(self.shared_port) else {
             return Some(format!(
                 "store {name} has no port: `drystone s3 set --port auto {argument}` gives it one"
             ));
         };
 
-        let reason = self.status.unserved_because.as_ref().or(self.unanswered_because.as_ref())?;
-        Some(format!("store {name} has port {port}, but {reason}"))
+        if let Some(reason) = self.status.unserved_because.as_ref().or(self.unanswered_because.as_ref()) {
+            return Some(format!("store {name} has port {port}, but {reason}"));
+        }
+
+        let domain = self.contested_domains.first()?;
+        Some(format!(
+            "store {name} does not answer for {domain} on the shared port: that overlaps another store's domain"
+        ))
     }
 }
 
 /// Whether a service listens for a store, or has failed to.
-fn has_tried_to_listen(s3: &S3Service, store: ImageId, port: u16) -> bool {
+fn has_tried_to_listen(record: &Record, store: ImageId, port: u16) -> bool {
+    let Some(s3) = &record.s3 else { return true };
+
+    // The record may still be about the store's previous port.
     match s3.listen_failure(store) {
-        // The recorded failure may still be that of the store's previous port.
         Some(failure) => failure.port == port,
-        None => s3.stores.contains(&store),
+        None => s3.stores.contains(&store) && record.s3_ports().is_none_or(|ports| ports.own.contains(&port)),
     }
 }
 
-fn has_found_in_use(s3: &S3Service, store: ImageId, port: u16) -> bool {
-    s3.listen_failure(store) == Some(ListenFailure { port, is_in_use: true })
+/// The hosts on which a store's port is in use, other than by a second service.
+fn hosts_using(map: &FileMap, store: ImageId, port: u16) -> Vec<String> {
+    let is_answered_at =
+        |address| map.gateways().any(|(_, s3)| s3.address == address && s3.stores.contains(&store));
+
+    let in_use = Some(ListenFailure { port, is_in_use: true });
+    let failed =
+        map.gateways().filter(|(_, s3)| s3.listen_failure(store) == in_use && !is_answered_at(s3.address));
+    failed.map(|(service, _)| service.host.clone()).collect()
+}
+
+/// The URL of a host name on the shared port, or at its proxy.
+fn shared_endpoint(map: &FileMap, host: &str) -> Option<String> {
+    let direct =
+        ProxyAddress { is_tls: map.gateways().any(|(_, s3)| s3.is_tls), port: map.s3_endpoint.port? };
+
+    Some(match map.s3_endpoint.proxy.unwrap_or(direct) {
+        ProxyAddress { is_tls: true, port: HTTPS_PORT } => format!("https://{host}"),
+        ProxyAddress { is_tls: false, port: HTTP_PORT } => format!("http://{host}"),
+        ProxyAddress { is_tls: true, port } => format!("https://{host}:{port}"),
+        ProxyAddress { is_tls: false, port } => format!("http://{host}:{port}"),
+    })
+}
+
+/// The sorted URLs of the services that listen on the shared port.
+pub(crate) fn shared_endpoints(map: &FileMap) -> Vec<String> {
+    let mut urls = Vec::new();
+    for record in map.records.values() {
+        if let Some((s3, port)) = record.s3.as_ref().zip(record.shared_port()) {
+            urls.push(url(s3, &reachable_host(&record.service, s3.address), port));
+        }
+    }
+
+    urls.sort();
+    urls
 }
 
 fn url(s3: &S3Service, host: &str, port: u16) -> String {

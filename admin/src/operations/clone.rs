@@ -2,6 +2,7 @@
 //! cluster if its caller is cut off.
 
 use super::cost::{Count, Purpose};
+use super::s3_endpoint;
 use super::{
     ApplyResult, Definition, Operation, PlanResult, Planned, RequiredRole, cost, fields, image_outcome,
     validate_in_dry_run,
@@ -25,7 +26,7 @@ use meta::txn::edit::Edit;
 use meta::txn::files::FilesRefusal;
 use meta::txn::last_word;
 use meta::txn::snapshots::{self, LayerError};
-use placement::files::is_volume;
+use placement::files::{Kind, is_volume};
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
 use placement::{Image, Pool};
@@ -461,7 +462,10 @@ fn abort_copy(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
     const ACTION: &str = "remove the copy";
 
     stop_flattening(cluster, image.id)?;
-    let is_untouched = cluster.image_by_id(image.id)? == *image
+    let has_host_name =
+        Kind::of(&image.name) == Some(Kind::Store) && s3_endpoint::read(cluster)?.names_all_stores();
+    let is_untouched = !has_host_name
+        && cluster.image_by_id(image.id)? == *image
         && cluster.snapshots(image.id)?.is_empty()
         && cluster.options(image.id)?.fs.port.is_none();
 

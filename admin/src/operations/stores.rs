@@ -3,6 +3,7 @@
 use super::fields::{self, OrNone, QuotaChange};
 use super::files::{OVER_QUOTA, exceeds, plan_start, plan_stop, stop};
 use super::names_pool::creation_plan;
+use super::s3_endpoint;
 use super::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require,
     validate_in_dry_run,
@@ -10,21 +11,24 @@ use super::{
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::files::{StoreDetails, check_store_port, display_name, volume_image_name};
+use crate::files::{StoreDetails, check_store_port, display_name, volume_image_name, with_volume_stopped};
 use crate::plan::Plan;
 use crate::units::{ByteSize, Count, Seconds, typed};
 use clap::Args;
 use collections::SortedMap;
+use meta::s3_endpoint::TenantPorts;
 use meta::txn::edit::Edit;
-use meta::txn::files::{FsChange, Port};
-use meta::txn::some_of;
+use meta::txn::files::{FilesRefusal, FsChange, Port};
+use meta::txn::{some_of, store_addresses};
 use placement::Image;
 use placement::files::{FsOptions, Kind, PolicyDialect};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
 use std::num::NonZeroU16;
 use std::time::Duration;
+use support_os::deadline::wall_ms;
 use wire::ImageId;
+use wire::access::KeyRole;
 
 pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Create>("s3/create"),
@@ -34,7 +38,7 @@ pub(super) const OPERATIONS: &[Definition] = &[
 ];
 
 /// How long a command waits to see whether the services answer for a store.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// How many further ports `auto` tries when another program has the first.
 const PORT_ATTEMPTS_MAX: usize = 32;
 
@@ -56,30 +60,55 @@ fn wait_until_served(
     Ok(Outcome { text, notes: Vec::from_iter(store.obstacle()), reply: store })
 }
 
-/// As `wait_until_served`. An automatic port is given up for the next if it is in use and no service answers on it.
+fn set_port(cluster: &mut Cluster, image: ImageId, port: Option<u16>) -> Result<(), Error> {
+    let port = port.and_then(NonZeroU16::new).map_or(Port::None, Port::Number);
+    let change = FsChange::Store { port: Some(port), domains: None, keep_deleted_s: None };
+    cluster.change_file_system(image, change).map(drop)
+}
+
+/// As `wait_until_served`. An automatic port is given up for the next while another program has it on some host.
 fn wait_for_port(
     cluster: &mut Cluster,
-    image: ImageId,
+    image: &Image,
     wanted: Option<Port>,
     done: &str,
 ) -> Result<Outcome<StoreDetails>, Error> {
-    let mut outcome = wait_until_served(cluster, image, done)?;
+    let mut outcome = wait_until_served(cluster, image.id, done)?;
     let (Some(Port::FirstFree), Some(first)) = (wanted, outcome.reply.port) else { return Ok(outcome) };
+    if outcome.reply.port_in_use_on.is_empty() {
+        return Ok(outcome);
+    }
 
-    for port in (first..=u16::MAX).skip(1).take(PORT_ATTEMPTS_MAX).filter_map(NonZeroU16::new) {
-        if !outcome.reply.is_port_in_use || !outcome.reply.endpoints.is_empty() {
-            break;
-        }
+    // A tenant's key does not see these, and is denied them.
+    let keys = cluster.keys(&store_addresses::reads())?;
+    let held_back = store_addresses::held_back_ports(&keys, &image.name, wall_ms())?;
+    let later_ports = (first..=u16::MAX).skip(1).filter(|port| !held_back.contains(port));
 
-        let change = FsChange::Store { port: Some(Port::Number(port)), domains: None, keep_deleted_s: None };
-        match check_store_port(cluster, port.get()).and_then(|()| cluster.change_file_system(image, change)) {
-            Ok(_) => outcome = wait_until_served(cluster, image, done)?,
-            // The cluster itself or another store has this port.
+    for port in later_ports.take(PORT_ATTEMPTS_MAX) {
+        match check_store_port(cluster, port).and_then(|()| set_port(cluster, image.id, Some(port))) {
+            Ok(()) => outcome = wait_until_served(cluster, image.id, done)?,
+            // The cluster itself or another store has this port, or the key may not have it.
             Err(Error::Refused { .. } | Error::Plan(_)) => {}
             Err(error) => return Err(error),
         }
+        if outcome.reply.port_in_use_on.is_empty() {
+            break;
+        }
     }
     Ok(outcome)
+}
+
+/// Only the services can tell whether a port is free on their hosts, and only by trying it. So the caller undoes its change.
+fn port_in_use(store: &StoreDetails) -> Option<Error> {
+    let port = store.port.filter(|_| !store.port_in_use_on.is_empty())?;
+    Some(Error::Plan(FilesRefusal::PortInUse(port, some_of(&store.port_in_use_on)).into()))
+}
+
+/// The port of a new store that asks for none.
+fn default_port(cluster: &mut Cluster) -> Result<Port, Error> {
+    let settings = s3_endpoint::read(cluster)?;
+    let is_denied = settings.tenant_ports == TenantPorts::None && cluster.rights()?.role != KeyRole::Admin;
+    Ok(if settings.names_all_stores() || is_denied { Port::None } else { Port::FirstFree })
 }
 
 /// Reads a number, `auto` or `none`.
@@ -104,7 +133,7 @@ fn port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Port>, D::E
 /// What a store is made with, and what can be changed later.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 pub struct StoreSettings {
-    /// Where every service answers for it: a number, `none`, or `auto`, which a new store gets: the first free one from 9000.
+    /// Its own port on every service: a number, `none`, or `auto` for the first free one [a new store: auto, or none if all share a port].
     #[arg(long, value_name = "N|auto|none", value_parser = parse_port)]
     #[serde(default, deserialize_with = "port")]
     #[schemars(with = "Option<typed::TextOrNumber>")]
@@ -189,6 +218,7 @@ pub struct Create {
 pub struct NewStore {
     edit: Edit,
     pool: String,
+    port: Port,
 }
 
 impl Create {
@@ -201,7 +231,7 @@ impl Create {
         let pool = cluster.pool_or_only(self.pool.as_deref(), &format!("make {}", display_name(&name)))?;
         let plan = creation_plan(cluster, context, &name, &pool, self.names_pool.as_deref())?;
 
-        let port = self.settings.port.unwrap_or(Port::FirstFree);
+        let port = self.settings.port.map_or_else(|| default_port(cluster), Ok)?;
         let changes = Box::new([
             FsChange::Quota { bytes: quota.bytes, files: quota.count },
             self.settings.change(Some(port)),
@@ -214,7 +244,7 @@ impl Create {
             changes,
         };
         validate_in_dry_run(cluster, context, &edit)?;
-        Ok((NewStore { edit, pool }, plan))
+        Ok((NewStore { edit, pool, port }, plan))
     }
 }
 
@@ -232,13 +262,19 @@ impl Operation for Create {
         &self,
         cluster: &mut Cluster,
         _: &dyn Context,
-        NewStore { edit, pool }: NewStore,
+        NewStore { edit, pool, port }: NewStore,
     ) -> ApplyResult<Self> {
         let image: Image = cluster.edit(edit)?;
         self.settings.apply_dialect(cluster, image.id)?;
 
-        let port = self.settings.port.or(Some(Port::FirstFree));
-        let mut outcome = wait_for_port(cluster, image.id, port, &format!("created in pool {pool}"))?;
+        let mut outcome = wait_for_port(cluster, &image, Some(port), &format!("created in pool {pool}"))?;
+        if let Some(refusal) = port_in_use(&outcome.reply) {
+            with_volume_stopped(cluster, &image, "remove the new store", |cluster| {
+                cluster.remove_image(&image)
+            })?;
+            return Err(refusal);
+        }
+
         if outcome.notes.is_empty() {
             let store = meta::txn::quoted(&outcome.reply.name);
             outcome.notes.push(format!("`drystone s3 key create USER --store={store}` makes an access key"));
@@ -274,7 +310,7 @@ impl Operation for Change {
         let after: FsOptions = cluster.dry_run(Edit::FileSystem { image: image.id, change })?;
         let port = match after.port {
             Some(port) => format!("port {port}"),
-            None => "no port".to_owned(),
+            None => "no port of its own".to_owned(),
         };
 
         let effect = format!("from now on it has {port}, and these domains: {}", some_of(&after.domains));
@@ -287,20 +323,47 @@ impl Operation for Change {
         _: &dyn Context,
         (image, quota): Self::Subject,
     ) -> ApplyResult<Self> {
-        cluster.change_file_system(image.id, self.settings.change(self.settings.port))?;
+        let before = cluster.options(image.id)?.fs;
+        let after = cluster.change_file_system(image.id, self.settings.change(self.settings.port))?;
+        if self.settings.port.is_some()
+            && let Some(refusal) =
+                port_in_use(&wait_for_port(cluster, &image, self.settings.port, "changed")?.reply)
+            && after.port != before.port
+        {
+            undo_change(cluster, image.id, before)?;
+            return Err(refusal);
+        }
+
         self.settings.apply_dialect(cluster, image.id)?;
         if !quota.is_empty() {
             let change = FsChange::Quota { bytes: quota.bytes, files: quota.count };
             cluster.change_file_system(image.id, change)?;
         }
 
-        let mut outcome = wait_for_port(cluster, image.id, self.settings.port, "changed")?;
+        let mut outcome = wait_until_served(cluster, image.id, "changed")?;
         let store = &outcome.reply;
         if exceeds(store.used_bytes, store.quota_bytes) || exceeds(store.objects, store.quota_objects) {
             outcome.notes.push(OVER_QUOTA.to_owned());
         }
         Ok(outcome)
     }
+}
+
+/// Gives a store its earlier port and settings back, and waits until the services have followed.
+fn undo_change(cluster: &mut Cluster, image: ImageId, before: FsOptions) -> Result<(), Error> {
+    // A key may be unable to give back what an administrator has given. The store must lose the port in use all the same.
+    if let Err(error) = set_port(cluster, image, before.port) {
+        set_port(cluster, image, None)?;
+        let why = format!("the new port is in use, so the store has no port of its own ({error})");
+        return Err(Error::refused("give the store its earlier port back", why));
+    }
+
+    let keep_deleted_s = Some(before.keep_deleted_s.unwrap_or(0));
+    cluster.change_file_system(
+        image,
+        FsChange::Store { port: None, domains: Some(before.domains), keep_deleted_s },
+    )?;
+    wait_until_served(cluster, image, "changed").map(drop)
 }
 
 /// Has all services close a store.

@@ -6,7 +6,7 @@
 /** @import { Volume } from "./volumes.js" */
 import { account } from "./api.js";
 import { h } from "./dom.js";
-import { bytes } from "./format.js";
+import { bytes, count } from "./format.js";
 import { describeRights } from "./keys.js";
 import { accountActions, accounts, describeLimits, gauges, quotaBadge } from "./limits.js";
 import { live } from "./live.js";
@@ -56,6 +56,19 @@ function accountTable(kind, all) {
   ]);
 }
 
+/** @param {Answer<"usage/tenants"> | undefined} report */
+function s3Traffic(report) {
+  if (!report?.s3_traffic.length) return null;
+
+  const rows = table("S3 traffic by tenant", report.s3_traffic, ({ tenant }) => tenant, [
+    { title: "Tenant", look: "name", cell: ({ tenant }) => h("b", {}, tenant) },
+    { title: "Requests", look: "number", cell: ({ requests }) => count(requests) },
+    { title: "Uploaded", look: "number", cell: (row) => bytes(row.received_bytes) },
+    { title: "Downloaded", look: "number", cell: (row) => bytes(row.sent_bytes) },
+  ]);
+  return card("S3 traffic so far", null, rows);
+}
+
 export function allUsage() {
   const source = accounts({ search: param("search"), largest: LISTED_KEYS_MAX });
   const isCut = source.data?.keys.length === LISTED_KEYS_MAX;
@@ -73,6 +86,7 @@ export function allUsage() {
       null,
       loaded(source, (report) => accountTable("pool", report.pools)),
     ),
+    s3Traffic(source.data),
   ];
 }
 
@@ -116,6 +130,7 @@ export function tenantOverview() {
       null,
       loaded(source, (report) => report.keys.map(gauges)),
     ),
+    s3Traffic(source.data),
     bounded.map((pool) =>
       card(
         `Pool ${pool.name}`,

@@ -11,6 +11,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::files::{StoreDetails, describe_quota};
 use admin::operations::files::SetAddress;
+use admin::operations::s3_endpoint::{self, SharedEndpoint};
 use admin::operations::snapshot::Schedule;
 use admin::operations::stores;
 use admin::units::{ByteSize, Seconds};
@@ -23,6 +24,22 @@ use admin_volumes::repair::RepairStore;
 use clap::Subcommand;
 use meta::txn::counted;
 use placement::files::Kind;
+
+/// What to do with the endpoint that all stores share.
+#[derive(Subcommand, Debug)]
+pub enum EndpointCommand {
+    /// Set the shared port, the base domain and the ports that tenants may have
+    #[command(after_help = "Examples:
+  drystone s3 endpoint set --port 8000 --domain s3.example.com --proxy https
+  drystone s3 endpoint set --tenant-ports none
+
+Stores keep their own ports. With a shared port and a base domain, a new store gets none.")]
+    Set(WithConsent<s3_endpoint::Set>),
+    /// Show these settings, and the gateways for a proxy
+    #[command(after_help = "Example:
+  drystone s3 endpoint show")]
+    Show,
+}
 
 /// What to do with stores.
 #[derive(Subcommand, Debug)]
@@ -60,6 +77,9 @@ pub enum S3Command {
   drystone s3 set main --quota 50TiB
   drystone s3 set main --domain s3.example.com")]
     Set(WithConsent<stores::Change>),
+    /// Let all stores answer on one port, chosen by host name, and limit the ports of tenants
+    #[command(subcommand)]
+    Endpoint(EndpointCommand),
     /// Create, list and remove the keys with which S3's clients sign
     #[command(subcommand)]
     Key(inside::KeyCommand),
@@ -85,7 +105,7 @@ It writes statements into the bucket's policy, and leaves the others there alone
   drystone s3 disallow photos --to anna
   drystone s3 disallow site --public")]
     Disallow(WithConsent<grants::Disallow>),
-    /// Give a store another name. Its endpoint stays; a gateway whose key names the old one stops answering for it
+    /// Give a store another name. Its port and domains stay, and its name below the base domain changes; a gateway whose key names the old one stops answering for it
     #[command(alias = "mv")]
     #[command(after_help = "Example:
   drystone s3 rename main archive")]
@@ -190,6 +210,8 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
             global.asking(change.consent).perform(cluster, request)
         }
         S3Command::Address(change) => super::cluster::service_address(global, cluster, change),
+        S3Command::Endpoint(EndpointCommand::Set(change)) => global.change(cluster, change),
+        S3Command::Endpoint(EndpointCommand::Show) => show_endpoint(global, cluster),
         S3Command::Set(change) => global.change(cluster, change),
         S3Command::Allow(change) => global.change(cluster, change),
         S3Command::Disallow(change) => global.change(cluster, change),
@@ -208,6 +230,13 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
     }
 }
 
+fn show_endpoint(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
+    let endpoint = SharedEndpoint::read(cluster)?;
+    global.either(&endpoint, &endpoint.describe())?;
+    global.remark(endpoint.unanswered_because);
+    Ok(())
+}
+
 fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let all = StoreDetails::read_all(cluster)?;
     let table =
@@ -216,7 +245,9 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
             .with(">PORT", |line| or_dash(line.port))
             .with("ENDPOINT", |line| or_dash(line.endpoint.as_ref()));
     global.either(&all, &table.text())?;
-    global.remark(all.iter().filter(|line| line.port.is_some()).filter_map(StoreDetails::obstacle));
+    global.remark(
+        all.iter().filter(|line| line.port.or(line.shared_port).is_some()).filter_map(StoreDetails::obstacle),
+    );
     Ok(())
 }
 
@@ -238,6 +269,9 @@ fn info(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<()
     lines.push(format!("port      {}", or_dash(about.port)));
     lines.extend(about.domains.iter().map(|domain| format!("domain    {domain}")));
     lines.extend(about.endpoint.iter().map(|url| format!("endpoint  {url}")));
+    lines.extend(
+        about.shared_endpoint.iter().filter(|_| about.port.is_some()).map(|url| format!("shared    {url}")),
+    );
     lines.extend(about.endpoints.iter().map(|url| format!("gateway   {url}")));
     lines.extend(shown.keys.describe().iter().map(|key| format!("needs     {key}")));
     lines.extend(about.obstacle().map(|why| format!("\n{why}")));

@@ -3,6 +3,8 @@
 use super::{Global, Table};
 use admin::Error;
 use admin::quotas::{self, used_of_limit};
+use admin::s3_traffic::{Bill, TenantTraffic};
+use admin::units::ByteSize;
 use meta::usage::{AccountUsage, Resource};
 
 /// Which keys and pools.
@@ -32,11 +34,21 @@ fn table(heading: &str, rows: &[AccountUsage]) -> Option<String> {
     (!rows.is_empty()).then(|| table.text())
 }
 
+fn traffic_table(rows: &[TenantTraffic]) -> Option<String> {
+    let table = Table::of(rows)
+        .with("TENANT", |row| &row.tenant)
+        .with(">S3 REQUESTS", |row| row.total.requests)
+        .with(">UPLOADED", |row| ByteSize(row.total.received_bytes))
+        .with(">DOWNLOADED", |row| ByteSize(row.total.sent_bytes));
+    (!rows.is_empty()).then(|| table.text())
+}
+
 /// Runs the command.
 pub fn run(global: &Global, args: &UsageArgs) -> Result<(), Error> {
-    let report = quotas::usage_of(&mut global.connect()?, args.key.as_deref(), args.pool.as_deref())?;
+    let bill = Bill::read(&mut global.connect()?, args.key.as_deref(), args.pool.as_deref())?;
+    let report = &bill.usage;
 
-    let mut notes = quotas::tight_quotas(&report);
+    let mut notes = quotas::tight_quotas(report);
     if !report.complete {
         notes.push(
             "the stored bytes are not exact: not every placement group is counted at the moment".to_owned(),
@@ -45,7 +57,9 @@ pub fn run(global: &Global, args: &UsageArgs) -> Result<(), Error> {
 
     let notes = (!notes.is_empty()).then(|| notes.join("\n"));
     let parts = Vec::from_iter(
-        [table("KEY", &report.keys), table("POOL", &report.pools), notes].into_iter().flatten(),
+        [table("KEY", &report.keys), table("POOL", &report.pools), traffic_table(&bill.s3_traffic), notes]
+            .into_iter()
+            .flatten(),
     );
-    global.either(&report, &if parts.is_empty() { "no pools".into() } else { parts.join("\n\n") })
+    global.either(&bill, &if parts.is_empty() { "no pools".into() } else { parts.join("\n\n") })
 }

@@ -5,9 +5,12 @@ use super::classifier::Classifier;
 use crate::key::CLUSTER_NAME;
 use crate::rates::CAPACITY_HISTORY;
 use crate::restored::LEFT_OUT;
+use crate::s3_endpoint::{EndpointSettings, S3_ENDPOINT};
+use crate::s3_traffic::S3_TRAFFIC;
 use crate::txn::Source;
 use crate::txn::disks::LOSSES;
 use crate::txn::join::{Grant, HostIdentity};
+use crate::txn::store_addresses::RELEASED_PORTS;
 use crate::usage::Resource;
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::files::{self, Network};
@@ -49,7 +52,7 @@ impl AuditEvent {
 
 impl<'a, S: Source> Classifier<'a, S> {
     /// The rule for each prefix or single key. A change that includes others comes before them.
-    const RULES: [(&'static str, Rule<'a, S>); 22] = [
+    const RULES: [(&'static str, Rule<'a, S>); 23] = [
         (key::POOLS, Self::classify_pool),
         (key::NODES, Self::classify_node),
         (key::JOINED, Self::classify_join),
@@ -72,6 +75,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         (access::SECRET_CHANGE, Self::classify_secret),
         (access::ACCESS, Self::classify_policy),
         (files::ADDRESS, Self::classify_service_address),
+        (S3_ENDPOINT, Self::classify_s3_endpoint),
     ];
 
     pub(super) fn classify_cluster(&mut self) {
@@ -131,6 +135,11 @@ impl<'a, S: Source> Classifier<'a, S> {
             for key in loss_keys {
                 self.claim(key);
             }
+        }
+
+        self.claim_below(S3_TRAFFIC);
+        if !self.deletes(RELEASED_PORTS) {
+            self.claim(RELEASED_PORTS);
         }
 
         // A service writes the history every hour.
@@ -308,6 +317,14 @@ impl<'a, S: Source> Classifier<'a, S> {
 
         let address: Network = self.new_value(name)?;
         Some(AuditEvent::new("changed", "service_address", "").with("to", address))
+    }
+
+    fn classify_s3_endpoint(&mut self, name: &str) -> Option<AuditEvent> {
+        let old: EndpointSettings = self.old_value(name).unwrap_or_default();
+        let new: EndpointSettings = self.new_value(name)?;
+
+        self.claim(key::NEXT_ID);
+        Some(AuditEvent::new("changed", "cluster", "the S3 endpoint").with_changes(&old, &new))
     }
 
     fn classify_confirmation(&mut self, name: &str) -> Option<AuditEvent> {

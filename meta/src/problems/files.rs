@@ -80,8 +80,9 @@ pub fn why_unanswered(view: &View, image: ImageId, word: &str) -> Option<(String
     }
 
     let why = first_of(&failures, NAMED_MAX);
-    let advice =
-        format!("free the port on that host, or choose another one: `drystone s3 set --port PORT {word}`");
+    let advice = format!(
+        "free the port on that host and restart its service, or choose another one: `drystone s3 set --port PORT {word}`"
+    );
     Some((format!("a service cannot listen there ({why})"), advice))
 }
 
@@ -317,7 +318,7 @@ pub(super) fn repair_advice(kind: records::Kind, name: &str) -> String {
 
 pub(super) fn all(view: &View) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for (image, options) in records::Kind::ALL.iter().flat_map(|kind| view.volumes(*kind)) {
+    for (image, options) in records::Kind::ALL.iter().flat_map(|kind| view.offered_volumes(*kind)) {
         let Some((kind, name)) = split_volume_name(&image.name) else { continue };
         let check = VolumeCheck { view, image: image.id, kind, name, options };
         problems.extend(check.damaged_names());
@@ -326,5 +327,6 @@ pub(super) fn all(view: &View) -> Vec<Problem> {
         problems.extend(check.near_quota());
         problems.extend(check.unfinished_repair());
     }
+    problems.extend(super::s3_endpoint::all(view));
     problems
 }

@@ -74,7 +74,8 @@ fn refused_address(record: &Record) -> Option<Problem> {
 
 /// Checks that clients are served at the service address, now and after a failover.
 fn of_address(view: &View, address: IpAddr) -> Vec<Problem> {
-    let volumes: Vec<(&Image, FsOptions)> = Kind::ALL.iter().flat_map(|kind| view.volumes(*kind)).collect();
+    let volumes: Vec<(&Image, FsOptions)> =
+        Kind::ALL.iter().flat_map(|kind| view.offered_volumes(*kind)).collect();
 
     let mut problems = Vec::new();
     if let Some(holder) =

@@ -15,6 +15,7 @@ use super::clones::NewClone;
 use super::files::{self, FsChange};
 use super::generations::{self, LiveHolder};
 use super::snapshots::{self, LayerError, NewSnapshot};
+use super::store_addresses::{self, RELEASED_PORTS};
 use super::{
     AdminError, InitialState, Keys, TxnBuilder, backups, clones, create_image, finish_shrink, image_of,
     images, import, limit_image, moves, names_pools, new_image, put, reads_create_image, reads_image_id,
@@ -271,12 +272,12 @@ impl Edit {
                 vec![key::image_name(name), key::image(*image), key::generation(*image)]
             }
             Self::FinishShrink { image, .. } | Self::Admit { image, .. } => vec![key::image(*image)],
-            Self::CreateStore { name, .. } => [files::reads_ports(), reads_create_image(name)].concat(),
+            Self::CreateStore { name, .. } => [store_addresses::reads(), reads_create_image(name)].concat(),
             Self::Restore { image, name } if Kind::of(name) == Some(Kind::Store) => {
-                [files::reads_ports(), images::reads_rename(*image, name)].concat()
+                [store_addresses::reads(), images::reads_rename(*image, name)].concat()
             }
-            Self::FileSystem { image, change: FsChange::Store { port: Some(_), .. } } => {
-                [files::reads_ports(), images::reads_options(*image)].concat()
+            Self::FileSystem { image, change } if change.changes_address() => {
+                [store_addresses::reads(), images::reads_options(*image)].concat()
             }
             Self::Rename { image, name } | Self::Restore { image, name } => {
                 images::reads_rename(*image, name)
@@ -284,9 +285,10 @@ impl Edit {
             Self::Label { image, .. } | Self::Schedule { image, .. } | Self::FileSystem { image, .. } => {
                 images::reads_options(*image)
             }
-            Self::Trash { image, .. } | Self::Remove { image, .. } | Self::RemoveClaimed { image, .. } => {
-                images::reads_remove(*image)
+            Self::Remove { image, .. } => {
+                [images::reads_remove(*image), vec![RELEASED_PORTS.to_owned()]].concat()
             }
+            Self::Trash { image, .. } | Self::RemoveClaimed { image, .. } => images::reads_remove(*image),
             Self::Snapshots { group } => snapshots::reads_create(&group_of(group)),
             Self::SnapshotFor { image, name, .. } => snapshots::reads_create(&[new_snapshot(*image, name)]),
             Self::RemoveSnapshot { image, layer }
@@ -382,7 +384,11 @@ impl Edit {
                 if *from_trash && record.state() != ImageState::Trashed {
                     return Err(LayerError::NotTrashed(record.name).into());
                 }
-                no_result(images::remove(keys, *image)?)
+
+                let mut txn = TxnBuilder::new(keys);
+                txn.include(images::remove(keys, *image)?);
+                txn.include(store_addresses::release_port(keys, *image, now_ms)?);
+                no_result(txn.finish())
             }
             Self::Snapshots { group } => with_result(snapshots::create(keys, &group_of(group), now_ms)?),
             Self::SnapshotFor { image, name, created_ms, purpose } => {
@@ -461,7 +467,7 @@ impl Edit {
             Self::CreateStore { pool, names_pool, name, labels, changes } => {
                 plan_create_store(keys, pool, names_pool.as_deref(), name, labels, changes.as_slice(), now_ms)
             }
-            Self::FileSystem { image, change } => with_result(files::change(keys, *image, change)?),
+            Self::FileSystem { image, change } => with_result(files::change(keys, *image, change, now_ms)?),
         }
     }
 }
@@ -542,7 +548,7 @@ fn plan_create_store(
 
     let mut request = add_labels(keys, image.id, labels, creation)?;
     for change in changes {
-        let (_, step) = files::change(&keys.after(&request), image.id, change)?;
+        let (_, step) = files::change(&keys.after(&request), image.id, change, now_ms)?;
         append_writes(&mut request, step);
     }
     with_result((image, request))

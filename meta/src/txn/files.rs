@@ -1,15 +1,13 @@
 //! File systems and stores among images: their names and options, and the service address. An image never changes its kind.
 
 use super::images::{change_options, options_of};
-use super::{AdminError, Keys, TxnBuilder, check_name, image_of, unconditional};
+use super::{AdminError, Keys, TxnBuilder, check_name, image_of, store_addresses, unconditional};
 use crate::note::Note;
-use crate::selection::ImageSet;
-use collections::SortedSet;
 use placement::files::{
     self, EXPORTS_MAX, Export, ExportPath, ExportedDirectory, FsOptions, Kind, Network, PolicyDialect,
     STORE_PORT, VOLUME_BYTES, is_volume,
 };
-use placement::layers::{self, ImageOptions};
+use placement::layers::ImageOptions;
 use placement::{Image, key};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -28,8 +26,10 @@ pub const DOMAINS_MAX: usize = 16;
 pub const STOPPED_BY_REPAIR: &str = "drystone/stopped-by-repair";
 /// What to do about damage in a backup.
 pub const BACKUP_ADVICE: &str = "it is a backup, and a change would stop `drystone image send`: repair its source and send that again, or work on a clone";
+/// Lower ports are an administrator's to give: the hosts' own programs expect them, and clients trust what answers there.
+pub const USER_PORT_MIN: u16 = 1024;
 /// Longest host name, in bytes.
-const DOMAIN_BYTES_MAX: usize = 253;
+pub const DOMAIN_BYTES_MAX: usize = 253;
 /// The longest that a leader keeps deleted data.
 const KEEP_DELETED_S_MAX: u64 = 24 * 60 * 60;
 
@@ -85,6 +85,27 @@ pub enum FilesRefusal {
     KeptTooLong,
     #[error("a disk has no names: --names-pool is for file systems and stores")]
     HasNoNames,
+    #[error(
+        "all ports that tenants may have are taken or held back: `drystone s3 endpoint show` has their range"
+    )]
+    NoPortInRange,
+    #[error("port {0} is the one that all stores share: choose another, or `--port none`")]
+    PortShared(u16),
+    #[error("domain {0} is another store's, or lies above or below one that is: a domain has one owner")]
+    DomainTaken(String),
+    #[error(
+        "domain {0} includes the base domain of all stores: `drystone s3 info` shows this store's name below it"
+    )]
+    DomainShared(String),
+    /// A service on these hosts has found the port in use.
+    #[error("port {0} is in use by another program on {1}: choose another")]
+    PortInUse(u16, String),
+    /// The shared port would be this store's own.
+    #[error("port {0} is that of store {1:?}: choose another, or move the store with `drystone s3 set`")]
+    PortOfStore(u16, String),
+    /// The base domain would lie in a domain of this store.
+    #[error("domain {0} is that of store {1:?}: choose another, or take it away with `drystone s3 set`")]
+    DomainOfStore(String, String),
 }
 
 /// Refuses what is no name of a disk or of a volume.
@@ -185,43 +206,14 @@ pub enum FsChange {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Port {
-    /// No service answers for it.
+    /// It has no port of its own.
     None,
-    /// The first from `STORE_PORT` on that no other store has.
+    /// The first that is free, from `STORE_PORT` on or in the range of tenants' ports.
     FirstFree,
     Number(std::num::NonZeroU16),
 }
 
-/// What it takes to give a store a port. The first key vouches for the others.
-pub fn reads_ports() -> Vec<String> {
-    vec![key::NEXT_ID.to_owned(), ImageSet::Volumes.in_table(layers::OPTIONS)]
-}
-
-/// The port that a store would get. Those of stores in the trash are free.
-pub(super) fn find_port(keys: &Keys, store: ImageId, wanted: Port) -> Result<Option<u16>, AdminError> {
-    let mut others = keys.all::<ImageOptions>(layers::OPTIONS)?;
-    others.retain(|other| other.image != store && other.trashed.is_none());
-    let taken: SortedSet<u16> = others.iter().filter_map(|other| other.fs.port).collect();
-
-    match wanted {
-        Port::None => Ok(None),
-        Port::FirstFree => {
-            let port =
-                (STORE_PORT..=u16::MAX).find(|port| !taken.contains(port)).ok_or(FilesRefusal::NoPort)?;
-            Ok(Some(port))
-        }
-        Port::Number(port) if taken.contains(&port.get()) => Err(FilesRefusal::PortTaken(port.get()).into()),
-        Port::Number(port) => Ok(Some(port.get())),
-    }
-}
-
-/// Lets only one of two transactions that give out ports succeed. Restricted keys may write no other key that all share.
-pub(super) fn guard_ports(keys: &Keys, txn: &mut TxnBuilder<'_>) -> Result<(), AdminError> {
-    let next_id: placement::NextId = keys.get(key::NEXT_ID)?.unwrap_or_default();
-    txn.put(key::NEXT_ID.to_owned(), &next_id)
-}
-
-fn is_host_name(domain: &str) -> bool {
+pub fn is_host_name(domain: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
@@ -250,6 +242,11 @@ fn change_directory(options: &mut FsOptions, path: &ExportPath, change: impl FnO
 }
 
 impl FsChange {
+    /// Whether it sets a store's port or domains.
+    pub fn changes_address(&self) -> bool {
+        matches!(self, Self::Store { port, domains, .. } if port.is_some() || domains.is_some())
+    }
+
     /// Refuses a change that is out of bounds, or is meant for another kind of volume.
     fn check(&self, kind: Kind, image_name: &str) -> Result<(), FilesRefusal> {
         match self {
@@ -321,8 +318,13 @@ pub fn is_backup(options: &ImageOptions) -> bool {
     options.fs.stopped && options.copy_of.is_some()
 }
 
-/// Changes a volume's options. Reads `images::reads_options`, and for a port [`reads_ports`].
-pub fn change(keys: &Keys, id: ImageId, change: &FsChange) -> Result<(FsOptions, MetaRequest), AdminError> {
+/// Changes a volume's options. Reads `images::reads_options`, and for a port or domains [`store_addresses::reads`].
+pub fn change(
+    keys: &Keys,
+    id: ImageId,
+    change: &FsChange,
+    now_ms: u64,
+) -> Result<(FsOptions, MetaRequest), AdminError> {
     let image = image_of(keys, id)?;
     let Some(kind) = kind_of(keys, &image)? else { return Err(FilesRefusal::IsDisk(image.name).into()) };
     change.check(kind, &image.name)?;
@@ -332,11 +334,9 @@ pub fn change(keys: &Keys, id: ImageId, change: &FsChange) -> Result<(FsOptions,
         return Ok((options_of(keys, id)?.fs, request));
     }
 
-    let mut txn = TxnBuilder::new(keys);
     let mut new_port = None;
     if let FsChange::Store { port: Some(wanted), .. } = change {
-        new_port = Some(find_port(keys, id, *wanted)?);
-        guard_ports(keys, &mut txn)?;
+        new_port = Some(store_addresses::find_port(keys, &image, *wanted, now_ms)?);
     }
 
     let (options, request) = change_options(keys, id, |options| {
@@ -350,6 +350,15 @@ pub fn change(keys: &Keys, id: ImageId, change: &FsChange) -> Result<(FsOptions,
     })?;
     if options.fs.all_exports().count() > EXPORTS_MAX {
         return Err(FilesRefusal::TooManyExports.into());
+    }
+
+    let mut txn = TxnBuilder::new(keys);
+    if change.changes_address() {
+        store_addresses::check_domains(keys, id, &options.fs.domains)?;
+        store_addresses::guard(keys, &mut txn)?;
+    }
+    if options.fs.port != options_of(keys, id)?.fs.port {
+        txn.include(store_addresses::release_port(keys, id, now_ms)?);
     }
 
     txn.include(request);

@@ -1,9 +1,10 @@
 //! An image's name, labels and schedule, the trash, and its removal with all its snapshots.
 
-use super::files::{Port, check_same_kind, find_port, guard_ports, kind_of};
+use super::files::{check_same_kind, kind_of};
 use super::snapshots::{LayerError, check_unprotected};
 use super::{
     AdminError, Keys, TxnBuilder, finish_remove_image, image_of, layers_of, name_taken, require_ready,
+    store_addresses,
 };
 use crate::date::months;
 use crate::key::SEND_HISTORY;
@@ -103,8 +104,8 @@ pub fn rename(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest, Ad
     Ok(begin_rename(keys, require_ready(image)?, name.to_owned())?.finish())
 }
 
-/// Takes an image out of the trash, under this name. A store loses its port if another has taken that: it reads
-/// `files::reads_ports`, too.
+/// Takes an image out of the trash, under this name. A store loses the port and the domains that others have taken: it
+/// reads `store_addresses::reads`, too.
 pub fn restore(keys: &Keys, id: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
     let image = image_of(keys, id)?;
     check_same_kind(kind_of(keys, &image)?, name)?;
@@ -114,13 +115,9 @@ pub fn restore(keys: &Keys, id: ImageId, name: &str) -> Result<MetaRequest, Admi
 
     let mut txn = begin_rename(keys, Image { removing: false, ..image }, name.to_owned())?;
     let mut options = ImageOptions { trashed: None, ..options_of(keys, id)? };
-    if let Some(port) = options.fs.port.and_then(std::num::NonZeroU16::new) {
-        options.fs.port = match find_port(keys, id, Port::Number(port)) {
-            Ok(port) => port,
-            Err(AdminError::Files(_)) => None,
-            Err(error) => return Err(error),
-        };
-        guard_ports(keys, &mut txn)?;
+    if options.fs.port.is_some() || !options.fs.domains.is_empty() {
+        store_addresses::drop_taken(keys, id, &mut options.fs)?;
+        store_addresses::guard(keys, &mut txn)?;
     }
 
     txn.put(key_of(layers::OPTIONS, id), &options)?;

@@ -3,6 +3,7 @@
 use super::{View, ViewChange, id_after, parse, set};
 use crate::flushes::{FlushError, FlushProgress, FlushRequester, LeaderRecord};
 use crate::mounts::{MOUNTS, NodeMounts};
+use crate::s3_endpoint::{Claimant, DomainOwners, EndpointSettings, S3_ENDPOINT};
 use crate::services::Record;
 use collections::{SortedMap, SortedSet};
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
@@ -34,6 +35,7 @@ pub struct FileMap {
     pub address: Option<Network>,
     /// The session of the service that has it.
     pub address_holder: Option<String>,
+    pub s3_endpoint: EndpointSettings,
     pub losses: KnownLosses,
     /// The volumes that each node gives no more space.
     over_quota: SortedMap<NodeId, SortedSet<ImageId>>,
@@ -60,6 +62,9 @@ impl FileMap {
             set(&mut self.wanted, node, item.and_then(parse));
         } else if let Some(node) = id_after(name, placement::quotas::OVER_QUOTA) {
             set(&mut self.over_quota, node, item.and_then(parse));
+        } else if name == S3_ENDPOINT {
+            self.s3_endpoint = item.and_then(parse).unwrap_or_default();
+            return Some(ViewChange::Settings);
         } else if name == files::ADDRESS {
             self.address = item.and_then(parse);
         } else if name == files::ADDRESS_HOLDER {
@@ -110,6 +115,26 @@ impl View {
         let records = self.index.volumes.iter().filter_map(|id| self.image_records.get(id));
         let volumes = records.filter(move |image| Kind::of(&image.name) == Some(kind));
         volumes.map(|image| (image, self.fs_options(image.id)))
+    }
+
+    /// Like [`Self::volumes`], as clients meet them: a store without a port of its own has the shared one, if it has a name there.
+    pub fn offered_volumes(&self, kind: Kind) -> impl Iterator<Item = (&Image, FsOptions)> {
+        self.volumes(kind).map(move |(image, mut options)| {
+            if kind == Kind::Store {
+                options.port = self.files.s3_endpoint.port_of(&options);
+            }
+            (image, options)
+        })
+    }
+
+    /// The owners of the domains of all stores in this view.
+    pub fn domain_owners(&self) -> DomainOwners {
+        let stores = Vec::from_iter(self.volumes(Kind::Store));
+        let claimants = stores.iter().filter_map(|(image, options)| {
+            let name = image.name.strip_prefix(Kind::Store.prefix())?;
+            Some(Claimant { store: image.id, name, domains: &options.domains })
+        });
+        DomainOwners::new(&self.files.s3_endpoint, claimants)
     }
 
     /// Whether an image is a file system without a leader that a service is about to take over.

@@ -48,6 +48,8 @@ pub(crate) struct ThreadState {
     deferred: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
     /// Each deferred task holds a receiver until it ends. Nothing is ever sent.
     deferred_running: watch::Sender<()>,
+    /// See [`Gateway::outlast_outages`].
+    pub outlasts_outages: Cell<bool>,
 }
 
 impl ThreadState {
@@ -85,7 +87,11 @@ impl ThreadState {
         self.hub.borrow().catalog().leader_address(VolumeRef::live(image)).is_some()
     }
 
-    /// The name of a store, unless it is unknown or stopped.
+    pub(crate) fn is_closed(&self, image: ImageId) -> bool {
+        self.hub.borrow().catalog().is_suspended(image)
+    }
+
+    /// The name of a store, unless it is unknown, stopped or closed.
     pub(crate) fn name_if_running(&self, image: ImageId) -> Option<String> {
         self.hub.borrow().catalog().find_running(image).map(|store| store.name.clone())
     }
@@ -107,8 +113,14 @@ impl Gateway {
             driver: Cell::new(None),
             deferred: RefCell::default(),
             deferred_running: watch::Sender::new(()),
+            outlasts_outages: Cell::new(false),
         };
         Ok(Self { thread: Rc::new(thread), stores: Rc::default() })
+    }
+
+    /// Lets large uploads and downloads that are under way wait for 15 minutes, instead of 30 seconds.
+    pub fn outlast_outages(&self) {
+        self.thread.outlasts_outages.set(true);
     }
 
     pub fn store(&self, image: ImageId) -> Store {
@@ -188,6 +200,7 @@ impl Gateway {
         self.stores.borrow_mut().retain(|image, store| {
             // This is read first, since the maintenance task holds a clone too.
             let has_users = store.has_clones();
+            store.set_closed(hub.catalog().is_suspended(*image));
             store.spawn_maintenance(now);
             has_users || !hub.catalog().is_gone(*image)
         });

@@ -131,6 +131,10 @@ impl Store {
     }
 
     async fn try_open_image(&self) -> Result<Option<OpenImage>, Error> {
+        if self.is_closed() {
+            return Err(Error::Denied);
+        }
+
         let thread = self.thread();
         let Some(name) = thread.name_if_running(self.state.image_id) else { return Ok(None) };
         let name = Kind::Store.image_name(&name);

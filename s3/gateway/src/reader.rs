@@ -5,7 +5,7 @@
 
 use crate::Store;
 use crate::digest::PlainPart;
-use crate::store::{join, with_timeout};
+use crate::store::{Patience, join};
 use reactor::IoBuf;
 use s3_crypto::{DataKey, PackageSpan};
 use s3_protocol::{
@@ -144,11 +144,24 @@ impl SourceVersion {
         part.ok_or(Error::Freed)?.verify(store, self.mark, address, data).await
     }
 
-    async fn read_chunk(self: Rc<Self>, segment: Segment, mut buf: IoBuf) -> Result<ObjectChunk, Error> {
+    async fn read_chunk(
+        self: Rc<Self>,
+        segment: Segment,
+        mut buf: IoBuf,
+        patience: Patience,
+    ) -> Result<ObjectChunk, Error> {
         let address = segment.addresses().start;
-        with_timeout(self.store.read_addresses(self.mark.generation, address, &buf)).await?;
+        self.store
+            .retry_for(patience, || self.store.read_addresses(self.mark.generation, address, &buf))
+            .await?;
         if zero_blocks(address, buf.as_slice()).next().is_some() {
-            self.verify_zeroes(address, buf.as_slice()).await?;
+            // Digesting a whole part may take long, so only the calls within it have a timeout.
+            let mut verdict = self.verify_zeroes(address, buf.as_slice()).await;
+            if verdict == Err(Error::Unavailable) && self.store.keeps_waiting(patience) {
+                verdict =
+                    self.store.retry_for(patience, || self.verify_zeroes(address, buf.as_slice())).await;
+            }
+            verdict?;
         }
 
         let (Segment::Encrypted { span, .. }, Some(key)) = (segment, &self.key) else {
@@ -176,6 +189,8 @@ pub struct ObjectReader {
     /// What is still to be read.
     segments: VecDeque<Segment>,
     in_flight: VecDeque<JoinHandle<Result<ObjectChunk, Error>>>,
+    /// That of the next read. Until the first has ended, the client can still be given an error.
+    patience: Patience,
 }
 
 impl Store {
@@ -210,6 +225,7 @@ impl Store {
             unmapped: None,
             segments: VecDeque::new(),
             in_flight: VecDeque::new(),
+            patience: Patience::Request,
         };
 
         if let Some(upload) = object.entry.upload {
@@ -294,7 +310,8 @@ impl ObjectReader {
             if segment.is_empty() {
                 self.segments.pop_front();
             }
-            self.in_flight.push_back(spawn_local(self.source.clone().read_chunk(front, buf)));
+            let patience = std::mem::replace(&mut self.patience, Patience::Transfer);
+            self.in_flight.push_back(spawn_local(self.source.clone().read_chunk(front, buf, patience)));
         }
         Ok(())
     }

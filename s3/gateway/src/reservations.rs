@@ -6,7 +6,7 @@
 //! An upload cannot be repeated once its body is read. So a shared reservation that may have ended is renewed before it is used.
 
 use crate::Store;
-use crate::store::with_timeout;
+use crate::store::{TRANSFER_TIMEOUT, with_timeout};
 use s3_protocol::{Error, Extent, GarbageMark, LEASE_MS, Op, Reply, ReservationId};
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -19,11 +19,14 @@ use wire::HoldNumber;
 
 /// The largest object that shares a reservation.
 const SHARED_BYTES_MAX: u64 = RESERVATION_BYTES / 8;
-const RENEW_INTERVAL: Duration = Duration::from_millis(LEASE_MS / 10);
-/// A reservation that has not been renewed for this long may be about to expire.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(LEASE_MS / 2);
+const RENEW_INTERVAL: Duration = Duration::from_secs(60);
+/// A reservation that has not been renewed for this long may be about to expire: older leaders keep it for only 10 minutes.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const BLOCK_BYTES: u64 = wire::BLOCK_BYTES as u64;
 const OBJECT_BYTES: u64 = wire::OBJECT_BYTES as u64;
+
+// An upload that outlasts an outage finds its reservation, even if the renewals just before and after it were due.
+const _: () = assert!(TRANSFER_TIMEOUT.as_millis() + 2 * RENEW_INTERVAL.as_millis() < LEASE_MS as u128);
 
 /// When a reservation was last known to be valid. It ends with time, with a loss of data, or with a repair, which takes the hold.
 #[derive(Clone, Copy)]

@@ -3,17 +3,24 @@
 use crate::gateway::ThreadState;
 use crate::image::ImageState;
 use crate::reservations::Reservations;
+use futures_util::future::{Either, select};
 use s3_protocol::{Answer, Call, Error, Op, PAGE_MAX, PARTS_MAX, Part, PartsFrom, Reply, UploadId};
 use std::cell::Cell;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use volume_client::VolumeRef;
 use wire::ImageId;
 
 /// How long anything waits for the cluster. It is enough for several takeovers, and less than S3's clients wait.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a service lets a transfer that is under way wait. Its client would have to begin again, if it still has the data.
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// The pause before a step of such a transfer is tried again.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The image and the shared reservations are released after this long without use.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -25,6 +32,16 @@ pub(crate) struct StoreState {
     /// Transfers set this flag, and maintenance turns it into `last_used`. So they need not read the clock.
     was_used: Cell<bool>,
     last_used: Cell<Option<Instant>>,
+    /// Follows the catalog: see [`Store::is_closed`].
+    is_closed: watch::Sender<bool>,
+}
+
+/// How long a step of a request waits for the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    Request,
+    /// Up to [`TRANSFER_TIMEOUT`], if the gateway outlasts outages and the store is neither stopped nor closed.
+    Transfer,
 }
 
 /// A handle of one store. Clones refer to the same state.
@@ -52,11 +69,84 @@ impl Store {
             reservations: Reservations::default(),
             was_used: Cell::new(false),
             last_used: Cell::new(None),
+            is_closed: watch::Sender::new(false),
         };
         Self { state: Rc::new(state) }
     }
 
-    /// The store's name, unless it is stopped or gone.
+    pub fn image(&self) -> ImageId {
+        self.state.image_id
+    }
+
+    /// Whether its tenant is suspended or removed. All calls fail with `Denied` then.
+    pub fn is_closed(&self) -> bool {
+        self.thread().is_closed(self.state.image_id)
+    }
+
+    /// Runs work until the store is closed. Returns `None` if it is, or was already.
+    pub async fn unless_closed<T>(&self, work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+        if self.is_closed() {
+            return None;
+        }
+
+        // This is polled only if the work has to wait.
+        let closing = async {
+            let mut is_closed = self.state.is_closed.subscribe();
+            while is_closed.changed().await.is_ok() && !*is_closed.borrow() {}
+        };
+        match select(work, pin!(closing)).await {
+            Either::Left((output, _)) => Some(output),
+            Either::Right(_) => None,
+        }
+    }
+
+    /// Tells those who wait what the catalog says.
+    pub(crate) fn set_closed(&self, is_closed: bool) {
+        self.state.is_closed.send_if_modified(|known| std::mem::replace(known, is_closed) != is_closed);
+    }
+
+    /// Fails with `Unavailable` if the work takes too long.
+    pub(crate) async fn wait_for<T>(
+        &self,
+        patience: Patience,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let mut work = pin!(work);
+        let mut waited = Duration::ZERO;
+        loop {
+            if let Ok(result) = tokio::time::timeout(CLUSTER_TIMEOUT, &mut work).await {
+                return result;
+            }
+
+            waited += CLUSTER_TIMEOUT;
+            if waited >= TRANSFER_TIMEOUT || !self.keeps_waiting(patience) {
+                return Err(Error::Unavailable);
+            }
+        }
+    }
+
+    pub(crate) fn keeps_waiting(&self, patience: Patience) -> bool {
+        patience == Patience::Transfer && self.thread().outlasts_outages.get() && self.name().is_some()
+    }
+
+    /// Like `wait_for`, for a step that can be repeated when a part of it has timed out.
+    pub(crate) async fn retry_for<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        patience: Patience,
+        step: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        let attempts = async {
+            loop {
+                match step().await {
+                    Err(Error::Unavailable) if self.keeps_waiting(patience) => sleep(RETRY_DELAY).await,
+                    result => return result,
+                }
+            }
+        };
+        self.wait_for(patience, attempts).await
+    }
+
+    /// The store's name, unless it is stopped, closed or gone.
     pub fn name(&self) -> Option<String> {
         self.thread().name_if_running(self.state.image_id)
     }
@@ -76,16 +166,23 @@ impl Store {
     }
 
     pub(crate) async fn call_untyped(&self, op: Op) -> Answer {
+        self.call_with(Patience::Request, op).await
+    }
+
+    pub(crate) async fn call_with(&self, patience: Patience, op: Op) -> Answer {
         let image = self.state.image_id;
         let answer = self.thread().with_hub(|hub| {
             let call = Call::new(image, hub.next_idempotency_key(), op);
             if hub.catalog().is_gone(image) {
                 return Err(Error::NoSuchStore);
             }
+            if hub.catalog().is_suspended(image) {
+                return Err(Error::Denied);
+            }
             Ok(hub.forward(VolumeRef::live(image), call))
         })?;
 
-        let reply = with_timeout(answer).await?;
+        let reply = self.wait_for(patience, answer).await?;
         if let Reply::Begun(begun) = &reply {
             self.state.reservations.follow_leader(begun.mark);
         }

@@ -3,14 +3,16 @@
 use crate::Store;
 use crate::image::{IoDirection, IoOutcome};
 use crate::reservations::{Allocation, ReservationLease};
-use crate::store::{join, with_timeout};
+use crate::store::{Patience, join};
 use reactor::IoBuf;
 use s3_crypto::{DataKey, PackageSealer};
 use s3_protocol::{Error, Extent, Op, PART_BYTES_MAX, Placement, Reply, encrypted_size};
 use std::collections::VecDeque;
-use std::rc::Rc;
 use tokio::task::{JoinHandle, spawn_local};
 use wire::BLOCK_BYTES;
+
+/// A smaller upload is cheap to repeat, and its client is better off with an error that lets it try another gateway.
+const LARGE_UPLOAD_BYTES: u64 = 1 << 20;
 
 /// A buffer that is being filled.
 struct PartialChunk {
@@ -100,10 +102,10 @@ impl Store {
 
 /// Reservations outlive leaders, so a chunk that is fenced is written again under the next leader's hold number.
 async fn write_chunk(
-    store: Store,
-    lease: Rc<ReservationLease>,
+    store: &Store,
+    lease: &ReservationLease,
     address: u64,
-    buf: IoBuf,
+    buf: &IoBuf,
 ) -> Result<(), Error> {
     loop {
         let Some(image) = store.ensure_open(lease.generation, IoDirection::Write).await? else {
@@ -114,7 +116,7 @@ async fn write_chunk(
             return Err(Error::ReservationLost);
         }
 
-        if store.transfer(IoDirection::Write, image, address, &buf).await? == IoOutcome::Done {
+        if store.transfer(IoDirection::Write, image, address, buf).await? == IoOutcome::Done {
             return Ok(());
         }
     }
@@ -175,7 +177,7 @@ impl ObjectWriter {
         if self.sealer.is_some() {
             extent.address = Placement::Encrypted(extent.address).to_address();
         }
-        let answer = self.store.call(make_op(extent)).await;
+        let answer = self.store.call_with(self.patience(), make_op(extent)).await.and_then(T::try_from);
 
         if answer.is_ok() {
             self.allocation = None;
@@ -205,8 +207,17 @@ impl ObjectWriter {
         let address = allocation.range.start + self.submitted_bytes;
         self.submitted_bytes += chunk.filled as u64;
 
-        let write = write_chunk(self.store.clone(), allocation.lease.clone(), address, chunk.into_blocks());
-        self.in_flight.push_back(spawn_local(with_timeout(write)));
+        let store = self.store.clone();
+        let lease = allocation.lease.clone();
+        let patience = self.patience();
+        let buf = chunk.into_blocks();
+        let write =
+            async move { store.retry_for(patience, || write_chunk(&store, &lease, address, &buf)).await };
+        self.in_flight.push_back(spawn_local(write));
+    }
+
+    fn patience(&self) -> Patience {
+        if self.size_max >= LARGE_UPLOAD_BYTES { Patience::Transfer } else { Patience::Request }
     }
 
     /// Waits until at most `limit` chunks are in flight.

@@ -5,8 +5,8 @@ use crate::access_log_fields::{RequestOutcome, log_fields};
 use crate::bounds::{MemoCache, MemoryReservation};
 use crate::context::RequestContext;
 use crate::credentials::{Credentials, TOKEN_HEADER};
-use crate::error::{ErrorCode, Result, S3Error};
-use crate::health::Probe;
+use crate::error::{ErrorCode, Result, S3Error, store_closed};
+use crate::health::{HEALTH_OPERATION, Probe};
 use crate::metrics::EndpointCounters;
 use crate::payload::RequestBody;
 use crate::permissions::access_documents;
@@ -27,9 +27,10 @@ use s3_crypto::MasterKeyFile;
 use s3_gateway::Store;
 use s3_protocol::{BeginReply, BeginRequest, Error, Op, VersionId};
 use std::cell::Cell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use support_http::{ConnectionState, RejectReason, RequestHandler, Tls};
+use support_http::{ConnectionState, RejectReason, Tls};
 use tokio::time::Instant;
 
 /// What the endpoints of all stores and threads of a service share.
@@ -57,7 +58,24 @@ pub struct Endpoint {
     pub(crate) cors: MemoCache<Result<Vec<cors::CorsRule>>>,
     pub(crate) last_leader_reply: Cell<Option<Instant>>,
     domains: Vec<String>,
-    last_request_id: Cell<u64>,
+    request_ids: RequestIds,
+}
+
+/// The IDs by which requests are found in the log.
+pub(crate) struct RequestIds(Cell<u64>);
+
+impl RequestIds {
+    pub fn new() -> Self {
+        // Any start will do if there is no random one.
+        let first = generate(&SystemRandom::new()).map_or(0, |random| u64::from_le_bytes(random.expose()));
+        Self(Cell::new(first))
+    }
+
+    pub fn next(&self) -> String {
+        let id = self.0.get().wrapping_add(1);
+        self.0.set(id);
+        format!("{id:016X}")
+    }
 }
 
 impl Endpoint {
@@ -69,12 +87,6 @@ impl Endpoint {
         counters: Arc<EndpointCounters>,
         source_ip_buckets: SourceIpBuckets,
     ) -> Self {
-        let first_request_id = match generate(&SystemRandom::new()) {
-            Ok(random) => u64::from_le_bytes(random.expose()),
-            // The ids only serve to find requests in the log, so any start will do.
-            Err(_) => 0,
-        };
-
         Self {
             store,
             config,
@@ -86,7 +98,7 @@ impl Endpoint {
             cors: MemoCache::default(),
             last_leader_reply: Cell::new(None),
             domains,
-            last_request_id: Cell::new(first_request_id),
+            request_ids: RequestIds::new(),
         }
     }
 
@@ -96,26 +108,12 @@ impl Endpoint {
         Ok(begin_reply)
     }
 
-    fn next_request_id(&self) -> String {
-        let id = self.last_request_id.get().wrapping_add(1);
-        self.last_request_id.set(id);
-        format!("{id:016X}")
-    }
-}
-
-impl RequestHandler for Endpoint {
-    type Body = Body;
-
-    fn tls(&self) -> Option<&Tls> {
-        self.config.tls.as_ref()
-    }
-
-    async fn respond(
+    pub(crate) async fn respond(
         self: Rc<Self>,
         request: hyper::Request<Incoming>,
         link: Rc<ConnectionState>,
     ) -> hyper::Response<Body> {
-        let id = self.next_request_id();
+        let id = self.request_ids.next();
         let access_log = self.config.access_log.clone().map(|sink| (sink, Instant::now()));
         let (head, body) = request.into_parts();
         let request = Request::new(head.method, head.uri, head.headers);
@@ -133,15 +131,7 @@ impl RequestHandler for Endpoint {
         let error = result.as_ref().err().map(|error| error.code);
         let response = result.unwrap_or_else(|error| report_error(&ctx, operation, error));
 
-        let mut response = cors::add_headers(&ctx, response)
-            .header("x-amz-request-id", &ctx.id)
-            // A browser must not take an upload for a page or a script, unless its type says so.
-            .static_header("x-content-type-options", "nosniff")
-            .static_header("server", "Drystone");
-        if !ctx.body.has_ended() {
-            ctx.link.has_unread.set(true);
-            response = response.static_header("connection", "close");
-        }
+        let mut response = cors::add_headers(&ctx, response).finish(&ctx.id, &ctx.link, ctx.body.has_ended());
 
         let status = response.status.as_u16();
         ctx.endpoint.counters.record_request(operation, status);
@@ -175,21 +165,35 @@ fn report_error(ctx: &RequestContext, operation: &str, error: S3Error) -> Respon
 /// Sets `operation_name` as soon as it is known, so that errors are counted under it too.
 async fn handle(ctx: &mut RequestContext, operation_name: &mut &'static str) -> Result<Response> {
     ctx.request.parse_target(&ctx.endpoint.domains)?;
-    let request = &ctx.request;
+    let store = ctx.endpoint.store.clone();
 
-    if let Some(probe) = Probe::of(request) {
-        *operation_name = "Health";
+    if let Some(probe) = Probe::of(&ctx.request) {
+        *operation_name = HEALTH_OPERATION;
         return Box::pin(probe.answer(ctx)).await;
     }
 
-    match ctx.link.reject_reason {
-        Some(RejectReason::TooManyConnections) => return Err(Error::SlowDown.into()),
-        Some(RejectReason::NotTls) => {
-            return Err(ErrorCode::InvalidRequest.error("this port speaks TLS: use https://"));
-        }
-        None => {}
-    }
+    check_link(&ctx.link)?;
+    let _waiting_place = if store.is_closed() { None } else { ctx.endpoint.config.condition.admit()? };
 
+    // A request to a store that is being closed may fail for that before it hears of it.
+    match store.unless_closed(pin!(serve(ctx, operation_name))).await {
+        Some(Err(_)) if store.is_closed() => Err(store_closed()),
+        result => result.unwrap_or_else(|| Err(store_closed())),
+    }
+}
+
+pub(crate) fn check_link(link: &ConnectionState) -> Result<()> {
+    match link.reject_reason {
+        Some(RejectReason::TooManyConnections) => Err(Error::SlowDown.into()),
+        Some(RejectReason::NotTls) => {
+            Err(ErrorCode::InvalidRequest.error("this port speaks TLS: use https://"))
+        }
+        None => Ok(()),
+    }
+}
+
+async fn serve(ctx: &mut RequestContext, operation_name: &mut &'static str) -> Result<Response> {
+    let request = &ctx.request;
     if request.method == Method::OPTIONS {
         *operation_name = "Preflight";
         return Box::pin(cors::preflight(ctx)).await;

@@ -34,7 +34,7 @@ codes! {
         InvalidPolicyDocument InvalidRequest InvalidRetentionPeriod InvalidTag InvalidToken InvalidURI KeyTooLongError
         MalformedPOSTRequest MalformedPolicy MalformedPolicyDocument MalformedTrailerError MalformedXML MaxMessageLengthExceeded
         MetadataTooLarge PackedPolicyTooLarge RequestTimeout TooManyBuckets XAmzContentSHA256Mismatch;
-    FORBIDDEN: AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch;
+    FORBIDDEN: AccessDenied AccessForbidden AllAccessDisabled InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch;
     NOT_FOUND: NoSuchBucket NoSuchBucketPolicy NoSuchCORSConfiguration NoSuchKey NoSuchLifecycleConfiguration
         NoSuchObjectLockConfiguration NoSuchPublicAccessBlockConfiguration NoSuchTagSet NoSuchUpload NoSuchVersion
         NoSuchWebsiteConfiguration ObjectLockConfigurationNotFoundError OwnershipControlsNotFoundError
@@ -63,6 +63,10 @@ pub(crate) fn ensure(condition: bool, code: ErrorCode, message: &'static str) ->
 
 pub(crate) fn access_denied() -> S3Error {
     ErrorCode::AccessDenied.error("Access Denied")
+}
+
+pub(crate) fn store_closed() -> S3Error {
+    ErrorCode::AllAccessDisabled.error("the store is closed, because its tenant is suspended or removed")
 }
 
 /// Why a request is refused.

@@ -10,6 +10,8 @@ use std::time::Duration;
 use support_http::RejectReason;
 use tokio::time::timeout;
 
+/// The operation under which probes are counted and logged.
+pub const HEALTH_OPERATION: &str = "Health";
 /// A gateway is ready if its leader has replied this recently, or replies within this time.
 const HEALTH_TIME: Duration = Duration::from_secs(8);
 
@@ -42,7 +44,8 @@ impl Probe {
     }
 
     pub async fn answer(self, ctx: &RequestContext) -> Result<Response> {
-        if self == Self::Readiness {
+        // The refusal of a closed store reaches its clients only while a balancer takes the gateway for healthy.
+        if self == Self::Readiness && !ctx.endpoint.store.is_closed() {
             if ctx.link.reject_reason == Some(RejectReason::TooManyConnections) {
                 return Err(Error::SlowDown.into());
             }
@@ -56,6 +59,10 @@ impl Probe {
                 timeout(HEALTH_TIME, probe).await.map_err(|_| Error::Unavailable)??;
             }
         }
-        Ok(Response::text("text/plain", "ok\n".into()))
+        Ok(Self::success())
+    }
+
+    pub fn success() -> Response {
+        Response::text("text/plain", "ok\n".into())
     }
 }

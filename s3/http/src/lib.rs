@@ -1,6 +1,6 @@
 //! S3's requests and responses.
 //!
-//! `support_http` runs HTTP and TLS. `endpoint` routes, authenticates and authorizes each request, and hands it to one of the
+//! `support_http` runs HTTP and TLS. `router` finds the store, and its `endpoint` routes, authenticates and authorizes each request, and hands it to one of the
 //! operations, which reach the store through `s3_gateway`. Nothing about a key or a bucket is remembered between requests.
 //! `bounds` limits what a client can make a gateway keep. What would change something and is not implemented is refused, and never ignored.
 
@@ -44,6 +44,7 @@ mod read;
 mod request;
 mod response;
 mod route;
+mod router;
 mod signature;
 mod sts;
 mod tags;
@@ -55,11 +56,14 @@ pub use access_log::AccessLogSink;
 pub use acl::AclSettings;
 pub use condition::{SharedCondition, SpaceLimit, StoreCondition};
 pub use endpoint::{Endpoint, EndpointConfig};
+pub use health::HEALTH_OPERATION;
 pub use metrics::{EndpointCounters, EndpointStats};
 pub use permissions::{PUBLIC_ACCESS_BLOCK, access_documents, is_public};
 pub use policy::policy_error;
 pub use presign::{PresignedGet, attachment};
 pub use proxy::{SourceIpBuckets, TrustedProxies};
+pub use request::host_name;
+pub use router::{Router, StoreDirectory};
 pub use signature::PRESIGNED_S_MAX;
 
 /// The decoders of untrusted input, for the fuzzer (`sim/decoders`), and the list of operations.

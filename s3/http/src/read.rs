@@ -293,7 +293,11 @@ struct Download {
 
 impl Download {
     async fn next(&mut self) -> Option<Result<Chunk, Error>> {
-        match self.reader.next().await {
+        let piece = self.endpoint.store.unless_closed(std::pin::pin!(self.reader.next())).await;
+
+        // The end of a closed store's download is no fault of the cluster.
+        let Some(piece) = piece else { return Some(Err(Error::Denied)) };
+        match piece {
             Ok(None) => None,
             Ok(Some(piece)) => {
                 self.endpoint.counters.record_sent(piece.remaining());

@@ -51,6 +51,12 @@ pub(crate) fn parse_query(query: &str) -> Result<Vec<(String, String)>> {
     Ok(parameters)
 }
 
+/// The name in a `Host` header, in lower case and without the port.
+pub fn host_name(authority: &str) -> String {
+    let (host, _port) = authority.rsplit_once(':').unwrap_or((authority, ""));
+    host.to_ascii_lowercase()
+}
+
 pub(crate) fn check_key(key: &str) -> Result<()> {
     ensure(key.len() <= KEY_BYTES_MAX, ErrorCode::KeyTooLongError, "a key has at most 1,024 bytes")
 }
@@ -122,9 +128,7 @@ impl Request {
         if domains.is_empty() {
             return None;
         }
-        let authority = self.header("host")?;
-        let (host, _port) = authority.rsplit_once(':').unwrap_or((authority, ""));
-        let host = host.to_ascii_lowercase();
+        let host = host_name(self.header("host")?);
 
         // The longest domain counts, so that a domain below another is not taken for a bucket.
         let prefix = domains

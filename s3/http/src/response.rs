@@ -13,6 +13,7 @@ use s3_gateway::ObjectChunk;
 use s3_protocol::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use support_http::ConnectionState;
 use tokio::time::timeout;
 
 /// Enough for an object's headers, so that their map does not grow.
@@ -83,6 +84,21 @@ impl Response {
     pub fn static_header(mut self, name: &'static str, value: &'static str) -> Self {
         self.headers.insert(name, HeaderValue::from_static(value));
         self
+    }
+
+    /// Adds the headers of every response. The connection ends if the request's body has not been read to its end.
+    pub fn finish(self, request_id: &str, link: &ConnectionState, has_read_body: bool) -> Self {
+        let response = self
+            .header("x-amz-request-id", request_id)
+            // A browser must not take an upload for a page or a script, unless its type says so.
+            .static_header("x-content-type-options", "nosniff")
+            .static_header("server", "Drystone");
+        if has_read_body {
+            return response;
+        }
+
+        link.has_unread.set(true);
+        response.static_header("connection", "close")
     }
 
     /// The reservation is released when the client has taken the text.

@@ -70,8 +70,8 @@ pub const DETAILS_BYTES_MAX: usize = 32 << 10;
 /// Most keys of one store. Each change of the master key adds one.
 pub const STORE_KEYS_MAX: usize = 1000;
 
-/// How long the reservations of a silent gateway last.
-pub const LEASE_MS: u64 = 10 * 60 * 1000;
+/// How long the reservations of a silent gateway last. It is longer than a transfer waits in an outage.
+pub const LEASE_MS: u64 = 20 * 60 * 1000;
 pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The name of the document that holds a bucket's policy, as JSON.
 pub const POLICY: &str = "policy";

@@ -2,7 +2,7 @@
 
 use crate::bounds::{BUFFER_BYTES, LINGER_TIME, RECEIVE_TIME, SEND_TIME};
 use crate::evictable::EvictableStream;
-use crate::table::ConnectionSlot;
+use crate::table::{ConnectionGroup, ConnectionSlot};
 use crate::tls::Tls;
 use futures_util::future::{Either, select};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -43,6 +43,11 @@ pub trait RequestHandler {
 
     /// The server's certificate, if it speaks TLS.
     fn tls(&self) -> Option<&Tls>;
+
+    /// The share of the connection table that a request takes from.
+    fn group_of(&self, _request: &hyper::Request<Incoming>) -> ConnectionGroup {
+        ConnectionGroup::default()
+    }
 
     fn respond(
         self: Rc<Self>,
@@ -209,7 +214,7 @@ async fn serve_http<S>(
             sending.pending_continue.set(CONTINUE);
         }
 
-        let request_link = if slot.try_set_busy() {
+        let request_link = if slot.try_set_busy(handler.group_of(&request)) {
             link.clone()
         } else {
             // The request's body will not be read.

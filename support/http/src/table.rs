@@ -23,7 +23,7 @@ const BUSY_PER_SPARE: usize = 4;
 const EVICTED_MAX: usize = 32;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Connections whose requests count together, such as those to one store. No group can lock out another.
+/// Requests that count together, such as those to one store. No group can lock out another.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ConnectionGroup(pub u64);
 
@@ -75,11 +75,14 @@ impl Occupancy {
         *self.busy_by_group.entry(group).or_default() += 1;
     }
 
-    fn remove(&mut self, group: ConnectionGroup, activity: Activity) {
-        if let Activity::Idle(ticket) = activity {
-            self.idle.remove(&ticket);
-            return;
-        }
+    fn remove(&mut self, activity: Activity) {
+        let group = match activity {
+            Activity::Busy(group) => group,
+            Activity::Idle(ticket) => {
+                self.idle.remove(&ticket);
+                return;
+            }
+        };
 
         self.busy -= 1;
         match self.busy_by_group.get_mut(&group) {
@@ -128,16 +131,12 @@ impl ConnectionTable {
     }
 
     /// Waits for the listener's next connection, and makes room for it.
-    pub async fn accept(
-        &self,
-        listener: &TcpListener,
-        group: ConnectionGroup,
-    ) -> (TcpStream, ConnectionSlot) {
+    pub async fn accept(&self, listener: &TcpListener) -> (TcpStream, ConnectionSlot) {
         loop {
             if let Ok((stream, _)) = listener.accept().await
                 && let Ok(socket) = self.sockets.clone().acquire_owned().await
             {
-                return (stream, self.insert(group, socket));
+                return (stream, self.insert(socket));
             }
 
             // Such errors pass, as when the process has too many files open.
@@ -145,14 +144,14 @@ impl ConnectionTable {
         }
     }
 
-    fn insert(&self, group: ConnectionGroup, socket: OwnedSemaphorePermit) -> ConnectionSlot {
+    fn insert(&self, socket: OwnedSemaphorePermit) -> ConnectionSlot {
         let eviction = Arc::default();
         let mut occupancy = self.lock();
         let ticket = occupancy.push_idle(&eviction);
         occupancy.evict_excess();
 
         let activity = Cell::new(Activity::Idle(ticket));
-        ConnectionSlot { table: self.clone(), group, activity, eviction, _socket: socket }
+        ConnectionSlot { table: self.clone(), activity, eviction, _socket: socket }
     }
 
     fn lock(&self) -> MutexGuard<'_, Occupancy> {
@@ -164,7 +163,8 @@ impl ConnectionTable {
 enum Activity {
     /// The ticket is no longer in the queue if the connection has been evicted.
     Idle(IdleTicket),
-    Busy,
+    /// With the group of its request.
+    Busy(ConnectionGroup),
 }
 
 /// One connection's place in the table, which is given up on drop.
@@ -172,7 +172,6 @@ enum Activity {
 /// Only the connection's own task closes it. If it finds input first, it stays, and the next in the queue is evicted instead.
 pub struct ConnectionSlot {
     table: ConnectionTable,
-    group: ConnectionGroup,
     activity: Cell<Activity>,
     eviction: Arc<Eviction>,
     _socket: OwnedSemaphorePermit,
@@ -180,22 +179,22 @@ pub struct ConnectionSlot {
 
 impl ConnectionSlot {
     pub(crate) fn is_busy(&self) -> bool {
-        matches!(self.activity.get(), Activity::Busy)
+        matches!(self.activity.get(), Activity::Busy(_))
     }
 
-    /// Marks the connection as busy, unless its group has too many requests in flight. Returns whether it is busy now.
-    pub(crate) fn try_set_busy(&self) -> bool {
-        if self.is_busy() {
+    /// Marks the connection as busy, unless the request's group has too many in flight. Returns whether the request is admitted.
+    pub(crate) fn try_set_busy(&self, group: ConnectionGroup) -> bool {
+        if matches!(self.activity.get(), Activity::Busy(present) if present == group) {
             return true;
         }
 
         let mut occupancy = self.table.lock();
-        if !occupancy.admits_request(self.group) {
+        if !occupancy.admits_request(group) {
             return false;
         }
 
-        occupancy.remove(self.group, self.activity.replace(Activity::Busy));
-        occupancy.add_busy(self.group);
+        occupancy.remove(self.activity.replace(Activity::Busy(group)));
+        occupancy.add_busy(group);
         self.cancel_eviction(&mut occupancy);
         true
     }
@@ -204,7 +203,7 @@ impl ConnectionSlot {
     pub(crate) fn set_idle(&self) {
         let mut occupancy = self.table.lock();
         let ticket = occupancy.push_idle(&self.eviction);
-        occupancy.remove(self.group, self.activity.replace(Activity::Idle(ticket)));
+        occupancy.remove(self.activity.replace(Activity::Idle(ticket)));
         self.cancel_eviction(&mut occupancy);
     }
 
@@ -222,7 +221,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.table.lock().remove(self.group, self.activity.get());
+        self.table.lock().remove(self.activity.get());
     }
 }
 
@@ -230,8 +229,8 @@ impl Drop for ConnectionSlot {
 mod tests {
     use super::*;
 
-    fn open(table: &ConnectionTable, group: u64) -> ConnectionSlot {
-        table.insert(ConnectionGroup(group), table.sockets.clone().try_acquire_owned().unwrap())
+    fn open(table: &ConnectionTable) -> ConnectionSlot {
+        table.insert(table.sockets.clone().try_acquire_owned().unwrap())
     }
 
     fn evicted(slots: &[ConnectionSlot]) -> Vec<usize> {
@@ -241,14 +240,14 @@ mod tests {
     #[test]
     fn the_longest_idle_is_evicted_and_the_next_if_that_has_input() {
         let table = ConnectionTable::new(4);
-        let mut slots = Vec::from_iter((0..5).map(|_| open(&table, 0)));
-        assert!(slots[0].try_set_busy());
+        let mut slots = Vec::from_iter((0..5).map(|_| open(&table)));
+        assert!(slots[0].try_set_busy(ConnectionGroup(0)));
         slots[1].set_idle();
         assert_eq!(evicted(&slots), [0; 0]);
 
-        slots.push(open(&table, 0));
+        slots.push(open(&table));
         assert_eq!(evicted(&slots), [2]);
-        assert!(slots[2].try_set_busy());
+        assert!(slots[2].try_set_busy(ConnectionGroup(0)));
         assert_eq!(evicted(&slots), [3]);
         slots[3].set_idle();
         assert_eq!(evicted(&slots), [4]);
@@ -258,14 +257,28 @@ mod tests {
     fn each_group_leaves_room_for_the_next_and_a_closed_connection_gives_its_place_back() {
         let table = ConnectionTable::new(10_000);
         let fill = |group| {
-            let slots = std::iter::repeat_with(|| open(&table, group));
-            Vec::from_iter(slots.take_while(ConnectionSlot::try_set_busy))
+            let slots = std::iter::repeat_with(|| open(&table));
+            Vec::from_iter(slots.take_while(|slot| slot.try_set_busy(ConnectionGroup(group))))
         };
 
         let groups = [0, 1, 2, 3].map(fill);
         assert_eq!(groups.each_ref().map(Vec::len), [10_000, 2_000, 400, 80]);
         drop(groups);
         assert_eq!(fill(3).len(), 10_000);
+    }
+
+    #[test]
+    fn a_connection_counts_for_the_group_of_its_present_request() {
+        let table = ConnectionTable::new(8);
+        let slots = Vec::from_iter((0..9).map(|_| open(&table)));
+        assert!(slots[..8].iter().all(|slot| slot.try_set_busy(ConnectionGroup(1))));
+
+        assert!(!slots[8].try_set_busy(ConnectionGroup(1)));
+        assert!(slots[8].try_set_busy(ConnectionGroup(2)));
+        assert!(!slots[8].try_set_busy(ConnectionGroup(1)));
+
+        drop(slots);
+        assert!(table.lock().busy_by_group.is_empty());
     }
 
     #[test]

@@ -65,6 +65,9 @@ fn store_endpoint(cluster: &mut Cluster, store: &Store) -> Result<String, Error>
     })?;
 
     // A link is for outsiders, who know the store by its name and may not reach its address.
+    if let Some(shared) = details.shared_endpoint.filter(|_| details.domains.is_empty()) {
+        return Ok(shared);
+    }
     Ok(match (endpoint.split_once("://"), details.domains.first(), details.port) {
         (Some((scheme, _)), Some(domain), Some(port)) => format!("{scheme}://{domain}:{port}"),
         _ => endpoint,

@@ -41,8 +41,8 @@ pub(super) const NOT_TAKEN: [&str; 13] = [
     access::SECRETS_KEPT,
 ];
 /// Only the newest state knows which hosts and disks there are and how they stand, which blocks are lost, how long the cluster has run, and which
-/// keys and tokens were removed. Quotas go with the keys.
-const OF_THE_NEWEST: [&str; 17] = [
+/// keys and tokens were removed. Quotas and traffic go with the keys.
+const OF_THE_NEWEST: [&str; 18] = [
     placement::layout::NODES,
     placement::layout::DISKS,
     key::NODES,
@@ -58,6 +58,7 @@ const OF_THE_NEWEST: [&str; 17] = [
     placement::tenants::TENANTS,
     placement::tenants::SUSPENDED,
     placement::quotas::QUOTAS,
+    meta::s3_traffic::S3_TRAFFIC,
     key::JOIN_TOKENS,
     placement::skips::SKIPS,
 ];

@@ -5,9 +5,12 @@ use super::{Edit, REPAIR_TARGET, SENDING, SnapshotPurpose, sending_key};
 use crate::flushes::FlushRequester;
 use crate::key::SEND_HISTORY;
 use crate::rights::{CLIENT_DENIED, image_of_key, reads_ancestors};
-use crate::txn::files::{FsChange, Port, check_image_name};
+use crate::s3_endpoint::{TenantPorts, includes};
+use crate::txn::files::{FsChange, Port, USER_PORT_MIN, check_image_name};
+use crate::txn::images::options_of;
 use crate::txn::snapshots::{GROUP_MAX, LayerError};
-use crate::txn::{AdminError, Keys, Source};
+use crate::txn::store_addresses::{self, RELEASED_PORTS};
+use crate::txn::{AdminError, Keys, Source, image_of};
 use crate::view::View;
 use collections::SortedSet;
 use placement::files::FsOptions;
@@ -22,8 +25,6 @@ use wire::{ImageId, Layer};
 pub(super) const READERS_SNAPSHOTS_MAX: usize = 64;
 /// Targets to which one image is being sent.
 const TURNS_MAX: usize = 64;
-/// Lower ports are an administrator's to give: the hosts' own programs expect them, and clients trust what answers there.
-const USER_PORT_MIN: u16 = 1024;
 /// All that a key may write of an image that it only reads.
 const READERS_KEYS: [&str; 5] =
     [layers::LAYERS, layers::SNAPSHOTS, layers::SNAPSHOT_NAMES, SENDING, SEND_HISTORY];
@@ -187,6 +188,62 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 denied(format!(
                     "give a store port {port}: a port below {USER_PORT_MIN} takes an administrator's key"
                 ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses the ports and domains that take an administrator. Only the plan tells which port `auto` stands for.
+    pub(super) fn check_store_addresses(
+        &self,
+        edit: &Edit,
+        before: &Keys,
+        txn: &MetaRequest,
+        now_ms: u64,
+    ) -> Result<(), AdminError> {
+        let sets_address = match edit {
+            Edit::CreateStore { .. } => true,
+            Edit::FileSystem { change, .. } => change.changes_address(),
+            _ => false,
+        };
+        let MetaRequest::Txn { writes, .. } = txn else { return Ok(()) };
+        if !sets_address || self.rights.role == KeyRole::Admin {
+            return Ok(());
+        }
+
+        let Some(store) = writes.iter().find_map(|write| match write {
+            Write::Put { key, .. } if key.starts_with(layers::OPTIONS) => image_of_key(key),
+            _ => None,
+        }) else {
+            return Ok(());
+        };
+        let after = before.after(txn);
+        let old = options_of(before, store)?.fs;
+        let new = options_of(&after, store)?.fs;
+        let settings = store_addresses::settings(before)?;
+
+        let is_providers =
+            |domain: &&String| settings.domain.as_ref().is_some_and(|base| includes(base, domain));
+        if let Some(domain) =
+            new.domains.iter().filter(|domain| !old.domains.contains(domain)).find(is_providers)
+        {
+            return denied(format!(
+                "give a store domain {domain}: a name below the base domain takes an administrator's key"
+            ));
+        }
+
+        let Some(port) = new.port.filter(|_| new.port != old.port) else { return Ok(()) };
+        match settings.tenant_ports {
+            TenantPorts::None => {
+                denied("give a store a port: that takes an administrator's key, so use `--port none`")
+            }
+            ports if !ports.allows(port) => denied(format!(
+                "give a store port {port}: a port outside {ports} takes an administrator's key"
+            )),
+            _ if store_addresses::held_back_ports(before, &image_of(&after, store)?.name, now_ms)?
+                .contains(&port) =>
+            {
+                denied(format!("give a store port {port}: another tenant has had it recently"))
             }
             _ => Ok(()),
         }
@@ -374,7 +431,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             let (Write::Put { key, .. } | Write::Delete { key } | Write::DeletePrefix { prefix: key }) =
                 write;
             let image = match write {
-                Write::Put { .. } if key == key::NEXT_ID => continue,
+                Write::Put { .. } if key == key::NEXT_ID || key == RELEASED_PORTS => continue,
                 // Edits change only the entries of their own image in these.
                 Write::Put { .. } if KnownLosses::KEYS.contains(&key.as_str()) => continue,
                 Write::Put { value, .. } if key.starts_with(key::IMAGE_NAMES) => {

@@ -9,6 +9,7 @@ use super::{Edit, unreadable};
 use crate::date::OFF_MAX_MS;
 use crate::rights::sees;
 use crate::txn::files::FsChange;
+use crate::txn::store_addresses::RELEASED_PORTS;
 use crate::txn::{AdminError, Keys, Source};
 use crate::view::View;
 use placement::files::FsOptions;
@@ -230,6 +231,7 @@ fn plan(
         _ => now_ms,
     };
     let (result, mut txn) = edit.plan(&keys, now_ms)?;
+    checker.check_store_addresses(edit, &keys, &txn, now_ms)?;
     if rights.role == KeyRole::User {
         attribute_to_user(edit, &mut txn)?;
     }
@@ -259,11 +261,11 @@ fn plan(
     }
 }
 
-/// The writes as the client gets them. It does not see `key::NEXT_ID`.
+/// The writes as the client gets them. It does not see `key::NEXT_ID`, or which ports other tenants have had.
 fn visible_writes(writes: &[Write]) -> Vec<(String, Option<String>)> {
     let pairs = writes.iter().cloned().map(|write| match write {
         Write::Put { key, value, .. } => (key, Some(value)),
         Write::Delete { key } | Write::DeletePrefix { prefix: key } => (key, None),
     });
-    pairs.filter(|(name, _)| name != key::NEXT_ID).collect()
+    pairs.filter(|(name, _)| name != key::NEXT_ID && name != RELEASED_PORTS).collect()
 }

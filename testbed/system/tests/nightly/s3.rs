@@ -2,5 +2,6 @@
 
 mod connections;
 mod http;
+mod outage;
 mod policies;
 mod suite;

@@ -11,7 +11,7 @@ const READS: &str = "attach show, attach top, completion, disk info, disk ls, di
     explain image, explain node, explain pg, explain pool, explain slow, fs exports, fs info, fs ls, fs quota ls, \
     fs snap diff, fs snap ls, image children, image du, image info, image ls, image verify, key info, key ls, log, man, map ls, \
     meta backup, meta get, meta voters ls, meta watch, node ls, node tree, pg ls, pool info, pool ls, report, s3 bucket info, \
-    s3 bucket ls, s3 info, s3 key ls, s3 ls, s3 object ls, s3 snap diff, s3 snap ls, snap diff, snap ls, status, tasks, top, trash ls, usage";
+    s3 bucket ls, s3 endpoint show, s3 info, s3 key ls, s3 ls, s3 object ls, s3 snap diff, s3 snap ls, snap diff, snap ls, status, tasks, top, trash ls, usage";
 
 /// Services and their login, helpers that the program starts itself, and measurements on scratch data.
 const SERVICES: &str =
@@ -96,6 +96,7 @@ const CHANGES: &str = "image create b -p p -s 1M
     fs quota set home --user 7 --files 9
     s3 create other --port none
     s3 set main --quota 1G
+    s3 endpoint set --port 8000 --domain s3.example
     s3 rename main other
     s3 clone main@s other
     s3 start main

@@ -290,14 +290,22 @@ fn a_coded_store_is_cloned_sent_and_rolled_back() {
 
 #[test]
 fn status_names_a_port_in_use_and_a_quota_and_a_full_pool_lets_keys_and_buckets_go() {
-    let rig = S3Rig::on(small(), 1, false);
-    let (cluster, client, port) = (&rig.cluster, rig.client(), free_port());
+    let mut rig = S3Rig::on(small(), 1, false);
+    let port = free_port();
+    rig.stop(0);
     #[allow(clippy::disallowed_methods, reason = "another program")]
     let other = TcpListener::bind((rig.address(0).ip(), port)).unwrap();
-    cluster.run(&format!("s3 set main --port {port}"));
-    wait_until("the failure to be known", || problems(cluster) == json!(["s3_unanswered"]));
-    assert_tells(cluster, "explain image s3/main", "drystone s3 set --port PORT main");
+    rig.cluster.run(&format!("s3 set main --port {port}"));
+    rig.port = port;
+    rig.start_service(0);
+    wait_until("the failure to be known", || problems(&rig.cluster) == json!(["s3_unanswered"]));
+    assert_tells(&rig.cluster, "explain image s3/main", "drystone s3 set --port PORT main");
+
     drop(other);
+    rig.stop(0);
+    rig.start_service(0);
+    let cluster = &rig.cluster;
+    let client = rig.client();
     wait_until("the port to be taken", || problems(cluster) == json!([]));
     assert_eq!(cluster.data("s3 info")["endpoint"], format!("http://{}:{port}", rig.address(0).ip()));
     assert_tells(cluster, "status", "1 S3 store, 1 served");

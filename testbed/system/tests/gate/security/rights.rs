@@ -180,6 +180,7 @@ meta/voters-replace {"old": 8, "new": 9, "wait": 1}
 meta/voters-cancel {}
 cluster/token {}
 cluster/rename {"name": "east"}
+s3/endpoint-set {"proxy": "https"}
 cluster/admit {"host": "new", "control": "127.0.0.1:1", "token": "TOKEN"}
 key/create {"name": "new", "pools": ["p"], "images": ["new*"]}
 key/change {"name": "other"}
