@@ -29,17 +29,23 @@ impl State {
         let count = self.db.query_u64("SELECT count(*) FROM access_keys", [])?.unwrap_or(0);
         require(count < ACCESS_KEYS_MAX, Error::TooMany)?;
 
-        // The owner of a bucket needs one key in order to delete.
-        let is_needed = self.config.limits.is_pool_full
-            && !self.buckets.list(Some(&key.user), "", "", 1).is_empty()
-            && self.access_keys(Some(&key.user), "")?.is_empty();
-        if !is_needed {
+        if self.config.limits.is_pool_full && !self.needs_access_key(&key.user)? {
             self.require_free_pool()?;
         }
 
         let values = params![key.id, key.secret, key.user, key.may_create_buckets, self.now_ms()];
         self.db.execute("INSERT INTO access_keys VALUES (?, ?, ?, ?, ?)", values)?;
         Ok(())
+    }
+
+    /// Whether a user gets a further key although there is no space: the owner of a bucket needs one in order to delete, and every user
+    /// needs a second one in order to rotate the first.
+    fn needs_access_key(&self, user: &str) -> Result<bool> {
+        Ok(match self.access_keys(Some(user), "")?.as_slice() {
+            [] => !self.buckets.list(Some(user), "", "", 1).is_empty(),
+            [_] => true,
+            _ => false,
+        })
     }
 
     pub(crate) fn remove_access_key(&mut self, id: &str) -> Outcome {
