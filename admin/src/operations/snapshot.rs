@@ -368,6 +368,12 @@ impl Operation for RollBack {
             plan.warn(OBJECT_LOCK_WARNING);
             plan.warn("access keys and policies go back, too: a key that was removed since works again");
         }
+        if cluster.options(image.id)?.fs.is_exported() {
+            plan.warn(
+                "NFS 3 clients are not told of it: their programs go on writing to files that have their earlier contents. \
+                 Unmount it on all NFS clients first",
+            );
+        }
         if self.force {
             plan.effects.push("whoever has it open gets errors from then on".to_owned());
         }
