@@ -26,7 +26,7 @@ use wire::{NodeId, Revision};
 /// How long a node may take to list its clients, including the time to connect.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client may need to reload its key file, or to be forgotten after it has exited.
-pub(crate) const KEY_RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
+pub const KEY_RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most nodes that are queried concurrently.
 const THREADS_MAX: usize = 32;
 /// The placeholder for a redacted secret or verifier.

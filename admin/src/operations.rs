@@ -37,6 +37,7 @@ pub mod settings;
 pub mod snapshot;
 pub mod split;
 pub mod stores;
+pub mod tenant_trash;
 pub mod trash;
 pub mod voters;
 
@@ -67,6 +68,7 @@ pub fn definitions() -> impl Iterator<Item = &'static Definition> {
         send::OPERATIONS,
         snapshot::OPERATIONS,
         trash::OPERATIONS,
+        tenant_trash::OPERATIONS,
         pool::OPERATIONS,
         split::OPERATIONS,
         node::OPERATIONS,
@@ -151,7 +153,7 @@ pub enum Planned<S, R> {
 
 impl<S, R> Planned<S, R> {
     /// The cluster is already as the request wants it.
-    fn unchanged(outcome: Outcome<R>) -> Self {
+    pub fn unchanged(outcome: Outcome<R>) -> Self {
         let plan = Plan::with(outcome.text.clone(), ["nothing has to be done"]);
         Self::Finished(outcome, plan)
     }

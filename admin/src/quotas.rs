@@ -5,7 +5,7 @@ use crate::cluster::Cluster;
 use crate::state::ClusterState;
 use meta::selection::owners_of;
 use meta::space::PoolSpace;
-use meta::txn::{access, quotas};
+use meta::txn::{access, quotas, tenants};
 use meta::usage::{AccountUsage, UsageReport};
 use meta::view::View;
 use placement::quotas::{USAGE, owns};
@@ -72,7 +72,8 @@ pub(crate) fn owners(cluster: &mut Cluster, view: &View, image: ImageId) -> Resu
 
 fn owners_by_name(cluster: &mut Cluster, pool: &str, image: &str) -> Result<Vec<String>, Error> {
     let keys = cluster.keys(&[owners_of(image)])?;
-    Ok(access::records(&keys).filter(|key| owns(&key.rights, pool, image)).map(|key| key.name).collect())
+    let owners = access::records(&keys).filter(|key| tenants::owns(&keys, key, pool, image));
+    Ok(owners.map(|key| key.name).collect())
 }
 
 /// A quota of bytes that holds for an image.

@@ -1,24 +1,33 @@
-//! Finds the keys that own an image, without trying every key.
+//! Finds the keys and the removed tenants that own an image, without trying every key.
 
 use collections::{SortedMap, SortedSet};
-use placement::quotas::ownership;
-use wire::access::{Right, Rights};
+use placement::quotas::Ownership;
+use placement::tenants::{SUSPENDED, TENANTS, TenantSet, tenant_in};
+use wire::access::Rights;
 
 /// Stands for all pools. No pool has this name.
 const ANY_POOL: &str = "";
 
-/// The tenants' keys, indexed by their pools and by what their patterns begin with. Only the keys whose patterns begin with a
-/// wildcard are tried for every image of their pools.
+/// The owners of images. A tenant is found by an image's name. Other keys are indexed by their pools and by what their patterns begin
+/// with, so only those whose patterns begin with a wildcard are tried for every image of their pools.
+///
+/// Invariant: `owners` and `candidates` follow from the other fields, in whichever order those have changed.
 #[derive(Debug, Default)]
 pub struct OwnerIndex {
-    /// The `ownership` of each key.
-    rights: SortedMap<String, Rights>,
+    /// The keys of users and clients.
+    keys: SortedMap<String, Rights>,
+    marks: TenantSet,
+    suspensions: TenantSet,
+    /// What each of those keys owns, and each removed tenant whose name no such key has.
+    owners: SortedMap<String, Ownership>,
     /// By pool and by the text before a pattern's first wildcard. No set is empty.
     candidates: SortedMap<String, SortedMap<String, SortedSet<String>>>,
 }
 
 /// The pools and the beginnings of names under which a key is indexed.
-fn places(own: &Rights) -> Vec<(&str, &str)> {
+fn places(ownership: &Ownership) -> Vec<(&str, &str)> {
+    let Ownership::Patterns(own) = ownership else { return Vec::new() };
+
     let mut beginnings = Vec::from_iter(own.images.iter().filter_map(|it| it.split(['*', '?']).next()));
     if beginnings.is_empty() {
         beginnings.push("");
@@ -31,12 +40,35 @@ fn places(own: &Rights) -> Vec<(&str, &str)> {
 impl OwnerIndex {
     /// Follows a change of a key, and returns whether it owns other images now. `None` is its removal.
     pub fn set(&mut self, name: &str, rights: Option<&Rights>) -> bool {
-        let new = rights.and_then(ownership);
-        if self.rights.get(name) == new.as_ref() {
+        match rights.filter(|rights| rights.role.is_tenant()) {
+            Some(rights) => self.keys.insert(name.to_owned(), rights.clone()),
+            None => self.keys.remove(name),
+        };
+        self.reindex(name)
+    }
+
+    /// Follows the change of a tenant's mark or suspension, and returns whether that tenant owns other images now. Any other key of the
+    /// metadata is ignored.
+    pub fn apply_tenant_record(&mut self, key: &str, exists: bool) -> bool {
+        let Some(name) = key.strip_prefix(TENANTS).or_else(|| key.strip_prefix(SUSPENDED)) else {
+            return false;
+        };
+
+        self.marks.apply(TENANTS, key, exists);
+        self.suspensions.apply(SUSPENDED, key, exists);
+        self.reindex(name)
+    }
+
+    fn reindex(&mut self, name: &str) -> bool {
+        let new = match self.keys.get(name) {
+            Some(rights) => Ownership::of_key(name, rights, self.marks.contains(name)),
+            None => self.suspensions.contains(name).then(|| Ownership::Tenant(name.to_owned())),
+        };
+        if self.owners.get(name) == new.as_ref() {
             return false;
         }
 
-        let old = self.rights.remove(name);
+        let old = self.owners.remove(name);
         for (pool, beginning) in old.iter().flat_map(places) {
             self.unlink(pool, beginning, name);
         }
@@ -44,7 +76,7 @@ impl OwnerIndex {
             let of_pool = self.candidates.entry(pool.to_owned()).or_default();
             of_pool.entry(beginning.to_owned()).or_default().insert(name.to_owned());
         }
-        self.rights.extend(new.map(|new| (name.to_owned(), new)));
+        self.owners.extend(new.map(|new| (name.to_owned(), new)));
         true
     }
 
@@ -61,30 +93,40 @@ impl OwnerIndex {
         }
     }
 
-    /// The names of all tenants' keys, sorted.
+    /// The names of the keys and the removed tenants, sorted.
     pub fn names(&self) -> impl ExactSizeIterator<Item = &String> {
-        self.rights.keys()
+        self.owners.keys()
     }
 
+    /// The number of users' and clients' keys.
+    pub fn key_count(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Whether a user's or a client's key has this name.
     pub fn contains(&self, name: &str) -> bool {
-        self.rights.contains_key(name)
+        self.keys.contains_key(name)
     }
 
-    /// The keys that have to be tried for an image.
+    /// Whether this is a tenant whose key was removed, and whose names are still closed.
+    pub fn is_removed_tenant(&self, name: &str) -> bool {
+        self.owners.contains_key(name) && !self.contains(name)
+    }
+
+    /// The owners that have to be tried for an image.
     pub(crate) fn candidates(&self, pool: &str, image: &str) -> SortedSet<&String> {
         let beginnings = (0..=image.len()).filter_map(|len| image.get(..len));
         let pools = [ANY_POOL, pool].into_iter().filter_map(|pool| self.candidates.get(pool));
-        pools.flat_map(|of_pool| beginnings.clone().filter_map(|it| of_pool.get(it))).flatten().collect()
+        let by_patterns = pools.flat_map(|of_pool| beginnings.clone().filter_map(|it| of_pool.get(it)));
+
+        let tenant = tenant_in(image).and_then(|tenant| self.owners.get_key_value(tenant));
+        by_patterns.flatten().chain(tenant.map(|(name, _)| name)).collect()
     }
 
-    /// Whether a key owns an image.
-    pub(crate) fn owns(&self, key: &str, pool: &str, image: &str) -> bool {
-        self.rights.get(key).is_some_and(|own| own.to_image(pool, image) == Right::Write)
-    }
-
-    /// The keys that own an image, sorted.
+    /// The keys and the removed tenant that own an image, sorted.
     pub fn owners(&self, pool: &str, image: &str) -> impl Iterator<Item = &String> {
-        self.candidates(pool, image).into_iter().filter(move |key| self.owns(key, pool, image))
+        let owns = move |name: &&String| self.owners.get(*name).is_some_and(|own| own.includes(pool, image));
+        self.candidates(pool, image).into_iter().filter(owns)
     }
 }
 

@@ -12,7 +12,8 @@ use placement::ImageState;
 use placement::access::{self, KEYS};
 use placement::key::{HOLDS, IMAGE_NAMES, IMAGES, STATS};
 use placement::layers::{FLATTENING, LAYERS, OPTIONS, SNAPSHOTS, key_of};
-use placement::quotas::{Account, QUOTAS};
+use placement::quotas::{Account, Ownership, QUOTAS};
+use placement::tenants::{TENANTS, mark_of};
 use wire::access::Rights;
 use wire::query::Query;
 use wire::{ImageId, PoolId};
@@ -31,6 +32,9 @@ pub const IMAGE_TABLES: [&str; 7] = [FLATTENING, HOLDS, OPTIONS, IMAGES, LAYERS,
 /// In a query for a further page, this stands before the last key of the page before. No name has it.
 const AFTER: char = '@';
 const OWNERS: &str = "owners/";
+const TENANT: &str = "tenant/";
+/// What tells whose an image is, also in the trash. They are sorted.
+const TENANT_TABLES: [&str; 2] = [OPTIONS, IMAGES];
 const STEM: &str = "stem/";
 const NUMBERS: &str = "numbers:";
 /// See [`ImageSet::Limited`].
@@ -149,7 +153,12 @@ pub fn of_numbers(images: &[ImageId], table: &str) -> String {
     Query::Select.with(format_args!("{NUMBERS}{}{table}", numbers.join(",")))
 }
 
-/// The selection of the keys and quotas that may set limits for a new image of this name.
+/// The selection of the records and options of a tenant's images, also of those in the trash.
+pub fn of_tenant(name: &str) -> String {
+    Query::Select.with(format_args!("{TENANT}{name}"))
+}
+
+/// The selection of the keys that may own an image of this name, with their quotas and the marks of tenants.
 pub fn owners_of(name: &str) -> String {
     Query::Select.with(format_args!("{OWNERS}{name}"))
 }
@@ -190,6 +199,7 @@ enum Selection<'a> {
     Images(ImageSet, Vec<&'static str>),
     Numbers(SortedSet<ImageId>, Vec<&'static str>),
     Owners(&'a str),
+    Tenant(&'a str),
     Stem(&'a str),
     VolumesWithLosses,
     NodeReports,
@@ -207,6 +217,9 @@ impl<'a> Selection<'a> {
         let text = Query::Select.argument_in(prefix)?;
         if let Some(name) = text.strip_prefix(OWNERS) {
             return Some(Self::Owners(name));
+        }
+        if let Some(name) = text.strip_prefix(TENANT) {
+            return Some(Self::Tenant(name));
         }
         if let Some(stem) = text.strip_prefix(STEM) {
             return Some(Self::Stem(stem));
@@ -226,7 +239,8 @@ impl<'a> Selection<'a> {
 pub fn tables_of(prefix: &str) -> Vec<&str> {
     match Selection::parse(prefix) {
         Some(Selection::Images(_, tables) | Selection::Numbers(_, tables)) => tables,
-        Some(Selection::Owners(_)) => vec![KEYS, QUOTAS],
+        Some(Selection::Owners(_)) => vec![KEYS, QUOTAS, TENANTS],
+        Some(Selection::Tenant(_)) => TENANT_TABLES.to_vec(),
         Some(Selection::Stem(_)) => vec![KEYS],
         Some(Selection::VolumesWithLosses) => vec![IMAGES, IMAGE_NAMES],
         Some(Selection::NodeReports) => vec![STATS],
@@ -240,6 +254,11 @@ pub fn resolve(prefix: &str, view: &View, sight: &Sight<'_>) -> Option<Vec<Strin
         Selection::Images(set, tables) => Some(prefixes_of(view, &set.images(view, sight)?, &tables)),
         Selection::Numbers(images, tables) => Some(prefixes_of(view, &images, &tables)),
         Selection::Owners(name) => Some(owner_prefixes(view, name)),
+        Selection::Tenant(name) => {
+            let tenant = Ownership::Tenant(name.to_owned());
+            let images = view.images_owned_by(&tenant).map(|image| image.id).collect();
+            Some(prefixes_of(view, &images, &TENANT_TABLES))
+        }
         Selection::Stem(stem) => {
             let keys = view.access.keys().filter(|key| may_own_stem(&key.rights, stem));
             Some(wire::subscription::minimal_cover(keys.map(|key| access::key_of(&key.name)).collect()))
@@ -274,6 +293,7 @@ fn owner_prefixes(view: &View, image_name: &str) -> Vec<String> {
     let mut prefixes = vec![placement::quotas::POOL_QUOTAS.to_owned()];
     for key in view.pools().values().flat_map(|pool| view.access.owners.owners(&pool.name, image_name)) {
         prefixes.push(access::key_of(key));
+        prefixes.push(mark_of(key));
         prefixes.push(Account::Key(key.clone()).key());
     }
     wire::subscription::minimal_cover(prefixes)
@@ -307,9 +327,9 @@ mod tests {
             assert_eq!(split_query(&continued(&prefix, "/layers/1")), (prefix.as_str(), "/layers/1"));
         }
         assert_eq!(tables_of(&of_numbers(&[image, ImageId(9)], LAYERS)), [LAYERS]);
-        assert_eq!(tables_of(&owners_of("fs/a")), [KEYS, QUOTAS]);
+        assert_eq!(tables_of(&owners_of("fs/a")), [KEYS, QUOTAS, TENANTS]);
         assert_eq!(tables_of("/pools/"), ["/pools/"]);
-        assert!(IMAGE_TABLES.is_sorted());
+        assert!(IMAGE_TABLES.is_sorted() && TENANT_TABLES.is_sorted());
     }
 
     #[test]

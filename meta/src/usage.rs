@@ -179,6 +179,9 @@ pub struct AccountUsage {
     pub reached: Vec<Resource>,
     /// The I/O limits that its new images get.
     pub limits: Limits,
+    /// Whether this is a tenant whose key was removed. It is listed as long as it has data.
+    #[serde(default)]
+    pub removed: bool,
 }
 
 impl AccountUsage {
@@ -193,7 +196,7 @@ impl AccountUsage {
 pub struct UsageReport {
     /// Whether every placement group was counted exactly once. If not, the bytes are not fit for a bill.
     pub complete: bool,
-    /// The keys of users and clients. An image counts for every key that owns it.
+    /// The keys of users and clients, and the removed tenants that have data. An image counts for every key that owns it.
     pub keys: Vec<AccountUsage>,
     /// The pools.
     pub pools: Vec<AccountUsage>,

@@ -113,7 +113,9 @@ fn of_plan(refusal: &PlanError) -> Kind {
             | FilesRefusal::DomainShared(_)
             | FilesRefusal::DomainOfStore(..),
         ) => Kind::InUse,
-        PlanError::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
+        PlanError::Access(
+            AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_) | AccessRefusal::TenantHasKey(_),
+        ) => Kind::InUse,
         PlanError::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,
         PlanError::Access(AccessRefusal::TooManyKeys | AccessRefusal::TooManySuspended) => Kind::Full,
         PlanError::Layout(LayoutRefusal::TooFull { .. }) => Kind::Full,

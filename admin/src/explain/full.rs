@@ -23,6 +23,7 @@ const LIMITS_OF_SPACE: &[ProblemKind] = &[
     ProblemKind::PoolAtQuota,
     ProblemKind::PoolNearQuota,
     ProblemKind::KeyAtQuota,
+    ProblemKind::TenantAtQuota,
     ProblemKind::KeyNearQuota,
     ProblemKind::CountNearQuota,
     ProblemKind::FsNearQuota,

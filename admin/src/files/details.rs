@@ -13,6 +13,7 @@ use meta::selection::ImageSet;
 use meta::view::View;
 use placement::files::{self, Export, ExportPath, FsOptions, Kind};
 use placement::layers::{self, key_of};
+use placement::tenants::{SUSPENDED, suspension_of, tenant_in};
 use placement::{Image, ImageState, key};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -59,6 +60,8 @@ pub struct VolumeStatus {
     pub names_pool_name: Option<String>,
     /// Whether clients are being served.
     pub state: VolumeState,
+    /// Whether its tenant is suspended or removed. Whatever `state` is, only an administrator's commands can then use it.
+    pub closed: bool,
     /// The host of the leading service. Null if there is no leader.
     pub leader: Option<String>,
     /// Why no service becomes the leader, and what to do about it. Null if nothing is in the way.
@@ -83,7 +86,17 @@ impl VolumeStatus {
 
         let names_pool = image.names_pool.and_then(|pool| view.pools().get(&pool));
         let names_pool_name = names_pool.map(|pool| pool.name.clone());
-        Self { id: image.id, pool_name, names_pool_name, state, leader, unserved_because }
+        let closed = view.is_suspended(image.id);
+        Self { id: image.id, pool_name, names_pool_name, state, closed, leader, unserved_because }
+    }
+
+    /// The state as its clients meet it, for a person to read.
+    pub fn describe_state(&self) -> String {
+        match self.state {
+            VolumeState::Served | VolumeState::Unserved if self.closed => "closed".to_owned(),
+            state if self.closed => format!("closed, {state}"),
+            state => state.to_string(),
+        }
     }
 }
 
@@ -144,7 +157,7 @@ pub struct FsDetails {
 impl FsDetails {
     pub fn read(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         let details = ImageDetails::read(cluster, image)?;
-        let metadata = VolumeMetadata::read_for(cluster, image)?;
+        let metadata = VolumeMetadata::read_for(cluster, &details.image)?;
         Ok(Self::new(details, &metadata))
     }
 
@@ -214,15 +227,16 @@ pub(super) struct VolumeMetadata {
 }
 
 impl VolumeMetadata {
-    pub(super) fn read_for(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
-        let mut prefixes = vec![key::image(image), key_of(layers::OPTIONS, image), key::hold(image)];
+    pub(super) fn read_for(cluster: &mut Cluster, image: &Image) -> Result<Self, Error> {
+        let mut prefixes = vec![key::image(image.id), key_of(layers::OPTIONS, image.id), key::hold(image.id)];
+        prefixes.extend(tenant_in(&image.name).map(suspension_of));
         prefixes.extend([key::POOLS, files::SERVICES, files::ADDRESS, S3_ENDPOINT].map(str::to_owned));
         Self::read(cluster, &prefixes)
     }
 
     pub(super) fn read_for_all(cluster: &mut Cluster) -> Result<Self, Error> {
         let mut prefixes = reads_serving();
-        prefixes.push(key::POOLS.to_owned());
+        prefixes.extend([key::POOLS, SUSPENDED].map(str::to_owned));
         prefixes.extend([key::IMAGES, layers::OPTIONS].map(|table| ImageSet::Volumes.in_table(table)));
         Self::read(cluster, &prefixes)
     }

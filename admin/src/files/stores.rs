@@ -68,7 +68,7 @@ pub struct StoreDetails {
 impl StoreDetails {
     pub fn read(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         let details = ImageDetails::read(cluster, image)?;
-        let mut metadata = VolumeMetadata::read_for(cluster, image)?;
+        let mut metadata = VolumeMetadata::read_for(cluster, &details.image)?;
 
         // Whether a domain is contested depends on all other stores.
         if metadata.view.files.s3_endpoint.port.is_some() && !metadata.options(image).domains.is_empty() {
@@ -149,6 +149,9 @@ impl StoreDetails {
         let name = &self.name;
         let argument = last_word(name);
 
+        if self.status.closed {
+            return Some(format!("store {name} is closed, as its tenant is suspended or removed"));
+        }
         if self.status.state == VolumeState::Stopped {
             return Some(format!("store {name} is stopped: see `drystone s3 start {argument}`"));
         }

@@ -2,6 +2,7 @@
 //! cluster if its caller is cut off.
 
 use super::cost::{Count, Purpose};
+use super::key::tenant::warn_if_inaccessible;
 use super::s3_endpoint;
 use super::{
     ApplyResult, Definition, Operation, PlanResult, Planned, RequiredRole, cost, fields, image_outcome,
@@ -133,6 +134,7 @@ impl Operation for Create {
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edit: Edit) -> ApplyResult<Self> {
         let image: Image = cluster.edit(edit)?;
         warn_of_fewer_copies(context, cluster, &image)?;
+        warn_if_inaccessible(cluster, context, image.id, &image.name);
 
         let size = if is_volume(&image.name) {
             String::new()

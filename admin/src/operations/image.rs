@@ -1,6 +1,7 @@
 //! Images are made, named, labelled, limited and removed.
 
 use super::fields::OrNone;
+use super::key::tenant::warn_if_inaccessible;
 use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, Removal, RequiredRole, done,
     fields, image_outcome, removed, require, validate_in_dry_run,
@@ -135,10 +136,11 @@ impl Operation for Rename {
         cluster.dry_run(Edit::Rename { image: image.id, name })
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, image: Image) -> ApplyResult<Self> {
         let id = image.id;
         let new_name = cluster.name_in_pool_of(&image, &self.new_name)?;
         cluster.edit::<()>(Edit::Rename { image: id, name: new_name.to_owned() })?;
+        warn_if_inaccessible(cluster, context, id, new_name);
 
         let text = format!("{} is now {}", display_name(&self.name), files::strip_volume_prefix(new_name));
         image_outcome(cluster, id, text)

@@ -1,4 +1,4 @@
-//! Clients' keys are made, listed and changed; `admin_volumes` removes them. A secret is shown once, by the operation that draws it.
+//! Clients' keys are made, listed and changed; `admin_volumes` finishes their rotation and removes them. A secret is shown once, by the operation that draws it.
 
 mod edit;
 mod rights;
@@ -7,20 +7,19 @@ pub mod tenant;
 pub use edit::Edit;
 pub use rights::{RightsArgs, Set, read_key};
 
-use super::{ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done};
+use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use crate::Error;
 use crate::access::key_file::{KeyFile, KeyFileContents};
-use crate::access::{
-    ConnectedClients, KEY_RELOAD_TIMEOUT, check_administrator, new_secret, summarize_clients,
-};
+use crate::access::{ConnectedClients, check_administrator, new_secret};
 use crate::cluster::{Cluster, decode};
 use crate::context::Context;
 use crate::operations::quota_settings::{QuotaSettings, note_warnings};
-use crate::plan::{Plan, warning};
+use crate::plan::Plan;
 use clap::Args;
 use collections::{SortedMap, SortedSet};
 use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
 use meta::txn::{AdminError, Keys, counted, quotas, tenants};
+use meta::usage::KeyScope;
 use placement::Limits;
 use placement::access::{
     ACCESS, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
@@ -37,7 +36,6 @@ use wire::query::Query;
 pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Create>("key/create"),
     Definition::of::<Change>("key/change").command("key rotate"),
-    Definition::of::<Finish>("key/finish").command("key rotate --finish"),
     Definition::of::<Set>("key/set").command("key replace-rights"),
     Definition::of::<Edit>("key/edit"),
 ];
@@ -62,6 +60,8 @@ pub struct ListedKey {
     pub rights: Rights,
     /// Whether it was made with `tenant`.
     pub tenant: bool,
+    /// Whether this is a tenant whose key was removed, and that still has data. It is listed only on request.
+    pub removed: bool,
     /// Its quotas.
     pub quota: Quota,
     /// The I/O limits of its new images.
@@ -113,9 +113,39 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
             .map(|secret| ListedSecret { id: secret.verifier.id, created_ms: secret.created_ms })
             .collect();
         let connected = clients_by_key.remove(&name).unwrap_or_default();
-        listed.push(ListedKey { name, rights, tenant, quota, limits, secrets, last_use, connected });
+        listed.push(ListedKey {
+            name,
+            rights,
+            tenant,
+            removed: false,
+            quota,
+            limits,
+            secrets,
+            last_use,
+            connected,
+        });
     }
     Ok(listed)
+}
+
+/// The removed tenants that still have data, each as a suspended key without secrets.
+pub fn list_removed_tenants(cluster: &mut Cluster) -> Result<Vec<ListedKey>, Error> {
+    check_administrator(cluster)?;
+    let report = cluster.usage_report(KeyScope::RemovedTenants)?.unwrap_or_default();
+
+    // An older node answers with all keys.
+    let tenants = report.keys.into_iter().filter(|row| row.removed).map(|row| ListedKey {
+        rights: Rights { images: tenants::patterns(&row.name), suspended: true, ..Rights::default() },
+        name: row.name,
+        tenant: true,
+        removed: true,
+        quota: row.quota,
+        limits: row.limits,
+        secrets: Vec::new(),
+        last_use: None,
+        connected: Vec::new(),
+    });
+    Ok(tenants.collect())
 }
 
 /// A key with its new secret.
@@ -406,74 +436,5 @@ impl Operation for Change {
             .notes
             .push(format!("when all its clients have the new secret: drystone key rotate {name} --finish"));
         Ok(outcome)
-    }
-}
-
-/// Drops all secrets of a key but the newest.
-#[derive(Debug, Args, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Finish {
-    /// Its name.
-    pub name: String,
-    /// Also while clients use older ones.
-    #[arg(long)]
-    #[serde(default)]
-    pub force: bool,
-}
-
-impl Finish {
-    /// Who would be locked out.
-    fn obstacle(&self, cluster: &mut Cluster, newest: SecretId) -> Result<Option<String>, Error> {
-        let mut clients = ConnectedClients::with_key(cluster, &self.name)?;
-        clients.connected.retain(|client| client.secret != Some(newest));
-        if clients.connected.is_empty() {
-            return Ok(clients.incomplete_note());
-        }
-
-        let users = summarize_clients(&clients.connected);
-        Ok(Some(format!("an older secret of key {} is still used by {users}", self.name)))
-    }
-}
-
-impl Operation for Finish {
-    const ROLE: RequiredRole = RequiredRole::Administrator;
-    type Subject = SecretId;
-    type Reply = Done;
-
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let KeyRecord { name, secrets, .. } = find_key(&read_key(cluster, &self.name)?, &self.name)?;
-        let [older @ .., _, newest] = secrets.as_slice() else {
-            return done(format!("key {name} has only one secret")).map(Planned::unchanged);
-        };
-
-        let what =
-            format!("drop {} of key {name}", counted(older.len() + 1, "older secret", "older secrets"));
-        let created = meta::date::date(newest.created_ms);
-        let effect =
-            format!("only the secret that was made at {created} holds: whoever has an older one is refused");
-        let mut plan = Plan::new(what, effect);
-        if self.force {
-            plan.extend(self.obstacle(cluster, newest.verifier.id)?.map(warning));
-        }
-        Ok(Planned::Confirm(newest.verifier.id, plan))
-    }
-
-    fn check(&self, cluster: &mut Cluster, newest: &SecretId) -> Result<(), Error> {
-        if self.force {
-            return Ok(());
-        }
-
-        cluster.wait_until(KEY_RELOAD_TIMEOUT, |cluster, is_late| match self.obstacle(cluster, *newest)? {
-            Some(why) if is_late => Err(AccessRefusal::InUse(why).into()),
-            Some(_) => Ok(None),
-            None => Ok(Some(())),
-        })
-    }
-
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, newest: SecretId) -> ApplyResult<Self> {
-        cluster.change("the key", &reads_key(&self.name), |keys| {
-            access::keep_newest(keys, &self.name, newest)
-        })?;
-        done(format!("key {} has only its newest secret", self.name))
     }
 }

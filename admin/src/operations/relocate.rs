@@ -1,6 +1,7 @@
 //! An image moves to another pool with all that belongs to it.
 
 use super::cost::{Count, Purpose};
+use super::key::tenant::warn_if_inaccessible;
 use super::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, cost, done, image_outcome,
     names_pool, require,
@@ -213,6 +214,7 @@ impl Operation for MoveImage {
             ));
         }
         moved?;
+        warn_if_inaccessible(cluster, context, staging.id, &source.name);
 
         let text = format!("{} moved{}", display_name(&source.name), self.destination());
         image_outcome(cluster, staging.id, text)

@@ -1,36 +1,21 @@
-//! Removes a client's key. NFS and S3 clients do not use it, so the exports and access keys of its volumes outlive it unless they
-//! are revoked too. Nothing records who created them: they go by the volumes that the key owns.
-//!
-//! A tenant's volumes are its own, whoever else has rights to them. For any other key that cannot be told, so a revocation fails at
-//! a volume that another key owns too, unless it is forced.
+//! Removes a client's key. The exports and access keys of its volumes outlive it unless they are revoked too: see `revocation`.
 
-use crate::access_keys;
-use crate::store::Store;
+use crate::revocation::{self, LISTING_LIMIT, OwnedVolume, Remainder, owned_volumes};
 use admin::Error;
-use admin::access::growth::owns_more;
 use admin::access::{ConnectedClients, summarize_clients};
 use admin::audit::escape_controls;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::files::{FsDetails, VolumeState, display_name};
 use admin::operations::key::{read_key, tenant};
 use admin::operations::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
 };
 use admin::plan::{Plan, warning};
 use clap::Args;
-use meta::selection::{ImageSet, owners_of};
 use meta::txn::access::{self, find_key, reads_key};
-use meta::txn::edit::Edit;
-use meta::txn::files::FsChange;
+use meta::txn::some_of;
 use meta::txn::tenants::is_tenant;
-use meta::txn::{Keys, some_of};
 use placement::access::KeyRecord;
-use placement::files::{Export, FsOptions, Kind};
-use placement::layers::ImageOptions;
-use placement::quotas::owns;
-use placement::{Image, ImageState, Pool, key};
-use s3_protocol::AccessKey;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::time::Duration;
@@ -38,143 +23,6 @@ use support_os::deadline::Deadline;
 use wire::access::{KeyRole, Rights};
 
 pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Remove>("key/rm")];
-
-/// After this time no further leader is asked for the names of access keys.
-const LISTING_LIMIT: Duration = Duration::from_secs(5);
-
-/// A store, or a file system with exports, that the key owns.
-pub struct OwnedVolume {
-    image: Image,
-    options: FsOptions,
-    /// Whether it is stopped only by its tenant's own choice, so that it can be started without harm.
-    is_startable: bool,
-    /// Why its exports or access keys may not be this key's to revoke.
-    exemption: Option<String>,
-}
-
-/// Whether the volumes of a remaining key keep their access when another key is removed.
-fn retains_access(remaining: &Rights, removed: &Rights) -> bool {
-    let is_reader = remaining.role == KeyRole::Client && remaining.read_only;
-
-    // A key for the whole cluster, such as a hypervisor's, does not make every user's volumes shared.
-    let is_unconfined = remaining.pools.is_empty() && remaining.images.is_empty();
-    let is_platform = is_unconfined && removed.role == KeyRole::User && owns_more(remaining, removed);
-
-    remaining.role.is_tenant() && !is_reader && !is_platform
-}
-
-/// The volumes of a read-only key are listed too: it may have created access before, and can read the secrets of access keys.
-fn owned_volumes(cluster: &mut Cluster, keys: &Keys, owner: &KeyRecord) -> Result<Vec<OwnedVolume>, Error> {
-    if !owner.rights.role.is_tenant() {
-        return Ok(Vec::new());
-    }
-
-    // A tenant's names are its own in every pool.
-    let is_tenant = is_tenant(keys, owner);
-    let pools = if is_tenant { Vec::new() } else { owner.rights.pools.clone() };
-    let rights = Rights { pools, ..owner.rights.clone() };
-
-    let mut volumes = Vec::new();
-    for image in cluster.list::<Image>(&ImageSet::Volumes.in_table(key::IMAGES))? {
-        let Some(kind) = Kind::of(&image.name) else { continue };
-        let Some(pool) = keys.get::<Pool>(&key::pool(image.pool))? else { continue };
-        if image.state() != ImageState::Ready || !owns(&rights, &pool.name, &image.name) {
-            continue;
-        }
-
-        let ImageOptions { fs: options, copy_of, .. } = cluster.options(image.id)?;
-        if kind == Kind::Store || options.is_exported() {
-            let is_startable = is_tenant && options.stopped_by_user && copy_of.is_none();
-            let exemption = if is_tenant { None } else { exemption(cluster, owner, &pool, &image)? };
-            volumes.push(OwnedVolume { image, options, is_startable, exemption });
-        }
-    }
-    Ok(volumes)
-}
-
-fn exemption(
-    cluster: &mut Cluster,
-    owner: &KeyRecord,
-    pool: &Pool,
-    image: &Image,
-) -> Result<Option<String>, Error> {
-    let owners = cluster.keys(&[owners_of(&image.name)])?;
-    let mut peers = access::records(&owners)
-        .filter(|other| other.name != owner.name && retains_access(&other.rights, &owner.rights));
-
-    Ok(match peers.find(|peer| owns(&peer.rights, &pool.name, &image.name)) {
-        Some(peer) => Some(format!("key {} owns it too", peer.name)),
-        None => owner.rights.read_only.then(|| format!("key {} could only read it", owner.name)),
-    })
-}
-
-impl OwnedVolume {
-    fn is_store(&self) -> bool {
-        Kind::of(&self.image.name) == Some(Kind::Store)
-    }
-
-    /// `None` if no leader tells them.
-    fn access_keys(&self, cluster: &mut Cluster) -> Option<Vec<AccessKey>> {
-        if FsDetails::read(cluster, self.image.id).ok()?.status.state != VolumeState::Served {
-            return None;
-        }
-        Store::to_read(cluster, Some(&self.image.name), "list the access keys of").ok()?.keys(None).ok()
-    }
-
-    /// Names its exports or access keys, unless it is known to have none. The leader is asked only before the deadline.
-    fn describe_access(&self, cluster: &mut Cluster, deadline: &Deadline) -> Option<String> {
-        let volume = display_name(&self.image.name);
-        if !self.is_store() {
-            let exports = self.options.all_exports().map(|(path, export)| match path {
-                Some(path) => format!("{path} to {}", export.to),
-                None => format!("to {}", export.to),
-            });
-            return Some(format!("the exports of {volume} ({})", some_of(&Vec::from_iter(exports))));
-        }
-
-        let listed = if deadline.passed() { None } else { self.access_keys(cluster) };
-        let Some(keys) = listed else { return Some(format!("any access keys of {volume}")) };
-        let names = Vec::from_iter(keys.iter().map(|key| format!("{} of user {}", key.id, key.user)));
-        (!names.is_empty()).then(|| format!("the access keys of {volume} ({})", some_of(&names)))
-    }
-
-    fn revoke(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<(), Error> {
-        if self.is_store() {
-            // Only a leader can remove access keys. The suspension keeps S3 clients away meanwhile.
-            if self.is_startable {
-                self.change(cluster, [FsChange::Stopped(false)])?;
-            }
-
-            let store = Store::to_change(cluster, Some(&self.image.name), "remove the access keys of")?;
-            for key in store.keys(None)? {
-                access_keys::revoke(cluster, context, &store, &key)?;
-            }
-            return Ok(());
-        }
-
-        let networks = |exports: &[Export]| exports.iter().map(|export| export.to).collect();
-        let mut changes = Vec::new();
-        if !self.options.exports.is_empty() {
-            changes.push(FsChange::Unexport(networks(&self.options.exports)));
-        }
-        for directory in &self.options.directories {
-            changes.push(FsChange::UnexportDirectory(directory.path.clone(), networks(&directory.exports)));
-        }
-
-        self.change(cluster, changes)
-    }
-
-    fn change(
-        &self,
-        cluster: &mut Cluster,
-        changes: impl IntoIterator<Item = FsChange>,
-    ) -> Result<(), Error> {
-        for change in changes {
-            cluster.edit::<FsOptions>(Edit::FileSystem { image: self.image.id, change })?;
-        }
-        Ok(())
-    }
-}
 
 /// Removes a key. Nodes close its connections. A tenant's images are closed to all their users.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -241,23 +89,10 @@ impl Remove {
         context: &dyn Context,
         record: &KeyRecord,
     ) -> Result<(), Error> {
-        let keys = read_key(cluster, &self.name)?;
-        let (revocable, exempt): (Vec<_>, Vec<_>) = owned_volumes(cluster, &keys, record)?
-            .into_iter()
-            .partition(|it| self.force || it.exemption.is_none());
+        let Remainder { exempt: remaining, dormant } =
+            revocation::revoke(cluster, context, record, self.force)?;
+        dormant.iter().for_each(|sentence| context.note(sentence));
 
-        let mut result = Ok(());
-        for volume in revocable {
-            // One volume without a leader must not keep the others open.
-            result = result.and(volume.revoke(cluster, context));
-        }
-        result?;
-
-        let deadline = Deadline::after(LISTING_LIMIT);
-        let remaining = Vec::from_iter(exempt.iter().filter_map(|volume| {
-            let access = volume.describe_access(cluster, &deadline)?;
-            Some(escape_controls(&format!("{access} stay valid, as {}", volume.exemption.as_ref()?)))
-        }));
         let why = format!(
             "{}. --force removes them all the same, and without --revoke-access only the key is removed",
             some_of(&remaining)
@@ -272,6 +107,7 @@ impl Remove {
         } else {
             "their exports and access keys work again if they are renamed or the tenant is resumed; --revoke-access removes those"
         }]);
+        plan.extend([format!("its data stays until `drystone trash move-tenant {}`", self.name)]);
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ pub mod check;
 pub mod first_user;
 pub mod grants;
 pub mod key_removal;
+pub mod key_rotation;
 mod leader;
 pub mod locks;
 pub mod master_key;
@@ -18,6 +19,7 @@ pub mod objects;
 pub mod quota;
 pub mod repair;
 mod repair_space;
+mod revocation;
 mod store;
 
 use admin::operations::Definition;
@@ -34,6 +36,7 @@ pub fn all_operations() -> impl Iterator<Item = &'static Definition> {
         grants::OPERATIONS,
         master_key::OPERATIONS,
         objects::OPERATIONS,
+        key_rotation::OPERATIONS,
         key_removal::OPERATIONS,
     ];
     admin::operations::definitions().chain(modules.into_iter().flatten())

@@ -187,8 +187,11 @@ const revokeOldSecrets = (name) =>
   ask({
     title: `Revoke the old secrets of ${name}`,
     verb: "Revoke",
-    fields: { force: { label: "Also while clients use them", check: true } },
-    request: ({ force }) => operation("key/finish", { name, force: Boolean(force) }),
+    fields: {
+      force: { label: "Also while clients use them", check: true },
+      revoke: { label: "Also remove its exports and access keys", hint: "Do so if an old secret was stolen.", check: true },
+    },
+    request: ({ force, revoke }) => operation("key/finish", { name, force: Boolean(force), revoke_access: Boolean(revoke) }),
     destroys: () => name,
   });
 

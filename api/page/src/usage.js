@@ -34,8 +34,9 @@ function accountTable(kind, all) {
     return kind === "key" ? empty("No tenants", "Each key of a user or a client is listed here.") : empty("No pools");
   if (rows.length === 0) return empty("Nothing fits this search");
 
-  /** @param {string} name */
-  const linked = (name) => {
+  /** @param {Account} row */
+  const linked = ({ name, removed }) => {
+    if (removed) return [h("b", {}, name), " (removed)"];
     if (kind === "pool") return link("images", { pool: name }, name);
     return account.session?.role === "admin" ? link("key", { name }, name) : h("b", {}, name);
   };
@@ -46,13 +47,13 @@ function accountTable(kind, all) {
     {
       title: "Name",
       look: "name",
-      cell: (row) => [linked(row.name), " ", quotaBadge(row), h("small", {}, describeLimits(row.limits))],
+      cell: (row) => [linked(row), " ", quotaBadge(row), h("small", {}, describeLimits(row.limits))],
     },
     counts("Images", "images"),
     counts("Snapshots", "snapshots"),
     counts("File systems, stores", "volumes"),
     { title: "Space", look: "wide", cell: ({ used, quota }) => usage(used.bytes, quota.bytes) },
-    { title: "", cell: (row) => accountActions(kind, row) },
+    { title: "", cell: (row) => !row.removed && accountActions(kind, row) },
   ]);
 }
 
@@ -100,7 +101,7 @@ function ownVolumes(title, path, kind) {
           {
             title: "Name",
             look: "name",
-            cell: (each) => [volumeLink(kind + each.name), each.state !== "served" && volumeState(each)],
+            cell: (each) => [volumeLink(kind + each.name), (each.closed || each.state !== "served") && volumeState(each)],
           },
           { title: "Used", look: "wide", cell: (each) => usage(each.used_bytes, each.quota_bytes) },
         ]);

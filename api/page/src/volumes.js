@@ -19,10 +19,10 @@ const STATE_TONES = /** @type {const} */ ({
 });
 
 /** @param {Volume} volume */
-export const volumeState = ({ state, leader, unserved_because: why }) => [
-  badge(STATE_TONES[state], state),
-  h("small", {}, leader ? `led by ${leader}` : why && prose(why)),
-];
+export const volumeState = ({ state, closed, leader, unserved_because: why }) =>
+  closed
+    ? [badge("warning", "closed"), h("small", {}, "Its tenant is suspended or removed.")]
+    : [badge(STATE_TONES[state], state), h("small", {}, leader ? `led by ${leader}` : why && prose(why))];
 
 /** @param {string} image */
 export const volumeLink = (image) => imageLink(image, shortName(image));

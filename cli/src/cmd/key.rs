@@ -4,8 +4,9 @@ use super::{Global, Table, or_dash};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::operations::image::describe_limits;
-use admin::operations::key::{self, Change, Create, Edit, Finish, ListedKey, Set};
+use admin::operations::key::{self, Change, Create, Edit, ListedKey, Set};
 use admin_volumes::key_removal::Remove;
+use admin_volumes::key_rotation::Finish;
 use clap::Subcommand;
 use meta::date::date;
 use meta::txn::access::CLIENT_KEY;
@@ -32,7 +33,11 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
     #[command(alias = "list")]
     #[command(after_help = "Example:
   drystone key ls")]
-    Ls,
+    Ls {
+        /// List only the removed tenants that still have data. The table has them anyway, but --json does not
+        #[arg(long)]
+        removed: bool,
+    },
     /// Show a key's rights, quotas, limits and secrets' dates, and who is connected with it
     #[command(after_help = "Example:
   drystone key info acme")]
@@ -45,7 +50,8 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
         alias = "change",
         after_help = "Examples:
   drystone key rotate host7 --output /etc/drystone/client.key     running clients take it by themselves
-  drystone key rotate host7 --finish"
+  drystone key rotate host7 --finish
+  drystone key rotate acme --finish --force --revoke-access       if the old secret was stolen"
     )]
     Rotate {
         #[command(flatten)]
@@ -56,6 +62,9 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
         /// Also while clients use an older one: they are cut off
         #[arg(long, requires = "finish")]
         force: bool,
+        /// Also remove all exports and access keys of its file systems and stores, or fail. No data is removed
+        #[arg(long, requires = "finish")]
+        revoke_access: bool,
     },
     /// Change a key's rights, quotas or limits, or suspend it. What is not named stays as it is
     #[command(after_help = "Examples:
@@ -83,17 +92,22 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
 pub fn run(global: &Global, command: KeyCommand) -> Result<(), Error> {
     let cluster = &mut global.connect()?;
     match command {
-        KeyCommand::Ls => {
-            let keys = key::list(cluster, global)?;
-            global.either(&keys, &table(&keys))
+        KeyCommand::Ls { removed } => {
+            let keys = if removed { Vec::new() } else { key::list(cluster, global)? };
+            let tenants = key::list_removed_tenants(cluster)?;
+
+            // Programs take an entry of the plain list for a key that exists.
+            let text = table(&Vec::from_iter(keys.iter().chain(&tenants)));
+            global.either(if removed { &tenants } else { &keys }, &text)
         }
         KeyCommand::Info { name } => {
             let found = key::list(cluster, global)?.into_iter().find(|key| key.name == name);
             let key = found.ok_or_else(|| Error::not_found(CLIENT_KEY, name))?;
             global.either(&key, &info(&key))
         }
-        KeyCommand::Rotate { change, finish: true, force } => {
-            global.asking(change.consent).perform(cluster, Finish { name: change.request.name, force })
+        KeyCommand::Rotate { change, finish: true, force, revoke_access } => {
+            let finish = Finish { name: change.request.name, force, revoke_access };
+            global.asking(change.consent).perform(cluster, finish)
         }
         KeyCommand::Rotate { change, .. } => global.change(cluster, change),
         KeyCommand::Create(change) => global.change(cluster, change),
@@ -104,6 +118,10 @@ pub fn run(global: &Global, command: KeyCommand) -> Result<(), Error> {
 }
 
 fn role(key: &ListedKey) -> String {
+    if key.removed {
+        return "removed tenant".to_owned();
+    }
+
     let role = format!("{:?}", key.rights.role).to_lowercase();
     if key.tenant { role + " (tenant)" } else { role }
 }
@@ -142,17 +160,19 @@ fn info(key: &ListedKey) -> String {
     lines.join("\n")
 }
 
-fn table(keys: &[ListedKey]) -> String {
-    let connected = |key: &ListedKey| {
+fn table(keys: &[&ListedKey]) -> String {
+    let connected = |key: &&ListedKey| {
         let all = clients(key);
         or_dash((!all.is_empty()).then(|| first_of(&all, CONNECTED_MAX)))
     };
 
     Table::of(keys)
         .with("KEY", |key| &key.name)
-        .with("ROLE", role)
+        .with("ROLE", |key| role(key))
         .with("RIGHTS", |key| {
-            if key.secrets.is_empty() {
+            if key.removed {
+                "none: `drystone usage` shows the data that it has left".to_owned()
+            } else if key.secrets.is_empty() {
                 "none: its record cannot be read".to_owned()
             } else if key.limits.is_none() {
                 key.rights.to_string()
@@ -161,7 +181,7 @@ fn table(keys: &[ListedKey]) -> String {
             }
         })
         .with(">SECRETS", |key| key.secrets.len())
-        .with("LAST USE", last_use)
+        .with("LAST USE", |key| last_use(key))
         .with("CONNECTED", connected)
         .text()
 }

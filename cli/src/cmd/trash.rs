@@ -4,6 +4,7 @@ use super::{Global, Table, or_dash, or_unknown};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
+use admin::operations::tenant_trash::MoveTenant;
 use admin::operations::trash::{Move, Purge, Remove, Restore, entries, expires_ms, former_name};
 use engine_control::expiry;
 use meta::date::date;
@@ -20,6 +21,13 @@ pub enum TrashCommand {
   drystone trash move s3/main"
     )]
     Move(WithConsent<Move>),
+    /// Move all disks, file systems and stores of a removed tenant to the trash, in all pools
+    #[command(after_help = "Examples:
+  drystone trash move-tenant acme --dry-run
+  drystone trash move-tenant acme --expires 30d
+
+`drystone key rm acme` comes first.")]
+    MoveTenant(WithConsent<MoveTenant>),
     /// List the images in the trash
     #[command(alias = "list")]
     #[command(after_help = "Example:
@@ -48,6 +56,7 @@ pub fn run(global: &Global, command: TrashCommand) -> Result<(), Error> {
     match command {
         TrashCommand::Ls => list(global, cluster),
         TrashCommand::Move(change) => global.change(cluster, change),
+        TrashCommand::MoveTenant(change) => global.change(cluster, change),
         TrashCommand::Restore(change) => global.change(cluster, change),
         TrashCommand::Rm(change) => global.change(cluster, change),
         TrashCommand::Purge(change) => global.change(cluster, change),

@@ -25,7 +25,7 @@ pub struct UsageArgs {
 
 fn table(heading: &str, rows: &[AccountUsage]) -> Option<String> {
     let table = Table::of(rows)
-        .with(heading, |row| &row.name)
+        .with(heading, |row| if row.removed { format!("{} (removed)", row.name) } else { row.name.clone() })
         .with(">STORED", |row| used_of_limit(row, Resource::Bytes))
         .with(">IMAGES", |row| used_of_limit(row, Resource::Images))
         .with(">SNAPSHOTS", |row| used_of_limit(row, Resource::Snapshots))

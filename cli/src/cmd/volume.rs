@@ -163,7 +163,7 @@ pub(super) fn columns<T>(all: &[T], of: fn(&T) -> Row<'_>) -> Columns<'_, T> {
     Table::of(all)
         .with("NAME", |line| of(line).0)
         .with("POOL", |line| &of(line).1.pool_name)
-        .with("STATE", |line| of(line).1.state)
+        .with("STATE", |line| of(line).1.describe_state())
         .with("LEADER", |line| or_dash(leader_of(of(line).1)))
         .with(">USED", |line| or_unknown(of(line).2.map(ByteSize)))
         .with(">QUOTA", |line| or_dash(of(line).3.map(ByteSize)))
@@ -178,11 +178,12 @@ pub(super) fn info_lines(
     used: Option<String>,
 ) -> Vec<String> {
     let names = status.names_pool_name.as_ref().map(|pool| format!(", names in pool {pool}"));
+    let why = if status.closed { ": its tenant is suspended or removed" } else { why };
     let mut lines = vec![
         format!("name      {name}"),
         format!("image     {} (number {})", kind.image_name(name), status.id),
         format!("pool      {}{}", status.pool_name, names.unwrap_or_default()),
-        format!("state     {}{why}", status.state),
+        format!("state     {}{why}", status.describe_state()),
         format!("created   {}", meta::date::date(image.created_ms)),
     ];
     lines.extend_from_slice(settings);

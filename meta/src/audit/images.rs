@@ -420,7 +420,16 @@ impl<S: Source> Classifier<'_, S> {
             self.claim(key::NEXT_ID);
         }
 
-        // A date of expiry changes only together with the image's name.
+        // The erasure of a tenant gives an expiry to what is in the trash already.
+        if let (Some(old), Some(new)) = (&old.trashed, &new.trashed)
+            && old.expires_ms.is_none()
+            && new.expires_ms.is_some()
+            && old.name == new.name
+        {
+            self.events.push(image_event("trashed").with("expires_ms", new.expires_ms));
+        }
+
+        // Otherwise a date of expiry changes only together with the image's name.
         let enters_or_leaves_trash =
             self.events.iter().any(|event| matches!(event.action.as_str(), "trashed" | "restored"));
         if old.trashed == new.trashed || enters_or_leaves_trash {

@@ -5,13 +5,16 @@ use crate::client_stalls::summarize;
 use crate::names::{name_of, node_name};
 use crate::view::View;
 use placement::stalls::{Blocker, ClientStall, Reporter, StalledRequests};
+use placement::tenants::tenant_in;
 use std::net::SocketAddr;
+use wire::ImageId;
 
 pub(super) fn check(facts: &Facts) -> Vec<Problem> {
     // The threads and programs of one host report through different nodes.
     let of_nodes = facts.view.troubles().client_stalls().values();
     let all = of_nodes.clone().flat_map(|node| &node.stalls);
     let all = all.filter(|stall| !waits_for_tenant(facts.view, stall.requests.blocker));
+    let all = all.filter(|stall| !waits_for_tenants_quota(facts, &stall.requests));
     let summary = summarize(all.map(|stall| (&stall.reporter, &stall.requests)));
 
     let mut problems: Vec<Problem> = summary.stalls.iter().map(|stall| problem(facts.view, stall)).collect();
@@ -31,6 +34,18 @@ pub(super) fn check(facts: &Facts) -> Vec<Problem> {
 fn waits_for_tenant(view: &View, blocker: Blocker) -> bool {
     let Blocker::NoLeader { volume } = blocker else { return false };
     view.layers.options.get(&volume).is_some_and(|options| options.fs.stopped && options.fs.stopped_by_user)
+}
+
+/// Whether requests wait only because tenants have used up their quotas. `ProblemKind::TenantAtQuota` stands for them.
+fn waits_for_tenants_quota(facts: &Facts, requests: &StalledRequests) -> bool {
+    let is_at_quota = |image: &ImageId| {
+        let tenant = facts.view.names_of(*image).and_then(|(_, _, name)| tenant_in(name));
+        let account = facts.usage.keys.iter().find(|account| Some(account.name.as_str()) == tenant);
+        facts.view.is_tenants(*image) && account.is_some_and(|account| account.bytes_left() == Some(0))
+    };
+
+    let is_for_space = matches!(requests.blocker, Blocker::Space { .. });
+    is_for_space && !requests.images.is_empty() && requests.images.iter().all(is_at_quota)
 }
 
 fn problem(view: &View, ClientStall { reporter, requests }: &ClientStall) -> Problem {

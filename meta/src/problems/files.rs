@@ -279,8 +279,7 @@ impl VolumeCheck<'_> {
             self.kind.command()
         );
 
-        let is_tenants = self.view.access.tenants.owns(self.name) || self.view.is_suspended(self.image);
-        let kind = if is_tenants || self.options.quota_by_user {
+        let kind = if self.view.is_tenants(self.image) || self.options.quota_by_user {
             ProblemKind::TenantVolumeNearQuota
         } else {
             ProblemKind::FsNearQuota

@@ -53,6 +53,8 @@ pub enum AccessRefusal {
         "key {0} is a tenant's: its role is user or client, and its patterns are those that --tenant gives it"
     )]
     TenantPatterns(String),
+    #[error("tenant {0} still has its key: `drystone key rm {0}` removes that")]
+    TenantHasKey(String),
     /// Limits were given with another role.
     #[error(
         "only the roles user and client have pools, images and --read-only: leave those out, or give --role user"

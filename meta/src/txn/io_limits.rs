@@ -1,9 +1,9 @@
 //! The I/O limits that pools and keys give to new disks.
 
-use super::{AdminError, Keys};
+use super::{AdminError, Keys, tenants};
 use placement::access::{KeyRecord, key_of};
 use placement::files::is_volume;
-use placement::quotas::{Account, QUOTAS, QuotaRecord, owns};
+use placement::quotas::{Account, QUOTAS, QuotaRecord};
 use placement::{Limits, Pool};
 
 /// The limits that allow only what both do.
@@ -37,9 +37,7 @@ pub(super) fn of_new_image(keys: &Keys, pool: &Pool, name: &str) -> Result<Limit
             Some(Account::Key(owner)) => {
                 // A key whose record is damaged owns nothing.
                 let owner = keys.get::<KeyRecord>(&key_of(&owner)).ok().flatten();
-                owner.is_some_and(|owner| {
-                    owner.rights.role.is_tenant() && owns(&owner.rights, &pool.name, name)
-                })
+                owner.is_some_and(|owner| tenants::owns(keys, &owner, &pool.name, name))
             }
             None => false,
         };

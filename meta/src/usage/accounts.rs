@@ -57,6 +57,7 @@ impl Accounts {
             self.changed.extend(image);
         }
 
+        self.are_all_stale |= self.keys.apply_tenant_record(name, new.is_some());
         if let Some(account) = Account::parse(name) {
             self.records.remove(&account);
             self.records.extend(new.and_then(parse).map(|record| (account, record)));
@@ -139,14 +140,14 @@ impl Accounts {
         self.of_image(image).split_last().map_or(&[], |(_, owners)| owners)
     }
 
-    /// Whether the cluster has a tenant's key or a quota. Only then do nodes publish their usage.
+    /// Whether the cluster has a user's or a client's key, a removed tenant or a quota. Only then do nodes publish their usage.
     pub fn are_needed(&self) -> bool {
-        self.tenant_count() > 0 || !self.records.is_empty()
+        self.keys.names().len() > 0 || !self.records.is_empty()
     }
 
     /// The number of tenants' keys.
     pub fn tenant_count(&self) -> usize {
-        self.keys.names().len()
+        self.keys.key_count()
     }
 
     /// Whether every image counts for the accounts that own it now.

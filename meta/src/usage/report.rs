@@ -20,6 +20,8 @@ pub enum KeyScope {
     Tight,
     /// Those with a quota of bytes that own a file system or a store.
     OwnersOfVolumes,
+    /// The removed tenants that have data.
+    RemovedTenants,
 }
 
 /// Asks a node for one page. An older node gives no answer, and knows only `Query::Usage` itself.
@@ -106,8 +108,9 @@ impl Accounts {
         };
 
         match scope {
-            KeyScope::All => Box::new(self.keys.names()),
-            KeyScope::Named(name) => Box::new(self.keys.contains(name).then_some(name).into_iter()),
+            KeyScope::All => Box::new(self.keys.names().filter(|name| self.is_listed(name))),
+            KeyScope::Named(name) => Box::new(self.is_listed(name).then_some(name).into_iter()),
+            KeyScope::RemovedTenants => Box::new(self.keys.names().filter(|name| self.has_left_data(name))),
             KeyScope::Tight => {
                 let tight = self.records.iter().filter(|(account, record)| {
                     let used = self.used(account);
@@ -125,12 +128,23 @@ impl Accounts {
         }
     }
 
+    fn is_listed(&self, name: &str) -> bool {
+        self.keys.contains(name) || self.has_left_data(name)
+    }
+
+    /// Whether this is a removed tenant with data. All data has records, and every node counts those alike.
+    fn has_left_data(&self, name: &str) -> bool {
+        self.keys.is_removed_tenant(name) && self.used(&Account::Key(name.to_owned())).metadata_bytes > 0
+    }
+
     fn row(&self, name: &str, account: &Account) -> AccountUsage {
         let QuotaRecord { quota, limits } = self.records.get(account).copied().unwrap_or_default();
         let used = self.used(account);
 
         let mut reached = Resource::ALL.to_vec();
         reached.retain(|resource| resource.limit(&quota).is_some_and(|limit| resource.used(&used) >= limit));
-        AccountUsage { name: name.to_owned(), used, quota, reached, limits }
+
+        let removed = matches!(account, Account::Key(_)) && self.keys.is_removed_tenant(name);
+        AccountUsage { name: name.to_owned(), used, quota, reached, limits, removed }
     }
 }

@@ -11,6 +11,8 @@ use wire::{BLOCK_BYTES, ImageId, NodeId, PgId};
 /// While primaries change, a PG is counted twice or not at all. For this many milliseconds, sums do not move in the direction of that
 /// error. After that a PG that stays down must not keep a tenant from making room.
 const HANDOVER_MS: u64 = 10_000;
+/// The removed tenants whose bytes a node publishes. Their names are in its record, which has to fit into one value.
+const REMOVED_TENANTS_MAX: usize = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct Stored {
@@ -32,7 +34,8 @@ pub(super) struct Stored {
 }
 
 fn entries(usage: &NodeUsage) -> impl Iterator<Item = (Account, u64)> {
-    let keys = usage.keys.iter().map(|(name, bytes)| (Account::Key(name.clone()), *bytes));
+    let keys = usage.keys.iter().chain(&usage.removed_tenants);
+    let keys = keys.map(|(name, bytes)| (Account::Key(name.clone()), *bytes));
     keys.chain(usage.pools.iter().map(|(pool, bytes)| (Account::Pool(*pool), *bytes)))
 }
 
@@ -131,6 +134,12 @@ impl Accounts {
         let mut own = NodeUsage { pgs: self.stored.pgs.len(), ..NodeUsage::default() };
         for (account, sum) in self.sums.iter().filter(|(_, sum)| sum.bytes > 0) {
             match account {
+                Account::Key(name) if self.keys.is_removed_tenant(name) => {
+                    if own.removed_tenants.len() >= REMOVED_TENANTS_MAX {
+                        continue;
+                    }
+                    own.removed_tenants.insert(name.clone(), sum.bytes)
+                }
                 Account::Key(name) => own.keys.insert(name.clone(), sum.bytes),
                 Account::Pool(pool) => own.pools.insert(*pool, sum.bytes),
             };

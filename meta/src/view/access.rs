@@ -4,8 +4,9 @@ use super::{View, ViewChange, parse, parse_with_revision, set};
 use crate::owners::OwnerIndex;
 use collections::SortedMap;
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
-use placement::key;
+use placement::quotas::Ownership;
 use placement::tenants::{SUSPENDED, TENANTS, TenantSet};
+use placement::{Image, key};
 use std::sync::Arc;
 use wire::access::{Caller, KeyRole, NamedRights, Policy, Right, Rights, SecretId, Verifier};
 use wire::control::KeyValue;
@@ -44,6 +45,8 @@ pub struct AccessMap {
 impl AccessMap {
     /// Applies the change of a key; `None` if it belongs elsewhere.
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<ViewChange> {
+        self.owners.apply_tenant_record(name, item.is_some());
+
         if name == access::ACCESS {
             self.policy = parse_with_revision(item);
         } else if name == access::SECRET_CHANGE {
@@ -139,6 +142,19 @@ impl View {
             }
         };
         Some((pool, &self.pools.get(&pool)?.name, name))
+    }
+
+    /// The images that a key or a tenant owns, also those in the trash.
+    pub fn images_owned_by<'a>(&'a self, owner: &'a Ownership) -> impl Iterator<Item = &'a Image> {
+        let is_owned =
+            |image: ImageId| self.names_of(image).is_some_and(|(_, pool, name)| owner.includes(pool, name));
+        self.image_records.values().filter(move |image| is_owned(image.id))
+    }
+
+    /// Whether an image has a name of a tenant, also of a removed one.
+    pub fn is_tenants(&self, image: ImageId) -> bool {
+        self.is_suspended(image)
+            || self.names_of(image).is_some_and(|(_, _, name)| self.access.tenants.owns(name))
     }
 
     /// Whether an image has a name of a tenant that is suspended or removed.

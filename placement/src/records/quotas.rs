@@ -8,6 +8,7 @@
 //! | `/over-quota/NODE` | the file systems and stores that it gives no more space | the same |
 
 use super::map::Limits;
+use super::tenants::{patterns, tenant_in};
 use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -25,10 +26,10 @@ pub const USAGE: &str = "/usage/";
 /// Prefix of the lists of volumes that are at a quota. Their leaders act as in a full pool.
 pub const OVER_QUOTA: &str = "/over-quota/";
 
-/// What usage is counted for. An image counts for its pool, and for every key that [`owns`] it.
+/// What usage is counted for. An image counts for its pool, and for every key whose [`Ownership`] includes it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Account {
-    /// A user's or a client's key, by its name.
+    /// A user's or a client's key, or a removed tenant, by its name.
     Key(String),
     /// A pool.
     Pool(PoolId),
@@ -52,15 +53,44 @@ impl Account {
     }
 }
 
-/// The rights that write exactly the images in a key's pools and patterns; `None` for a role that has neither.
-pub fn ownership(rights: &Rights) -> Option<Rights> {
-    let own = || Rights { pools: rights.pools.clone(), images: rights.images.clone(), ..Rights::default() };
-    rights.role.is_tenant().then(own)
+/// The images that count for a key, and whose exports and access keys are revoked with it. A key that is read-only or suspended still
+/// owns its images.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Ownership {
+    /// All that has one of this tenant's names, in every pool.
+    Tenant(String),
+    /// What these rights write. They have only pools and patterns.
+    Patterns(Rights),
 }
 
-/// Whether an image is in a key's pools and patterns. A key that is read-only or suspended still owns its images.
+impl Ownership {
+    /// What a key owns; `None` for a role that owns nothing. A key is a tenant's if it has the mark of one, unless an older command has
+    /// changed its patterns.
+    pub fn of_key(name: &str, rights: &Rights, has_mark: bool) -> Option<Self> {
+        if has_mark && rights.images == patterns(name) {
+            return Some(Self::Tenant(name.to_owned()));
+        }
+        Self::of_patterns(rights)
+    }
+
+    fn of_patterns(rights: &Rights) -> Option<Self> {
+        let own =
+            || Rights { pools: rights.pools.clone(), images: rights.images.clone(), ..Rights::default() };
+        rights.role.is_tenant().then(own).map(Self::Patterns)
+    }
+
+    /// Whether it includes the image of this name in this pool.
+    pub fn includes(&self, pool: &str, image: &str) -> bool {
+        match self {
+            Self::Tenant(tenant) => tenant_in(image) == Some(tenant),
+            Self::Patterns(own) => own.to_image(pool, image) == Right::Write,
+        }
+    }
+}
+
+/// Whether an image is in a key's pools and patterns. A tenant also owns its names in other pools: see [`Ownership`].
 pub fn owns(rights: &Rights, pool: &str, image: &str) -> bool {
-    ownership(rights).is_some_and(|own| own.to_image(pool, image) == Right::Write)
+    Ownership::of_patterns(rights).is_some_and(|own| own.includes(pool, image))
 }
 
 /// The most that the images of a key or a pool may take. Null is no limit of its own.
@@ -98,6 +128,9 @@ pub struct NodeUsage {
     pub pgs: usize,
     /// The stored bytes in those PGs, by key, if the node publishes no shards. Up to 0.13.0 it does so only among many keys.
     pub keys: SortedMap<String, u64>,
+    /// The same by removed tenant. Older nodes would ignore a shard that had those.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub removed_tenants: SortedMap<String, u64>,
     /// The same by pool.
     pub pools: SortedMap<PoolId, u64>,
     /// The leases that each key keeps through this node, rounded down.

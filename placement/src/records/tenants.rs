@@ -5,7 +5,9 @@
 //! | `/tenants/NAME` | `true`, for a tenant's key. Older commands would drop a field of the key's record | `key create --tenant` / `rm` |
 //! | `/suspended-tenants/NAME` | `true`, while the tenant's names are closed. It outlasts the key | `key edit --suspend` / `--resume`, `key rm` |
 //!
-//! A tenant's names are its own name, a dot, and anything. No tenant's name has a dot, so an image's name alone tells whose it is.
+//! A tenant's names are its own name, a dot, and anything. No tenant's name has a dot, so an image's name alone tells whose it is:
+//! [`tenant_in`] decides that for quotas, usage, suspension, revocation and erasure. The pools of a tenant's key limit only what that key
+//! can use.
 
 use super::files::Kind;
 use collections::SortedSet;
@@ -27,7 +29,14 @@ pub fn suspension_of(name: &str) -> String {
     format!("{SUSPENDED}{name}")
 }
 
-/// The only tenant that an image's name, or a pattern, can belong to. It need not exist.
+/// The patterns of a tenant's key.
+pub fn patterns(name: &str) -> Vec<String> {
+    let own = format!("{name}{SEPARATOR}*");
+    vec![own.clone(), Kind::FileSystem.image_name(&own), Kind::Store.image_name(&own)]
+}
+
+/// The only tenant that an image's name, or a pattern, can belong to. It need not exist. An image that is in the trash, or that is
+/// removed and still has clones, goes by its former name.
 pub fn tenant_in(image_name: &str) -> Option<&str> {
     let kind_prefix = Kind::of(image_name).map_or("", Kind::prefix);
     let (tenant, _) = image_name.strip_prefix(kind_prefix)?.split_once(SEPARATOR)?;
@@ -48,6 +57,11 @@ impl TenantSet {
             self.0.remove(tenant);
         }
         true
+    }
+
+    /// Whether this tenant is one of them.
+    pub fn contains(&self, tenant: &str) -> bool {
+        self.0.contains(tenant)
     }
 
     /// Whether an image of this name belongs to one of them.

@@ -8,9 +8,9 @@ use super::{Backup, LEFT_OUT, OmittedRecords};
 use collections::{SortedMap, SortedSet};
 use placement::access::{KEYS, KeyRecord};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
-use placement::quotas::ownership;
+use placement::quotas::Ownership;
+use placement::tenants::mark_of;
 use placement::{Image, Pool, key};
-use wire::access::Right;
 use wire::{ImageId, Layer};
 
 /// Layers in one key of restored metadata, whose values are bounded.
@@ -95,14 +95,14 @@ pub fn spares(backup: &Backup) -> Vec<Spare> {
 /// Orders records so that those of the tenant with the most bytes are left out first. Each tenant's keep their order.
 fn interleave_tenants(backup: &Backup, spares: impl Iterator<Item = Spare>) -> Vec<Spare> {
     let keys: Vec<KeyRecord> = backup.all(KEYS);
-    let tenants: Vec<_> = keys.iter().filter_map(|record| ownership(&record.rights)).collect();
+    let ownership = |KeyRecord { name, rights, .. }: &KeyRecord| {
+        Ownership::of_key(name, rights, backup.keys.contains_key(&mark_of(name)))
+    };
+    let tenants: Vec<_> = keys.iter().filter_map(ownership).collect();
     let owners_of = |id: ImageId| -> Option<Vec<usize>> {
         let image: Image = backup.get(&key::image(id))?;
         let pool: Pool = backup.get(&key::pool(image.pool))?;
-        let owners = tenants
-            .iter()
-            .enumerate()
-            .filter(|(_, own)| own.to_image(&pool.name, &image.name) == Right::Write);
+        let owners = tenants.iter().enumerate().filter(|(_, own)| own.includes(&pool.name, &image.name));
         Some(owners.map(|(index, _)| index).collect())
     };
 

@@ -83,7 +83,9 @@ impl Quotas {
         let published = accounts.published().get(&id);
         let is_due = now >= self.published_at.plus_ms(USAGE_IDLE_MS * quota_pace(node));
         // The count of PGs vouches for all shards, and so does a record without keys.
+        // A tenant's bytes move between its shard and the record when its key is removed or created again.
         let is_whole = is_due
+            || published.is_some_and(|it| !it.removed_tenants.keys().eq(own.removed_tenants.keys()))
             || published.is_none_or(|it| it.pgs != own.pgs || it.keys.is_empty() != own.keys.is_empty());
         let has_other_leases = published.is_some_and(|it| it.leases != own.leases);
 

@@ -6,17 +6,18 @@ use crate::flushes::FlushRequester;
 use crate::key::SEND_HISTORY;
 use crate::rights::{CLIENT_DENIED, image_of_key, reads_ancestors};
 use crate::s3_endpoint::{TenantPorts, includes};
-use crate::txn::files::{FsChange, Port, USER_PORT_MIN, check_image_name};
+use crate::txn::files::{FsChange, Port, USER_PORT_MIN, check_image_name, split_volume_name};
 use crate::txn::images::options_of;
 use crate::txn::snapshots::{GROUP_MAX, LayerError};
 use crate::txn::store_addresses::{self, RELEASED_PORTS};
-use crate::txn::{AdminError, Keys, Source, image_of};
+use crate::txn::{AdminError, Keys, Source, image_of, listed};
 use crate::view::View;
 use collections::SortedSet;
 use placement::files::FsOptions;
 use placement::key;
 use placement::layers::{self, Snapshot, key_of};
 use placement::losses::KnownLosses;
+use placement::tenants::{SEPARATOR, patterns, tenant_in};
 use wire::access::{KeyRole, Right, Rights};
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer};
@@ -101,10 +102,26 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         match self.rights.to_image(pool, name) {
             Right::Write => Ok(()),
             _ if self.rights.read_only => denied(format!("make image {name:?}: it is read-only")),
-            _ => denied(format!(
-                "have an image {name:?} in pool {pool:?}: that is outside its pools and patterns"
-            )),
+            _ => denied(format!("have an image {name:?} in pool {pool:?}: {}", self.why_not_own(name))),
         }
+    }
+
+    /// Why the key may not have an image of this name in some pool. A tenant is told which of the two is wrong.
+    fn why_not_own(&self, name: &str) -> String {
+        let Rights { pools, images, .. } = self.rights;
+        let tenant = images.first().and_then(|pattern| tenant_in(pattern));
+        let Some(tenant) = tenant.filter(|tenant| *images == patterns(tenant)) else {
+            return "that is outside its pools and patterns".to_owned();
+        };
+
+        if tenant_in(name) == Some(tenant) {
+            return format!("it has only {}", listed(pools, "pool", "pools"));
+        }
+        let short_name = split_volume_name(name).map_or(name, |(_, short_name)| short_name);
+        format!(
+            "its names begin with \"{tenant}{SEPARATOR}\", as in {:?}",
+            format!("{tenant}{SEPARATOR}{short_name}")
+        )
     }
 
     /// A clone has its names where its parent has them. That must not open a pool to a key which only reads the parent.

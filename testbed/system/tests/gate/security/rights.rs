@@ -188,6 +188,7 @@ key/finish {"name": "other", "force": true}
 key/set {"name": "other", "pools": ["p"], "images": ["*"]}
 key/edit {"name": "other", "read_only": true}
 key/rm {"name": "other"}
+trash/move-tenant {"name": "other"}
 cluster/secure {"wait": 30}
 cluster/allow-keyless {}
 cluster/finish-secure {"force": true}

@@ -100,7 +100,7 @@ fn tenants_names_never_overlap_and_other_overlaps_are_named() {
     }
     rig.ok("acme-labs", "image create acme-labs.db --size 1M; fs create acme-labs.a; s3 create acme-labs.a");
     assert!(!rig.ok("acme", "image create acme.db --size 1M; fs ls; s3 ls; image ls").contains("labs"));
-    rig.refuses("acme", "image create acme-labs.x --size 1M", "outside its pools and patterns");
+    rig.refuses("acme", "image create acme-labs.x --size 1M", "its names begin with \"acme.\"");
     rig.refuses("root", "key create acme.labs --tenant", "a tenant's name has no '.'");
 
     for flags in ["--image x*", "--all-images", "--role admin"] {
@@ -283,6 +283,118 @@ fn a_suspended_tenants_access_is_revoked_beside_a_hypervisors_key() {
 
     rig.ok("root", "key edit acme --resume");
     assert_eq!(s3.get("/pics").code(), "InvalidAccessKeyId");
+}
+
+#[test]
+fn a_tenants_quota_holds_in_another_pool_and_leaves_room_to_rotate_an_access_key() {
+    let rig = Tenants::single();
+    let _service = rig.serve();
+    rig.create_key("acme", "--tenant --pool p");
+    let s3 = rig.store("acme", "acme.s3", support_os::ports::free_ports(1).unwrap()[0]);
+
+    let moved =
+        rig.ok("root", "pool create q --copies 1 --pgs 8; s3 stop acme.s3; image move s3/acme.s3 --pool q");
+    assert_says(&moved, "the key lacks pool q");
+    rig.ok("root", "s3 start acme.s3");
+    s3.put("/pics/object").body(pattern(1, 1 << 20)).ok();
+    wait_until("the bill", || rig.usage("acme").used.bytes > 1 << 20);
+
+    rig.ok("root", "key edit acme --quota 1M");
+    wait_until("the quota", || s3.put("/pics/more").body("text").send().status == 507);
+    assert_eq!(rig.severities("acme"), ["note"]);
+
+    rig.ok("root", "s3 key create app --store acme.s3");
+    for user in ["app", "other"] {
+        assert!(
+            !rig.command("root", &format!("s3 key create {user} --store acme.s3"))
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
+    }
+}
+
+#[test]
+fn a_stolen_secret_takes_its_exports_and_access_keys_with_it_on_request() {
+    let rig = Tenants::single();
+    let _service = rig.serve();
+    rig.create_key("acme", "--tenant");
+    let s3 = rig.store("acme", "acme.s3", support_os::ports::free_ports(1).unwrap()[0]);
+    for name in ["acme.home", "acme.old", "anna"] {
+        rig.ok("root", &format!("fs create {name} --export 127.0.0.7"));
+    }
+    rig.ok("acme", "trash move fs/acme.old --force");
+    rig.ok("acme", "s3 create acme.hidden --port none; trash move s3/acme.hidden --force");
+
+    let finished = rig.ok("root", "key rotate acme; key rotate acme --finish --force");
+    assert_says(&finished, "stay valid, whoever made them");
+    s3.get("/pics").ok();
+
+    rig.refuses("root", "key rotate acme --finish --revoke-access", "keeps its access keys");
+    assert_eq!(s3.get("/pics").code(), "InvalidAccessKeyId");
+    rig.ok(
+        "root",
+        "trash restore fs/acme.old; trash rm s3/acme.hidden; key rotate acme --finish --revoke-access",
+    );
+    for (name, count) in [("acme.home", 0), ("acme.old", 0), ("anna", 1)] {
+        assert_eq!(
+            rig.json(&format!("fs info {name}"))["exports"].as_array().unwrap().len(),
+            count,
+            "{name}"
+        );
+    }
+
+    assert_says(
+        &rig.ok("root", "snap create fs/anna@s; snap rollback fs/anna@s --force --dry-run"),
+        "NFS 3 clients",
+    );
+}
+
+#[test]
+fn a_removed_tenant_is_listed_until_one_command_has_moved_all_its_data_to_the_trash() {
+    let rig = Tenants::single();
+    rig.create_key("acme", "--tenant --pool p");
+    rig.ok("acme", "image create acme.vm --size 1M; snap create acme.vm@s; snap protect acme.vm@s");
+    rig.ok(
+        "acme",
+        "fs create acme.home --export 127.0.0.7; image create acme.old --size 1M; trash move acme.old",
+    );
+    rig.ok("root", "pool create q --copies 1 --pgs 8; s3 create acme.s3 --pool q --port none");
+    rig.ok("root", "image clone acme.vm@s acme-labs.vm; snap create acme-labs.vm@s");
+    assert_says(
+        &rig.ok("root", "image clone acme-labs.vm@s acme.clone"),
+        "drystone image flatten acme.clone",
+    );
+    rig.open("acme", "acme.vm", OpenMode::ReadWrite).write_at(0, &pattern(1, 4096)).unwrap();
+
+    rig.refuses("root", "trash move-tenant acme", "still has its key");
+    rig.refuses("root", "trash move-tenant nobody", "removed tenant");
+    assert_says(&rig.ok("root", "key rm acme; key ls"), "removed tenant");
+    assert_eq!(rig.json("key ls --removed")[0]["name"], "acme");
+    assert_eq!(rig.json("s3 info acme.s3")["closed"], true);
+    assert_says(&rig.ok("root", "fs ls"), "closed");
+    wait_until("the bill", || {
+        let row = &rig.json("usage --key acme")["keys"][0];
+        json!([row["removed"], row["used"]["images"], row["used"]["bytes"]]) == json!([true, 5, 4096])
+    });
+
+    rig.refuses("root", "trash move-tenant acme", "acme.vm@s");
+    assert_says(&rig.ok("root", "trash move-tenant acme --unprotect --dry-run"), "4 images");
+    let moved = rig.json("trash move-tenant acme --unprotect --expires 30d");
+    assert_eq!(moved["moved"].as_array().unwrap().len(), 4, "{moved}");
+    let entries = rig.json("trash ls");
+    assert_eq!(
+        entries.as_array().unwrap().iter().filter(|it| it["trashed"]["expires_ms"].is_u64()).count(),
+        5
+    );
+    let log = rig.ok("root", "log -n 100");
+    assert!(!log.contains("/image-options/") && !log.contains("/suspended-tenants/"), "{log}");
+    assert_says(&rig.ok("root", "trash move-tenant acme"), "nothing outside the trash");
+    rig.open("root", "acme-labs.vm", OpenMode::ReadWrite).read_at(0, &mut [0; 4096]).unwrap();
+
+    rig.ok("root", "trash purge --all; image rm acme-labs.vm");
+    wait_until("the tenant to leave the list", || rig.json("key ls --removed") == json!([]));
 }
 
 #[test]

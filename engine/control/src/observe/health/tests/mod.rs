@@ -63,6 +63,14 @@ fn run_promtool(tests: &[Value]) {
 }
 
 #[test]
+fn a_tenants_quota_and_policies_raise_only_notes() {
+    for kind in [TenantAtQuota, TenantProxyUndeclared] {
+        assert_eq!(listed(&mut provoked(kind)), [(kind, None)]);
+        assert_eq!(kind.severity(), Severity::Note);
+    }
+}
+
+#[test]
 fn every_kind_is_found_and_has_a_remedy() {
     assert_eq!(listed(&mut World::new()), []);
 
