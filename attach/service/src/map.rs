@@ -4,13 +4,15 @@
 //! `export` asks the service for an image, `kernel` makes a device of the connection, over netlink. `served` serves devices of
 //! the ublk driver. `device` knows what the kernel shows of devices: a device bears its image's identity, so that is never
 //! guessed. `record` has names and links, `watch` is the program that connects devices again and serves, with its `monitor`, and
-//! `unmap` gives them back. `fence` keeps a device from going on with an image that is not the one it had.
+//! `unmap` gives them back. `fence` keeps a device from going on with an image that is not the one it had, and `standby`
+//! keeps it waiting while the cluster is away.
 
 pub mod export;
 mod fence;
 mod kernel;
 mod monitor;
 mod served;
+mod standby;
 mod threads;
 pub mod unmap;
 pub mod watch;

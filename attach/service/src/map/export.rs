@@ -1,5 +1,7 @@
 //! The service's side: an image is asked for as any NBD client does it, and its connection is kept for the kernel.
 
+use crate::Error;
+use crate::device::{self, Device};
 use crate::error::MapError;
 use attach_nbd::proto::{self, answer, info, option};
 use std::io::{self, Read, Write};
@@ -30,6 +32,12 @@ pub struct Export {
 }
 
 impl Export {
+    /// A connection for a device that leads to this process instead of the service, and our end of it.
+    pub(super) fn local(device: Device) -> Result<(Self, UnixStream), Error> {
+        let (connection, ours) = UnixStream::pair().map_err(|source| Error::io("make a socket", source))?;
+        Ok((Self { connection, size_bytes: device::size_bytes(device), flags: 0 }, ours))
+    }
+
     /// Whether it takes changes.
     pub fn is_writable(&self) -> bool {
         self.flags & proto::export_flag::READ_ONLY == 0

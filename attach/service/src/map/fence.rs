@@ -100,9 +100,9 @@ impl Directory {
 /// A connection on which every request fails. Without one they would wait for minutes, and a disconnected device's number would go
 /// to another image while paths still lead to it.
 pub fn dead_end(device: Device) -> Result<Export, Error> {
-    let (connection, ours) = UnixStream::pair().map_err(|source| Error::io("make a socket", source))?;
+    let (export, ours) = Export::local(device)?;
     spawn_thread("fenced", move || drop(refuse_all(&ours)))?;
-    Ok(Export { connection, size_bytes: device::size_bytes(device), flags: 0 })
+    Ok(export)
 }
 
 /// Ends when the kernel closes its side.

@@ -4,9 +4,11 @@
 //! The kernel tells of connections that have ended. Messages can be lost; a device whose requests stand still gets another
 //! connection, too. That does no harm: the kernel takes one only in place of one that has ended.
 
+use super::export::Export;
 use super::kernel::{Dead, Kernel};
 use super::monitor::Monitor;
 use super::served::Servers;
+use super::standby::{Standby, is_outage};
 use super::{Directory, choose, export, fence, only_root, open_kernel};
 use crate::device::{self, Backend, Device, Driver, Progress};
 use crate::error::MapError;
@@ -70,12 +72,20 @@ struct WatchedDevice {
     progress: Option<Progress>,
     /// Since when that has not changed.
     still: Stopwatch,
+    /// Only while the service runs and the cluster is away.
+    standby: Option<Standby>,
 }
 
 impl WatchedDevice {
     /// Nobody knows what has happened before: one connection more does no harm.
     fn new() -> Self {
-        Self { wanted: true, task: Task::new(), progress: None, still: Stopwatch::start() }
+        Self { wanted: true, task: Task::new(), progress: None, still: Stopwatch::start(), standby: None }
+    }
+
+    /// The connection that has ended may be the standby.
+    fn lose_connection(&mut self) {
+        self.wanted = true;
+        self.standby = None;
     }
 
     /// Looks whether requests stand still. While they do not, the device is to have its image's size.
@@ -136,7 +146,7 @@ pub fn run(
             notifier.report_serving(&[]);
         }
         match dead_links.next(wait)? {
-            Dead::Any => watch.devices.values_mut().for_each(|care| care.wanted = true),
+            Dead::Any => watch.devices.values_mut().for_each(WatchedDevice::lose_connection),
             Dead::Some(dead) => dead.into_iter().for_each(|device| watch.died(device)),
         }
     }
@@ -173,7 +183,7 @@ impl Watch<'_> {
     fn died(&mut self, device: Device) {
         if let Some(care) = device::backend_of(device).and_then(|backend| self.devices.get_mut(&backend)) {
             tracing::info!(%device, "the connection has ended");
-            care.wanted = true;
+            care.lose_connection();
         }
     }
 
@@ -256,42 +266,77 @@ impl Watch<'_> {
 
     /// Gives new connections to devices that need them. Returns how long the next turn may wait.
     fn connect(&mut self, stop: &Stop) -> Duration {
-        let (contact, store, kernel) = (self.contact, self.store, &mut self.kernel);
-        let wanted =
-            self.devices.iter_mut().filter(|(_, care)| care.wanted && care.task.retry.is_due(mono()));
-        let records: SortedMap<Backend, Record> = store.all_running().into_iter().collect();
-        let (mut directory, mut wait) = (None, TURN);
-        for (backend, WatchedDevice { wanted, task, .. }) in wanted {
-            let is_nbd = |record: &&Record| record.driver == Driver::Nbd;
-            let Some(record) = records.get(backend).filter(is_nbd).filter(|_| !stop.is_requested()) else {
+        let mut records: SortedMap<Backend, Record> = self.store.all_running().into_iter().collect();
+        records.retain(|_, record| record.driver == Driver::Nbd);
+
+        let mut directory = None;
+        let mut wait = TURN;
+        for (backend, record) in &records {
+            let is_due = |care: &&mut WatchedDevice| care.wanted && care.task.retry.is_due(mono());
+            let Some(care) = self.devices.get_mut(backend).filter(is_due).filter(|_| !stop.is_requested())
+            else {
                 continue;
             };
-            let connected = connect_one(contact, store, kernel, &mut directory, backend, record);
-            note_problem(store, backend, connected.as_ref().err());
+
+            let opened = open_again(self.contact, self.store, &mut directory, backend, record);
+            let is_cluster_away = opened.as_ref().is_err_and(is_outage);
+            if !is_cluster_away && care.standby.take().is_some() {
+                // The kernel takes another connection only once it has noticed the end of this one, so the next try connects.
+                care.task.postpone();
+                continue;
+            }
+
+            let connected = opened.and_then(|(cluster, export)| {
+                reconnect(self.store, &mut self.kernel, cluster, backend, record, export)
+            });
+            note_problem(self.store, backend, connected.as_ref().err());
             match connected {
                 Ok(device) => {
                     tracing::info!(image = record.image, %device, "connected");
-                    if !task.told.is_empty() {
+                    if !care.task.told.is_empty() {
                         tracing::warn!("{}: {device} is connected again", record.image);
                     }
-                    task.told.clear();
-                    *wanted = false;
-                    task.postpone();
+                    care.task.told.clear();
+                    care.wanted = false;
+                    care.task.postpone();
                 }
                 Err(error) => {
-                    task.log_once(&record.image, &error);
+                    care.task.log_once(&record.image, &error);
                     match error {
                         Error::Map(MapError::NoService { .. } | MapError::NoAnswer { .. }) => wait = HURRY,
                         Error::Map(MapError::Fenced(_)) => {
-                            *wanted = false;
-                            task.postpone();
+                            care.wanted = false;
+                            care.task.postpone();
                         }
-                        _ => task.postpone(),
+                        _ => care.task.postpone(),
                     }
                 }
             }
+
+            if is_cluster_away {
+                self.stand_by(&records);
+            }
         }
         wait
+    }
+
+    /// Gives a standby connection to every device that needs a connection and whose service runs. None can wait for its own try,
+    /// since each try takes as long as a request to the cluster may.
+    fn stand_by(&mut self, records: &SortedMap<Backend, Record>) {
+        for (backend, care) in
+            self.devices.iter_mut().filter(|(_, care)| care.wanted && care.standby.is_none())
+        {
+            let Some(record) = records.get(backend).filter(|record| export::connect(&record.socket).is_ok())
+            else {
+                continue;
+            };
+
+            let connected = self.store.lock().and_then(|_lock| {
+                let device = mapped_device(self.store, backend, record)?;
+                Standby::connect(&mut self.kernel, device, backend)
+            });
+            care.standby = connected.inspect_err(|error| care.task.log_once(&record.image, error)).ok();
+        }
     }
 }
 
@@ -306,14 +351,21 @@ fn note_problem(store: &Store, backend: &Backend, error: Option<&Error>) {
     }
 }
 
-fn connect_one(
+/// The device, unless its image has been unmapped. The answer holds while the store is locked.
+fn mapped_device(store: &Store, backend: &Backend, record: &Record) -> Result<Device, MapError> {
+    let device =
+        device::find(backend).filter(|_| store.all_running().iter().any(|(found, _)| found == backend));
+    device.ok_or_else(|| MapError::NotMapped(record.image.clone()))
+}
+
+/// Asks the service for a device's image, unless the device is fenced. Also returns the cluster, which is connected at the first need.
+fn open_again<'a>(
     contact: &Contact,
     store: &Store,
-    kernel: &mut Kernel,
-    directory: &mut Option<Directory>,
+    directory: &'a mut Option<Directory>,
     backend: &Backend,
     record: &Record,
-) -> Result<Device, Error> {
+) -> Result<(&'a mut Directory, Option<Export>), Error> {
     let connection = export::connect(&record.socket)?;
     let cluster = match directory {
         Some(cluster) => cluster,
@@ -326,14 +378,24 @@ fn connect_one(
         cluster.check_name(backend, &record.image)?;
         export = (!cluster.is_fenced(store, backend)?).then_some(opened);
     }
+    Ok((cluster, export))
+}
+
+/// Hands the kernel what `open_again` has got.
+fn reconnect(
+    store: &Store,
+    kernel: &mut Kernel,
+    cluster: &mut Directory,
+    backend: &Backend,
+    record: &Record,
+    export: Option<Export>,
+) -> Result<Device, Error> {
     let lacks_note =
         store.first_hold(backend).is_none() && export.as_ref().is_some_and(|export| export.is_writable());
     let first = lacks_note.then(|| cluster.first_hold(backend)).transpose()?;
     let generation = cluster.shown_generation(store, backend)?;
     let _lock = store.lock()?;
-    let device =
-        device::find(backend).filter(|_| store.all_running().iter().any(|(found, _)| found == backend));
-    let device = device.ok_or_else(|| MapError::NotMapped(record.image.clone()))?;
+    let device = mapped_device(store, backend, record)?;
     let Some(export) = export else {
         kernel.reconnect(device, &fence::dead_end(device)?, backend)?;
         return Err(MapError::Fenced(record.image.clone()).into());

@@ -1,7 +1,7 @@
 //! A host that maps an image: three nodes, the services, and a load that verifies.
 
 use super::Context;
-use super::cluster::{IMAGE, Nodes};
+use super::cluster::{IMAGE, Nodes, disk_files};
 use super::system::{LIMIT, text, tool, utf8, wait_until};
 use crate::error::{GuestError, demand};
 use crate::machine::Running;
@@ -9,6 +9,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::process::{last_lines, wait_for_exit};
 
@@ -84,9 +85,24 @@ impl Device {
 impl Host {
     /// Starts the nodes.
     pub fn new(context: &Context) -> Result<Self, GuestError> {
+        Self::with_nodes(context, |dir| Nodes::start_with(context, dir, &disk_files(dir), DISK_BYTES, &[]))
+    }
+
+    /// Starts a cluster of one node, which is enough for a test without a failover.
+    pub fn with_one_node(context: &Context) -> Result<Self, GuestError> {
+        Self::with_nodes(context, |dir| {
+            let mut nodes = Nodes::start_with(context, dir, &[vec![dir.join("disk")]], DISK_BYTES, &[])?;
+            nodes.kind = ["--copies", "1"];
+            Ok(nodes)
+        })
+    }
+
+    fn with_nodes(
+        context: &Context,
+        start: impl FnOnce(&Path) -> Result<Nodes, GuestError>,
+    ) -> Result<Self, GuestError> {
         let files = tempfile::tempdir_in("/dev/shm").map_err(GuestError::io("make a directory"))?;
-        let disks = super::cluster::disk_files(files.path());
-        let nodes = Nodes::start_with(context, files.path(), &disks, DISK_BYTES, &[])?;
+        let nodes = start(files.path())?;
         nodes.make_image(IMAGE_BYTES)?;
         let drystone = context.manifest.drystone.clone();
         Ok(Self { nodes, files, drystone, errors: io_errors()?.len() })
@@ -94,8 +110,23 @@ impl Host {
 
     /// Starts a service.
     pub fn start(&self, args: &[&str]) -> Result<Service, GuestError> {
-        let log = File::options().create(true).append(true).open(self.files.path().join("log"));
+        self.start_by(Command::new(&self.drystone), args)
+    }
+
+    /// Starts `drystone map watch` with this reconnect timeout.
+    pub fn start_watch_with_timeout(&self, timeout: Duration) -> Result<Service, GuestError> {
         let mut command = Command::new(&self.drystone);
+        command.env("DRYSTONE_MAP_RECONNECT_TIMEOUT", format!("{}s", timeout.as_secs()));
+        self.start_by(command, WATCH)
+    }
+
+    /// What the services have logged.
+    pub fn log(&self) -> Result<String, GuestError> {
+        text(self.files.path().join("log"))
+    }
+
+    fn start_by(&self, mut command: Command, args: &[&str]) -> Result<Service, GuestError> {
+        let log = File::options().create(true).append(true).open(self.files.path().join("log"));
         command
             .args(args)
             .args(["--replace", "-v", "--threads=2"])

@@ -3,8 +3,8 @@
 //! `system` has what every test needs of the machine, `drive` finds drives, `rdma` makes an RDMA device, `cluster`
 //! is nodes on drives, `load` a client that writes while something happens to them, `pattern` blocks that say who wrote
 //! them, `hostile_peer` and `plain_peer` queue pairs without a transport. The tests themselves: `environment`, `disk`,
-//! `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`), `hostile` (with `keys` and `offers`), `map`, `database`
-//! and `figures` (all three with `mapping`), `roce`, `scale` (with `crowd`), `csi`, `nfs`, `bond`, `power_cut`.
+//! `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`), `hostile` (with `keys` and `offers`), `map`, `database`,
+//! `outage` and `figures` (all four with `mapping`), `roce`, `scale` (with `crowd`), `csi`, `nfs`, `bond`, `power_cut`.
 
 mod bond;
 mod cluster;
@@ -32,6 +32,7 @@ mod nfs;
 // Built without RDMA, fewer tests talk to a node by themselves.
 #[cfg_attr(not(feature = "rdma"), allow(dead_code))]
 mod offers;
+mod outage;
 pub mod pattern;
 #[cfg(feature = "rdma")]
 mod plain;
@@ -152,6 +153,12 @@ pub const TESTS: &[Test] = &[
         about: "drystone map: ext4 on an image under a verified load while drystone attach is killed; unmap",
         phases: ORDINARY,
         run: map::a_mounted_image_outlives_its_service,
+    },
+    Test {
+        name: "an_nbd_device_waits_for_the_cluster",
+        about: "the service restarts in an outage that is longer than the reconnect timeout, and no request fails",
+        phases: &[Phase::Long],
+        run: outage::an_nbd_device_waits_for_the_cluster,
     },
     Test {
         name: "a_device_by_ublk_outlives_a_crash_during_recovery",
