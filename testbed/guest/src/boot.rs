@@ -57,6 +57,8 @@ pub struct BootPlan<'a> {
     pub drives: &'a [Drive],
     /// Networks, each with a card: in the first one 10.0.0.2 is the host's loopback address, in the second 10.0.1.2.
     pub networks: usize,
+    /// Further options of QEMU, as a shell reads them.
+    pub qemu_options: &'a str,
     /// What the guest runs; nothing: a shell at this terminal.
     pub program: Option<Vec<OsString>>,
 }
@@ -140,9 +142,10 @@ fn command(plan: &BootPlan<'_>, pid_file: &Path) -> Command {
     path.push(":/usr/sbin:/sbin");
     let (count, counted) = plan.processors.options();
     let mut options = format!(
-        "-no-reboot -cpu {CPU_MODEL} {counted} -pidfile {} {}",
+        "-no-reboot -cpu {CPU_MODEL} {counted} -pidfile {} {} {}",
         pid_file.display(),
-        drives::options(plan.drives)
+        drives::options(plan.drives),
+        plan.qemu_options
     );
     options.extend((0..plan.networks).map(|n| {
         format!(

@@ -31,6 +31,7 @@ use cli_output as output;
 use error::GuestError;
 use prepare::Tools;
 use run::{Run, TestSelection};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -72,6 +73,17 @@ enum Command {
     Debian,
     /// A shell in the guest
     Shell,
+    /// Run one program in the guest
+    Exec {
+        /// Further options of QEMU, as a shell reads them
+        #[arg(long, default_value = "", value_name = "OPTIONS")]
+        qemu_options: String,
+        /// A directory that the guest can write to; the file `console` is written beside it
+        share: PathBuf,
+        /// The program and its arguments
+        #[arg(last = true, required = true)]
+        program: Vec<OsString>,
+    },
     /// List the tests
     Ls,
     /// The guest's side: started by `run`
@@ -106,6 +118,9 @@ fn carry_out(Cli { command, programs }: Cli) -> Result<bool, GuestError> {
         }
         Command::Debian => with_tools(programs, debian::run),
         Command::Shell => with_tools(programs, |tools, cache| run::shell(tools, cache).map(|()| true)),
+        Command::Exec { qemu_options, share, program } => {
+            with_tools(programs, |tools, _| run::exec(tools, &share, &qemu_options, program))
+        }
         Command::Ls => {
             let inside = inside::TESTS.iter().map(|test| (test.name, test.about));
             for (name, about) in inside.chain([(luks::NAME, luks::ABOUT)]) {

@@ -12,6 +12,7 @@ use crate::programs::{self, Built};
 use crate::served::Served;
 use crate::{inside, luks, program};
 use cli_output as output;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use support_os::Stop;
@@ -403,7 +404,15 @@ impl<'a> Run<'a> {
         let tools = boot.tools;
         let drives = boot.drives;
         let processors = boot.processors;
-        Guest::boot(&BootPlan { tools, share: &share, processors, drives, networks, program })
+        Guest::boot(&BootPlan {
+            tools,
+            share: &share,
+            processors,
+            drives,
+            networks,
+            qemu_options: "",
+            program,
+        })
     }
 
     /// Prints the guest's lines as they come, until it is done or `enough`. Returns the tests that have passed.
@@ -495,7 +504,34 @@ pub fn shell(tools: &Tools, cache: &Path) -> Result<(), GuestError> {
     let drives = make(&TEST_DRIVES, &dir)?;
     output::line(&format!("guest: files for both sides in {}", share.display()))?;
     let processors = Processors::Two;
-    Guest::boot(&BootPlan { tools, share: &share, processors, drives: &drives, networks: 0, program: None })?
-        .wait()?;
+    Guest::boot(&BootPlan {
+        tools,
+        share: &share,
+        processors,
+        drives: &drives,
+        networks: 0,
+        qemu_options: "",
+        program: None,
+    })?
+    .wait()?;
     Ok(())
+}
+
+/// A guest without drives that runs one program, for a test that brings its own cluster and devices. True when that succeeds.
+pub fn exec(
+    tools: &Tools,
+    share: &Path,
+    qemu_options: &str,
+    program: Vec<OsString>,
+) -> Result<bool, GuestError> {
+    let plan = BootPlan {
+        tools,
+        share,
+        processors: Processors::Two,
+        drives: &[],
+        networks: 0,
+        qemu_options,
+        program: Some(program),
+    };
+    Ok(Guest::boot(&plan)?.wait()?.success())
 }

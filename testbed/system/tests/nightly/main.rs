@@ -21,6 +21,7 @@ mod old_copies;
 mod old_layouts;
 mod old_volumes;
 mod ordinary;
+mod outages;
 mod renamed_disks;
 mod restore;
 mod s3;

@@ -3,7 +3,9 @@
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::process::{Child, Stdio};
+use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::process::{last_lines, wait_for_exit};
 use testbed_system::files::mounted::Mounted;
@@ -11,6 +13,13 @@ use testbed_system::hosts::{Host, in_network, run};
 use testbed_system::{LIMIT, wait_until};
 
 pub const SERVICE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50)), 2049);
+
+pub fn let_pass(time: Duration) {
+    let deadline = Deadline::after(time);
+    while !deadline.passed() {
+        std::thread::park_timeout(deadline.remaining());
+    }
+}
 
 pub struct Network {
     pub hosts: Vec<Host>,
@@ -45,12 +54,13 @@ impl Network {
         &mut self.hosts[index]
     }
 
-    /// Three hosts with the exported file system `home`. Only inside `isolated`.
-    pub fn start() -> Self {
+    /// Three hosts whose nodes are voters, without a pool or a service. `equip` comes before a host's setup. Only inside `isolated`.
+    pub fn found_cluster(equip: impl Fn(&mut Host)) -> Self {
         let mut network = Self::without_hosts();
         let mut token = String::new();
         for index in 0..3 {
             let host = network.plug_in();
+            equip(host);
             in_network(index, || {
                 match index {
                     0 => token = host.create("--disk a"),
@@ -60,8 +70,13 @@ impl Network {
             });
         }
 
-        let hosts = &network.hosts;
-        wait_until("three voters", || hosts.iter().all(|host| host.voters() == [1, 2, 3]));
+        wait_until("three voters", || network.hosts.iter().all(|host| host.voters() == [1, 2, 3]));
+        network
+    }
+
+    /// Three hosts with the exported file system `home`. Only inside `isolated`.
+    pub fn start() -> Self {
+        let mut network = Self::found_cluster(|_| ());
         for line in [
             "pool create p --copies 3 --pgs 8",
             "status --wait-clean 60",
@@ -69,7 +84,7 @@ impl Network {
             "fs address --yes 192.0.2.50/24",
             "fs export home --to 192.0.2.0/24 --any-port --no-root-squash",
         ] {
-            hosts[0].ok(line);
+            network.hosts[0].ok(line);
         }
         (0..3).for_each(|index| network.start_service(index));
         network.leader();
@@ -135,6 +150,28 @@ impl Network {
         self.set_link(index, "down");
         self.end_service(index, Signal::KILL);
         in_network(index, || self.hosts[index].kill());
+    }
+
+    /// These hosts die at once, and boot together after this time.
+    pub fn cut_power(&mut self, hosts: Range<usize>, time: Duration) {
+        // No host may hear of another's end.
+        for index in hosts.clone() {
+            self.set_link(index, "down");
+        }
+        for index in hosts.clone() {
+            self.cut(index);
+        }
+        let_pass(time);
+
+        // No node is ready before a majority runs.
+        for index in hosts.clone() {
+            self.set_link(index, "up");
+            in_network(index, || self.hosts[index].spawn());
+        }
+        for index in hosts {
+            self.hosts[index].wait_for_log("ready {");
+            self.start_service(index);
+        }
     }
 
     pub fn boot(&mut self, index: usize) {

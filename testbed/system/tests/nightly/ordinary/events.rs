@@ -1,10 +1,9 @@
 //! What happens to the hardware, and what the manual has the administrator do about it.
 
 use super::site::{BACKUP_HOST, NEW_HOST, Site};
+use crate::network::let_pass;
 use rustix::process::Signal;
 use std::time::Duration;
-use support_os::deadline::Deadline;
-use testbed_system::hosts::in_network;
 use testbed_system::wait_until;
 
 /// These outlast all leases of nodes and services, and are far below `out_after`, as a real boot is.
@@ -16,13 +15,6 @@ const TIME_UNTIL_REPLACEMENT: Duration = Duration::from_secs(45);
 const HOST_OF_DEAD_DRIVE: usize = 1;
 /// A drive that holds this much has got copies, and not only its own structures.
 const FIRST_COPIES_BYTES: u64 = 32 << 20;
-
-fn let_pass(time: Duration) {
-    let deadline = Deadline::after(time);
-    while !deadline.passed() {
-        std::thread::park_timeout(deadline.remaining());
-    }
-}
 
 /// As docs/operate/administration.md takes a host down for maintenance.
 pub fn reboot(site: &mut Site, index: usize) {
@@ -69,26 +61,7 @@ pub fn restart_switch(site: &mut Site) {
 
 /// All hosts of the cluster die at once. The clients keep their power, so that they can tell what was acknowledged.
 pub fn cut_power(site: &mut Site) {
-    let members = 0..site.members;
-
-    // No host may hear of another's end.
-    for index in members.clone() {
-        site.network.set_link(index, "down");
-    }
-    for index in members.clone() {
-        site.network.cut(index);
-    }
-    let_pass(POWER_CUT_TIME);
-
-    // No node is ready before a majority runs.
-    for index in members.clone() {
-        site.network.set_link(index, "up");
-        in_network(index, || site.network.hosts[index].spawn());
-    }
-    for index in members {
-        site.network.hosts[index].wait_for_log("ready {");
-        site.network.start_service(index);
-    }
+    site.network.cut_power(0..site.members, POWER_CUT_TIME);
 }
 
 /// As in docs/operate/add-host.md.
