@@ -121,7 +121,7 @@ fn parse_or_none<T>(text: &str, parse: fn(&str) -> Option<T>, expected: &str) ->
 #[group(required = true, multiple = true)]
 pub struct Set {
     /// The port on which every service answers for all stores, chosen by host name, or `none`.
-    #[arg(long, value_name = "N|none")]
+    #[arg(long, value_name = "PORT|none")]
     #[serde(default, deserialize_with = "fields::optional_text")]
     #[schemars(with = "Option<typed::TextOrNumber>")]
     pub port: Option<String>,

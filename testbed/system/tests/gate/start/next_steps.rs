@@ -46,8 +46,8 @@ fn the_ports_of_other_programs_are_skipped_or_named() {
     let running = user.start(&format!("data --address {ip} $FLAGS"));
 
     assert_advises(&user, "s3 create one --user anna", &format!("http://{ip}:9001"));
-    assert_advises(&user, "s3 create two --port 9000", "has port 9000, but");
-    assert_advises(&user, "s3 set two --port auto", &format!("http://{ip}:9002"));
+    assert_advises(&user, "s3 create two --port 9000", "port 9000 is in use by another program");
+    assert_advises(&user, "s3 create two --port auto", &format!("http://{ip}:9002"));
     running.interrupt();
 
     user.ok(&format!(r#"sed -i '/^data *=/d; /^\[node\]/a data = "{ip}:7710"' data/node.toml"#));
