@@ -145,7 +145,7 @@ impl State {
     pub(crate) fn evict(&mut self, client: ClientId) -> Result {
         let Some(lease) = self.leases.remove(&client) else { return Ok(()) };
         self.db.execute("DELETE FROM clients WHERE id = ?", [lease.id])?;
-        self.db.attempt(|| self.remove_silence(&lease))?;
+        self.db.attempt(|| self.remove_silence(lease.id))?;
         self.must_commit = true;
 
         let locks = self.db.execute("DELETE FROM locks WHERE client = ?", [lease.id])?;

@@ -137,10 +137,10 @@ impl VolumeKind for FileSystemVolume {
     fn take_over(&mut self) -> Result<bool> {
         let state = &mut self.state;
         let has_leases = state.step(State::load_leases)?.is_some();
-        state.step(State::load_silences)?;
         state.step(|state| state.remove_orphaned_shares())?;
 
         let last_hold = state.db.attempt(|| volume::last_hold(&state.db))?.flatten();
+        state.step(|state| state.load_silences(last_hold))?;
         let claim = state.step(|state| {
             let has_new_identity = claim_volume(&state.db, &state.identity)?;
             if has_new_identity {

@@ -15,11 +15,14 @@ use collections::SortedMap;
 use files_protocol::{Call, ClientId, EvictionCause, Inode, LEASE_S, LockKind, Op, Share};
 use reactor::Mono;
 use volume::{Result, Steps};
+use wire::HoldNumber;
 
 const LEASE_MS: u64 = LEASE_S * 1000;
 const NS_PER_MS: u64 = 1_000_000;
 /// The id of a client's row follows this prefix. The value is `Silence::row`.
 const SILENT: &str = "silent client ";
+/// This setting has the hold of the last leader that has looked after those rows.
+const VOUCHER: &str = "silences of hold";
 /// The stored length of a silence is rounded down to a multiple of this, so that it is seldom written.
 const STORED_GRANULARITY_S: u64 = 3_600;
 /// That a client has a rival is stored after this much silence. Clients that write one file together would otherwise cause commits.
@@ -75,8 +78,8 @@ impl Silence {
     }
 }
 
-fn row_name(lease: &ClientLease) -> String {
-    format!("{SILENT}{}", lease.id)
+fn row_name(id: u64) -> String {
+    format!("{SILENT}{id}")
 }
 
 fn changes_data(op: &Op) -> bool {
@@ -89,20 +92,24 @@ fn changes_data(op: &Op) -> bool {
 }
 
 impl State {
-    /// Takes over what earlier leaders have stored, and removes the rows of clients that an older release has evicted.
-    pub(crate) fn load_silences(&mut self) -> Result {
+    /// Takes over what the last leader has stored. One of an older release has not kept the rows up to date, so they are void after it.
+    pub(crate) fn load_silences(&mut self, last_hold: Option<HoldNumber>) -> Result {
         let mut rows: SortedMap<u64, u64> = numbered_settings(&self.db, SILENT)?.into_iter().collect();
-        for lease in self.leases.untracked().values_mut() {
-            if let Some(value) = rows.remove(&lease.id) {
-                lease.silence = Silence::from_row(value, self.now.mono);
-                self.has_expired_clients |= lease.silence.has_expired(self.now.mono);
+        if rows.is_empty() {
+            return Ok(());
+        }
+
+        if self.db.setting(VOUCHER)? == last_hold.map(|hold| hold.0) {
+            self.db.set(VOUCHER, self.identity.hold.0)?;
+            for lease in self.leases.untracked().values_mut() {
+                if let Some(value) = rows.remove(&lease.id) {
+                    lease.silence = Silence::from_row(value, self.now.mono);
+                    self.has_expired_clients |= lease.silence.has_expired(self.now.mono);
+                }
             }
         }
 
-        for id in rows.keys() {
-            self.db.execute("DELETE FROM settings WHERE name = ?", [format!("{SILENT}{id}")])?;
-        }
-        Ok(())
+        rows.into_keys().try_for_each(|id| self.remove_silence(id))
     }
 
     /// Ends a client's silence. Returns `None` if it has no lease.
@@ -155,17 +162,18 @@ impl State {
     fn store_silence(&mut self, client: ClientId) -> Result {
         let Some(lease) = self.leases.get_mut(&client) else { return Ok(()) };
         lease.silence.stored = lease.silence.row(self.now.mono);
-        let lease = *lease;
+        let ClientLease { id, silence, .. } = *lease;
 
         self.must_commit = true;
-        match lease.silence.stored {
-            0 => self.remove_silence(&lease),
-            value => self.db.set(&row_name(&lease), value),
+        if silence.stored == 0 {
+            return self.remove_silence(id);
         }
+        self.db.set(VOUCHER, self.identity.hold.0)?;
+        self.db.set(&row_name(id), silence.stored)
     }
 
-    pub(crate) fn remove_silence(&self, lease: &ClientLease) -> Result {
-        self.db.execute("DELETE FROM settings WHERE name = ?", [row_name(lease)])?;
+    pub(crate) fn remove_silence(&self, id: u64) -> Result {
+        self.db.execute("DELETE FROM settings WHERE name = ?", [row_name(id)])?;
         Ok(())
     }
 
