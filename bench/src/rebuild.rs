@@ -14,7 +14,7 @@ use std::time::Duration;
 use wire::OBJECT_BYTES;
 
 /// What the column R holds in these rows.
-pub const YARDSTICKS: &str = "R of rebuild-light, -at-N and -full: without clients, where N is the clients' percentage of their full rate; of …-p99: before the node has left; of …-paused and …-clients: while \
+pub const YARDSTICKS: &str = "R of rebuild-alone-cpu: the elapsed time; of rebuild-light, -at-N and -full: without clients, where N is the clients' percentage of their full rate; of …-p99: before the node has left; of …-paused and …-clients: while \
     the rebuild is paused, and writes go to two copies";
 /// It has to outlast the windows of a run.
 const REBUILT_BYTES: u64 = 2 * IMAGE_BYTES;
@@ -30,12 +30,16 @@ const CURVE_PERCENTS: [u64; 4] = [10, 25, 50, 75];
 const LIGHT_SHARE_MIN: f64 = 0.5;
 const SHARE_MIN: f64 = 0.15;
 /// How long the rebuild runs without clients, and beside them.
-const ALONE: Duration = Duration::from_millis(300);
+const ALONE: Duration = Duration::from_millis(600);
 const BESIDE: Duration = Duration::from_millis(1_000);
-/// The time for fio to reach its pace, and for a rebuild to come to rest.
+/// The time for a rebuild to reach its pace.
+const LEAD: Duration = Duration::from_millis(150);
+/// A window with more of the rebuild than this may have seen its end.
+const MEASURED_PART_MAX: f64 = 0.7;
+/// The time for fio to reach its pace.
 const SETTLING: Duration = Duration::from_millis(700);
 /// fio's run covers both windows.
-const CLIENT_SECONDS: u32 = 4;
+const CLIENT_SECONDS: u32 = 5;
 const MIB: f64 = (1 << 20) as f64;
 
 /// The rate of a rebuild, and the clients' figures during it and before it.
@@ -64,36 +68,56 @@ fn fall_behind(setting: &mut Setting) -> Result<(), Error> {
     ClusterStatus::wait_for(&mut setting.cluster, "the missing objects", LIMIT, is_known).map(drop)
 }
 
-/// Lets the rebuild run for a time.
-fn recover_for(setting: &mut Setting, time: Duration) -> Result<Window, Error> {
-    set_paused(setting, false)?;
-    let start = now_ms();
-    std::thread::park_timeout(time);
-    let end = now_ms();
-    set_paused(setting, true)?;
-    Ok(start..=end)
+/// What the nodes have done up to a moment.
+struct Sample {
+    at_ms: u64,
+    recovered_bytes: f64,
+    cpu: Duration,
 }
 
-/// The rate in a window, before which the nodes had recovered this many bytes.
-fn rate_since(setting: &mut Setting, bytes: f64, window: &Window) -> Result<f64, Error> {
-    std::thread::park_timeout(SETTLING);
-    if ClusterStatus::read(&mut setting.cluster)?.recovery.is_none() {
+impl Sample {
+    fn take(setting: &Setting) -> Result<Self, Error> {
+        let began_ms = now_ms();
+        let recovered_bytes = setting.counter("drystone_recovered_bytes_total")?;
+        let cpu = setting.nodes_cpu()?;
+        Ok(Self { at_ms: began_ms.midpoint(now_ms()), recovered_bytes, cpu })
+    }
+}
+
+/// A rebuild within a window.
+struct Progress {
+    window: Window,
+    mib_per_second: f64,
+    /// The nodes' CPU time for each MiB, in microseconds.
+    cpu_us_per_mib: f64,
+}
+
+/// Lets the rebuild run for a time. Both samples lie within that, since a setting takes a while to reach busy nodes.
+fn recover_for(setting: &mut Setting, time: Duration) -> Result<Progress, Error> {
+    set_paused(setting, false)?;
+    std::thread::park_timeout(LEAD);
+    let first = Sample::take(setting)?;
+    std::thread::park_timeout(time);
+    let last = Sample::take(setting)?;
+    set_paused(setting, true)?;
+
+    if last.recovered_bytes - first.recovered_bytes > REBUILT_BYTES as f64 * MEASURED_PART_MAX {
         return Err(Error::refused("measure the rebuild", "it was over too soon"));
     }
 
-    let seconds = (window.end() - window.start()) as f64 / 1e3;
-    Ok((recovered_bytes(setting)? - bytes) / MIB / seconds)
+    let mib = (last.recovered_bytes - first.recovered_bytes) / MIB;
+    let seconds = (last.at_ms - first.at_ms) as f64 / 1e3;
+    let cpu_us = last.cpu.saturating_sub(first.cpu).as_micros() as f64;
+    Ok(Progress {
+        window: first.at_ms..=last.at_ms,
+        mib_per_second: mib / seconds,
+        cpu_us_per_mib: cpu_us / mib,
+    })
 }
 
-fn recovered_bytes(setting: &Setting) -> Result<f64, Error> {
-    setting.counter("drystone_recovered_bytes_total")
-}
-
-fn alone(setting: &mut Setting) -> Result<f64, Error> {
+fn alone(setting: &mut Setting) -> Result<Progress, Error> {
     fall_behind(setting)?;
-    let bytes = recovered_bytes(setting)?;
-    let window = recover_for(setting, ALONE)?;
-    rate_since(setting, bytes, &window)
+    recover_for(setting, ALONE)
 }
 
 /// Starts small operations, of which most are reads. Returns when they have run for one window.
@@ -126,12 +150,10 @@ fn healthy_p99_us(setting: &mut Setting) -> Result<f64, Error> {
 
 fn beside(setting: &mut Setting, depth: u32, iops: Option<u64>) -> Result<Beside, Error> {
     fall_behind(setting)?;
-    let bytes = recovered_bytes(setting)?;
     let (fio, before) = start_clients(setting, depth, iops)?;
-    let during = recover_for(setting, BESIDE)?;
+    let Progress { window: during, mib_per_second, .. } = recover_for(setting, BESIDE)?;
     let log = LatencyLog::finish(setting, fio)?;
 
-    let mib_per_second = rate_since(setting, bytes, &during)?;
     let windows = [during, before];
     let iops = windows.each_ref().map(|window| log.rate(window));
     Ok(Beside { mib_per_second, p99_us: windows.map(|window| log.percentile(99, &[window])), iops })
@@ -140,8 +162,9 @@ fn beside(setting: &mut Setting, depth: u32, iops: Option<u64>) -> Result<Beside
 /// One pass over all loads.
 struct Run {
     healthy_p99_us: f64,
-    /// The rate without clients.
+    /// The rate without clients, and its CPU time for each MiB.
     alone: f64,
+    alone_cpu_us: f64,
     light: Beside,
     curve: Vec<Beside>,
     full: Beside,
@@ -151,7 +174,7 @@ impl Run {
     fn measure(setting: &mut Setting) -> Result<Self, Error> {
         let healthy_p99_us = healthy_p99_us(setting)?;
         let light = beside(setting, 1, Some(LIGHT_IOPS))?;
-        let alone = alone(setting)?;
+        let Progress { mib_per_second: alone, cpu_us_per_mib: alone_cpu_us, .. } = alone(setting)?;
         let full = beside(setting, FULL_DEPTH, None)?;
 
         let [_, full_iops] = full.iops;
@@ -159,7 +182,7 @@ impl Run {
         for percent in CURVE_PERCENTS {
             curve.push(beside(setting, FULL_DEPTH, Some(full_iops as u64 * percent / 100))?);
         }
-        Ok(Self { healthy_p99_us, alone, light, curve, full })
+        Ok(Self { healthy_p99_us, alone, alone_cpu_us, light, curve, full })
     }
 }
 
@@ -179,6 +202,7 @@ pub fn measure(report: &mut Report, dir: &Path, effort: Effort) -> Result<(), Er
         report.add_pairs(&format!("rebuild-{name}"), unit, &Vec::from_iter(runs.iter().map(figure)), reach);
     };
     let at_least = Reach::AtLeastTimesPlain;
+    add("alone-cpu", "us/MiB", Reach::Any, &|run| [run.alone_cpu_us, 1e6 / run.alone]);
     add("light", "MiB/s", at_least(LIGHT_SHARE_MIN), &|run| [run.light.mib_per_second, run.alone]);
     add("light-p99", "us p99", Reach::TimesPlain(2.0), &|run| [run.light.p99_us[0], run.healthy_p99_us]);
     add("light-p99-paused", "us p99", Reach::Any, &|run| run.light.p99_us);
