@@ -117,6 +117,9 @@ impl Plan {
         }
         if let Some((node, percent)) = forecast.too_full {
             let effect = match forecast.lacking_room {
+                0 if forecast.below_minimum > 0 => {
+                    "copying stops at backfillfull, and writes to the PGs below the minimum then fail for lack of space".to_owned()
+                }
                 0 => "copying stops at backfillfull".to_owned(),
                 pgs => format!("{} degraded until there is room", counted(pgs, "PG stays", "PGs stay")),
             };

@@ -9,16 +9,13 @@
 
 use crate::shared::Shared;
 use collections::{SortedMap, SortedSet};
-use placement::Settings;
+use placement::{EVICTION_GRACE_MS, Settings};
 use reactor::Mono;
 use reactor::invariant::OrBug;
 use wire::SliceId;
 
 /// How long a slice counts as full after its last report, in milliseconds. By then the metadata lists it.
 const VALID_MS: u64 = 3_000;
-/// How long changes wait for an eviction, in milliseconds: some rounds of reports, and the erasing. It ends before a client
-/// reports its request as stalled.
-pub(crate) const EVICTION_GRACE_MS: u64 = 8_000;
 
 /// What the metadata says of full slices.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

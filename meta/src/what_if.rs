@@ -8,10 +8,14 @@ use crate::pg::may_serve;
 use crate::planted::Planted;
 use crate::roster::Roster;
 use crate::view::View;
+use placement::connectivity::LinkFault;
 use placement::{PgRecord, Pool};
 use schemars::JsonSchema;
 use serde::Serialize;
 use wire::{NodeId, SliceId};
+
+/// Over a link that loses 5 % of its packets guests go on. At 12 % they wait for three quarters of the time.
+const GRAVE_LOSS_PERCENT: u8 = 8;
 
 /// How a PG fares, the worst last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -58,6 +62,17 @@ fn has_cut_link(view: &View, node: NodeId) -> bool {
     })
 }
 
+/// Whether a node is excluded for links that carry something, but so badly that clients who depend on it mostly wait.
+fn is_unreliable(view: &View, node: NodeId) -> bool {
+    let is_grave = |fault| match fault {
+        LinkFault::Lossy { percent } => percent >= GRAVE_LOSS_PERCENT,
+        other => other == LinkFault::Flapping,
+    };
+    view.connectivity.verdict().excluded.get(&node).is_some_and(|exclusion| {
+        !exclusion.is_on_probation && exclusion.evidence.links.iter().any(|link| is_grave(link.fault))
+    })
+}
+
 /// Whether a node may be stopped now.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -82,6 +97,8 @@ pub struct StopImpact {
     pub unprotected: usize,
     /// The metadata would have no majority.
     pub loses_majority: bool,
+    /// Some PG, or the majority, would depend on an excluded node whose links hardly work.
+    pub needs_unreliable_node: bool,
 }
 
 impl StopImpact {
@@ -92,6 +109,7 @@ impl StopImpact {
             on_suspects: 0,
             unprotected: 0,
             loses_majority: false,
+            needs_unreliable_node: false,
         };
 
         for pg in view.pgs_of_node(node) {
@@ -120,6 +138,16 @@ impl StopImpact {
             return;
         }
 
+        let is_idle_and_unreliable = |slice| {
+            view.home(slice).is_some_and(|home| is_unreliable(view, home.node))
+                && !record.acting.contains(&slice)
+        };
+        if fate_without(view, pool, record, &|slice| goes(slice) || is_idle_and_unreliable(slice))
+            >= Fate::Stopped
+        {
+            self.depend_on_unreliable_node();
+        }
+
         let goes_with_suspects =
             |slice| goes(slice) || (view.suspicion(slice).is_some() && !record.acting.contains(&slice));
         self.on_suspects +=
@@ -133,12 +161,23 @@ impl StopImpact {
             !has_cut_link(view, *voter)
                 && view.live().get(voter).is_some_and(|live| live.cannot_vote.is_none())
         };
-        let remaining = roster.voters.iter().filter(|voter| **voter != node && votes(voter)).count();
+        if !roster.voters.contains(&node) || !votes(&node) {
+            return;
+        }
 
-        if roster.voters.contains(&node) && votes(&node) && remaining <= roster.voters.len() / 2 {
+        let remaining = roster.voters.iter().filter(|voter| **voter != node && votes(voter));
+        let reliable = remaining.clone().filter(|voter| !is_unreliable(view, **voter)).count();
+        if remaining.count() <= roster.voters.len() / 2 {
             self.loses_majority = true;
             self.raise_verdict(roster.voters.iter().all(votes));
+        } else if reliable <= roster.voters.len() / 2 {
+            self.depend_on_unreliable_node();
         }
+    }
+
+    fn depend_on_unreliable_node(&mut self) {
+        self.needs_unreliable_node = true;
+        self.verdict = StopVerdict::Unsafe;
     }
 
     /// Something would stop. If it `is_whole`, no repair would change that.

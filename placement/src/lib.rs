@@ -49,3 +49,7 @@ pub use records::{
 pub use rule::{COPIES_MAX, PlacementError, Rule};
 pub use scheme::Scheme;
 pub use topology::{Spot, Topology};
+
+/// How long changes wait for a full slice to evict copies, in milliseconds: some rounds of reports, and the erasing. It ends before a client
+/// reports its request as stalled.
+pub const EVICTION_GRACE_MS: u64 = 8_000;

@@ -225,7 +225,10 @@ impl S3Server {
 
             let is_stopped = view.layers().options.get(store).is_some_and(|options| options.fs.stopped);
             context.config.condition.set(StoreCondition {
-                space_limit: view.image_records().get(store).and_then(|image| space::limit_met(view, image)),
+                space_limit: view
+                    .image_records()
+                    .get(store)
+                    .and_then(|image| space::limit_met(view, image, &view.full())),
                 missing_master_key: context.needed_master_key.missing_in(&keys).filter(is_elsewhere),
                 is_down: is_stopped || why_leaderless(view, *store).is_some(),
             });

@@ -1,25 +1,46 @@
 //! Which limit on space a volume has met, by the service's copy of the metadata.
 
+use collections::{SortedMap, SortedSet};
 use meta::view::View;
-use placement::{Image, SliceStat};
+use placement::{EVICTION_GRACE_MS, Image, SliceStat};
+use reactor::Mono;
 use s3_http::SpaceLimit;
 use wire::{PoolId, SliceId};
 
 const ALL_PERCENT: u64 = 100;
 
+/// Since when each slice is full. While the cluster lacks hardware the director may evict copies from it, and the nodes have writes wait
+/// for that. A leader that refused them itself would give errors that disks do not get.
+#[derive(Default)]
+pub(crate) struct FullSlices {
+    since: SortedMap<SliceId, Mono>,
+    /// Those that no eviction is expected for.
+    pub refusing: SortedSet<SliceId>,
+}
+
+impl FullSlices {
+    pub(crate) fn follow(&mut self, full: SortedSet<SliceId>, may_evict: bool, now: Mono) {
+        self.since.retain(|slice, _| full.contains(slice));
+        self.refusing = full;
+        self.refusing.retain(|slice| {
+            let since = *self.since.entry(*slice).or_insert(now);
+            !may_evict || now >= since.plus_ms(EVICTION_GRACE_MS)
+        });
+    }
+}
+
 /// The limit that keeps a volume from taking more data, if there is one.
-pub(crate) fn limit_met(view: &View, image: &Image) -> Option<SpaceLimit> {
-    if is_pool_full(view, image.pool) {
+pub(crate) fn limit_met(view: &View, image: &Image, full: &SortedSet<SliceId>) -> Option<SpaceLimit> {
+    if is_pool_full(view, image.pool, full) {
         Some(SpaceLimit::Pool)
-    } else if image.pools().iter().any(|pool| is_pool_full(view, pool)) {
+    } else if image.pools().iter().any(|pool| is_pool_full(view, pool, full)) {
         Some(SpaceLimit::NamesPool)
     } else {
         view.files.is_over_quota(image.id).then_some(SpaceLimit::Quota)
     }
 }
 
-fn is_pool_full(view: &View, pool: PoolId) -> bool {
-    let full_slices = view.full();
+fn is_pool_full(view: &View, pool: PoolId, full_slices: &SortedSet<SliceId>) -> bool {
     let mut acting_slices = view.pgs_of_pool(pool).flat_map(|(_, pg)| pg.record.acting.iter());
     !full_slices.is_empty() && acting_slices.any(|slice| full_slices.contains(slice))
 }
@@ -40,4 +61,26 @@ pub(crate) fn is_reserve_low<'a>(
     slices.any(|(slice, stat)| {
         stat.used_bytes > stat.size_bytes / ALL_PERCENT * low_percent && has_part_of(view, slice, names_pool)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_slice_refuses_at_once_unless_it_may_evict() {
+        let full = SortedSet::from([SliceId(1)]);
+        let mut slices = FullSlices::default();
+        let mut refuses = |full: &SortedSet<SliceId>, may_evict, ms| {
+            slices.follow(full.clone(), may_evict, Mono(0).plus_ms(ms));
+            !slices.refusing.is_empty()
+        };
+
+        assert!(refuses(&full, false, 0));
+        assert!(!refuses(&full, true, EVICTION_GRACE_MS - 1));
+        assert!(refuses(&full, true, EVICTION_GRACE_MS));
+
+        assert!(!refuses(&SortedSet::new(), true, 2 * EVICTION_GRACE_MS));
+        assert!(!refuses(&full, true, 3 * EVICTION_GRACE_MS), "it has become full again");
+    }
 }

@@ -105,6 +105,7 @@ struct Supervisor {
     own_keyring: Option<Keyring>,
     are_keys_stale: bool,
     readings: ClusterReadings,
+    full_slices: space::FullSlices,
     parts: Parts,
     leaders: SortedMap<ImageId, LeaderThread>,
     rechecks: Rechecks,
@@ -152,6 +153,7 @@ pub(crate) fn run(
         own_keyring: None,
         are_keys_stale: true,
         readings: ClusterReadings::new(),
+        full_slices: space::FullSlices::default(),
         parts,
         leaders: SortedMap::new(),
         rechecks: Rechecks::new(contact),
@@ -243,6 +245,7 @@ impl Supervisor {
         self.parts.maintain(&mut self.event_loop, &self.setup, &self.view);
 
         let now = self.event_loop.mono();
+        self.full_slices.follow(self.view.full(), self.view.lacks_hardware(), now);
         let volumes = self.volumes(now);
         self.reconcile_stores(now);
 
@@ -529,7 +532,7 @@ impl Supervisor {
 
     fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
         let quota_left = self.readings.quota_left.get(&image.id).copied();
-        let is_pool_full = space::limit_met(&self.view, image).is_some();
+        let is_pool_full = space::limit_met(&self.view, image, &self.full_slices.refusing).is_some();
         let pool_free_bytes = self.pool_free_bytes(image.pool);
         Limits {
             bytes: options.quota_bytes,

@@ -113,7 +113,7 @@ impl Explainer<'_> {
         let can_be_drained = pools_that_need(&self.state.view, node).is_empty();
         match impact.verdict {
             StopVerdict::Safe if impact.on_suspects == 0 => {}
-            _ if can_be_drained && !impact.loses_majority => {
+            _ if can_be_drained && !impact.loses_majority && !impact.needs_unreliable_node => {
                 self.advise("leave it running, or drain it before it is stopped")
             }
             StopVerdict::Unavoidable => self.advise("stop it only at a time when clients may wait"),
@@ -156,6 +156,9 @@ impl Explainer<'_> {
             self.advise("add disks or hosts, or keep a spare disk at hand");
             let pgs = counted(forecast.lacking_room, "PG", "PGs");
             format!("{pgs} would stay degraded until it is replaced, for lack of room")
+        } else if let Some((other, _)) = forecast.too_full {
+            self.advise("add disks or hosts, or keep a spare disk at hand");
+            format!("some PGs would stay degraded, because the copies that node {other} is to get do not fit")
         } else {
             "all copies would be made again".to_owned()
         };

@@ -21,8 +21,10 @@ pub struct RecoveryStatus {
     pub objects_per_minute: u64,
     /// The same in bytes a second, by the size of the average object.
     pub bytes_per_second: u64,
-    /// How long those that are not paused take at that rate. Null while there is no progress.
+    /// How long those that are not paused take at that rate. Null while there is no progress, or some wait for space.
     pub seconds_left: Option<u64>,
+    #[serde(skip)]
+    waits_for_space: bool,
 }
 
 impl RecoveryStatus {
@@ -31,6 +33,7 @@ impl RecoveryStatus {
         for tally in assessment.pgs.values() {
             status.objects += tally.missing - tally.absent;
             status.paused_objects += tally.paused;
+            status.waits_for_space |= tally.too_full > 0;
         }
 
         let due = status.objects - status.paused_objects;
@@ -39,7 +42,8 @@ impl RecoveryStatus {
         if due > 0 && rate > 0 {
             status.objects_per_minute = rate;
             status.bytes_per_second = rate * reports.object_bytes() / SECONDS_PER_MINUTE;
-            status.seconds_left = Some((due * SECONDS_PER_MINUTE).div_ceil(rate));
+            status.seconds_left =
+                Some((due * SECONDS_PER_MINUTE).div_ceil(rate)).filter(|_| !status.waits_for_space);
         }
         (status.objects > 0).then_some(status)
     }
@@ -59,6 +63,7 @@ impl fmt::Display for RecoveryStatus {
             Some(seconds) => {
                 write!(f, ", ends in about {} at {}/s", Seconds(seconds), ByteSize(self.bytes_per_second))
             }
+            None if self.waits_for_space => f.write_str(", and some PGs wait for space"),
             None => f.write_str(", no progress yet"),
         }
     }

@@ -32,9 +32,8 @@ impl ClusterState {
 
     /// Warns of what would stop serving if a node were stopped now. The list is empty if that is safe.
     pub fn stop_warnings(&self, node: NodeId) -> Vec<String> {
-        let Some(StopImpact { stopped, on_suspects, loses_majority, .. }) = self.stop_impact(node) else {
-            return Vec::new();
-        };
+        let Some(impact) = self.stop_impact(node) else { return Vec::new() };
+        let StopImpact { stopped, on_suspects, loses_majority, needs_unreliable_node, .. } = impact;
 
         let mut effects = Vec::new();
         if on_suspects > 0 {
@@ -43,6 +42,11 @@ impl ClusterState {
         if stopped > 0 {
             let pgs = counted(stopped, "PG is below its", "PGs are below their");
             effects.push(format!("{pgs} minimum and cannot serve"));
+        }
+        if needs_unreliable_node {
+            effects.push(
+                "clients depend on an excluded node whose links hardly work, and mostly wait".to_owned(),
+            );
         }
         if loses_majority {
             effects.push("the metadata has no majority and nothing serves".to_owned());

@@ -2,9 +2,10 @@
 
 use super::bad_copies::end_write;
 use super::cluster::*;
-use crate::fullness::{EVICTION_GRACE_MS, FullSlices};
+use crate::fullness::FullSlices;
 use crate::{PgState, ToControl, ToData};
 use engine_store::Presence;
+use placement::EVICTION_GRACE_MS;
 use placement::{ScrubDepth, Settings};
 use reactor::{Frame, IoBuf};
 use wire::*;

@@ -6,9 +6,9 @@ use crate::membership::protected_minimum;
 use crate::placing::rule_of;
 use crate::planted::Planted;
 use crate::view::View;
-use collections::SortedMap;
+use collections::{SortedMap, SortedSet};
 use placement::{Pool, Settings, Spot, Topology, pgs_per_slice};
-use wire::{PgId, PoolId, SliceId};
+use wire::{NodeId, PgId, PoolId, SliceId};
 
 /// A copy that is given up.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,20 +33,24 @@ impl Occupancy {
     /// The slices on which clients are about to run out of room, or have taken the room of a copy that healing is making. One that is
     /// erasing may have enough soon, unless it is full already.
     pub fn pressed_slices(&self, view: &View) -> Vec<SliceId> {
-        let Settings { backfillfull_percent, full_percent, .. } = *view.settings();
         let full = view.full();
 
         let mut pressed = Vec::new();
         for (slice, used) in &self.slices {
-            let sum_of_limits = u128::from(backfillfull_percent) + u128::from(full_percent);
-            let is_halfway =
-                u128::from(used.used_bytes) * 2 * 100 >= u128::from(used.size_bytes) * sum_of_limits;
-            let is_short = is_halfway || self.has_stuck_copy(view, *slice);
+            let is_short = self.is_halfway_to_full(view, *slice) || self.has_stuck_copy(view, *slice);
             if view.serves(*slice) && (full.contains(slice) || (is_short && !used.is_erasing)) {
                 pressed.push(*slice);
             }
         }
         pressed
+    }
+
+    fn is_halfway_to_full(&self, view: &View, slice: SliceId) -> bool {
+        let Settings { backfillfull_percent, full_percent, .. } = *view.settings();
+        let sum_of_limits = u128::from(backfillfull_percent) + u128::from(full_percent);
+        self.slices.get(&slice).is_some_and(|used| {
+            u128::from(used.used_bytes) * 2 * 100 >= u128::from(used.size_bytes) * sum_of_limits
+        })
     }
 
     /// Whether a slice refuses the rest of a copy.
@@ -69,6 +73,10 @@ struct Impairment {
     ailing: Vec<Spot>,
     /// Some slice is dead, or has been removed without a successor.
     has_lost_slices: bool,
+    /// Placement's wishes then have to pass `admit`.
+    has_vacancies: bool,
+    /// The nodes that have a slice that is missing.
+    nodes: SortedSet<NodeId>,
     /// The PGs that each slice would have if none were missing.
     shares: SortedMap<SliceId, u64>,
 }
@@ -102,7 +110,8 @@ impl Ledger<'_> {
         let spread = all.spread(pool.id);
         let mut missing = all.for_pool(&spread).spots().to_vec();
         missing.retain(|spot| is_missing(self.view, self.room, spot.slice));
-        if missing.is_empty() && !has_vacancies(self.view, self.room, pool) {
+        let has_vacancies = has_vacancies(self.view, self.room, pool);
+        if missing.is_empty() && !has_vacancies {
             return None;
         }
 
@@ -110,6 +119,8 @@ impl Ledger<'_> {
         let shares = pgs_per_slice(all, &rule_of(pool, &spread)).unwrap_or_default();
         Some(Impairment {
             has_lost_slices: ailing.is_empty() || ailing.len() < missing.len(),
+            has_vacancies,
+            nodes: missing.iter().map(|spot| spot.node).collect(),
             ailing,
             shares: shares.into_iter().collect(),
         })
@@ -122,12 +133,16 @@ impl Ledger<'_> {
         for pg in view.pgs_of_slice(slice).filter_map(|pg| Placed::of(view, pg)) {
             if pg.record.target.contains(&slice) {
                 *counts.entry(pg.id.pool).or_default() += 1;
-                candidates
-                    .extend(self.cost(pg, slice, round.impairments.contains_key(&pg.id.pool)).zip(Some(pg)));
+                candidates.extend(self.cost(pg, slice, round.impairments.get(&pg.id.pool)).zip(Some(pg)));
             }
         }
         // A primary has to hand over first.
         candidates.sort_by_key(|(cost, pg)| (*cost, pg.record.primary == Some(slice)));
+
+        // No complete copy makes room for one that is stuck.
+        if !self.occupancy.is_halfway_to_full(view, slice) && !view.full().contains(&slice) {
+            candidates.retain(|(cost, _)| *cost == EvictionCost::Progress);
+        }
 
         for (cost, pg) in candidates {
             let percent = match cost {
@@ -138,14 +153,11 @@ impl Ledger<'_> {
                 return;
             }
 
-            // Where a slice has only its share, and the PG's others are as full, the pool is simply full.
             let count = counts.entry(pg.id.pool).or_default();
-            let share =
-                round.impairments.get(&pg.id.pool).and_then(|impairment| impairment.shares.get(&slice));
-            let is_surplus = share.is_some_and(|share| *count > *share);
-            // A move that is called off costs the PG nothing.
-            let is_move = cost == EvictionCost::Progress && self.leaving_holders(pg).next().is_some();
-            let may_go = is_surplus || is_move || self.have_others_room(pg, slice);
+            let impairment = round.impairments.get(&pg.id.pool);
+            let is_surplus =
+                impairment.and_then(|it| it.shares.get(&slice)).is_some_and(|share| *count > *share);
+            let may_go = is_surplus || self.may_give_up_share(pg, slice, cost, impairment);
             if round.evictions.contains_key(&pg.id) || !may_go {
                 continue;
             }
@@ -154,6 +166,28 @@ impl Ledger<'_> {
                 *count -= 1;
                 self.retarget(pg.id, &target);
                 round.evictions.insert(pg.id, Eviction { pg: pg.id, slice, target });
+            }
+        }
+    }
+
+    /// Whether a slice gives up a copy although it holds no more than its share. If not, the pool is simply full.
+    fn may_give_up_share(
+        &self,
+        pg: Placed<'_>,
+        slice: SliceId,
+        cost: EvictionCost,
+        impairment: Option<&Impairment>,
+    ) -> bool {
+        match cost {
+            // A move that is called off costs the PG nothing.
+            EvictionCost::Progress if self.leaving_holders(pg).next().is_some() => true,
+            EvictionCost::Progress | EvictionCost::SpareCopy => self.have_others_room(pg, slice),
+            // A sound host would be as full if the faulty one were dead.
+            EvictionCost::Redundancy => {
+                let node = self.view.home(slice).map(|home| home.node);
+                let is_on_faulty_node =
+                    impairment.zip(node).is_some_and(|(it, node)| it.nodes.contains(&node));
+                is_on_faulty_node && self.have_others_room(pg, slice)
             }
         }
     }
@@ -200,9 +234,10 @@ impl Ledger<'_> {
     }
 
     /// `None` if the PG cannot do without its copy on this slice.
-    fn cost(&self, pg: Placed<'_>, slice: SliceId, is_impaired: bool) -> Option<EvictionCost> {
+    fn cost(&self, pg: Placed<'_>, slice: SliceId, impairment: Option<&Impairment>) -> Option<EvictionCost> {
         let Placed { pool, id, record } = pg;
         let view = self.view;
+        let is_impaired = impairment.is_some();
         let others = record.in_sync.iter().copied().filter(|other| *other != slice && view.serves(*other));
         let remaining = pool.scheme().count(record, others);
 
@@ -210,8 +245,11 @@ impl Ledger<'_> {
             || !record.merging.is_empty()
             || view.troubles().lost(id).is_some()
             || view.troubles().late_copies(id).next().is_some();
-        // Placement would at once want such a move again. It wants none to a missing slice: that comes from an eviction.
-        let is_plain_move = !is_missing(view, self.room, slice)
+        // Such a move would at once begin again, unless `admit` refuses it. One to a missing slice comes from an eviction.
+        let may_be_refused =
+            impairment.is_some_and(|it| it.has_vacancies) && !record.in_sync.contains(&slice);
+        let is_plain_move = !may_be_refused
+            && !is_missing(view, self.room, slice)
             && self.leaving_holders(pg).any(|holder| !is_missing(view, self.room, holder));
         if is_in_trouble
             || is_plain_move

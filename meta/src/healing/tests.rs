@@ -253,6 +253,32 @@ fn a_move_back_to_a_suspect_disk_is_called_off_when_clients_have_taken_its_room(
 }
 
 #[test]
+fn a_slice_of_a_sound_host_keeps_the_only_parity_of_its_share() {
+    const SOUND: SliceId = SliceId(10);
+
+    for (redundancy, evicts) in [(THREE_COPIES, true), (TWO_PLUS_ONE, false)] {
+        let cluster = healed_and_filled(redundancy, 40);
+        let mut reports = cluster.reports();
+        for stat in reports.0.values_mut().filter_map(|stats| stats.slices.get_mut(&SOUND.to_string())) {
+            stat.used_bytes = DISK_BYTES / 100 * 93;
+        }
+
+        let occupancy = Occupancy::of(&reports);
+        let evictions = Ledger::new(&cluster.view, &cluster.view.room(), &occupancy).evict(&[SOUND]);
+        assert_eq!(!evictions.is_empty(), evicts);
+    }
+}
+
+#[test]
+fn no_complete_copy_is_given_up_before_a_slice_is_halfway_to_full() {
+    let cluster = healed_and_filled(TWO_PLUS_ONE, 46);
+    assert!(cluster.used_bytes(SIBLING) > BACKFILLFULL_BYTES);
+
+    let occupancy = Occupancy::of(&cluster.reports());
+    assert_eq!(Ledger::new(&cluster.view, &cluster.view.room(), &occupancy).evict(&[SIBLING]), []);
+}
+
+#[test]
 fn the_safe_level_depends_on_the_disks_that_are_left_to_take_the_copies() {
     // Each is `backfillfull`, less the margin for unequal PGs, times the PGs of a slice before the loss over those after it.
     for (hosts, disks, of_disk, of_host) in

@@ -59,7 +59,8 @@ impl<'a> Withheld<'a> {
             self.missing.iter().map(|pg| ledger.new_copy_bytes(*pg)).fold(0, u64::saturating_add);
         let disk_bytes = missing_bytes.saturating_mul(100) / u64::from(percent.max(1));
         let remedy = format!(
-            "replace what has failed, add at least {} of disks{}, or remove data",
+            "{}add at least {} of disks{}, or remove data",
+            if view.lacks_hardware() { "replace what has failed, " } else { "" },
             format_bytes(disk_bytes),
             self.only_host(view, &usable).map_or_else(String::new, |host| format!(" to host {host}"))
         );
@@ -95,7 +96,7 @@ pub(super) fn beyond_safe_level(pool: &Pool, space: &PoolSpace, level: SafeLevel
     };
 
     let what = format!(
-        "is too full to be sure of healing the loss of {loss}: it holds {}, and may safely hold {} ({}% of its capacity)",
+        "is too full to be sure of healing the loss of {loss}: it holds {}, and may safely hold {} (the safe level is {}% of its capacity)",
         format_bytes(space.used_bytes),
         format_bytes(safe_bytes),
         u128::from(safe_bytes) * 100 / u128::from(space.capacity_bytes.max(1))

@@ -51,6 +51,9 @@ pub struct Forecast {
     pub unplaced: Vec<(String, String)>,
     /// The node whose slice all copies would fill furthest past `backfillfull`, and to how many percent.
     pub too_full: Option<(NodeId, u64)>,
+    /// All nodes with such a slice, each with the percent of its fullest.
+    #[serde(skip)]
+    pub too_full_nodes: SortedMap<NodeId, u64>,
 }
 
 impl Forecast {
@@ -180,15 +183,18 @@ impl Forecaster<'_> {
 
     /// Finds the fullest slice and the busiest disk.
     fn finish(mut self) -> Forecast {
-        let mut worst_percent = u64::from(self.view.settings().backfillfull_percent);
+        let limit_percent = u64::from(self.view.settings().backfillfull_percent);
         for spot in self.receivers.iter().filter_map(|slice| self.room.spot(*slice)) {
             let projected_bytes = self.unlimited.projected_bytes(spot.slice);
             let percent = projected_bytes.saturating_mul(100) / self.unlimited.size_bytes(spot.slice).max(1);
-            if percent >= worst_percent {
-                worst_percent = percent;
-                self.forecast.too_full = Some((spot.node, percent));
+            if percent >= limit_percent {
+                let worst_percent = self.forecast.too_full_nodes.entry(spot.node).or_default();
+                *worst_percent = percent.max(*worst_percent);
             }
         }
+
+        let too_full = self.forecast.too_full_nodes.iter().map(|(node, percent)| (*node, *percent));
+        self.forecast.too_full = too_full.max_by_key(|(_, percent)| *percent);
 
         let mut by_disk: SortedMap<DiskUuid, u64> = SortedMap::new();
         for (slice, bytes) in self.incoming_bytes {

@@ -106,14 +106,23 @@ fn check_count(count: usize) -> Result<(), LayoutRefusal> {
     if count > AT_ONCE_MAX { Err(LayoutRefusal::TooMany(count)) } else { Ok(()) }
 }
 
-/// Refuses a change after which a slice would fill past `backfillfull`, unless one does so anyway.
+/// Refuses a change after which a slice would fill past `backfillfull`, unless one of its node does so anyway, and none gets fuller than
+/// the fullest would be.
 pub(super) fn check_space(keys: &Keys, before: &View, after: &View) -> Result<(), AdminError> {
     let reports = NodeReports::of(keys)?;
-    let Some((node, percent)) = Forecast::now(after, &reports).too_full else { return Ok(()) };
+    let too_full = Forecast::now(after, &reports).too_full_nodes;
+    if too_full.is_empty() {
+        return Ok(());
+    }
 
-    match Forecast::now(before, &reports).too_full {
-        Some((_, old_percent)) if old_percent >= percent => Ok(()),
-        _ => Err(LayoutRefusal::TooFull { node, percent }.into()),
+    let anyway = Forecast::now(before, &reports);
+    let worst_percent = anyway.too_full.map_or(0, |(_, percent)| percent);
+    let is_worse = |(node, percent): &(NodeId, u64)| {
+        !anyway.too_full_nodes.contains_key(node) || *percent > worst_percent
+    };
+    match too_full.into_iter().filter(is_worse).max_by_key(|(_, percent)| *percent) {
+        Some((node, percent)) => Err(LayoutRefusal::TooFull { node, percent }.into()),
+        None => Ok(()),
     }
 }
 

@@ -11,6 +11,7 @@ const HARMLESS: StopImpact = StopImpact {
     on_suspects: 0,
     unprotected: 0,
     loses_majority: false,
+    needs_unreliable_node: false,
 };
 
 fn impact(cluster: &Cluster, host: u64) -> StopImpact {
@@ -125,5 +126,22 @@ fn a_lossy_voter_counts_for_the_majority_and_one_that_is_cut_off_does_not() {
         let mut cluster = Cluster::new(4, 1, THREE_COPIES);
         exclude(&mut cluster, 3, fault);
         assert_eq!(impact(&cluster, 1).loses_majority, loses_majority, "{fault:?}");
+    }
+}
+
+#[test]
+fn a_stop_is_unsafe_if_a_pg_or_the_majority_would_depend_on_a_host_that_hardly_works() {
+    let four_copies = Redundancy::Copies { copies: 4, min_copies: 3 };
+    let two_copies = Redundancy::Copies { copies: 2, min_copies: 1 };
+
+    for fault in [LinkFault::Lossy { percent: 12 }, LinkFault::Flapping] {
+        // Only the first three hosts vote.
+        for (redundancy, host) in [(four_copies, 4), (two_copies, 3)] {
+            let mut cluster = Cluster::new(4, 1, redundancy);
+            exclude(&mut cluster, host, fault);
+
+            let StopImpact { verdict, needs_unreliable_node, .. } = impact(&cluster, 1);
+            assert!(verdict == StopVerdict::Unsafe && needs_unreliable_node, "{fault:?} on host {host}");
+        }
     }
 }
