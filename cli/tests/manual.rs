@@ -144,7 +144,7 @@ fn functions_in(folder: &Path, found: &mut BTreeSet<String>) {
 #[test]
 fn every_guarantee_names_tests_that_exist() {
     let mut tests = BTreeSet::new();
-    for folder in ["engine", "testbed"] {
+    for folder in ["engine", "sim/files", "testbed"] {
         functions_in(&root().join(folder), &mut tests);
     }
 
@@ -169,7 +169,9 @@ fn make_test_covers_every_guarantee() {
     let quick = read("testbed/runner/quick.txt");
     let mut tests =
         BTreeSet::from_iter(quick.lines().filter_map(|line| Some(line.rsplit_once("::")?.1.to_owned())));
-    functions_in(&root().join("engine"), &mut tests);
+    for room in ["engine", "sim/files"] {
+        functions_in(&root().join(room), &mut tests);
+    }
 
     for row in tests_of_guarantees() {
         assert!(row.iter().any(|name| tests.contains(name)), "testbed/runner/quick.txt has none of {row:?}");

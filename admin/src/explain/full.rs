@@ -23,7 +23,6 @@ const LIMITS_OF_SPACE: &[ProblemKind] = &[
     ProblemKind::PoolAtQuota,
     ProblemKind::PoolNearQuota,
     ProblemKind::KeyAtQuota,
-    ProblemKind::TenantAtQuota,
     ProblemKind::KeyNearQuota,
     ProblemKind::CountNearQuota,
     ProblemKind::FsNearQuota,

@@ -114,7 +114,6 @@ fn blocks_clients(problem: &Problem) -> bool {
         ProblemKind::SlicesFull
             | ProblemKind::PoolAtQuota
             | ProblemKind::KeyAtQuota
-            | ProblemKind::TenantAtQuota
             | ProblemKind::ParentUnavailable
             | ProblemKind::FsUnserved
             | ProblemKind::FsStopped

@@ -36,7 +36,7 @@ fn waits_for_tenant(view: &View, blocker: Blocker) -> bool {
     view.layers.options.get(&volume).is_some_and(|options| options.fs.stopped && options.fs.stopped_by_user)
 }
 
-/// Whether requests wait only because tenants have used up their quotas. `ProblemKind::TenantAtQuota` stands for them.
+/// Whether requests wait only because tenants have used up their quotas. `ProblemKind::KeyAtQuota` stands for them.
 fn waits_for_tenants_quota(facts: &Facts, requests: &StalledRequests) -> bool {
     let is_at_quota = |image: &ImageId| {
         let tenant = facts.view.names_of(*image).and_then(|(_, _, name)| tenant_in(name));

@@ -129,7 +129,7 @@ impl VolumeCheck<'_> {
 
         let advice =
             format!("`drystone key edit {} --resume` opens it again", last_word(tenant_in(self.name)?));
-        let what = "is closed, as its tenant is suspended or removed: its clients wait";
+        let what = "is closed, as its tenant is suspended or removed: its clients are refused";
         Some(self.problem(ProblemKind::TenantVolumeStopped, what, advice))
     }
 

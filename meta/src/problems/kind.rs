@@ -124,7 +124,7 @@ kinds! {
     PoolAtQuota = "pool_at_quota", Error;
     /// A pool has used 90 % of its quota of space.
     PoolNearQuota = "pool_near_quota", Warning;
-    /// A key that is no tenant's has used up its quota of space.
+    /// A key has used up its quota of space.
     KeyAtQuota = "key_at_quota", Warning;
     /// PGs of a pool do not serve.
     PgsNotServing = "pgs_not_serving", Error;
@@ -224,8 +224,6 @@ kinds! {
     PoolBeyondSafeLevel = "pool_beyond_safe_level", Note;
     /// A key has used 90 % of its quota of space.
     KeyNearQuota = "key_near_quota", Note;
-    /// A tenant has used up its quota of space.
-    TenantAtQuota = "tenant_at_quota", Note;
     /// A pool or key has used 90 % or more of its quota of images, snapshots, volumes or metadata.
     CountNearQuota = "count_near_quota", Note;
     /// The copy of the metadata on the disks lacks snapshots or images, for which they have no room.
@@ -262,8 +260,6 @@ kinds! {
     TenantVolumeStopped = "tenant_volume_stopped", Note;
     /// A volume has used 90 % or more of a quota, and is a tenant's or got that quota from a user.
     TenantVolumeNearQuota = "tenant_volume_near_quota", Note;
-    /// A policy in a tenant's store tests the client's address, and a gateway was not told whether it is behind a proxy.
-    TenantProxyUndeclared = "tenant_proxy_undeclared", Note;
     /// Clients need no key.
     AccessOpen = "access_open", Note;
     /// A change of the cluster's secret is in progress.

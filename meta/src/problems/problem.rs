@@ -180,6 +180,15 @@ impl Problem {
         Self::new(kind, Subject::pool(pool), format!("pool {} {what}", pool.name), remedy)
     }
 
+    /// Makes it a note if a tenant has caused it, since no tenant may decide the cluster's health.
+    #[must_use]
+    pub(super) fn of_tenant_if(mut self, is_tenants: bool) -> Self {
+        if is_tenants {
+            self.severity = Severity::Note;
+        }
+        self
+    }
+
     /// Has this problem folded under another one, if that is in the list.
     #[must_use]
     pub fn caused_by(mut self, kind: ProblemKind, scope: Scope) -> Self {

@@ -9,26 +9,23 @@ use crate::view::View;
 pub fn of_quotas(view: &View, usage: &UsageReport) -> Vec<Problem> {
     let mut problems = Vec::new();
     for account in &usage.keys {
-        problems.extend(
-            Resource::ALL.into_iter().filter_map(|resource| check(view, Scope::Key, account, resource)),
-        );
+        let is_tenant = view.access.tenants.contains(&account.name);
+        let found = Resource::ALL.into_iter().filter_map(|resource| check(Scope::Key, account, resource));
+        problems.extend(found.map(|problem| problem.of_tenant_if(is_tenant)));
     }
     for account in &usage.pools {
         let pool = view.pools().values().find(|pool| pool.name == account.name);
         let scope = pool.map_or(Scope::Cluster, |pool| Scope::Pool(pool.id));
-        problems
-            .extend(Resource::ALL.into_iter().filter_map(|resource| check(view, scope, account, resource)));
+        problems.extend(Resource::ALL.into_iter().filter_map(|resource| check(scope, account, resource)));
     }
     problems
 }
 
 /// A limit of 0 forbids something, and is no problem.
-fn check(view: &View, scope: Scope, account: &AccountUsage, resource: Resource) -> Option<Problem> {
+fn check(scope: Scope, account: &AccountUsage, resource: Resource) -> Option<Problem> {
     let percent = critical_percent(resource.used(&account.used), resource.limit(&account.quota))?;
     let is_reached = account.reached.contains(&resource);
-    let is_tenant = view.access.tenants.contains(&account.name);
     let kind = match (resource, scope) {
-        (Resource::Bytes, Scope::Key) if is_reached && is_tenant => ProblemKind::TenantAtQuota,
         (Resource::Bytes, Scope::Key) if is_reached => ProblemKind::KeyAtQuota,
         (Resource::Bytes, Scope::Key) => ProblemKind::KeyNearQuota,
         (Resource::Bytes, _) if is_reached => ProblemKind::PoolAtQuota,

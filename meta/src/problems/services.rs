@@ -58,12 +58,8 @@ fn of_service(view: &View, record: &Record) -> Vec<Problem> {
             "{name}: the policy of bucket {bucket} tests aws:SourceIp, and the service on {host} would take a proxy's address for the client's"
         );
         let remedy = "give the service --s3-trusted-proxy (in serve.env: DRYSTONE_SERVE_S3_TRUSTED_PROXY) with its proxies' addresses, or with none";
-        let kind = if view.is_tenants(*store) {
-            ProblemKind::TenantProxyUndeclared
-        } else {
-            ProblemKind::S3ProxyUndeclared
-        };
-        problems.push(Problem::new(kind, subject, sentence, remedy));
+        let problem = Problem::new(ProblemKind::S3ProxyUndeclared, subject, sentence, remedy);
+        problems.push(problem.of_tenant_if(view.is_tenants(*store)));
     }
     problems
 }

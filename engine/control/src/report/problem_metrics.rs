@@ -53,7 +53,7 @@ const PAIRS: [GaugePair; 3] = [
 #[derive(Default)]
 struct KindSummary<'a> {
     count: usize,
-    subjects: SortedSet<&'a str>,
+    subjects: SortedSet<(&'a str, Severity)>,
 }
 
 impl GaugePair {
@@ -65,9 +65,8 @@ impl GaugePair {
             let count = summary.map_or(0, |summary| summary.count);
             counts.push(gauge(vec![label("kind", kind.name())], count as f64));
 
-            let severity =
-                if kind.severity() == Severity::Note { self.note_value } else { kind.severity().name() };
-            for subject in summary.iter().flat_map(|summary| &summary.subjects) {
+            for (subject, severity) in summary.iter().flat_map(|summary| &summary.subjects) {
+                let severity = if *severity == Severity::Note { self.note_value } else { severity.name() };
                 let mut labels = vec![
                     label("kind", kind.name()),
                     label(self.severity_label, severity),
@@ -90,16 +89,17 @@ fn gauges(name: &str, help: &str, metrics: Vec<Metric>) -> MetricFamily {
 
 pub(crate) fn families(assessment: &Assessment, is_leader: bool) -> Vec<MetricFamily> {
     let mut summaries: SortedMap<ProblemKind, KindSummary> = SortedMap::new();
-    for Problem { kind, subject, .. } in &assessment.problems {
+    for Problem { kind, severity, subject, .. } in &assessment.problems {
         let summary = summaries.entry(*kind).or_default();
         summary.count += 1;
         if summary.subjects.len() < NAMED_MAX {
             // The page may be open to tenants, who must not learn of each other's keys.
-            summary.subjects.insert(if subject.scope == Scope::Key { "key" } else { &subject.name });
+            let name = if subject.scope == Scope::Key { "key" } else { &subject.name };
+            summary.subjects.insert((name, *severity));
         }
     }
 
-    let health = match summaries.keys().map(|kind| kind.severity()).max() {
+    let health = match assessment.problems.iter().map(|problem| problem.severity).max() {
         None | Some(Severity::Note) => 0.0,
         Some(Severity::Warning) => 1.0,
         Some(Severity::Error) => 2.0,

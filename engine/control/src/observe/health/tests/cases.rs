@@ -13,7 +13,7 @@ use placement::{access, files, key, layout, restored, split};
 use serde_json::{Value, json};
 use wire::{DiskUuid, ImageId, Layer, NodeId, PgId, PoolId, SessionId};
 
-const VOLUME: ImageId = ImageId(2);
+pub(super) const VOLUME: ImageId = ImageId(2);
 
 #[allow(clippy::too_many_lines, reason = "a table with one row for each kind")]
 pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
@@ -141,13 +141,6 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         PoolAtQuota => use_quota(world, &Account::Pool(POOL), 100),
         PoolNearQuota => use_quota(world, &Account::Pool(POOL), 90),
         KeyAtQuota => use_quota(world, &Account::Key("anna".into()), 100),
-        TenantAtQuota => {
-            // Its hypervisor's requests wait for space, which is no warning either.
-            provoke(world, KeyAtQuota);
-            provoke(world, RequestsPaused);
-            world.patch(key::image(IMAGE), json!({"name": "anna.vm"}));
-            world.patch(placement::tenants::mark_of("anna"), json!(true));
-        }
         KeyNearQuota => use_quota(world, &Account::Key("anna".into()), 90),
         CountNearQuota => world.patch(Account::Pool(POOL).key(), json!({"quota": {"images": 1}})),
 
@@ -255,11 +248,6 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         S3ProxyUndeclared => {
             add_volume(world, "s3/main", json!({}));
             add_service(world, 1, json!({"details": {"source_ip_buckets": {"2": "intranet"}}}));
-        }
-        TenantProxyUndeclared => {
-            add_volume(world, "s3/anna.web", json!({}));
-            add_service(world, 1, json!({"details": {"source_ip_buckets": {"2": "intranet"}}}));
-            world.patch(placement::tenants::mark_of("anna"), json!(true));
         }
         ServiceAddressRefused => {
             world.patch(files::ADDRESS, json!("10.0.0.9/24"));

@@ -2,7 +2,7 @@ mod cases;
 mod world;
 
 use super::{ASSESSMENT_REUSE_MS, COSTLY_RECORDS};
-use cases::provoke;
+use cases::{VOLUME, provoke};
 use meta::problems::ProblemKind::{self, *};
 use meta::problems::Severity;
 use placement::{Announcement, key};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::io::Write;
 use std::process::{Command, Stdio};
 use wire::{ImageId, NodeId};
-use world::{NODE, PG, POOL, SLICE, World, slices};
+use world::{IMAGE, NODE, PG, POOL, SLICE, World, slices};
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// What the manual says of a kind that raises no alert.
@@ -64,9 +64,17 @@ fn run_promtool(tests: &[Value]) {
 
 #[test]
 fn a_tenants_quota_and_policies_raise_only_notes() {
-    for kind in [TenantAtQuota, TenantProxyUndeclared] {
-        assert_eq!(listed(&mut provoked(kind)), [(kind, None)]);
-        assert_eq!(kind.severity(), Severity::Note);
+    for (kind, image, name) in [(KeyAtQuota, IMAGE, "anna.vm"), (S3ProxyUndeclared, VOLUME, "s3/anna.web")] {
+        let mut world = provoked(kind);
+        world.patch(key::image(image), json!({"name": name}));
+        world.patch(placement::tenants::mark_of("anna"), json!(true));
+        // Its hypervisor's requests wait for space, which is no warning either.
+        if kind == KeyAtQuota {
+            provoke(&mut world, RequestsPaused);
+        }
+
+        let found = Vec::from_iter(world.assess().problems.iter().map(|it| (it.kind, it.severity)));
+        assert_eq!(found, [(kind, Severity::Note)]);
     }
 }
 
