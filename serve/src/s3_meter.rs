@@ -64,7 +64,8 @@ struct MeteredStore {
     counters: Arc<EndpointCounters>,
     /// It stays when the store is removed, for the requests that were still in flight.
     tenant: Option<String>,
-    collected: S3Traffic,
+    /// `None` before the first collection.
+    collected: Option<S3Traffic>,
 }
 
 pub(crate) struct Meter {
@@ -94,22 +95,24 @@ impl Meter {
 
     /// The counters of a store. They are the same for as long as anybody has them.
     pub(crate) fn counters(&mut self, store: ImageId) -> Arc<EndpointCounters> {
-        let new = || MeteredStore { counters: Arc::default(), tenant: None, collected: S3Traffic::default() };
+        let new = || MeteredStore { counters: Arc::default(), tenant: None, collected: None };
         self.stores.entry(store).or_insert_with(new).counters.clone()
     }
 
-    /// Credits what the stores have answered since the last call to those who own them.
+    /// Credits what the stores have answered since the last call to those who owned them at that call.
     fn collect(&mut self, view: &View) {
         self.stores.retain(|image, store| {
             // This is read first, so that the last reading of the counters misses nothing.
             let is_in_use = Arc::strong_count(&store.counters) > 1;
+            let former = store.tenant.clone();
             if let Some((_, _, name)) = view.names_of(*image) {
                 store.tenant = tenant_of(view, name);
             }
+            let payer = if store.collected.is_some() { &former } else { &store.tenant };
 
             let total = billable(&store.counters.snapshot());
-            let added = total.since(std::mem::replace(&mut store.collected, total));
-            if let Some(tenant) = store.tenant.as_ref().filter(|_| !added.is_zero()) {
+            let added = total.since(store.collected.replace(total).unwrap_or_default());
+            if let Some(tenant) = payer.as_ref().filter(|_| !added.is_zero()) {
                 let unwritten = self.unwritten.entry(tenant.clone()).or_default();
                 *unwritten = unwritten.plus(added);
             }

@@ -73,7 +73,7 @@ impl Operation for Move {
         }
 
         let effects = [
-            "its clients get errors, and another store may take its port".into(),
+            "its clients get errors, and another store may take its domains, and its port unless that is held back for its tenant".into(),
             warning("object lock does not hold in the trash: locked objects are destroyed when the store is"),
         ];
         Ok(Planned::Confirm(image, Plan::with(self.what(), effects)))

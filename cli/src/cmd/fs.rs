@@ -125,7 +125,7 @@ NFS trusts these hosts to say who their users are. Of several exports that have 
   drystone fs locks home
   drystone fs locks home --evictions
 
-The locks of a client that has died end by themselves after 90 s.")]
+The locks of a client that has been silent for 90 s are listed until another client wants them, or for a day.")]
     Locks {
         #[command(flatten)]
         change: WithConsent<locks::Break>,

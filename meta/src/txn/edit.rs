@@ -15,7 +15,7 @@ use super::clones::NewClone;
 use super::files::{self, FsChange};
 use super::generations::{self, LiveHolder};
 use super::snapshots::{self, LayerError, NewSnapshot};
-use super::store_addresses::{self, RELEASED_PORTS};
+use super::store_addresses;
 use super::{
     AdminError, InitialState, Keys, TxnBuilder, backups, clones, create_image, finish_shrink, image_of,
     images, import, limit_image, moves, names_pools, new_image, put, reads_create_image, reads_image_id,
@@ -285,9 +285,7 @@ impl Edit {
             Self::Label { image, .. } | Self::Schedule { image, .. } | Self::FileSystem { image, .. } => {
                 images::reads_options(*image)
             }
-            Self::Remove { image, .. } => {
-                [images::reads_remove(*image), vec![RELEASED_PORTS.to_owned()]].concat()
-            }
+            Self::Remove { image, .. } => store_addresses::reads_remove_image(*image),
             Self::Trash { image, .. } | Self::RemoveClaimed { image, .. } => images::reads_remove(*image),
             Self::Snapshots { group } => snapshots::reads_create(&group_of(group)),
             Self::SnapshotFor { image, name, .. } => snapshots::reads_create(&[new_snapshot(*image, name)]),
@@ -385,10 +383,7 @@ impl Edit {
                     return Err(LayerError::NotTrashed(record.name).into());
                 }
 
-                let mut txn = TxnBuilder::new(keys);
-                txn.include(images::remove(keys, *image)?);
-                txn.include(store_addresses::release_port(keys, *image, now_ms)?);
-                no_result(txn.finish())
+                no_result(store_addresses::remove_image(keys, *image, now_ms)?)
             }
             Self::Snapshots { group } => with_result(snapshots::create(keys, &group_of(group), now_ms)?),
             Self::SnapshotFor { image, name, created_ms, purpose } => {

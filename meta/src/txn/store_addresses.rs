@@ -4,7 +4,7 @@
 //! store is in the trash, and for [`HOLD_BACK_MS`] after it was removed or given another port.
 
 use super::files::{FilesRefusal, Port, split_volume_name};
-use super::images::options_of;
+use super::images::{self, options_of};
 use super::{AdminError, Keys, TxnBuilder, image_of};
 use crate::s3_endpoint::{Claimant, DomainOwners, EndpointSettings, S3_ENDPOINT, includes};
 use crate::selection::ImageSet;
@@ -21,8 +21,10 @@ use wire::control::MetaRequest;
 pub const RELEASED_PORTS: &str = "/s3-released-ports";
 /// How long a port that a tenant has released is held back.
 pub const HOLD_BACK_MS: u64 = 30 * 24 * 60 * 60 * 1000;
-/// Beyond this many released ports, the tenant that has the most loses its oldest.
+/// How many released ports are remembered.
 const RELEASED_PORTS_MAX: usize = 256;
+/// A tenant who changes ports all the time must not use up those of the others.
+const RELEASED_PORTS_PER_TENANT: usize = 8;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct ReleasedPort {
@@ -69,6 +71,19 @@ pub fn held_back_ports(keys: &Keys, image_name: &str, now_ms: u64) -> Result<Sor
     Ok(ports)
 }
 
+/// The prefixes that [`remove_image`] reads.
+pub fn reads_remove_image(image: ImageId) -> Vec<String> {
+    [images::reads_remove(image), vec![RELEASED_PORTS.to_owned()]].concat()
+}
+
+/// Removes an image. If it is a tenant's store, its port is held back.
+pub fn remove_image(keys: &Keys, image: ImageId, now_ms: u64) -> Result<MetaRequest, AdminError> {
+    let mut txn = TxnBuilder::new(keys);
+    txn.include(images::remove(keys, image)?);
+    txn.include(release_port(keys, image, now_ms)?);
+    Ok(txn.finish())
+}
+
 /// The addition to a transaction by which a store loses its port. Reads [`RELEASED_PORTS`], the image and its options.
 pub(super) fn release_port(keys: &Keys, store: ImageId, now_ms: u64) -> Result<MetaRequest, AdminError> {
     let mut txn = TxnBuilder::new(keys);
@@ -84,23 +99,26 @@ pub(super) fn release_port(keys: &Keys, store: ImageId, now_ms: u64) -> Result<M
     let mut released = released_ports(keys, now_ms);
     released.retain(|entry| entry.port != port);
     released.push(ReleasedPort { port, tenant: tenant.to_owned(), released_ms: now_ms });
-    if released.len() > RELEASED_PORTS_MAX {
-        released.remove(oldest_of_largest_tenant(&released));
+    if let Some(surplus) = surplus(&released) {
+        released.remove(surplus);
     }
 
     txn.put(RELEASED_PORTS.to_owned(), &released)?;
     Ok(txn.finish())
 }
 
-/// Dropping this entry keeps a tenant who changes ports all the time from pushing out those of the others.
-fn oldest_of_largest_tenant(released: &[ReleasedPort]) -> usize {
+/// The entry to drop if a bound is exceeded: the oldest of the tenant that has the most.
+fn surplus(released: &[ReleasedPort]) -> Option<usize> {
     let mut counts: SortedMap<&str, usize> = SortedMap::new();
     for entry in released {
         *counts.entry(&entry.tenant).or_default() += 1;
     }
 
-    let most = counts.values().max();
-    released.iter().position(|entry| counts.get(entry.tenant.as_str()) == most).unwrap_or(0)
+    let most = counts.values().max()?;
+    if *most <= RELEASED_PORTS_PER_TENANT && released.len() <= RELEASED_PORTS_MAX {
+        return None;
+    }
+    released.iter().position(|entry| counts.get(entry.tenant.as_str()) == Some(most))
 }
 
 /// The ports of all other stores outside the trash, and the shared one.
@@ -228,7 +246,17 @@ mod tests {
     #[test]
     fn a_tenant_who_releases_many_ports_pushes_out_only_its_own() {
         let entry = |tenant: &str| ReleasedPort { port: 9000, tenant: tenant.into(), released_ms: 0 };
-        assert_eq!(oldest_of_largest_tenant(&["anna", "bob", "carl", "bob"].map(entry)), 1);
-        assert_eq!(oldest_of_largest_tenant(&["anna", "bob", "carl"].map(entry)), 0);
+        let mut released = vec![entry("anna")];
+        released.extend(vec![entry("bob"); RELEASED_PORTS_PER_TENANT]);
+        assert_eq!(surplus(&released), None);
+
+        released.push(entry("bob"));
+        assert_eq!(surplus(&released), Some(1));
+
+        let mut released = Vec::from_iter((0..RELEASED_PORTS_MAX).map(|number| entry(&format!("t{number}"))));
+        assert_eq!(surplus(&released), None);
+
+        released.push(entry("t7"));
+        assert_eq!(surplus(&released), Some(7));
     }
 }

@@ -9,13 +9,14 @@ use crate::date::date;
 use crate::decide::reconciler::CleanupTxn;
 use crate::observe::mirror::Mirror;
 use crate::records::put;
+use crate::txn::Keys;
 use crate::txn::join::Grant;
-use crate::txn::{Keys, images};
 use crate::units::MS_PER_S;
 use crate::view::View;
 use collections::SortedMap;
 use meta::audit;
 use meta::txn::edit::SENDING;
+use meta::txn::store_addresses;
 use placement::layers::{OPTIONS, TRASH, key_of};
 use placement::{Successor, key};
 use serde::{Deserialize, Serialize};
@@ -151,8 +152,8 @@ impl Expiring<'_> {
                     return None;
                 }
 
-                let mut request =
-                    images::remove(&Keys::of(mirror, &images::reads_remove(*image)), *image).ok()?;
+                let keys = Keys::of(mirror, &store_addresses::reads_remove_image(*image));
+                let mut request = store_addresses::remove_image(&keys, *image, time.date_ms).ok()?;
                 if audit == AuditMode::Record
                     && let MetaRequest::Txn { writes, .. } = &mut request
                 {

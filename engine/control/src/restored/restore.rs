@@ -41,8 +41,8 @@ pub(super) const NOT_TAKEN: [&str; 13] = [
     access::SECRETS_KEPT,
 ];
 /// Only the newest state knows which hosts and disks there are and how they stand, which blocks are lost, how long the cluster has run, and which
-/// keys and tokens were removed. Quotas and traffic go with the keys.
-const OF_THE_NEWEST: [&str; 18] = [
+/// keys and tokens were removed. Quotas and traffic go with the keys, and the S3 endpoint and released ports with the stores.
+const OF_THE_NEWEST: [&str; 20] = [
     placement::layout::NODES,
     placement::layout::DISKS,
     key::NODES,
@@ -59,6 +59,8 @@ const OF_THE_NEWEST: [&str; 18] = [
     placement::tenants::SUSPENDED,
     placement::quotas::QUOTAS,
     meta::s3_traffic::S3_TRAFFIC,
+    meta::s3_endpoint::S3_ENDPOINT,
+    meta::txn::store_addresses::RELEASED_PORTS,
     key::JOIN_TOKENS,
     placement::skips::SKIPS,
 ];

@@ -338,6 +338,20 @@ fn no_older_state_opens_a_cluster_or_brings_a_key_back() {
 }
 
 #[test]
+fn the_addresses_of_stores_come_from_the_newest_state() {
+    let endpoint = json!({"port": 8000});
+    let file = state(5, 1).with("/s3-endpoint", json!({"port": 7000}));
+    let newest = state(20, 1).with("/s3-endpoint", endpoint.clone()).with("/s3-released-ports", json!([]));
+
+    let mut late = after_restore(5, Some(&file), None);
+    late.hear(&newest, 9);
+    for now in [after_restore(5, Some(&file), Some(&newest)), late] {
+        assert_eq!(now.get("/s3-endpoint"), Some(endpoint.clone()));
+        assert!(now.keys.contains_key("/s3-released-ports"));
+    }
+}
+
+#[test]
 fn a_large_difference_is_written_in_parts_and_what_was_created_meanwhile_stays() {
     let many = |revision, name: &str| {
         (1..=700).fold(state(revision, 701), |state, id| state.image(id, &format!("{name}{id}"), 1))

@@ -176,6 +176,10 @@ fn a_domain_has_one_owner_and_tenants_get_only_the_ports_that_are_theirs() {
     rig.refuses("zeta", "s3 set zeta.a --port 9000", "another tenant has had it");
     rig.ok("acme", "s3 create acme.b --port 9000");
 
+    rig.ok("acme", "s3 create acme.old --port 9050; trash move s3/acme.old --expires 1s --yes");
+    wait_until("the store to expire", || data(&rig, "root", "trash ls") == json!([]));
+    rig.refuses("zeta", "s3 set zeta.a --port 9050", "another tenant has had it");
+
     rig.refuses("acme", "s3 endpoint set --tenant-ports any", "administrator");
     rig.ok("root", "s3 endpoint set --tenant-ports 9100-9100");
     rig.refuses("acme", "s3 set acme.b --port 9101", "outside 9100-9100");
