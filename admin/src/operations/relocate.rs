@@ -20,6 +20,7 @@ use meta::txn::codes::Protection;
 use meta::txn::edit::Edit;
 use meta::txn::files::FilesRefusal;
 use meta::txn::{last_word, moves};
+use placement::files::Kind;
 use placement::files::is_volume;
 use placement::{Image, ImagePools, Pool};
 use schemars::JsonSchema;
@@ -86,6 +87,9 @@ impl MoveImage {
         })?;
 
         plan.extend(["it keeps its name, snapshots, schedule, limits and labels, and gets a new number"]);
+        if Kind::of(&source.name) == Some(Kind::Store) {
+            plan.extend(["a host name of the form store---ID changes with that number"]);
+        }
         if source.pool == pool.id {
             plan.extend(["its data is copied too, although it stays in its pool"]);
         }
