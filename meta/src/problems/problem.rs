@@ -106,7 +106,7 @@ pub struct Problem {
     /// The kind of problem, such as `node_down` or `pool_at_quota`. Later releases add kinds.
     #[schemars(with = "String")]
     pub kind: ProblemKind,
-    /// How serious this kind is.
+    /// How serious it is. That follows from the kind, except that a tenant's problem is only a note.
     pub severity: Severity,
     /// What has the problem.
     pub subject: Subject,

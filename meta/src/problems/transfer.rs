@@ -1,7 +1,7 @@
 //! Problems on their way from a voter. Their JSON for users leaves out the numbers of subjects and other fields, so it cannot serve.
 
 use super::problem::LostRange;
-use super::{Problem, ProblemKind, Scope, Subject};
+use super::{Problem, ProblemKind, Scope, Severity, Subject};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use wire::{DiskUuid, ImageId, NodeId, PoolId};
@@ -25,6 +25,9 @@ enum ScopeRecord {
 #[derive(Serialize, Deserialize)]
 struct ProblemRecord {
     kind: String,
+    /// A tenant's problem is a note although its kind is not. Older voters do not say.
+    #[serde(default)]
+    is_note: bool,
     #[serde(with = "ScopeRecord")]
     scope: Scope,
     name: String,
@@ -38,16 +41,29 @@ struct ProblemRecord {
 
 impl ProblemRecord {
     fn of(problem: Problem) -> Self {
-        let Problem { kind, subject, sentence, remedy, cause, snapshots, clones, ranges, .. } = problem;
+        let Problem { kind, severity, subject, sentence, remedy, cause, snapshots, clones, ranges, .. } =
+            problem;
         let Subject { scope, name } = subject;
-        Self { kind: kind.name().to_owned(), scope, name, sentence, remedy, cause, snapshots, clones, ranges }
+        let is_note = severity == Severity::Note;
+        Self {
+            kind: kind.name().to_owned(),
+            is_note,
+            scope,
+            name,
+            sentence,
+            remedy,
+            cause,
+            snapshots,
+            clones,
+            ranges,
+        }
     }
 
     /// `None` for a kind of a later release.
     fn into_problem(self) -> Option<Problem> {
-        let Self { kind, scope, name, sentence, remedy, cause, snapshots, clones, ranges } = self;
+        let Self { kind, is_note, scope, name, sentence, remedy, cause, snapshots, clones, ranges } = self;
         let kind = ProblemKind::ALL.iter().find(|known| known.name() == kind)?;
-        let plain = Problem::new(*kind, Subject { scope, name }, sentence, remedy);
+        let plain = Problem::new(*kind, Subject { scope, name }, sentence, remedy).of_tenant_if(is_note);
         Some(Problem { cause, snapshots, clones, ranges, ..plain })
     }
 }
