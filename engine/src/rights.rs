@@ -4,12 +4,13 @@
 use crate::hash::Table;
 use crate::session::Conn;
 use crate::shared::Shared;
+use collections::SortedSet;
 use reactor::{ConnId, Env};
 use std::sync::Arc;
 use wire::access::{Caller, Denial, Keyring, Right};
 use wire::frame::{FLAG_BACKGROUND, FLAG_FULL};
 use wire::layers::Question;
-use wire::{FrameKind, Header, HoldNumber, ImageId, PoolId, Status};
+use wire::{FrameKind, Header, HoldNumber, ImageId, Layer, PoolId, Status};
 
 /// The names by which a key's rights to an image are decided.
 #[derive(Debug)]
@@ -22,6 +23,15 @@ pub struct ImageName {
     pub name: String,
     /// Its tenant is suspended or removed, so no restricted key reads or writes it.
     pub is_suspended: bool,
+    /// The exceptions to that: snapshots from which others' clones inherit.
+    pub open_snapshots: SortedSet<Layer>,
+}
+
+impl ImageName {
+    /// Whether a request names a snapshot that stays readable although its tenant is suspended.
+    fn has_open_snapshot(&self, header: &Header) -> bool {
+        header.snapshot().is_some_and(|layer| self.open_snapshots.contains(&layer))
+    }
 }
 
 /// The names of all images, once the cluster has a restricted key.
@@ -105,7 +115,13 @@ impl Shared {
                     scope.last_image = image;
                     scope.last_grant = Grant { pool, ..grant };
                 }
-                if pool == header.object.pool { grant.right } else { Right::None }
+
+                // This depends on the request, so it is not cached.
+                let inherited = settings.names.get(&image).filter(|named| named.has_open_snapshot(header));
+                let right = inherited.map_or(grant.right, |named| {
+                    key.rights.to_image(&named.pool_name, &named.name).min(Right::Read)
+                });
+                if pool == header.object.pool { right } else { Right::None }
             }
             _ => Right::None,
         };

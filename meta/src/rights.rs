@@ -103,7 +103,7 @@ pub fn sees(view: &View, rights: &Rights, key: &str) -> bool {
     } else if let Some(tenant) = key.strip_prefix(tenants::SUSPENDED) {
         sees_suspension(rights, tenant)
     } else if let Some(tenant) = key.strip_prefix(S3_TRAFFIC) {
-        rights.images == crate::txn::tenants::patterns(tenant)
+        rights.images == tenants::patterns(tenant)
     } else {
         COMMON_KEYS.contains(&key) || is_below(&COMMON_PREFIXES)
     }
@@ -124,7 +124,7 @@ fn sees_pool(view: &View, rights: &Rights, pool: PoolId) -> bool {
         || volumes.any(|(volume, _)| view.right(rights, *volume) >= Right::See)
 }
 
-/// Whether a key may read all that an image inherits.
+/// Whether a key may read all that an image inherits. The suspension of an ancestor's tenant does not close the image.
 pub(crate) fn reads_ancestors(view: &View, rights: &Rights, mut image: ImageId) -> bool {
     for _ in 0..=ANCESTORS_MAX {
         let parent = match view.layers.images.get(&image) {
@@ -135,7 +135,7 @@ pub(crate) fn reads_ancestors(view: &View, rights: &Rights, mut image: ImageId) 
         };
         match parent {
             None => return true,
-            Some(parent) if view.right(rights, parent.image) >= Right::Read => image = parent.image,
+            Some(parent) if view.granted_right(rights, parent.image) >= Right::Read => image = parent.image,
             Some(_) => return false,
         }
     }

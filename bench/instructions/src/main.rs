@@ -278,8 +278,13 @@ fn run() -> Result<(), Failed> {
         for (core, lane) in cores.iter().zip(&lanes) {
             universe.tell(*core, CONTROL_CORE, ToData::Identity { session: SessionId(node) }.into_mesh());
             universe.tell(*core, CONTROL_CORE, ToData::Lease { until: Mono(2 * LIMIT_NS) }.into_mesh());
-            let name =
-                ImageName { pool: lane.pool, pool_name: "p".into(), name: "vm1".into(), is_suspended: false };
+            let name = ImageName {
+                pool: lane.pool,
+                pool_name: "p".into(),
+                name: "vm1".into(),
+                is_suspended: false,
+                open_snapshots: Default::default(),
+            };
             universe.tell(
                 *core,
                 CONTROL_CORE,

@@ -2,7 +2,7 @@
 
 use super::{View, ViewChange, parse, parse_with_revision, set};
 use crate::owners::OwnerIndex;
-use collections::SortedMap;
+use collections::{SortedMap, SortedSet};
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::quotas::Ownership;
 use placement::tenants::{SUSPENDED, TENANTS, TenantSet};
@@ -10,7 +10,7 @@ use placement::{Image, key};
 use std::sync::Arc;
 use wire::access::{Caller, KeyRole, NamedRights, Policy, Right, Rights, SecretId, Verifier};
 use wire::control::KeyValue;
-use wire::{ImageId, NodeId, PoolId, Revision};
+use wire::{ImageId, Layer, NodeId, PoolId, Revision};
 
 /// What is needed here of a token's record.
 #[derive(serde::Deserialize)]
@@ -160,6 +160,18 @@ impl View {
     /// Whether an image has a name of a tenant that is suspended or removed.
     pub fn is_suspended(&self, image: ImageId) -> bool {
         self.names_of(image).is_some_and(|(_, _, name)| self.access.suspended.owns(name))
+    }
+
+    /// The snapshots of a suspended tenant's image from which others' images inherit. The suspension leaves them readable.
+    pub fn snapshots_that_others_need(&self, image: ImageId) -> SortedSet<Layer> {
+        if !self.is_suspended(image) {
+            return SortedSet::new();
+        }
+
+        let is_open = |heir: ImageId| self.image_records.contains_key(&heir) && !self.is_suspended(heir);
+        let is_needed =
+            |clone: ImageId| is_open(clone) || self.layers.descendants(clone).into_iter().any(is_open);
+        self.layers.clones_of(image).filter(|(_, clone)| is_needed(*clone)).map(|(layer, _)| layer).collect()
     }
 
     /// What a key may do with an image. Of a suspended tenant's, only an administrator may do more than see it.

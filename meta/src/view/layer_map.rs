@@ -132,15 +132,19 @@ impl LayerMap {
         self.clones.range((image, layer, ImageId(0))..=(image, layer, ImageId(u64::MAX))).next().is_some()
     }
 
+    /// The clones of an image, each with the layer of its parent snapshot.
+    pub fn clones_of(&self, image: ImageId) -> impl Iterator<Item = (Layer, ImageId)> {
+        let all = (image, Layer::BASE, ImageId(0))..=(image, Layer::MAX, ImageId(u64::MAX));
+        self.clones.range(all).map(|(_, layer, clone)| (*layer, *clone))
+    }
+
     /// The clones of an image, theirs, and so on.
     pub fn descendants(&self, image: ImageId) -> SortedSet<ImageId> {
         let mut found = SortedSet::new();
         let mut parents = vec![image];
         while let Some(parent) = parents.pop() {
-            let clones = self
-                .clones
-                .range((parent, Layer::BASE, ImageId(0))..=(parent, Layer::MAX, ImageId(u64::MAX)));
-            parents.extend(clones.map(|(.., clone)| *clone).filter(|clone| found.insert(*clone)));
+            parents
+                .extend(self.clones_of(parent).map(|(_, clone)| clone).filter(|clone| found.insert(*clone)));
         }
         found
     }

@@ -147,6 +147,11 @@ impl Secrets {
         if let Some(renamed) = &mut self.renamed
             && !renamed.is_empty()
         {
+            // A clone's owner decides whether the snapshots above it stay open.
+            let ancestors = renamed.iter().flat_map(|image| node.view.layers.ancestors(*image));
+            let suspended = Vec::from_iter(ancestors.filter(|ancestor| node.view.is_suspended(*ancestor)));
+            renamed.extend(suspended);
+
             let name_of = |image| {
                 let (pool, pool_name, name) = node.view.names_of(image)?;
                 let is_suspended = node.view.access.suspended.owns(name);
@@ -155,6 +160,7 @@ impl Secrets {
                     pool_name: pool_name.to_owned(),
                     name: name.to_owned(),
                     is_suspended,
+                    open_snapshots: node.view.snapshots_that_others_need(image),
                 }))
             };
             let names: Arc<[_]> = std::mem::take(renamed).into_iter().map(|id| (id, name_of(id))).collect();

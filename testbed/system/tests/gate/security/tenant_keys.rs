@@ -247,6 +247,44 @@ fn only_an_administrator_uses_the_names_of_a_suspended_tenant_also_those_that_co
 }
 
 #[test]
+fn the_clones_that_others_have_outlast_the_suspension_and_erasure_of_their_parents_tenant() {
+    let rig = Tenants::single();
+    rig.create_key("acme", "--tenant");
+    rig.create_key("hypervisor", "--pool p");
+    rig.ok("acme", "image create acme.vm --size 1M");
+
+    let hypervisor = rig.connect("hypervisor");
+    let data = pattern(1, 4096);
+    hypervisor.open("acme.vm", OpenMode::Exclusive).unwrap().write_at(0, &data).unwrap();
+    rig.ok(
+        "acme",
+        "snap create acme.vm@shared; snap create acme.vm@private; image clone acme.vm@private acme.copy",
+    );
+    rig.ok("acme", "image clone acme.vm@shared acme.middle; snap create acme.middle@s");
+    rig.ok("hypervisor", "image clone acme.middle@s other");
+
+    let clone = hypervisor.open("other", OpenMode::Exclusive).unwrap();
+    let private = hypervisor.open("acme.vm@private", OpenMode::ReadOnly).unwrap();
+    let has_data = |image: &blocking::Image| {
+        let mut read = vec![0; data.len()];
+        image.read_at(0, &mut read).is_ok() && read == data
+    };
+
+    rig.ok("root", "key edit acme --suspend");
+    wait_until("reads to be refused", || !has_data(&private));
+    assert!(has_data(&clone));
+    rig.wait_until_closed("hypervisor", "acme.vm@shared");
+
+    rig.ok("root", "image rename acme.copy given");
+    let given = rig.open_when_allowed("hypervisor", "given");
+    wait_until("the parent of a clone that was given away", || has_data(&given));
+
+    drop((clone, private));
+    rig.ok("root", "key rm acme; trash move-tenant acme; trash purge");
+    assert!(has_data(&rig.open_when_allowed("hypervisor", "other")));
+}
+
+#[test]
 fn a_volume_at_a_quota_is_no_warning_if_it_is_a_tenants_or_a_user_has_set_the_quota() {
     let rig = Tenants::single();
     let _service = rig.serve();
