@@ -452,6 +452,7 @@ impl World {
 }
 
 #[test]
+#[expect(clippy::print_stdout, reason = "a failure shows its seed")]
 fn quota_usage_suspension_revocation_and_erasure_agree_on_what_is_a_tenants() {
     for seed in 0..SEEDS {
         println!("seed {seed}");
