@@ -34,6 +34,7 @@ fn uploads_and_downloads_go_on_after_an_outage_in_which_other_requests_time_out(
         let small = scope.spawn(|| s3.put("/box/small").body("text").code());
         uploads.iter_mut().for_each(|upload| upload.write(last));
 
+        #[expect(clippy::disallowed_methods, reason = "the length of the outage is what is tested")]
         std::thread::sleep(OUTAGE);
         rig.cluster.fleet.signal(0, Signal::CONT).unwrap();
         assert_eq!(small.join().unwrap(), "ServiceUnavailable");
