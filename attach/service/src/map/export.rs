@@ -4,6 +4,7 @@ use crate::Error;
 use crate::device::{self, Device};
 use crate::error::MapError;
 use attach_nbd::proto::{self, answer, info, option};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -36,6 +37,11 @@ impl Export {
     pub(super) fn local(device: Device) -> Result<(Self, UnixStream), Error> {
         let (connection, ours) = UnixStream::pair().map_err(|source| Error::io("make a socket", source))?;
         Ok((Self { connection, size_bytes: device::size_bytes(device), flags: 0 }, ours))
+    }
+
+    /// Whether the other side has closed the connection. It reads nothing, since the kernel may be using it.
+    pub(super) fn has_ended(&self) -> bool {
+        poll(&mut [PollFd::new(&self.connection, PollFlags::empty())], Some(&Timespec::default())) == Ok(1)
     }
 
     /// Whether it takes changes.
@@ -128,6 +134,17 @@ mod tests {
     use super::*;
     use attach_nbd::handshake::{Export as Told, Handshake, Next, Refused};
     use attach_nbd::inbox::Inbox;
+
+    #[test]
+    fn a_connection_has_ended_only_once_the_service_has_closed_it() {
+        let (connection, mut service) = UnixStream::pair().unwrap();
+        let export = Export { connection, size_bytes: 0, flags: 0 };
+        service.write_all(b"an answer").unwrap();
+        assert!(!export.has_ended());
+
+        drop(service);
+        assert!(export.has_ended());
+    }
 
     /// The server's state machine at the other end of a stream.
     struct Server {

@@ -147,7 +147,10 @@ impl Kernel {
         if let Some(ReconnectTimeout(seconds)) = self.reconnect_timeout {
             self.change(device, backend, "reconnect timeout", |to| to.u64(DEAD_CONN_TIMEOUT, seconds))?;
         }
-        if device::size_bytes(device) != export.size_bytes {
+
+        // The kernel takes no connection while a new size waits. If the service has died meanwhile, the size and the requests would
+        // wait for each other until the reconnect timeout, so the size is left to the next connection.
+        if device::size_bytes(device) != export.size_bytes && !export.has_ended() {
             self.change(device, backend, "size", |to| to.u64(SIZE_BYTES, export.size_bytes))?;
         }
         Ok(())
