@@ -7,15 +7,12 @@ import argparse
 import json
 import sys
 import time
-from typing import TypedDict
+from typing import TypedDict, cast
 
-from drystone_driver import Cluster, DrystoneError, Kind, plain, tolerating
+from drystone_driver import RETRY_S, Cluster, DrystoneError, Kind, plain, tolerating
 
-#: How long to wait for the attach service to give an image. A dead host holds its images for 6 s.
-HOLD_LIMIT_S = 15
 #: How long a device may take to follow its image's size.
 RESIZE_LIMIT_S = 30
-RETRY_S = 0.5
 
 
 class Device(TypedDict):
@@ -24,6 +21,10 @@ class Device(TypedDict):
     size_bytes: int
     persist: bool
     used: list[str] | None
+    on_demand: bool
+    idle: bool
+    owners: list[str]
+    resizable: bool
 
 
 def find(cluster: Cluster, image: str, *, users: bool = False) -> Device | None:
@@ -31,59 +32,118 @@ def find(cluster: Cluster, image: str, *, users: bool = False) -> Device | None:
     return next(iter(cluster.call("map", "ls", *([] if users else ["--no-users"]), "--", image)), None)
 
 
+def mapped(cluster: Cluster) -> list[Device]:
+    """This host's devices, without their users."""
+    return cast("list[Device]", cluster.call("map", "ls", "--no-users"))
+
+
+def is_from_older_release(device: Device) -> bool:
+    """Releases before 0.14 recorded no owners, so any owner's `detach` unmaps such a device."""
+    return not device["on_demand"] and not device["owners"]
+
+
 def admit(cluster: Cluster, image: str) -> None:
     if "@" not in image:
         cluster.call("attach", "admit", "--", image)
 
 
-def attach(cluster: Cluster, image: str, *, persist: bool = False) -> str:
-    """Maps an image and returns the device's path."""
-    deadline = time.monotonic() + HOLD_LIMIT_S
-    while True:
-        with tolerating(*([Kind.FAILED, Kind.IN_USE] if time.monotonic() < deadline else [])):
-            return str(cluster.call("map", *(["--persist"] if persist else []), "--", image)["path"])
-        time.sleep(RETRY_S)
+def _map(cluster: Cluster, image: str, *flags: str) -> str:
+    # An attach service that is still starting causes a plain failure.
+    return str(cluster.call("map", *flags, "--", image, passing=[Kind.FAILED, Kind.IN_USE])["path"])
 
 
-def detach(cluster: Cluster, image: str) -> None:
-    with tolerating(Kind.NOT_FOUND):
-        cluster.call("unmap", "--", image)
+def attach(
+    cluster: Cluster, image: str, owner: str, *, admitted: bool = False, persist: bool = False, shared: bool = False
+) -> str:
+    """Maps an image on demand for this owner, and returns the device's path."""
+    device = find(cluster, image)
+    flags = ["--on-demand", f"--owner={owner}", *(["--persist"] if persist else [])]
+
+    if device and is_from_older_release(device) and device["persist"] and not persist:
+        # The administrator has mapped it for good. A plain `map` records that, so no `detach` removes it.
+        flags = ["--persist"]
+    elif device and not device["on_demand"]:
+        # Such a device is fenced for good once another host has had the image. It stays if it is in use, or another's.
+        detach(cluster, image, owner)
+        device = find(cluster, image)
+
+    # A device that stays, and is not on demand, keeps the service that it has.
+    if shared and (not device or device["on_demand"]):
+        flags.append("--shared")
+    elif admitted:
+        admit(cluster, image)
+    return _map(cluster, image, *flags)
 
 
-def release(cluster: Cluster, image: str, *, persist: bool = False) -> None:
-    """Unmaps an idle device; a persistent one only if `persist`.
-
-    It also comes before `attach`: a left-over device is fenced for good once another host has had the image.
-    """
+def attach_without_owner(cluster: Cluster, image: str, *, admitted: bool, persist: bool) -> str:
+    """Maps an image as drivers before 0.14 expect: the device holds the image until it is unmapped."""
     device = find(cluster, image, users=True)
+    # A left-over device is fenced for good once another host has had the image.
     if device and not device["used"] and (persist or not device["persist"]):
-        detach(cluster, image)
+        detach(cluster, image, None)
+
+    if admitted:
+        admit(cluster, image)
+    return _map(cluster, image, *(["--persist"] if persist else []))
+
+
+def detach(cluster: Cluster, image: str, owner: str | None) -> None:
+    """With an owner, a device that is open or has other owners stays. Without one, an open device is an error."""
+    with tolerating(Kind.NOT_FOUND):
+        cluster.call("unmap", *([f"--owner={owner}"] if owner else []), "--", image)
+
+
+def check_resize(cluster: Cluster, image: str) -> None:
+    """Fails if this host has a device that would not follow the image's size. Call it before the image grows."""
+    device = find(cluster, image)
+    if not device or not device["path"] or device["resizable"]:
+        return
+
+    reason = f"{device['path']} is a ublk device, which this kernel cannot resize"
+    remedy = "DRYSTONE_MAP_DRIVER=auto in /etc/drystone/attach.env avoids that for later devices"
+    if not device["on_demand"]:
+        raise DrystoneError(Kind.IN_USE, f"{reason}: unmap it first. {remedy}")
+    if (device := find(cluster, image, users=True)) and device["used"]:
+        raise DrystoneError(Kind.IN_USE, f"{reason} while it is open: stop its machine first. {remedy}")
 
 
 def await_size(cluster: Cluster, image: str) -> None:
-    size, deadline = cluster.image(image)["disk_bytes"], time.monotonic() + RESIZE_LIMIT_S
+    size = cluster.image(image)["disk_bytes"]
+    deadline = time.monotonic() + RESIZE_LIMIT_S
     while (device := find(cluster, image)) and device["path"] and device["size_bytes"] != size:
         if time.monotonic() > deadline:
             raise DrystoneError(Kind.FAILED, f"{device['path']} has not grown: is drystone-map running?")
         time.sleep(RETRY_S)
 
 
-def main() -> None:
+def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("action", choices=["attach", "detach", "await-size"])
+    parser.add_argument("action", choices=["attach", "detach", "check-resize", "await-size"])
     parser.add_argument("image")
+    parser.add_argument("--owner", help="whom the device is for; it then holds the image only while it is open")
     parser.add_argument("--admit", action="store_true", help="take it over from another host with the first write")
     parser.add_argument("--persist", action="store_true", help="map it again after a reboot")
+    parser.add_argument("--shared", action="store_true", help="let several hosts write at once; needs --owner")
+
     args = parser.parse_args()
+    if args.owner == "" or (args.shared and not args.owner):
+        parser.error("--owner needs a name, and --shared needs --owner")
+    return args
+
+
+def main() -> None:
+    args = _arguments()
     try:
-        cluster, image = Cluster(), plain(args.image)
-        if args.action == "attach":
-            release(cluster, image, persist=args.persist)
-            if args.admit:
-                admit(cluster, image)
-            print(attach(cluster, image, persist=args.persist))
+        cluster = Cluster()
+        image = plain(args.image)
+        if args.action == "attach" and args.owner:
+            print(attach(cluster, image, args.owner, admitted=args.admit, persist=args.persist, shared=args.shared))
+        elif args.action == "attach":
+            print(attach_without_owner(cluster, image, admitted=args.admit, persist=args.persist))
         elif args.action == "detach":
-            detach(cluster, image)
+            detach(cluster, image, args.owner)
+        elif args.action == "check-resize":
+            check_resize(cluster, image)
         else:
             await_size(cluster, image)
     except DrystoneError as error:

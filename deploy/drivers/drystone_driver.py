@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import re
 import shlex
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum
 from pathlib import Path
@@ -17,6 +19,12 @@ MIB = 1 << 20
 GIB = 1 << 30
 #: Limit for a command that moves no data.
 COMMAND_LIMIT_S = 120
+#: How long a call waits for a cluster that elects a leader or boots, unless the setting below says otherwise.
+OUTAGE_LIMIT_S = 300
+OUTAGE_SETTING = "DRYSTONE_DRIVER_WAIT_SECONDS"
+#: How long a call waits for an image. A dead host holds its images for 6 s, and a closed device for up to 3 s.
+HOLD_LIMIT_S = 15
+RETRY_S = 0.5
 #: Clones this deep are flattened in the background: each ancestor costs a read a round trip.
 FLATTEN_DEPTH = 8
 #: Names that mean the same to a shell, as an argument and below /dev/drystone.
@@ -25,6 +33,10 @@ SERVICE_ENV = Path("/etc/drystone/attach.env")
 KEY_FILE = "DRYSTONE_KEY_FILE"
 SSH = ("ssh", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10")
 SSH_FAILED = 255
+#: The sudo rules of every release name this path.
+DEVICE_PROGRAM = "/usr/local/sbin/drystone-device"
+#: What that program prints if it lacks an action or a flag.
+USAGE_ERROR = re.compile(r"error: (unrecognized arguments|argument action: invalid choice)")
 
 
 class Kind(Enum):
@@ -35,6 +47,7 @@ class Kind(Enum):
     IN_USE = "in_use"
     PROTECTED = "protected"
     UNREACHABLE = "unreachable"
+    BUSY = "busy"
     INVALID = "invalid"
     DENIED = "denied"
     HOST_AWAY = "host_away"
@@ -45,9 +58,12 @@ class DrystoneError(Exception):
     def __init__(self, kind: Kind, message: str) -> None:
         super().__init__(message)
         self.kind = kind
+        #: An earlier attempt of the same call got no answer, so the change may have been made by that one.
+        self.after_silence = False
 
 
 class Image(TypedDict):
+    id: int
     name: str
     pool_name: str
     state: str
@@ -72,6 +88,16 @@ def tolerating(*kinds: Kind) -> Iterator[None]:
         yield
     except DrystoneError as error:
         if error.kind not in kinds:
+            raise
+
+
+@contextmanager
+def unless_done(is_done: Callable[[], bool]) -> Iterator[None]:
+    """Tolerates the failure of a repeated change if an attempt that got no answer has made that change."""
+    try:
+        yield
+    except DrystoneError as error:
+        if not (error.after_silence and error.kind in (Kind.EXISTS, Kind.NOT_FOUND) and is_done()):
             raise
 
 
@@ -121,6 +147,7 @@ class Remote:
     """A hypervisor, reached by ssh."""
 
     def __init__(self, host: str, options: Sequence[str] = ()) -> None:
+        self.host = host
         self.ssh = (*SSH, *options, plain(host))
 
     def command(self, *words: object) -> tuple[str, ...]:
@@ -130,7 +157,14 @@ class Remote:
         return run(*self.command(*words))
 
     def device(self, *words: str) -> str:
-        return self.run("sudo", "-n", "/usr/local/sbin/drystone-device", *words).strip()
+        """Runs `drystone-device`, which may itself have to wait for the cluster."""
+        command = self.command("sudo", "-n", DEVICE_PROGRAM, *words)
+        try:
+            return run(*command, limit_s=_outage_limit_s() + COMMAND_LIMIT_S).strip()
+        except DrystoneError as error:
+            if USAGE_ERROR.search(str(error)):
+                raise DrystoneError(Kind.FAILED, f"upgrade Drystone on {self.host} first: {error}") from error
+            raise
 
 
 def _service_setting(name: str) -> str | None:
@@ -138,6 +172,13 @@ def _service_setting(name: str) -> str | None:
         found = re.findall(rf"""^{name}=["']?([^"'\n]*[^"'\s])""", SERVICE_ENV.read_text(), re.MULTILINE)
         return found[-1] if found else None
     return None
+
+
+def _outage_limit_s() -> int:
+    text = os.environ.get(OUTAGE_SETTING) or _service_setting(OUTAGE_SETTING) or str(OUTAGE_LIMIT_S)
+    if not re.fullmatch(r"[0-9]{1,5}", text):
+        raise DrystoneError(Kind.INVALID, f"{OUTAGE_SETTING} is a number of seconds below 100000, not {text!r}")
+    return int(text)
 
 
 class Cluster:
@@ -149,9 +190,40 @@ class Cluster:
             key_file = _service_setting(KEY_FILE)
         self._env = {KEY_FILE: key_file} if key_file else {}
         self._program = ["drystone", "--json", *([f"--cluster={addresses}"] if addresses else [])]
+        self._waits = True
 
-    def call(self, *words: object, limit_s: float | None = COMMAND_LIMIT_S) -> Any:
-        return json.loads(run(*self._program, *words, limit_s=limit_s, env=self._env))
+    def without_waiting(self) -> Cluster:
+        """The same cluster for monitoring: each call is tried once."""
+        cluster = copy.copy(self)
+        cluster._waits = False
+        return cluster
+
+    def call(self, *words: object, limit_s: float | None = COMMAND_LIMIT_S, passing: Collection[Kind] = ()) -> Any:
+        """Runs a command, and repeats it while the cluster is unreachable or busy.
+
+        Failures of the `passing` kinds are repeated for `HOLD_LIMIT_S`. That time starts anew after an outage, since
+        holds expire only in a cluster that runs.
+        """
+        outage_deadline = time.monotonic() + _outage_limit_s()
+        hold_deadline = time.monotonic() + HOLD_LIMIT_S
+        after_silence = False
+
+        while True:
+            try:
+                return json.loads(run(*self._program, *words, limit_s=limit_s, env=self._env))
+            except DrystoneError as error:
+                error.after_silence = after_silence
+                now = time.monotonic()
+                if error.kind in (Kind.UNREACHABLE, Kind.BUSY):
+                    after_silence |= error.kind is Kind.UNREACHABLE
+                    hold_deadline = now + HOLD_LIMIT_S
+                    may_repeat = now < outage_deadline
+                else:
+                    may_repeat = error.kind in passing and now < hold_deadline
+                if not (self._waits and may_repeat):
+                    raise
+
+            time.sleep(RETRY_S)
 
     def pool(self, name: str) -> Pool:
         for pool in self.call("pool", "ls"):
@@ -161,8 +233,10 @@ class Cluster:
                 return cast(Pool, pool)
         raise DrystoneError(Kind.NOT_FOUND, f"no pool named '{name}'")
 
-    def images(self, pool: str) -> list[Image]:
-        return cast("list[Image]", self.call("image", "ls", "--no-users", f"--pool={pool}"))
+    def images(self, pool: str, labels: Mapping[str, str] | None = None) -> list[Image]:
+        """The pool's images that have all these labels. For one image, use `image`: this costs as much as the pool."""
+        filters = (f"--label={key}={value}" for key, value in (labels or {}).items())
+        return cast("list[Image]", self.call("image", "ls", "--no-users", f"--pool={pool}", *filters))
 
     def image(self, name: str) -> Image:
         return cast(Image, self.call("image", "info", "--no-users", "--no-space", "--", name))
@@ -178,7 +252,8 @@ class Cluster:
 
     def create(self, name: str, pool: str, size: int) -> None:
         if not self.has(name, pool, size):
-            self.call("image", "create", name, f"--pool={pool}", f"--size={size}")
+            with unless_done(lambda: self.has(name, pool, size)):
+                self.call("image", "create", name, f"--pool={pool}", f"--size={size}")
 
     def clone(self, source: str, name: str, pool: str, size: int | None = None) -> None:
         """Clones a snapshot, or an image as it is now: no earlier snapshot ever stands in for that."""
@@ -186,8 +261,9 @@ class Cluster:
             with self.moment(source, f"for-{name}") as snapshot:
                 self.clone(snapshot, name, pool, size)
         elif not self.has(name, pool, size):
-            clone = self.call("image", "clone", source, name, f"--pool={pool}", *([f"--size={size}"] if size else []))
-            if clone["ancestors"] >= FLATTEN_DEPTH:
+            with unless_done(lambda: self.has(name, pool, size)):
+                self.call("image", "clone", source, name, f"--pool={pool}", *([f"--size={size}"] if size else []))
+            if self.image(name)["ancestors"] >= FLATTEN_DEPTH:
                 self.call("image", "flatten", name)
 
     @contextmanager
@@ -210,7 +286,12 @@ class Cluster:
         return [each["name"] for each in found if each["image"] == image and not each["hidden"]]
 
     def roll_back(self, snapshot: str) -> None:
-        self.call("snap", "rollback", "--yes", snapshot)
+        self.call("snap", "rollback", "--yes", snapshot, passing=[Kind.IN_USE])
+
+    def rename(self, name: str, new_name: str) -> None:
+        number = self.image(name)["id"]
+        with unless_done(lambda: self.image(new_name)["id"] == number):
+            self.call("image", "rename", "--", name, new_name, passing=[Kind.IN_USE])
 
     def grow(self, name: str, size: int) -> None:
         self.call("image", "resize", name, f"--size={size}")
@@ -223,4 +304,4 @@ class Cluster:
     def remove(self, name: str) -> None:
         """Removes an image or a snapshot, if it is there."""
         with tolerating(Kind.NOT_FOUND):
-            self.call("snap" if "@" in name else "image", "rm", "--yes", name)
+            self.call("snap" if "@" in name else "image", "rm", "--yes", name, passing=[Kind.IN_USE])
