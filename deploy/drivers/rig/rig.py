@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 
 import pytest
 
@@ -143,7 +143,7 @@ class Host:
         self.path("/etc/drystone/attach.env").write_text(f"DRYSTONE_CLUSTER={addresses}\n")
         self.run("install", "-d", "-o", "drystone", "-g", "drystone", "/run/drystone")
         self._program = (PROGRAM, f"--cluster={addresses}")
-        self._lasting: list[str] = []
+        self._lasting: dict[Path, str] = {}
         self.boot()
         # One kernel can map an image only once, so only one host gets its NBD client.
         if HAS_NBD and name == "a":
@@ -163,16 +163,36 @@ class Host:
         self.service = spawn(*self.enter, "setpriv", "--regid=drystone", "--clear-groups", *attach)
         until(self._listens)
         (ROOT / "hosts" / self.name).write_text(str(self.pid))
-        for image in self._lasting if remap else ():
-            self.drystone("map", "--persist", image)
+        if remap and self._lasting:
+            for file, record in self._lasting.items():
+                file.write_text(record)
+            self.drystone("map", "watch")
+
+    def restart_service(self) -> None:
+        """The attach service crashes and comes back, while the devices stay."""
+        end(self.service)
+        self.boot(remap=False)
 
     def _listens(self) -> bool:
         with socket.socket(socket.AF_UNIX) as probe:
             return probe.connect_ex(str(self.path("/run/drystone/nbd.sock"))) == 0
 
+    @contextmanager
+    def opened(self, path: object) -> Iterator[None]:
+        """Keeps a device open, and reads from it once."""
+        script = 'exec <"$0"; head -c1 >/dev/null; echo; exec sleep infinity'
+        with subprocess.Popen([*self.enter, "sh", "-ec", script, str(path)], stdout=subprocess.PIPE) as process:
+            try:
+                assert process.stdout
+                assert process.stdout.readline()
+                yield
+            finally:
+                end(process)
+
     def cut_power(self) -> None:
-        """The service dies without giving anything back."""
-        self._lasting = [device["image"] for device in self.drystone("map", "ls") if device["persist"]]
+        """The service dies without giving anything back. Only for hosts with the stand-in's devices."""
+        assert not self.path("/run/real-map").exists()
+        self._lasting = {file: file.read_text() for file in self.path("/etc/drystone/loop-map").glob("*")}
         end(self.service)
         self.unmap_all()
         (ROOT / "hosts" / self.name).unlink()
@@ -191,7 +211,26 @@ class Host:
 
     def unmap_all(self) -> None:
         for image in self.mapped():
-            self.drystone("unmap", "--force", image)
+            try:
+                self.drystone("unmap", "--force", image)
+            except CommandError:
+                # The idle device of a removed image goes by itself.
+                if image in self.mapped():
+                    raise
+
+    def device(self, image: str) -> Any:
+        """The image's line of `map ls`, or `None`."""
+        return next(iter(self.drystone("map", "ls", "--", image)), None)
+
+    @contextmanager
+    def mapping_as(self, kind: Literal["old-release", "fixed-size"]) -> Iterator[None]:
+        """The stand-in's new devices have no owners, or cannot grow while they are open."""
+        marker = self.path(f"/run/loop-map.{kind}")
+        marker.touch()
+        try:
+            yield
+        finally:
+            marker.unlink()
 
     def write(self, disk: object, byte: int, extent: str = "0 64k") -> None:
         self.run("qemu-io", "-fraw", "-tnone", "-c", f"write -P {byte} {extent}", disk)
@@ -283,7 +322,7 @@ class Rig(Nodes):
     def assert_empty(self) -> None:
         """Nothing is left: no image, no device, no hidden snapshot and no data."""
         assert not self.images()
-        assert not any(host.mapped() for host in self.hosts)
+        until(lambda: not any(host.mapped() for host in self.hosts))
         until(lambda: not self.call("snap", "ls") and not any(pool["used_bytes"] for pool in self.call("pool", "ls")))
 
 
