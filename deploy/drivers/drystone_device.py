@@ -5,11 +5,14 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
+import shutil
 import sys
 import time
 from typing import TypedDict, cast
+from xml.etree import ElementTree as ET
 
-from drystone_driver import RETRY_S, Cluster, DrystoneError, Kind, plain, tolerating
+from drystone_driver import GIB, RETRY_S, VIRSH, Cluster, DrystoneError, Kind, plain, run, tolerating
 
 #: How long a device may take to follow its image's size.
 RESIZE_LIMIT_S = 30
@@ -93,6 +96,12 @@ def detach(cluster: Cluster, image: str, owner: str | None) -> None:
         cluster.call("unmap", *([f"--owner={owner}"] if owner else []), "--", image)
 
 
+def abandoned_path(cluster: Cluster, image: str) -> str | None:
+    """The path of a device that stays only because it was open when its last owner left."""
+    device = find(cluster, image)
+    return device["path"] if device and not device["owners"] else None
+
+
 def check_resize(cluster: Cluster, image: str) -> None:
     """Fails if this host has a device that would not follow the image's size. Call it before the image grows."""
     device = find(cluster, image)
@@ -116,9 +125,46 @@ def await_size(cluster: Cluster, image: str) -> None:
         time.sleep(RETRY_S)
 
 
+def _virsh(*words: object) -> str:
+    return run(*VIRSH, *words, env={"LC_ALL": "C"})
+
+
+def _resize_domain(domain: str, path: str, size: int) -> None:
+    for disk in ET.fromstring(_virsh("dumpxml", domain)).iterfind("devices/disk"):
+        if not any(source.get("dev") == path for source in disk.iterfind("source")):
+            continue
+
+        said = _virsh("domblkinfo", domain, path)
+        if not (match := re.search(r"^Capacity: +(\d+)$", said, re.MULTILINE)):
+            raise DrystoneError(Kind.FAILED, f"virsh does not give the capacity of {path}: {said}")
+
+        capacity = int(match[1])
+        # A guest does not see the LUKS header. Cinder's volumes are whole GiB, so the header is what one lacks.
+        header = -capacity % GIB if disk.find(".//encryption") is not None else 0
+        if size - header > capacity:
+            _virsh("blockresize", domain, path, f"{size - header}B")
+
+
+def resize_guests(cluster: Cluster, image: str) -> None:
+    """Tells the running domains of libvirt that an image has grown, for a platform that cannot."""
+    check_resize(cluster, image)
+    await_size(cluster, image)
+    device = find(cluster, image)
+    if not device or not device["path"] or device["idle"] or not shutil.which(VIRSH[0]):
+        return
+
+    for domain in _virsh("list", "--uuid").split():
+        try:
+            _resize_domain(domain, device["path"], device["size_bytes"])
+        except DrystoneError:
+            # A domain that has stopped meanwhile sees the new size when it starts.
+            if domain in _virsh("list", "--uuid").split():
+                raise
+
+
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("action", choices=["attach", "detach", "check-resize", "await-size"])
+    parser.add_argument("action", choices=["attach", "detach", "check-resize", "await-size", "resize-guests"])
     parser.add_argument("image")
     parser.add_argument("--owner", help="whom the device is for; it then holds the image only while it is open")
     parser.add_argument("--admit", action="store_true", help="take it over from another host with the first write")
@@ -142,8 +188,12 @@ def main() -> None:
             print(attach_without_owner(cluster, image, admitted=args.admit, persist=args.persist))
         elif args.action == "detach":
             detach(cluster, image, args.owner)
+            if args.owner and (path := abandoned_path(cluster, image)):
+                print(path)
         elif args.action == "check-resize":
             check_resize(cluster, image)
+        elif args.action == "resize-guests":
+            resize_guests(cluster, image)
         else:
             await_size(cluster, image)
     except DrystoneError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import hashlib
 import json
 import os
 import re
@@ -33,6 +34,10 @@ SERVICE_ENV = Path("/etc/drystone/attach.env")
 KEY_FILE = "DRYSTONE_KEY_FILE"
 SSH = ("ssh", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10")
 SSH_FAILED = 255
+VIRSH = ("virsh", "--connect", "qemu:///system")
+#: Begins the name of every owner that is a domain of libvirt.
+DOMAIN_OWNER = "libvirt:"
+OWNER_BYTES_MAX = 200
 #: The sudo rules of every release name this path.
 DEVICE_PROGRAM = "/usr/local/sbin/drystone-device"
 #: What that program prints if it lacks an action or a flag.
@@ -105,6 +110,13 @@ def plain(name: str) -> str:
     if not PLAIN_NAME.fullmatch(name):
         raise DrystoneError(Kind.INVALID, f"{name!r} is not a name of letters, digits and _.+:-")
     return name
+
+
+def domain_owner(domain: str) -> str:
+    """The owner of a domain's devices. OpenNebula's driver and the libvirt hook map for the same machine."""
+    name = os.fsencode(domain)
+    is_short = len(DOMAIN_OWNER) + len(name) <= OWNER_BYTES_MAX
+    return DOMAIN_OWNER + (domain if is_short and domain.isprintable() else hashlib.sha256(name).hexdigest())
 
 
 def run(
@@ -300,6 +312,11 @@ class Cluster:
         """Sets labels; `None` removes one."""
         words = (f"--remove={key}" if value is None else f"{key}={value}" for key, value in labels.items())
         self.call("image", "label", name, *words)
+
+    def check_removable(self, name: str) -> None:
+        """Fails as `remove` of this image would, and changes nothing."""
+        with tolerating(Kind.NOT_FOUND):
+            self.call("image", "rm", "--dry-run", name, passing=[Kind.IN_USE])
 
     def remove(self, name: str) -> None:
         """Removes an image or a snapshot, if it is there."""
