@@ -11,14 +11,14 @@ from contextlib import contextmanager
 from pathlib import Path, PurePosixPath
 from xml.etree import ElementTree as ET
 
-from drystone_driver import Cluster, DrystoneError, Kind, Remote, plain, run
+from drystone_driver import VIRSH, Cluster, DrystoneError, Kind, Remote, domain_owner, plain, run
 
 DRIVER = "drystone"
-REMOTES = Path(__file__).resolve().parents[2]
+#: Found from the action that was called, since the program behind that link may lie in the package.
+REMOTES = Path(sys.argv[0]).parent.resolve().parents[1]
 #: The front end's own key: oneadmin cannot read the attach service's.
 OWN_KEY = "/etc/one/drystone.key"
 CLUSTER = Cluster(key_file=OWN_KEY if os.path.exists(OWN_KEY) else None)
-VIRSH = ("virsh", "--connect", "qemu:///system")
 
 
 def need(element: ET.Element, path: str) -> str:
@@ -80,6 +80,9 @@ class Disk:
         if need(self.xml, "TM_MAD") != DRIVER:
             raise DrystoneError(Kind.INVALID, f"disk {disk_id} is not in a Drystone datastore")
         self.persistent = is_yes(self.xml, "PERSISTENT")
+        #: Several machines may have the image at once.
+        self.shareable = is_yes(self.xml, "SHAREABLE")
+        self.owner = domain_owner(f"one-{int(need(vm, 'ID'))}")
         self.pool, self.source = split_source(self.xml.findtext("SOURCE") or new_source(self.datastore(), "sys"))
         self.image = self.source if self.persistent else f"{self.source}-{int(need(vm, 'ID'))}-{disk_id}"
         self.device = f"/dev/drystone/{self.pool}/{self.image}"
