@@ -41,7 +41,7 @@ def mapped(cluster: Cluster) -> list[Device]:
 
 
 def is_from_older_release(device: Device) -> bool:
-    """Releases before 0.14 recorded no owners, so any owner's `detach` unmaps such a device."""
+    """Older releases recorded no owners, so any owner's `detach` unmaps such a device."""
     return not device["on_demand"] and not device["owners"]
 
 
@@ -79,7 +79,7 @@ def attach(
 
 
 def attach_without_owner(cluster: Cluster, image: str, *, admitted: bool, persist: bool) -> str:
-    """Maps an image as drivers before 0.14 expect: the device holds the image until it is unmapped."""
+    """Maps an image as older drivers expect: the device holds the image until it is unmapped."""
     device = find(cluster, image, users=True)
     # A left-over device is fenced for good once another host has had the image.
     if device and not device["used"] and (persist or not device["persist"]):
