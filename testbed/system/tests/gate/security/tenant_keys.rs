@@ -341,6 +341,8 @@ fn a_tenants_quota_holds_in_another_pool_and_leaves_room_to_rotate_an_access_key
     wait_until("the quota", || s3.put("/pics/more").body("text").send().status == 507);
     assert_eq!(rig.severities("acme"), ["note"]);
 
+    // The nodes refuse data before the store's leader learns of the quota. Only the leader refuses an empty object, or a key.
+    wait_until("the leader's refusal", || s3.put("/pics/empty").body("").send().status == 507);
     rig.ok("root", "s3 key create app --store acme.s3");
     for user in ["app", "other"] {
         assert!(
