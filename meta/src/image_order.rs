@@ -80,6 +80,20 @@ fn state_name(state: ImageState) -> &'static str {
 }
 
 impl ImageSearch {
+    /// As many of the disks with these labels as one answer holds, also those in the trash.
+    pub fn by_labels(pool: Option<PoolId>, labels: &[String]) -> Self {
+        Self {
+            pool,
+            labels: labels.to_vec(),
+            with_trash: true,
+            text: String::new(),
+            sort: SortField::Id,
+            is_descending: false,
+            after: None,
+            limit: FOUND_MAX,
+        }
+    }
+
     /// The prefix of its range.
     pub fn prefix(&self) -> String {
         // Strings and numbers always have a JSON form.

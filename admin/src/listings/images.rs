@@ -13,11 +13,11 @@ use meta::selection::ImageSet;
 use meta::txn::last_word;
 use placement::files::Kind;
 use placement::layers::{self, Snapshot};
-use placement::{Image, ImageState, ImageUser};
+use placement::{Image, ImageState, ImageUser, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::slice;
-use wire::ImageId;
+use wire::{ImageId, PoolId};
 
 /// The default timeout for counting the space of one image.
 pub const DEFAULT_SPACE_TIMEOUT: Seconds = Seconds(5);
@@ -76,6 +76,8 @@ impl ListedImage {
 pub struct ImageFilter {
     /// List only the images in this pool.
     pub pool: Option<String>,
+    /// List only the images whose names begin with this text.
+    pub prefix: Option<String>,
     /// List only the images that have all of these labels, each given as `KEY` or `KEY=VALUE`.
     pub label: Vec<String>,
     /// Include the images in the trash.
@@ -111,8 +113,26 @@ pub struct ImagePage {
 }
 
 impl ImageFilter {
-    fn has_labels(&self, details: &ImageDetails) -> bool {
-        self.label.iter().all(|selector| has_label(&details.labels, selector))
+    fn has_name_and_labels(&self, details: &ImageDetails) -> bool {
+        self.prefix.as_ref().is_none_or(|prefix| details.image.name.starts_with(prefix))
+            && self.label.iter().all(|selector| has_label(&details.labels, selector))
+    }
+
+    /// The images that may match, in the order of their numbers, if they can be found without reading all others.
+    fn candidates(&self, cluster: &mut Cluster, pool: Option<PoolId>) -> Result<Option<Vec<ImageId>>, Error> {
+        let mut candidates = if let Some(prefix) = &self.prefix {
+            Some(cluster.list::<ImageId>(&key::image_name(prefix))?)
+        } else if self.label.is_empty() {
+            None
+        } else {
+            let found = cluster.value::<FoundImages>(&ImageSearch::by_labels(pool, &self.label).prefix())?;
+            found.filter(|found| !found.has_more).map(|found| found.images)
+        };
+
+        if let Some(candidates) = &mut candidates {
+            candidates.sort_unstable();
+        }
+        Ok(candidates)
     }
 
     fn query_users(&self, cluster: &mut Cluster) -> Result<UserReport, Error> {
@@ -140,7 +160,8 @@ fn read_page(
         let Some(last) = batch.last() else { return Ok(images) };
         after = last.image.id;
 
-        for details in batch.into_iter().filter(|it| is_in_pool(&it.image) && filter.has_labels(it)) {
+        for details in batch.into_iter().filter(|it| is_in_pool(&it.image) && filter.has_name_and_labels(it))
+        {
             missing = missing.saturating_sub(filter.lists(&details.image).into());
             images.push(details);
             if missing == 0 {
@@ -161,9 +182,12 @@ pub fn list_page(
     let is_in_pool = |image: &Image| pool.is_none_or(|pool| image.pool == pool);
     let mut images = match page {
         Some(page) => read_page(cluster, filter, is_in_pool, page)?,
-        None => ImageDetails::read_matching(cluster, pool.map(ImageSet::Pool), is_in_pool)?,
+        None => match filter.candidates(cluster, pool)? {
+            Some(candidates) => ImageDetails::read_each(cluster, &candidates)?,
+            None => ImageDetails::read_matching(cluster, pool.map(ImageSet::Pool), is_in_pool)?,
+        },
     };
-    images.retain(|details| filter.has_labels(details));
+    images.retain(|details| is_in_pool(&details.image) && filter.has_name_and_labels(details));
 
     let mut volumes = Vec::new();
     for &kind in Kind::ALL.iter() {
@@ -189,6 +213,10 @@ pub fn search(
     filter: &ImageFilter,
     search: ImageSearch,
 ) -> Result<Option<(Vec<ListedImage>, FoundImages)>, Error> {
+    if filter.prefix.is_some() {
+        return Ok(None);
+    }
+
     let pool = filter.pool.as_ref().map(|name| cluster.pool(name)).transpose()?.map(|pool| pool.id);
     let search = ImageSearch { pool, labels: filter.label.clone(), with_trash: filter.all, ..search };
     let Some(found) = cluster.value::<FoundImages>(&search.prefix())? else { return Ok(None) };

@@ -27,6 +27,9 @@ pub struct ListArgs {
     /// Only those in this pool
     #[arg(short, long)]
     pool: Option<String>,
+    /// Only those whose names begin with this text
+    #[arg(long, value_name = "TEXT")]
+    prefix: Option<String>,
     /// Only those with this label; may be repeated, and all must match
     #[arg(long, value_name = "KEY[=VALUE]")]
     label: Vec<String>,
@@ -76,6 +79,7 @@ fn remarks(silent: &[SilentNode], shown: &[ListedImage]) -> Vec<String> {
 pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> Result<(), Error> {
     let wanted = ImageFilter {
         pool: args.pool.clone(),
+        prefix: args.prefix.clone(),
         label: args.label.clone(),
         all: args.all,
         no_users: args.no_users,
