@@ -5,8 +5,13 @@ imagePullSecrets: []
 cluster: []
 # For a closed cluster: a Secret of this namespace with the keys `controller` and `worker`. The operator makes CLUSTER-keys.
 keySecret: ""
+# Further clusters or keys for storage classes, like `far: {addresses: [10.1.0.1, 10.1.0.2], keySecret: far-keys}`. Volumes keep the
+# name, which has up to 16 small letters, digits and hyphens: never change or remove it while they exist.
+clusters: {}
 
-# StorageClasses by name. Keys: pool, and optionally fsType, default, reclaimPolicy, mountOptions, limits.
+# StorageClasses by name. Keys: pool, and optionally cluster, fsType, default, reclaimPolicy, mountOptions, limits.
+# With a Secret that has the entry `passphrase` a class encrypts, like `secure: {pool: ssd, passphraseSecret: {name: luks}}`.
+# Its `namespace` defaults to the chart's.
 # With the workers' networks a class makes shared file systems, like `shared: {pool: ssd, networks: [10.0.0.0/24]}`.
 storageClasses:
   drystone:
@@ -35,7 +40,7 @@ node:
   kubeletDir: /var/lib/kubelet
   # They run drystone-attach.service and drystone-map.service themselves.
   hostServices: false
-  # Map volumes that one host writes by ublk, which is faster than NBD. Recommended where all workers have Linux 6.18.5 or later.
+  # Map volumes that one host writes by ublk, which is faster than NBD, on those workers whose kernels can grow such devices.
   ublk: false
   # The image of the drystone-attach pods, which carry the I/O; empty: `image`. Set it, so that upgrades can leave them alone.
   attachImage: ""

@@ -1,14 +1,23 @@
-//! The CSI driver: `controller` over `volumes`, `shares` and `snapshots`, and `node` over `host`.
+//! The CSI driver: `controller` over `volumes`, `shares`, `snapshots`, `deleted` and `listing`, and `node` over `staging`, `device`,
+//! `luks` and `host`. Their `ids` lead to one of the `clusters`.
 //!
 //! All state is in the `names` and labels of images, and in the kernel. Every call may be cut off anywhere and repeated.
 
+mod clusters;
 mod controller;
+mod deleted;
+mod device;
 mod host;
+mod ids;
+mod listing;
+mod luks;
 mod names;
 mod node;
 mod request;
 mod shares;
 mod snapshots;
+mod staging;
+mod turns;
 mod volumes;
 
 mod proto {
@@ -16,6 +25,7 @@ mod proto {
 }
 
 use crate::drystone::{Drystone, Failure, Kind};
+use clusters::{Clusters, NamedCluster};
 use proto::*;
 use std::error::Error;
 use std::os::unix::fs::FileTypeExt;
@@ -37,6 +47,12 @@ pub struct Args {
     /// Control addresses of storage nodes, separated by commas
     #[arg(long, env = "DRYSTONE_CLUSTER")]
     cluster: String,
+    /// A further cluster, which storage classes choose by its name; may be repeated
+    #[arg(long, value_name = "NAME=ADDRESSES")]
+    named_cluster: Vec<NamedCluster>,
+    /// The folder with the keys of the further clusters, each as NAME.key
+    #[arg(long, value_name = "DIR", default_value = "/etc/drystone-clusters")]
+    named_keys: PathBuf,
     /// This host's name in Kubernetes; the controller needs none
     #[arg(long)]
     node: Option<String>,
@@ -44,9 +60,10 @@ pub struct Args {
 
 #[derive(Clone)]
 struct Driver {
-    drystone: Drystone,
+    clusters: Arc<Clusters>,
     node: Option<String>,
-    turns: Arc<node::Turns>,
+    /// Those of the node service.
+    turns: Arc<turns::Turns>,
 }
 
 type Reply<T> = tonic::Result<Response<T>>;
@@ -78,20 +95,26 @@ impl From<Failure> for Status {
             Kind::Denied => Code::PermissionDenied,
             Kind::Full => Code::ResourceExhausted,
             // Sidecars take this code to mean that the call may have had its effect.
-            Kind::Other => Code::Unavailable,
+            Kind::Unreachable | Kind::Busy | Kind::Other => Code::Unavailable,
         };
         Self::new(code, failure.message)
     }
 }
 
-pub async fn serve(program: PathBuf, Args { socket, cluster, node }: Args) -> Result<(), Box<dyn Error>> {
-    let driver = Driver { drystone: Drystone { program, cluster, key: None }, node, turns: Arc::default() };
+pub async fn serve(program: PathBuf, args: Args) -> Result<(), Box<dyn Error>> {
+    let Args { socket, cluster, named_cluster, named_keys, node } = args;
+    let clusters = Arc::new(Clusters::new(&program, cluster, named_cluster, &named_keys));
+    if node.is_some() {
+        tokio::spawn(clusters.clone().follow_keys());
+    }
+
+    let driver = Driver { clusters, node, turns: Arc::default() };
     if socket.metadata().is_ok_and(|found| found.file_type().is_socket()) {
         std::fs::remove_file(&socket)?;
     }
     let listener = UnixListener::bind(&socket)
         .map_err(|error| format!("cannot listen at {}: {error}", socket.display()))?;
-    let drystone = driver.drystone.clone();
+    let drystone = driver.clusters.default().impatient();
     let server = tonic::transport::Server::builder()
         .add_service(identity_server::IdentityServer::new(driver.clone()))
         .add_service(controller_server::ControllerServer::new(driver.clone()))

@@ -7,14 +7,19 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
 /// Longer than the commands' own limits, whose messages say more.
 const COMMAND_LIMIT: Duration = Duration::from_secs(90);
-/// Bounds the commands that run at once: a sidecar sends a hundred calls at a time.
-static RUNNING: Semaphore = Semaphore::const_new(8);
+/// Bounds the commands that run at once for one cluster: a sidecar sends a hundred calls at a time.
+const RUNNING_MAX: usize = 8;
+/// How long an image may stay in use after its user has gone: a dead host keeps it for 6 seconds, and an idle device for 3.
+pub const RELEASE_LIMIT: Duration = Duration::from_secs(15);
+/// The pause before a command is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, PartialEq, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -27,6 +32,10 @@ pub enum Kind {
     OldNode,
     Invalid,
     Denied,
+    /// The cluster has no leader, or did not answer. The command may have had its effect.
+    Unreachable,
+    /// Another change was in the way.
+    Busy,
     /// It may have had its effect, and may succeed later.
     #[serde(other)]
     Other,
@@ -267,17 +276,72 @@ impl fmt::Display for PoolHealth {
     }
 }
 
+/// Where a command finds its key.
+#[derive(Clone)]
+pub enum Credentials {
+    /// Wherever the program looks by itself.
+    Default,
+    Key(String),
+    /// In this file. While that is missing the command has no key, and never the default one, which is another cluster's.
+    File(PathBuf),
+}
+
 #[derive(Clone)]
 pub struct Drystone {
     pub program: PathBuf,
     pub cluster: String,
-    /// Without one, the program looks for a key file.
-    pub key: Option<String>,
+    pub credentials: Credentials,
+    /// For how long a command is repeated while the cluster is unreachable or busy.
+    pub patience: Duration,
+    running: Arc<Semaphore>,
 }
 
 impl Drystone {
+    /// It runs each command once.
+    pub fn new(program: PathBuf, cluster: String, credentials: Credentials) -> Self {
+        let running = Arc::new(Semaphore::new(RUNNING_MAX));
+        Self { program, cluster, credentials, patience: Duration::ZERO, running }
+    }
+
+    pub fn with_patience(&self, patience: Duration) -> Self {
+        Self { patience, ..self.clone() }
+    }
+
+    pub fn with_credentials(&self, credentials: Credentials) -> Self {
+        Self { credentials, ..self.clone() }
+    }
+
     /// Dropping the future kills the command.
     pub async fn ask<T: DeserializeOwned>(&self, args: &[&str]) -> Result<T, Failure> {
+        self.ask_when_free(args, Duration::ZERO).await
+    }
+
+    /// The same for a command that needs its image unused.
+    pub async fn ask_when_free<T: DeserializeOwned>(
+        &self,
+        args: &[&str],
+        in_use_limit: Duration,
+    ) -> Result<T, Failure> {
+        let begun = Instant::now();
+        loop {
+            let failure = match self.ask_once(args).await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => failure,
+            };
+
+            let limit = match failure.kind {
+                Kind::Unreachable | Kind::Busy => self.patience,
+                Kind::InUse => in_use_limit,
+                _ => Duration::ZERO,
+            };
+            if begun.elapsed() >= limit {
+                return Err(failure);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn ask_once<T: DeserializeOwned>(&self, args: &[&str]) -> Result<T, Failure> {
         #[derive(Deserialize)]
         struct Report {
             error: Failure,
@@ -294,11 +358,15 @@ impl Drystone {
             .env("DRYSTONE_CLUSTER", &self.cluster)
             .stdin(Stdio::null())
             .kill_on_drop(true);
-        if let Some(key) = &self.key {
-            command.env("DRYSTONE_KEY", key).env_remove("DRYSTONE_KEY_FILE");
-        }
+        match &self.credentials {
+            Credentials::Default => &mut command,
+            Credentials::Key(key) => command.env("DRYSTONE_KEY", key).env_remove("DRYSTONE_KEY_FILE"),
+            Credentials::File(path) if path.exists() => command.env("DRYSTONE_KEY_FILE", path),
+            Credentials::File(_) => command.env("DRYSTONE_KEY_FILE", "none"),
+        };
+
         let output = tokio::time::timeout(COMMAND_LIMIT, async {
-            let _place = RUNNING.acquire().await;
+            let _place = self.running.acquire().await;
             command.output().await
         });
         let output = output.await.map_err(|error| other(&error))?.map_err(|error| other(&error))?;
@@ -313,6 +381,10 @@ impl Drystone {
 
     pub async fn run(&self, args: &[&str]) -> Result<(), Failure> {
         self.ask::<IgnoredAny>(args).await.map(drop)
+    }
+
+    pub async fn run_when_free(&self, args: &[&str]) -> Result<(), Failure> {
+        self.ask_when_free::<IgnoredAny>(args, RELEASE_LIMIT).await.map(drop)
     }
 
     pub async fn run_with(&self, args: &[&str], more: &[String]) -> Result<(), Failure> {
@@ -330,6 +402,10 @@ impl Drystone {
 
     pub async fn images(&self) -> Result<Vec<Image>, Failure> {
         self.ask(&["image", "ls", "--no-users"]).await
+    }
+
+    pub async fn image(&self, name: &str) -> Result<Image, Failure> {
+        self.ask(&["image", "info", name, "--no-users", "--no-space"]).await
     }
 
     pub async fn label(&self, image: &str, key: &str, value: &str) -> Result<(), Failure> {

@@ -10,7 +10,7 @@ mod resources;
 mod services;
 mod termination;
 
-use crate::drystone::{self, Clients, Drystone, Failure, Health, Member};
+use crate::drystone::{self, Clients, Credentials, Drystone, Failure, Health, Member};
 use k8s_openapi::api::core::v1::{Node as Host, Pod, Secret};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::jiff::Timestamp;
@@ -143,7 +143,8 @@ impl Operator {
             let contacts: Vec<String> = nodes.iter().map(|node| node.spec.control().to_string()).collect();
             let keys = keys::read(&self.secrets, cluster).await?;
             let key = keys.get(keys::CONTROLLER).cloned();
-            let drystone = Drystone { program: self.program.clone(), cluster: contacts.join(","), key };
+            let credentials = key.map_or(Credentials::Default, Credentials::Key);
+            let drystone = Drystone::new(self.program.clone(), contacts.join(","), credentials);
             let own = ListParams::default().labels(&format!("{}={name}", objects::CLUSTER_LABEL));
             let round = Round {
                 api: self,

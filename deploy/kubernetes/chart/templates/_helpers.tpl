@@ -17,7 +17,7 @@ env:
     valueFrom: {fieldRef: {fieldPath: status.hostIP}}
   {{- end }}
   {{- if and $values.node.ublk (eq (index . 1) "node") }}
-  - {name: DRYSTONE_MAP_DRIVER, value: ublk}
+  - {name: DRYSTONE_MAP_DRIVER, value: auto}
   {{- end }}
 {{- end }}
 
@@ -33,6 +33,34 @@ by itself, so a pod goes on without a key until there is one. With a subPath it 
 {{- define "drystone.keyMount" -}}
 {{- if .Values.keySecret -}}
 - {name: key, mountPath: /etc/drystone, readOnly: true}
+{{- end }}
+{{- end }}
+
+{{/* The flags, the item of `volumes` and that of `volumeMounts` for `clusters`. The second takes the root and the Secrets' entry. */}}
+{{- define "drystone.namedClusters" -}}
+{{- range $name, $cluster := .Values.clusters }}
+{{- if not (regexMatch "^[a-z0-9-]{1,16}$" $name) }}
+{{- fail (printf "clusters: the name %q must have up to 16 small letters, digits and hyphens" $name) }}
+{{- end }}
+{{- $addresses := join "," $cluster.addresses | required (printf "clusters.%s needs addresses" $name) -}}
+, {{ printf "--named-cluster=%s=%s" $name $addresses | quote }}
+{{- end }}
+{{- end }}
+{{- define "drystone.namedKeys" -}}
+{{- $sources := list }}
+{{- range $name, $cluster := (first .).Values.clusters }}
+{{- with $cluster.keySecret }}
+{{- $items := list (dict "key" (last $) "path" (print $name ".key")) }}
+{{- $sources = append $sources (dict "secret" (dict "name" . "optional" true "items" $items)) }}
+{{- end }}
+{{- end }}
+{{- if (first .).Values.clusters -}}
+- {name: named-keys, projected: {sources: {{ toJson $sources }}}}
+{{- end }}
+{{- end }}
+{{- define "drystone.namedKeysMount" -}}
+{{- if .Values.clusters -}}
+- {name: named-keys, mountPath: /etc/drystone-clusters, readOnly: true}
 {{- end }}
 {{- end }}
 

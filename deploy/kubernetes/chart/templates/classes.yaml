@@ -16,6 +16,22 @@ reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
 mountOptions: {{ $class.mountOptions | default list | toJson }}
 parameters:
   pool: {{ required "each storage class needs a pool" $class.pool | quote }}
+  {{- with $class.cluster }}
+  {{- if not (hasKey ($.Values.clusters | default dict) .) }}
+  {{- fail (printf "the storage class %s names the cluster %s, which is not in clusters" $name .) }}
+  {{- end }}
+  cluster: {{ quote . }}
+  {{- end }}
+  {{- if hasKey $class "passphraseSecret" }}
+  {{- if $class.networks }}
+  {{- fail (printf "the storage class %s makes shared file systems, which cannot be encrypted" $name) }}
+  {{- end }}
+  encrypted: "true"
+  csi.storage.k8s.io/node-stage-secret-name: {{ required "passphraseSecret needs a name" $class.passphraseSecret.name | quote }}
+  csi.storage.k8s.io/node-stage-secret-namespace: {{ $class.passphraseSecret.namespace | default $.Release.Namespace | quote }}
+  {{- else if hasKey $class "encrypted" }}
+  {{- fail (printf "the storage class %s has the key encrypted: give it a passphraseSecret instead" $name) }}
+  {{- end }}
   {{- if $class.networks }}
   networks: {{ join "," $class.networks | quote }}
   {{- end }}

@@ -1,4 +1,4 @@
-{{- $sidecars := dict "attacher" list "external-health-monitor-controller" list "resizer" (list "--handle-volume-inuse-error=false") }}
+{{- $sidecars := dict "attacher" (list "--max-entries=500") "external-health-monitor-controller" list "resizer" (list "--handle-volume-inuse-error=false") }}
 {{- $_ := set $sidecars "provisioner" (list "--default-fstype=ext4" "--extra-create-metadata" "--enable-capacity" "--capacity-ownerref-level=2") }}
 {{- if or .Values.snapshots .Values.groupSnapshots }}
 {{- $_ := set $sidecars "snapshotter" (list (printf "--feature-gates=CSIVolumeGroupSnapshot=%t" .Values.groupSnapshots)) }}
@@ -23,12 +23,14 @@ spec:
       volumes:
         - {name: socket, emptyDir: {}}
         {{- include "drystone.key" (list . "controller") | nindent 8 }}
+        {{- include "drystone.namedKeys" (list . "controller") | nindent 8 }}
       containers:
         - name: driver
-          command: [drystone-kube, csi, --socket=/csi/csi.sock]
+          command: [drystone-kube, csi, --socket=/csi/csi.sock{{ include "drystone.namedClusters" . }}]
           volumeMounts:
             - {name: socket, mountPath: /csi}
             {{- include "drystone.keyMount" . | nindent 12 }}
+            {{- include "drystone.namedKeysMount" . | nindent 12 }}
           {{- include "drystone.container" (list . "controller" "") | nindent 10 }}
           {{- include "drystone.unprivileged" . | nindent 10 }}
         {{- range $name, $args := $sidecars }}

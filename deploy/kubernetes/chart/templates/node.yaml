@@ -57,7 +57,13 @@ spec:
             timeoutSeconds: 30
             failureThreshold: 1
           {{- end }}
-          command: {{ prepend $args "drystone" | toJson }}
+          {{- $command := prepend $args "drystone" }}
+          {{- if eq $name "shared" }}
+          # Cluster file systems need --at-most-once. An image before 0.11.0 would not start with it.
+          {{- $script := `if drystone attach --help | grep -q -e --at-most-once; then exec "$@" --at-most-once; fi; exec "$@"` }}
+          {{- $command = concat (list "sh" "-c" $script "sh") $command }}
+          {{- end }}
+          command: {{ toJson $command }}
           {{- include "drystone.privileged" (list $ $name $.Values.node.attachImage) | nindent 10 }}
         {{- end }}
 ---
@@ -67,6 +73,7 @@ metadata: {name: drystone-node}
 spec:
   {{- include "drystone.pod" (list . "node" .Values.node) | nindent 2 }}
       {{- include "drystone.host" . | nindent 6 }}
+        {{- include "drystone.namedKeys" (list . "worker") | nindent 8 }}
         - {name: kubelet, hostPath: {path: {{ $kubelet }}}}
         - {name: socket, hostPath: {path: {{ $kubelet }}/plugins/csi.drystone.io, type: DirectoryOrCreate}}
         - {name: registration, hostPath: {path: {{ $kubelet }}/plugins_registry}}
@@ -79,8 +86,9 @@ spec:
         {{- end }}
       containers:
         - name: driver
-          command: [drystone-kube, csi, --socket=/csi/csi.sock, --node=$(NODE)]
+          command: [drystone-kube, csi, --socket=/csi/csi.sock, --node=$(NODE){{ include "drystone.namedClusters" . }}]
           {{- include "drystone.privileged" (list . "node" "") | nindent 10 }}
+            {{- include "drystone.namedKeysMount" . | nindent 12 }}
             - {name: kubelet, mountPath: {{ $kubelet }}, mountPropagation: Bidirectional}
             - {name: socket, mountPath: /csi}
             - {name: mount-options, mountPath: /run/mount}

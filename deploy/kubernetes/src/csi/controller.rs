@@ -1,23 +1,84 @@
 //! The calls of the controller service.
 
+use super::clusters::Cluster;
+use super::ids::{SnapshotId, VolumeId};
 use super::proto::{controller_server::Controller, *};
-use super::request::{Access, Parameters, VOLUME_BYTES_MAX, limit_flags, page, required};
-use super::{Driver, Reply, condition, names, reply, shares};
-use crate::drystone::{self, Health, Image, PoolHealth};
-use tonic::{Request, Status};
+use super::request::{
+    Access, CLUSTER, POOL, Parameters, VOLUME_BYTES_MAX, is_encrypted, limit_flags, required,
+};
+use super::snapshots::Taken;
+use super::{Driver, Reply, listing, names, reply, shares, volumes};
+use crate::drystone::PoolHealth;
+use tonic::{Request, Result, Status};
 
-fn health_of(image: &Image, health: &Health) -> Option<VolumeCondition> {
-    Some(condition(health.pool(&image.pool_name).ok().and_then(PoolHealth::problem)))
+impl Driver {
+    fn locate(&self, volume_id: &str) -> Result<(&Cluster, VolumeId)> {
+        let id = VolumeId::parse(volume_id)?;
+        Ok((self.clusters.get(&id.cluster)?, id))
+    }
+
+    fn cluster_of(&self, class: &Parameters) -> Result<&Cluster> {
+        self.clusters.get(&class.get(CLUSTER).cloned())
+    }
+
+    async fn snapshots_for(&self, request: &ListSnapshotsRequest) -> Result<Vec<Taken>> {
+        let ListSnapshotsRequest { snapshot_id, source_volume_id, .. } = request;
+        if !snapshot_id.is_empty() {
+            let id = SnapshotId::parse(snapshot_id)?;
+            if !source_volume_id.is_empty() && *source_volume_id != id.volume.to_string() {
+                return Ok(Vec::new());
+            }
+            return Ok(Vec::from_iter(self.clusters.get(&id.volume.cluster)?.find_snapshot(&id).await?));
+        }
+
+        if !source_volume_id.is_empty() {
+            let (cluster, id) = self.locate(source_volume_id)?;
+            return cluster.snapshots_of_volume(&id).await;
+        }
+
+        let mut all = Vec::new();
+        for cluster in self.clusters.all() {
+            all.extend(cluster.all_snapshots().await?);
+        }
+        Ok(all)
+    }
+}
+
+/// Why a volume is not what a request describes, if so.
+fn mismatch(id: &VolumeId, pool: &str, request: &ValidateVolumeCapabilitiesRequest) -> Option<String> {
+    let class = &request.parameters;
+    let attributes = &request.mutable_parameters;
+    let checked = match id.share() {
+        Some(_) => shares::check(&request.volume_capabilities, class, attributes),
+        None => Access::all(&request.volume_capabilities).and(limit_flags(class, attributes)).map(drop),
+    };
+
+    match checked.and(is_encrypted(class)) {
+        Err(refusal) => Some(refusal.message().into()),
+        Ok(true) if !id.encrypted => Some("it is not encrypted".into()),
+        Ok(_) if class.get(POOL).is_some_and(|wanted| wanted != pool) => {
+            Some(format!("it is in pool {pool}"))
+        }
+        Ok(_) if class.get(CLUSTER).is_some_and(|wanted| Some(wanted) != id.cluster.as_ref()) => {
+            Some("it is in another cluster".into())
+        }
+        Ok(_) => None,
+    }
 }
 
 #[tonic::async_trait]
 impl Controller for Driver {
     async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> Reply<CreateVolumeResponse> {
-        reply(CreateVolumeResponse { volume: Some(self.create(request.get_ref()).await?) })
+        let request = request.get_ref();
+        let cluster = self
+            .cluster_of(&request.parameters)
+            .map_err(|unknown| Status::invalid_argument(unknown.message()))?;
+        reply(CreateVolumeResponse { volume: Some(cluster.create(request).await?) })
     }
 
     async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> Reply<DeleteVolumeResponse> {
-        self.delete(&request.get_ref().volume_id).await?;
+        let (cluster, id) = self.locate(&request.get_ref().volume_id)?;
+        cluster.delete(&id).await?;
         reply(DeleteVolumeResponse {})
     }
 
@@ -26,15 +87,16 @@ impl Controller for Driver {
         request: Request<ControllerPublishVolumeRequest>,
     ) -> Reply<ControllerPublishVolumeResponse> {
         let request = request.get_ref();
-        let (id, node) = (&request.volume_id, required("node_id", &request.node_id)?);
-        if let Some(name) = names::share(id) {
+        let node = required("node_id", &request.node_id)?;
+        let (cluster, id) = self.locate(&request.volume_id)?;
+        if let Some(name) = id.share() {
             shares::mount_flags(request.volume_capability.as_ref())?;
-            let publish_context = [(shares::SERVER.into(), self.server(name).await?.to_string())].into();
-            self.publish(id, node, shares::WORD, false).await?;
+            let publish_context = [(shares::SERVER.into(), cluster.server(name).await?.to_string())].into();
+            cluster.publish(&id, node, shares::WORD, false).await?;
             return reply(ControllerPublishVolumeResponse { publish_context });
         }
         let access = Access::of(request.volume_capability.as_ref())?;
-        self.publish(id, node, access.word(), access.one_node).await?;
+        cluster.publish(&id, node, access.word(), access.one_node).await?;
         reply(ControllerPublishVolumeResponse::default())
     }
 
@@ -43,7 +105,8 @@ impl Controller for Driver {
         request: Request<ControllerUnpublishVolumeRequest>,
     ) -> Reply<ControllerUnpublishVolumeResponse> {
         let request = request.get_ref();
-        self.unpublish(&request.volume_id, &request.node_id).await?;
+        let (cluster, id) = self.locate(&request.volume_id)?;
+        cluster.unpublish(&id, &request.node_id).await?;
         reply(ControllerUnpublishVolumeResponse {})
     }
 
@@ -55,19 +118,9 @@ impl Controller for Driver {
         if request.volume_capabilities.is_empty() {
             return Err(Status::invalid_argument("volume_capabilities are missing"));
         }
-        let pool = self.volume(&request.volume_id).await?.pool_name;
-        let (class, attributes) = (&request.parameters, &request.mutable_parameters);
-        let checked = match names::share(&request.volume_id) {
-            Some(_) => shares::check(&request.volume_capabilities, class, attributes),
-            None => Access::all(&request.volume_capabilities).and(limit_flags(class, attributes)).map(drop),
-        };
-        let message = match checked {
-            Err(refusal) => refusal.message().into(),
-            Ok(_) if request.parameters.get("pool").is_some_and(|wanted| *wanted != pool) => {
-                format!("it is in pool {pool}")
-            }
-            Ok(_) => String::new(),
-        };
+
+        let (cluster, id) = self.locate(&request.volume_id)?;
+        let message = mismatch(&id, &cluster.volume(&id).await?.pool_name, request).unwrap_or_default();
         let confirmed = message.is_empty().then(|| validate_volume_capabilities_response::Confirmed {
             volume_context: request.volume_context.clone(),
             volume_capabilities: request.volume_capabilities.clone(),
@@ -79,45 +132,39 @@ impl Controller for Driver {
 
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Reply<ListVolumesResponse> {
         let request = request.get_ref();
-        use list_volumes_response::{Entry, VolumeStatus};
-        let (mut images, health) = (self.volumes().await?, self.drystone.health().await?);
-        let is_own = |id: &str| names::share(id).unwrap_or(id).starts_with(names::OWN);
-        images.retain(|image| is_own(&image.name) || !image.nodes().is_empty());
-        let (images, next_token) =
-            page(images, |image| &image.name, &request.starting_token, request.max_entries)?;
-        let entry = |image: &Image| Entry {
-            volume: Some(image.volume()),
-            status: Some(VolumeStatus {
-                published_node_ids: image.nodes(),
-                volume_condition: health_of(image, &health),
-            }),
-        };
-        reply(ListVolumesResponse { entries: images.iter().map(entry).collect(), next_token })
+        reply(self.clusters.page_of_volumes(&request.starting_token, request.max_entries).await?)
     }
 
     async fn controller_get_volume(
         &self,
         request: Request<ControllerGetVolumeRequest>,
     ) -> Reply<ControllerGetVolumeResponse> {
-        let image = self.volume(&request.get_ref().volume_id).await?;
+        let (cluster, id) = self.locate(&request.get_ref().volume_id)?;
+        let health = cluster.impatient().health().await?;
+        let image = cluster.volume(&id).await?;
+
         let status = controller_get_volume_response::VolumeStatus {
             published_node_ids: image.nodes(),
-            volume_condition: health_of(&image, &self.drystone.health().await?),
+            volume_condition: Some(volumes::condition(&image, &health)),
         };
-        reply(ControllerGetVolumeResponse { volume: Some(image.volume()), status: Some(status) })
+        reply(ControllerGetVolumeResponse { volume: Some(image.volume(&id)), status: Some(status) })
     }
 
     async fn get_capacity(&self, request: Request<GetCapacityRequest>) -> Reply<GetCapacityResponse> {
         let request = request.get_ref();
         // The provisioner asks with an unknown access mode, so capabilities are not looked at.
         let reached = request.accessible_topology.as_ref().is_none_or(super::reaches);
-        let is_meant = |pool: &PoolHealth| {
-            reached && request.parameters.get("pool").is_none_or(|name| *name == pool.name)
+        let is_meant =
+            |pool: &PoolHealth| reached && request.parameters.get(POOL).is_none_or(|name| *name == pool.name);
+        let pools = match self.cluster_of(&request.parameters) {
+            Ok(cluster) => cluster.impatient().health().await?.pools,
+            Err(_) => Vec::new(),
         };
-        let pools = self.drystone.health().await?.pools.into_iter().filter(is_meant);
-        // A pool that does not exist gets room: only then is `CreateVolume` called, which names the mistake.
+        let pools = pools.into_iter().filter(is_meant);
+
+        // A pool or cluster that does not exist gets room: only then is `CreateVolume` called, which names the mistake.
         let without_pool =
-            if reached && request.parameters.contains_key("pool") { VOLUME_BYTES_MAX } else { 0 };
+            if reached && request.parameters.contains_key(POOL) { VOLUME_BYTES_MAX } else { 0 };
         let available_capacity = pools.map(|pool| pool.available_bytes).max().unwrap_or(without_pool);
         // Volumes are thin: the scheduler is to hold claims back only when nothing is left.
         let maximum_volume_size = Some(if available_capacity > 0 { VOLUME_BYTES_MAX } else { 0 });
@@ -165,28 +212,20 @@ impl Controller for Driver {
         &self,
         request: Request<DeleteSnapshotRequest>,
     ) -> Reply<DeleteSnapshotResponse> {
-        let id = &request.get_ref().snapshot_id;
-        if id.contains(&format!("@{}", names::GROUP)) && self.snapshot(id).await?.is_some() {
+        let id = SnapshotId::parse(&request.get_ref().snapshot_id)?;
+        let cluster = self.clusters.get(&id.volume.cluster)?;
+        if id.name.starts_with(names::GROUP) && cluster.find_snapshot(&id).await?.is_some() {
             return Err(Status::invalid_argument("the snapshot is deleted with its group"));
         }
-        self.discard(id).await?;
+
+        cluster.discard(&id).await?;
         reply(DeleteSnapshotResponse {})
     }
 
     async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> Reply<ListSnapshotsResponse> {
         let request = request.get_ref();
-        let (id, volume) = (&request.snapshot_id, &request.source_volume_id);
-        let is_meant = |found: &drystone::Snapshot| {
-            (volume.is_empty() || found.volume() == volume)
-                && if id.is_empty() { found.is_own() } else { found.id() == *id }
-        };
-        let all: Vec<Snapshot> =
-            self.snapshots(is_meant).await?.iter().map(drystone::Snapshot::message).collect();
-        let (all, next_token) =
-            page(all, |found| &found.snapshot_id, &request.starting_token, request.max_entries)?;
-        let entries =
-            all.into_iter().map(|found| list_snapshots_response::Entry { snapshot: Some(found) }).collect();
-        reply(ListSnapshotsResponse { entries, next_token })
+        let all = self.snapshots_for(request).await?;
+        reply(listing::page_of_snapshots(&all, &request.starting_token, request.max_entries)?)
     }
 
     async fn controller_expand_volume(
@@ -196,17 +235,12 @@ impl Controller for Driver {
         let request = request.get_ref();
         let range =
             request.capacity_range.ok_or_else(|| Status::invalid_argument("capacity_range is missing"))?;
-        let image = self.volume(&request.volume_id).await?;
-        let capacity_bytes = range.fit(image.disk_bytes)?;
-        let share = names::share(&image.name);
-        if capacity_bytes > image.disk_bytes {
-            let command = match share {
-                Some(name) => ["fs", "set", name, "--quota"],
-                None => ["image", "resize", &image.name, "--size"],
-            };
-            self.drystone.run_with(&command, &[capacity_bytes.to_string()]).await?;
-        }
-        reply(ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: share.is_none() })
+        let (cluster, id) = self.locate(&request.volume_id)?;
+        let capacity_bytes = cluster.expand(&id, range).await?;
+        reply(ControllerExpandVolumeResponse {
+            capacity_bytes,
+            node_expansion_required: id.share().is_none(),
+        })
     }
 
     async fn controller_modify_volume(
@@ -214,11 +248,12 @@ impl Controller for Driver {
         request: Request<ControllerModifyVolumeRequest>,
     ) -> Reply<ControllerModifyVolumeResponse> {
         let request = request.get_ref();
-        let image = self.volume(&request.volume_id).await?;
-        if names::share(&image.name).is_some() {
+        let (cluster, id) = self.locate(&request.volume_id)?;
+        cluster.volume(&id).await?;
+        if id.share().is_some() {
             return Err(Status::invalid_argument("file systems have no limits but their size"));
         }
-        self.limit(&image.name, &limit_flags(&Parameters::new(), &request.mutable_parameters)?).await?;
+        cluster.limit(&id, &limit_flags(&Parameters::new(), &request.mutable_parameters)?).await?;
         reply(ControllerModifyVolumeResponse {})
     }
 }

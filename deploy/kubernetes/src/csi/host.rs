@@ -97,15 +97,23 @@ impl Mount {
 
     /// Whether it is this device, its read-only view, or its file system.
     pub fn is_of(&self, device: &str) -> bool {
-        let number = |path: &Path| {
-            let id = path.metadata().ok().filter(|found| found.file_type().is_block_device())?.rdev();
-            Some(format!("{}:{}", rustix::fs::major(id), rustix::fs::minor(id)))
-        };
         let own = if self.is_raw() { number(&self.target) } else { Some(self.number.clone()) };
         let is = |device: &str| own.is_some() && own == number(Path::new(device));
         let may_be_view = self.is_raw() && own.as_ref().is_some_and(|own| own.starts_with(LOOP_MAJOR));
         is(device) || may_be_view && view_of(device).is_ok_and(|view| view.is_some_and(|view| is(&view)))
     }
+}
+
+/// The major and minor number of a block device, as the kernel prints them.
+pub fn number(path: &Path) -> Option<String> {
+    let id = path.metadata().ok().filter(|found| found.file_type().is_block_device())?.rdev();
+    Some(format!("{}:{}", rustix::fs::major(id), rustix::fs::minor(id)))
+}
+
+/// Whether the kernel is known to refuse writes to a device.
+pub fn is_read_only(device: &str) -> bool {
+    let Some(number) = number(Path::new(device)) else { return false };
+    std::fs::read_to_string(format!("/sys/dev/block/{number}/ro")).is_ok_and(|flag| flag.trim() == "1")
 }
 
 /// The read-only loop device over a device, if it has one. The kubelet's own loop devices are writable.
@@ -164,9 +172,10 @@ pub fn format(device: &str, kind: FileSystem, all_zeroes: bool) -> Result<()> {
     .map(drop)
 }
 
-pub fn expect(device: &str, kind: FileSystem) -> Result<()> {
+/// Refuses a device that holds anything but this type of `blkid`'s.
+pub fn expect(device: &str, wanted: &str) -> Result<()> {
     // 2: nothing was recognised.
-    let (found, wanted) = (run_up_to(2, "blkid", &["-p", "-sTYPE", "-ovalue", device])?, kind.name());
+    let found = run_up_to(2, "blkid", &["-p", "-sTYPE", "-ovalue", device])?;
     let found = if found.is_empty() { "no known file system" } else { &found };
     match found == wanted {
         true => Ok(()),

@@ -1,6 +1,4 @@
-//! What things are called. Kubernetes stores the identifiers, so none of this may change.
-//!
-//! A volume's identifier is its image's name, and a snapshot's is `VOLUME@SNAPSHOT`.
+//! What images and snapshots are called. Kubernetes stores these names in `ids`, so none of this may change.
 
 /// Prefix of the driver's images and single snapshots.
 pub const OWN: &str = "csi-";
@@ -8,12 +6,12 @@ pub const OWN: &str = "csi-";
 pub const GROUP: &str = "csigroup-";
 /// Prefix of the snapshot that lasts while a volume is being cloned.
 const CLONING: &str = "csicloning-";
-/// Prefix of a file system's image, and so of its identifier.
+/// Prefix of a file system's image.
 pub const SHARE: &str = "fs/";
 /// Prefix of a node's identifier.
 pub const NODE: &str = "node:";
 /// Prefix of the image of a deleted volume, which stays for its snapshots.
-const DELETED: &str = "csideleted-";
+pub const DELETED: &str = "csideleted-";
 /// Two names with their prefixes fit into the 128 bytes of an identifier.
 const PLAIN_BYTES_MAX: usize = 56;
 /// The specification's limit, which also holds for images that were made by hand.
@@ -29,7 +27,7 @@ pub fn derive(prefix: &str, name: &str) -> String {
     format!("{prefix}_{:032x}", name.bytes().fold(0x6c62272e07bb014262b821756295c58d, step))
 }
 
-/// Whether an identifier can be a volume's, and is safe as an argument.
+/// Whether a name can be that of a volume's image or file system, and is safe as an argument.
 pub fn is_volume(id: &str) -> bool {
     id.len() <= VOLUME_BYTES_MAX
         && !id.starts_with('-')
@@ -37,20 +35,34 @@ pub fn is_volume(id: &str) -> bool {
         && !id.contains(|c: char| c.is_control() || c == '@' || c == '/')
 }
 
-/// The name of the file system that an identifier means.
+/// The name of the file system that an image holds, if that can be a volume.
 pub fn share(id: &str) -> Option<&str> {
     id.strip_prefix(SHARE).filter(|name| !name.is_empty() && is_volume(name))
 }
 
-pub fn deleted(volume: &str, image_number: u64) -> String {
-    format!("{DELETED}{image_number}-{volume}")
+/// Splits an image's name into `SHARE` or nothing, and the rest.
+fn split(image: &str) -> (&str, &str) {
+    image.strip_prefix(SHARE).map_or(("", image), |name| (SHARE, name))
 }
 
-/// The volume that an image was, if that is deleted.
-pub fn former(image: &str) -> Option<&str> {
-    Some(image.strip_prefix(DELETED)?.split_once('-')?.1)
+/// Whether the driver has made this image.
+pub fn is_own(image: &str) -> bool {
+    split(image).1.starts_with(OWN)
+}
+
+/// What an image is called once its volume is deleted.
+pub fn deleted(image: &str, number: u64) -> String {
+    let (kind, name) = split(image);
+    format!("{kind}{DELETED}{number}-{name}")
+}
+
+/// What an image was called before, if its volume is deleted.
+pub fn former(image: &str) -> Option<String> {
+    let (kind, name) = split(image);
+    let (_, name) = name.strip_prefix(DELETED)?.split_once('-')?;
+    Some(format!("{kind}{name}"))
 }
 
 pub fn cloning(source: &str, clone: &str) -> String {
-    format!("{source}@{CLONING}{clone}")
+    format!("{source}@{CLONING}{}", split(clone).1)
 }

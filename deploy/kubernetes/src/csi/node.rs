@@ -1,57 +1,22 @@
-//! The node service: maps, formats and mounts. The attach services carry the I/O, so this process may end at any time.
+//! The node service. The attach services carry the I/O, so this process may end at any time.
 
+use super::device::{Local, wait};
 use super::host::{self, Mount};
+use super::ids::VolumeId;
+use super::luks::{Crypt, Passphrase};
 use super::proto::{node_server::Node, *};
-use super::request::{Access, FileSystem, Sharing, absolute, required};
+use super::request::{Access, Sharing, absolute, required};
+use super::staging::Staging;
 use super::{Driver, Reply, names, reply, shares};
-use serde::Deserialize;
-use serde_json::Value;
-use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use tokio::sync::{Mutex, OwnedMutexGuard};
 use tonic::{Request, Result, Status};
 
-/// On an image from before `mkfs` until after it: what lies there may look like a file system, but is none.
-const FORMATTING: &str = "csi.formatting";
 /// How long a device may take to follow its image's size, and how often it is looked at.
 const GROWTH_LIMIT: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(100);
-
-/// A queue for each volume that has work in progress.
-#[derive(Default)]
-pub struct Turns(Mutex<HashMap<String, Weak<Mutex<()>>>>);
-
-impl Turns {
-    pub async fn wait(&self, volume: &str) -> OwnedMutexGuard<()> {
-        let mut all = self.0.lock().await;
-        all.retain(|_, queue| queue.strong_count() > 0);
-        let queue = all.get(volume).and_then(Weak::upgrade).unwrap_or_default();
-        all.insert(volume.to_owned(), Arc::downgrade(&queue));
-        drop(all);
-        queue.lock_owned().await
-    }
-}
-
-#[derive(Deserialize)]
-struct Mapping {
-    path: Option<String>,
-    /// Why its device does not serve.
-    problem: Option<String>,
-}
-
-/// A volume on this host. Its methods block.
-struct Local {
-    driver: Driver,
-    id: String,
-}
-
-fn wait<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Handle::current().block_on(work)
-}
 
 impl Driver {
     /// Once begun, the work goes on without its caller: a repeated call waits for a long `mkfs`, and finds it done.
@@ -60,7 +25,7 @@ impl Driver {
         id: &str,
         work: impl FnOnce(Local) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let local = Local { driver: self.clone(), id: required("volume_id", id)?.to_owned() };
+        let local = Local { clusters: self.clusters.clone(), id: VolumeId::parse(id)? };
         let turn = self.turns.wait(id).await;
         let task = tokio::task::spawn_blocking(move || {
             let _turn = turn;
@@ -71,114 +36,10 @@ impl Driver {
 }
 
 impl Local {
-    fn mapping(&self) -> Result<Option<Mapping>> {
-        if names::share(&self.id).is_some() {
-            return Ok(None);
-        }
-        let all: Vec<Mapping> = wait(self.driver.drystone.ask(&["map", "ls", "--no-users", "--", &self.id]))?;
-        Ok(all.into_iter().find(|mapping| mapping.path.is_some()))
-    }
-
-    fn device(&self) -> Result<Option<String>> {
-        Ok(self.mapping()?.and_then(|mapping| mapping.path))
-    }
-
-    fn map(&self, sharing: Sharing) -> Result<String> {
-        let socket = format!("--socket=/run/drystone/{}", sharing.socket());
-        let mapping: Mapping = wait(self.driver.drystone.ask(&["map", &socket, "--", &self.id]))?;
-        mapping.path.ok_or_else(|| Status::internal("the device has no path"))
-    }
-
-    fn unmap(&self) -> Result<()> {
-        let Some(device) = self.device()? else { return Ok(()) };
-        // `unmap` does not see a bound device node, which would lead to the next volume with that number.
-        if let Some(mount) = Mount::all()?.iter().find(|mount| mount.is_of(&device)) {
-            return Err(Status::failed_precondition(format!(
-                "the volume is in use at {}",
-                mount.target.display()
-            )));
-        }
-        if let Some(view) = host::view_of(&device)? {
-            host::run("losetup", &["--detach", &view])?;
-        }
-        Ok(wait(self.driver.drystone.run(&["unmap", "--", &self.id]))?)
-    }
-
-    /// Unmaps a volume that was staged at a path. Containers that started meanwhile may have copies of that mount, which keep the
-    /// device in use. Only removing the mount point ends them.
-    fn release(&self, path: &str) -> Result<()> {
-        if let Ok(folder) = std::fs::metadata(path)
-            && std::fs::remove_dir(path).is_ok()
-        {
-            std::fs::create_dir(path)?;
-            std::fs::set_permissions(path, folder.permissions())?;
-        }
-        self.unmap()
-    }
-
-    /// Whether the nodes say that the image stores nothing, so that all of it reads as zeroes.
-    fn is_empty(&self) -> Result<bool> {
-        let info: Value = wait(self.driver.drystone.ask(&["image", "info", &self.id, "--no-users"]))?;
-        Ok(info["space"]["used_bytes"] == 0 && info["ancestors"] == 0)
-    }
-
     /// The device, and its mount at this path.
     fn mounted(&self, path: &str) -> Result<(String, Mount)> {
         let found = self.device()?.zip(Mount::at(path)?).filter(|(device, mount)| mount.is_of(device));
         found.ok_or_else(|| Status::not_found(format!("volume {} is not at {path}", self.id)))
-    }
-
-    fn stage(&self, access: &Access, path: &str) -> Result<()> {
-        if Mount::at(path)?.is_none() {
-            wait(self.driver.volume(&self.id))?;
-            // A device that an earlier attempt has left may have been fenced since.
-            let Some(kind) = access.file_system else {
-                return match self.map(access.sharing) {
-                    Err(_) if self.device()?.is_some() && self.unmap().is_ok() => {
-                        self.map(access.sharing).map(drop)
-                    }
-                    mapped => mapped.map(drop),
-                };
-            };
-            self.release(path)?;
-            if let Err(error) = self.mount(access, kind, path) {
-                return self.release(path).and(Err(error));
-            }
-        }
-        let fits = |(device, mount): &(String, Mount)| {
-            mount.is_of(device) && access.file_system.map(FileSystem::name) == Some(&mount.kind)
-        };
-        let found = self.device()?.zip(Mount::at(path)?).filter(fits);
-        let (device, mount) =
-            found.ok_or_else(|| Status::already_exists(format!("something else is staged at {path}")))?;
-        // A clone may be larger than its source.
-        if mount.frozen { Ok(()) } else { host::grow(&device, &mount) }
-    }
-
-    fn mount(&self, access: &Access, kind: FileSystem, path: &str) -> Result<()> {
-        let (device, drystone) = (self.map(access.sharing)?, &self.driver.drystone);
-        if access.sharing == Sharing::ReadOnly {
-            host::expect(&device, kind)?;
-            let flags = [&access.flags[..], &["ro".into()]].concat();
-            return host::mount(&device, kind, &flags, path).or_else(|_| {
-                // The snapshot of a mounted volume has a journal to replay, which takes a writable device once.
-                self.unmap()?;
-                host::mount(&self.map(Sharing::Exclusive)?, kind, &flags, path)?;
-                host::unmount(path)?;
-                self.release(path)?;
-                host::mount(&self.map(Sharing::ReadOnly)?, kind, &flags, path)
-            });
-        }
-        // The label is read only now that this host holds the image.
-        if wait(self.driver.volume(&self.id))?.labels.contains_key(FORMATTING) || host::is_blank(&device)? {
-            wait(drystone.label(&self.id, FORMATTING, kind.name()))?;
-            host::format(&device, kind, kind == FileSystem::Ext4 && self.is_empty()?)?;
-            wait(drystone.unlabel(&self.id, FORMATTING))?;
-        } else {
-            host::expect(&device, kind)?;
-            host::check(&device, kind)?;
-        }
-        host::mount(&device, kind, &access.flags, path)
     }
 
     fn publish(&self, access: &Access, staged: &str, path: &str, read_only: bool) -> Result<()> {
@@ -207,8 +68,9 @@ impl Local {
             std::fs::create_dir_all(path)?;
         }
         let source = match is_raw {
-            // A read-only mount does not stop writes to a device. For reader modes the device itself refuses them.
-            true if read_only && access.sharing != Sharing::ReadOnly => host::read_only_view(&device)?,
+            // A read-only mount does not stop writes to a device. The device of a reader mode refuses them, unless
+            // another user of this host had mapped it first.
+            true if read_only && !host::is_read_only(&device) => host::read_only_view(&device)?,
             true => device,
             false => staged.to_owned(),
         };
@@ -233,7 +95,8 @@ impl Local {
 
     /// Unmounts a path, unless the volume is here and the path is another's.
     fn unmount(&self, path: &str) -> Result<()> {
-        let (device, share) = (self.device()?, names::share(&self.id));
+        let device = self.device()?;
+        let share = self.id.share();
         let is_other = |mount: &Mount| {
             device.as_ref().is_some_and(|device| !mount.is_of(device))
                 || share.is_some_and(|name| !mount.is_share(name))
@@ -256,15 +119,24 @@ impl Local {
 
     fn expand(&self, path: &str, wanted_bytes: i64) -> Result<i64> {
         let (device, _) = self.mounted(path)?;
-        let (size_bytes, begun) = (wait(self.driver.volume(&self.id))?.disk_bytes, Instant::now());
-        if size_bytes < wanted_bytes {
-            return Err(Status::out_of_range(format!("the volume has only {size_bytes} bytes")));
+        let disk_bytes = wait(self.cluster()?.volume(&self.id))?.disk_bytes;
+        let capacity_bytes = self.id.capacity_bytes(disk_bytes);
+        if capacity_bytes < wanted_bytes {
+            return Err(Status::out_of_range(format!("the volume has only {capacity_bytes} bytes")));
         }
-        while host::size_bytes(&device)? < size_bytes {
+
+        let mapping =
+            self.mapping()?.ok_or_else(|| Status::failed_precondition("its device was taken away"))?;
+        let begun = Instant::now();
+        while host::size_bytes(&mapping.path)? < disk_bytes {
             if begun.elapsed() > GROWTH_LIMIT {
                 return Err(Status::unavailable("the device has not grown: does `drystone map watch` run?"));
             }
             std::thread::sleep(LOOK);
+        }
+
+        if let Some(crypt) = Crypt::find(&self.id)? {
+            crypt.grow()?;
         }
         if let Some(view) = host::view_of(&device)? {
             host::run("losetup", &["--set-capacity", &view])?;
@@ -273,7 +145,7 @@ impl Local {
         let writable = Mount::all()?
             .into_iter()
             .find(|mount| !mount.is_raw() && !mount.read_only && mount.is_of(&device));
-        writable.map_or(Ok(()), |mount| host::grow(&device, &mount)).map(|()| size_bytes)
+        writable.map_or(Ok(()), |mount| host::grow(&device, &mount)).map(|()| capacity_bytes)
     }
 
     fn statistics(&self, path: &str) -> Result<NodeGetVolumeStatsResponse> {
@@ -281,13 +153,13 @@ impl Local {
         let answer = |usage: Vec<VolumeUsage>, problem: Option<String>| {
             Ok(NodeGetVolumeStatsResponse { usage, volume_condition: Some(super::condition(problem)) })
         };
-        let mount = if let Some(name) = names::share(&self.id) {
+        let mount = if let Some(name) = self.id.share() {
             let mount = Mount::at(path)?.filter(|mount| mount.is_share(name));
             mount.ok_or_else(|| Status::not_found(format!("volume {} is not at {path}", self.id)))?
         } else {
             if Mount::at(path)?.is_some() {
                 let Some(mapping) = self.mapping()? else {
-                    wait(self.driver.volume(&self.id))?;
+                    wait(self.cluster()?.volume(&self.id))?;
                     return answer(Vec::new(), Some("its device was taken away".into()));
                 };
                 if let Some(why) = mapping.problem {
@@ -337,12 +209,17 @@ impl Node for Driver {
     ) -> Reply<NodeStageVolumeResponse> {
         let request = request.into_inner();
         let path = absolute("staging_target_path", request.staging_target_path)?;
-        if names::share(&request.volume_id).is_some() {
+        let id = VolumeId::parse(&request.volume_id)?;
+        if id.share().is_some() {
             shares::mount_flags(request.volume_capability.as_ref())?;
             return reply(NodeStageVolumeResponse {});
         }
         let access = Access::of(request.volume_capability.as_ref())?;
-        self.in_turn(&request.volume_id, move |local| local.stage(&access, &path)).await?;
+        let passphrase = Passphrase::of(&id, &request.secrets)?;
+        self.in_turn(&request.volume_id, move |local| {
+            Staging { local: &local, access: &access, passphrase: passphrase.as_ref(), path: &path }.run()
+        })
+        .await?;
         reply(NodeStageVolumeResponse {})
     }
 
@@ -365,7 +242,7 @@ impl Node for Driver {
     ) -> Reply<NodePublishVolumeResponse> {
         let request = request.into_inner();
         let (path, staged) = (absolute("target_path", request.target_path)?, request.staging_target_path);
-        if let Some(name) = names::share(&request.volume_id).map(str::to_owned) {
+        if let Some(name) = VolumeId::parse(&request.volume_id)?.share().map(str::to_owned) {
             let mut flags = shares::mount_flags(request.volume_capability.as_ref())?;
             flags.extend(request.readonly.then(|| "ro".into()));
             let server = request.publish_context.get(shares::SERVER).and_then(|text| text.parse().ok());

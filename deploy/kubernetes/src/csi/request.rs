@@ -6,7 +6,6 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use tonic::{Result, Status};
 
-const SECTOR_BYTES: i64 = 512;
 const DEFAULT_BYTES: i64 = 1 << 30;
 /// The largest image.
 pub const VOLUME_BYTES_MAX: i64 = 1 << 62;
@@ -16,12 +15,25 @@ const TEXT_BYTES_MAX: usize = 4096;
 const LIMITS: [(&str, RangeInclusive<u64>); 3] =
     [("iops", 0..=1 << 30), ("bandwidth", 0..=1 << 40), ("burst", 1..=3600)];
 
+/// Parameters of a StorageClass: the pool, the name of the cluster unless it is the default one, and whether to encrypt.
+pub const POOL: &str = "pool";
+pub const CLUSTER: &str = "cluster";
+pub const ENCRYPTED: &str = "encrypted";
+
 pub type Parameters = HashMap<String, String>;
 
 pub fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
     match (1..=TEXT_BYTES_MAX).contains(&value.len()) && !value.contains('\0') {
         true => Ok(value),
         false => Err(Status::invalid_argument(format!("{field} is missing or malformed"))),
+    }
+}
+
+pub fn is_encrypted(class: &Parameters) -> Result<bool> {
+    match class.get(ENCRYPTED).map(String::as_str) {
+        None | Some("false") => Ok(false),
+        Some("true") => Ok(true),
+        Some(other) => Err(Status::invalid_argument(format!("{ENCRYPTED}: {other:?} is not true or false"))),
     }
 }
 
@@ -146,12 +158,12 @@ impl CapacityRange {
     }
 
     /// The smallest size in whole sectors that is within the range, and `bytes_min` or more.
-    pub fn fit(&self, bytes_min: i64) -> Result<i64> {
+    pub fn fit(&self, bytes_min: i64, sector_bytes: i64) -> Result<i64> {
         if self.required_bytes < 0 || self.limit_bytes < 0 {
             return Err(Status::invalid_argument("the capacity is negative"));
         }
-        let bytes = self.required_bytes.max(bytes_min).max(1).saturating_add(SECTOR_BYTES - 1) / SECTOR_BYTES
-            * SECTOR_BYTES;
+        let bytes = self.required_bytes.max(bytes_min).max(1).saturating_add(sector_bytes - 1) / sector_bytes
+            * sector_bytes;
         match self.admits(bytes) {
             true => Ok(bytes),
             false => Err(Status::out_of_range(format!(
@@ -162,16 +174,16 @@ impl CapacityRange {
     }
 
     /// The same for a blank volume, which has a default size.
-    pub fn fit_blank(&self, bytes_min: i64) -> Result<i64> {
-        let default = DEFAULT_BYTES.min(self.bytes_max()) / SECTOR_BYTES * SECTOR_BYTES;
-        self.fit(if self.required_bytes == 0 { bytes_min.max(default) } else { bytes_min })
+    pub fn fit_blank(&self, bytes_min: i64, sector_bytes: i64) -> Result<i64> {
+        let default = DEFAULT_BYTES.min(self.bytes_max()) / sector_bytes * sector_bytes;
+        self.fit(if self.required_bytes == 0 { bytes_min.max(default) } else { bytes_min }, sector_bytes)
     }
 }
 
 /// The claim that a volume of this size was probably made for. Kubernetes restores a snapshot only into a claim of at least the
 /// size that the snapshot reports, and a claim like `500M` was rounded up. A restored volume gets the snapshot's full size.
 pub fn claimed_bytes(disk_bytes: i64) -> i64 {
-    // Version 0.3.0 rounded up to 4096.
+    // Encrypted volumes are rounded up to 4096, as all were by version 0.3.0.
     let added = disk_bytes % 1_000_000;
     if disk_bytes > 1_000_000 && added < 4096 && disk_bytes % (1 << 20) != 0 {
         disk_bytes - added
@@ -197,7 +209,8 @@ fn quantity(text: &str) -> Option<u64> {
 
 /// The flags of `drystone image set` for a StorageClass and a VolumeAttributesClass, which wins.
 pub fn limit_flags(class: &Parameters, attributes: &Parameters) -> Result<Vec<String>> {
-    let class = class.iter().filter(|(key, _)| *key != "pool" && !attributes.contains_key(*key));
+    let is_limit = |key: &str| ![POOL, CLUSTER, ENCRYPTED].contains(&key);
+    let class = class.iter().filter(|(key, _)| is_limit(key) && !attributes.contains_key(*key));
     let flag = |(key, value): (&String, &String)| {
         let known = LIMITS.iter().find(|(name, _)| name == key);
         let (_, range) = known
@@ -219,28 +232,4 @@ pub fn claim_labels(class: &Parameters) -> impl Iterator<Item = String> {
         let value = class.get(&format!("csi.storage.k8s.io/pvc/{key}"))?;
         Some(format!("--label=csi.claim.{key}={value}"))
     })
-}
-
-/// One page and the next one's token, which names the last entry: pages hold while entries come and go.
-pub fn page<T>(
-    mut all: Vec<T>,
-    id: impl Fn(&T) -> &str,
-    token: &str,
-    entries_max: i32,
-) -> Result<(Vec<T>, String)> {
-    const AFTER: &str = "after:";
-    let entries_max =
-        usize::try_from(entries_max).map_err(|_| Status::invalid_argument("max_entries is negative"))?;
-    if !token.is_empty() {
-        let last =
-            token.strip_prefix(AFTER).ok_or_else(|| Status::aborted("the starting token is not valid"))?;
-        all.retain(|entry| id(entry) > last);
-    }
-    all.sort_by(|a, b| id(a).cmp(id(b)));
-    if entries_max == 0 || all.len() <= entries_max {
-        return Ok((all, String::new()));
-    }
-    all.truncate(entries_max);
-    let next = format!("{AFTER}{}", id(&all[entries_max - 1]));
-    Ok((all, next))
 }

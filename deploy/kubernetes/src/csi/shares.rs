@@ -1,9 +1,10 @@
 //! Volumes that are Drystone's own file systems, which workers mount by NFS. A class asks for them with `networks`.
 
+use super::clusters::Cluster;
+use super::names;
+use super::proto::VolumeCapability;
 use super::proto::volume_capability::{AccessType, access_mode::Mode};
-use super::proto::{CreateVolumeRequest, Volume, VolumeCapability};
-use super::request::{Parameters, claim_labels, required};
-use super::{Driver, names};
+use super::request::{CLUSTER, POOL, Parameters, required};
 use crate::drystone::{Image, Kind, except};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ pub const SERVER: &str = "server";
 /// What the label of a node says.
 pub const WORD: &str = "nfs";
 /// Smallest quota.
-const BYTES_MIN: i64 = 1 << 20;
+pub const BYTES_MIN: i64 = 1 << 20;
 
 /// What `drystone fs info` says.
 #[derive(Deserialize)]
@@ -65,8 +66,9 @@ pub fn mount_flags(capability: Option<&VolumeCapability>) -> Result<Vec<String>>
 pub fn check(capabilities: &[VolumeCapability], class: &Parameters, attributes: &Parameters) -> Result<()> {
     mount_flags(capabilities.first())?;
     capabilities.iter().try_for_each(|capability| mount_flags(Some(capability)).map(drop))?;
-    let is_known =
-        |key: &&String| ["pool", NETWORKS].contains(&key.as_str()) || key.starts_with("csi.storage.k8s.io/");
+    let is_known = |key: &&String| {
+        [POOL, CLUSTER, NETWORKS].contains(&key.as_str()) || key.starts_with("csi.storage.k8s.io/")
+    };
     match class.keys().find(|key| !is_known(key)).or(attributes.keys().next()) {
         Some(key) => Err(Status::invalid_argument(format!("file systems have no parameter {key:?}"))),
         None => Ok(()),
@@ -79,30 +81,32 @@ fn is_network(text: &str) -> bool {
     both.is_some_and(|(address, bits)| bits <= if address.is_ipv4() { 32 } else { 128 })
 }
 
+/// Checks the parameter, and returns it as `drystone fs export` takes it.
+pub fn networks(parameter: &str) -> Result<String> {
+    let networks: Vec<&str> =
+        required("the parameter networks", parameter)?.split(',').map(str::trim).collect();
+    match networks.iter().find(|text| !is_network(text)) {
+        Some(bad) => Err(Status::invalid_argument(format!("networks: {bad:?} is not like 10.0.0.0/24"))),
+        None => Ok(networks.join(",")),
+    }
+}
+
 fn no_address() -> Status {
     Status::failed_precondition(
         "workers mount file systems at the service address, and the cluster has none: set one with `drystone cluster service-address`",
     )
 }
 
-pub fn no_snapshots() -> Status {
-    Status::invalid_argument(
-        "file systems have no snapshots or clones in Kubernetes: use `drystone snap` and `drystone fs clone`",
-    )
-}
-
-impl Driver {
+impl Cluster {
     pub async fn find_share(&self, name: &str) -> Result<Option<Image>> {
         let found: Option<Shown> = except(Kind::NotFound, self.drystone.ask(&["fs", "info", name]).await)?;
         Ok(found.map(Image::from))
     }
 
-    /// All images and file systems.
-    pub async fn volumes(&self) -> Result<Vec<Image>> {
+    /// All file systems, as their images with their quotas for sizes.
+    pub async fn shares(&self) -> Result<Vec<Image>> {
         let shares: Vec<Shown> = self.drystone.ask(&["fs", "ls"]).await?;
-        let images =
-            self.drystone.images().await?.into_iter().filter(|image| names::share(&image.name).is_none());
-        Ok(images.chain(shares.into_iter().map(Image::from)).collect())
+        Ok(shares.into_iter().map(Image::from).collect())
     }
 
     /// Never one service's own address: a mount could not follow when its host fails.
@@ -112,41 +116,17 @@ impl Driver {
         place.and_then(|place| format!("{}:{}", place.host, place.port).parse().ok()).ok_or_else(no_address)
     }
 
-    pub async fn create_share(
-        &self,
-        request: &CreateVolumeRequest,
-        pool: &str,
-        networks: &str,
-    ) -> Result<Volume> {
-        check(&request.volume_capabilities, &request.parameters, &request.mutable_parameters)?;
-        if request.volume_content_source.is_some() {
-            return Err(no_snapshots());
-        }
-        let networks: Vec<&str> =
-            required("the parameter networks", networks)?.split(',').map(str::trim).collect();
-        if let Some(bad) = networks.iter().find(|text| !is_network(text)) {
-            return Err(Status::invalid_argument(format!("networks: {bad:?} is not like 10.0.0.0/24")));
-        }
-        let (name, range) =
-            (names::derive(names::OWN, &request.name), request.capacity_range.unwrap_or_default());
-        let id = format!("{}{name}", names::SHARE);
-        let _turn = self.turns.wait(&id).await;
-        if self.find_share(&name).await?.is_none() {
-            self.check_room(pool).await?;
-            if self.drystone.ask::<serde_json::Value>(&["fs", "address"]).await?["address"].is_null() {
-                return Err(no_address());
-            }
-            let mut flags =
-                vec![format!("--pool={pool}"), format!("--quota={}", range.fit_blank(BYTES_MIN)?)];
-            flags.extend(claim_labels(&request.parameters));
-            except(Kind::Exists, self.drystone.run_with(&["fs", "create", &name], &flags).await)?;
-        }
-        let image = self.volume(&id).await?;
-        if image.pool_name != pool || !range.admits(image.disk_bytes) {
-            return Err(Status::already_exists(format!("volume {id} has another size or pool")));
-        }
-        // The kubelet gives the files to a pod's group, as root.
-        self.drystone.run(&["fs", "export", &name, "--no-root-squash", "--to", &networks.join(",")]).await?;
-        Ok(image.volume())
+    pub async fn check_address(&self) -> Result<()> {
+        let shown: serde_json::Value = self.drystone.ask(&["fs", "address"]).await?;
+        if shown["address"].is_null() { Err(no_address()) } else { Ok(()) }
+    }
+
+    pub async fn set_quota(&self, name: &str, bytes: i64) -> Result<()> {
+        Ok(self.drystone.run(&["fs", "set", name, "--quota", &bytes.to_string()]).await?)
+    }
+
+    /// The kubelet gives the files to a pod's group, as root.
+    pub async fn export(&self, name: &str, networks: &str) -> Result<()> {
+        Ok(self.drystone.run(&["fs", "export", name, "--no-root-squash", "--to", networks]).await?)
     }
 }

@@ -3,7 +3,7 @@
 
 use super::resources::Cluster;
 use super::{Error, Round, apply, has_ended, is_ready, objects, obstacle, waiting};
-use crate::drystone::{Clients, Drystone, Failure, Health, Kind, except};
+use crate::drystone::{Clients, Credentials, Drystone, Failure, Health, Kind, except};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
@@ -47,7 +47,8 @@ pub async fn make(program: PathBuf, Args { secret, cluster }: Args) -> Result<()
         key: String,
     }
     let secrets = Api::default_namespaced(Client::try_default().await?);
-    let (drystone, mut keys) = (Drystone { program, cluster, key: None }, entries(&secrets, &secret).await?);
+    let drystone = Drystone::new(program, cluster, Credentials::Default);
+    let mut keys = entries(&secrets, &secret).await?;
     for (entry, role) in ENTRIES {
         if !keys.contains_key(entry) {
             let name = format!("kubernetes-{entry}");

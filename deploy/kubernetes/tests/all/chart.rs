@@ -49,8 +49,8 @@ fn selinux_mounts_are_promised_only_where_mount_can_make_them() {
 }
 
 #[test]
-fn one_value_has_the_workers_map_by_ublk() {
-    let setting = json!({"name": "DRYSTONE_MAP_DRIVER", "value": "ublk"});
+fn one_value_has_the_workers_map_by_ublk_where_they_can() {
+    let setting = json!({"name": "DRYSTONE_MAP_DRIVER", "value": "auto"});
     for (flags, on) in [("", false), ("--set node.ublk=true", true)] {
         let pod = pod(flags, "drystone-node");
         let variables = named(&pod["containers"], &json!("driver"))["env"].as_array().unwrap();
@@ -118,5 +118,80 @@ fn each_pod_gets_its_own_key_and_no_sidecar_gets_one() {
                 container["image"] == "v1"
             );
         }
+    }
+}
+
+fn refusal(flags: &str) -> String {
+    output(command("helm", &format!("template chart {REQUIRED} {flags}")).env("KUBECONFIG", "/dev/null"))
+        .unwrap_err()
+}
+
+#[test]
+fn a_class_names_its_cluster_whose_keys_only_the_drivers_get() {
+    let flags = "--set 'clusters.far.addresses={a,b},clusters.far.keySecret=far-keys,clusters.open.addresses={c}' \
+                 --set storageClasses.away.pool=hdd,storageClasses.away.cluster=far";
+    assert_eq!(rendered(flags, "away")["parameters"]["cluster"], "far");
+    assert_eq!(pod(flags, "drystone-attach"), pod("", "drystone-attach"));
+
+    for (name, entry) in [("drystone-controller", "controller"), ("drystone-node", "worker")] {
+        let pod = pod(flags, name);
+        let driver = named(&pod["containers"], &json!("driver"));
+        let named_clusters = [json!("--named-cluster=far=a,b"), json!("--named-cluster=open=c")];
+        assert!(driver["command"].as_array().unwrap().ends_with(&named_clusters));
+
+        let volume = json!("named-keys");
+        assert_eq!(named(&driver["volumeMounts"], &volume)["mountPath"], "/etc/drystone-clusters");
+        assert_eq!(pod["containers"].to_string().matches("named-keys").count(), 1);
+        assert_eq!(
+            named(&pod["volumes"], &volume)["projected"]["sources"],
+            json!([{"secret": {"name": "far-keys", "optional": true, "items": [{"key": entry, "path": "far.key"}]}}])
+        );
+    }
+
+    assert!(refusal("--set storageClasses.drystone.cluster=far").contains("is not in clusters"));
+    assert!(refusal("--set clusters.Far.addresses={a}").contains("small letters"));
+    assert!(refusal("--set clusters.far.keySecret=a").contains("needs addresses"));
+}
+
+#[test]
+fn a_class_with_a_passphrase_encrypts() {
+    let class = rendered("-n storage --set storageClasses.drystone.passphraseSecret.name=luks", "drystone");
+    let expected = json!({
+        "pool": "ssd", "encrypted": "true", "csi.storage.k8s.io/fstype": "ext4",
+        "csi.storage.k8s.io/node-stage-secret-name": "luks", "csi.storage.k8s.io/node-stage-secret-namespace": "storage",
+    });
+    assert_eq!(class["parameters"], expected);
+
+    assert!(refusal("--set storageClasses.drystone.encrypted=true").contains("passphraseSecret"));
+    let shared =
+        "--set storageClasses.drystone.passphraseSecret.name=luks,storageClasses.drystone.networks={a}";
+    assert!(refusal(shared).contains("cannot be encrypted"));
+}
+
+#[test]
+fn the_attacher_lists_volumes_in_pages() {
+    let pod = pod("", "drystone-controller");
+    let args = named(&pod["containers"], &json!("attacher"))["args"].as_array().unwrap();
+    assert!(args.contains(&json!("--max-entries=500")));
+}
+
+#[test]
+fn the_shared_service_applies_writes_at_most_once_unless_its_image_is_too_old() {
+    let pod = pod("--set node.metricsPorts=null", "drystone-attach");
+    let words = named(&pod["containers"], &json!("shared"))["command"].as_array().unwrap();
+    let words: Vec<&str> = words.iter().map(|word| word.as_str().unwrap()).collect();
+
+    let plain = "attach --shared --socket=/run/drystone/shared.sock";
+    let current_help = format!("{} attach --help", drystone_program());
+    for (help, expected) in
+        [(&*current_help, format!("{plain} --at-most-once")), ("echo --shared", plain.to_owned())]
+    {
+        let files = Files::new();
+        let script = format!("#!/bin/sh\nif [ $2 = --help ]; then {help}; else echo \"$*\"; fi\n");
+        std::fs::write(files.path("script"), script).unwrap();
+        sh(&format!("install {} {}", files.path("script"), files.path("drystone")));
+
+        let path = format!("{}:/usr/bin:/bin", files.path(""));
+        assert_eq!(output(Command::new(words[0]).args(&words[1..]).env("PATH", path)).unwrap(), expected);
     }
 }

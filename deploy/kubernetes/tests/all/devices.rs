@@ -4,10 +4,10 @@ use crate::rig::*;
 use crate::worker::Worker;
 use std::io::{BufRead, BufReader, Write};
 
-/// Of `drystone map`. The CSI driver takes a device that is there.
+/// Of `drystone map`.
 const DRIVERS: [&str; 2] = ["nbd", "ublk"];
 
-fn first_byte(device: &str) -> String {
+pub fn first_byte(device: &str) -> String {
     sh(&format!("dd if={device} bs=4k count=1 iflag=direct | head -c1"))
 }
 
@@ -95,7 +95,7 @@ fn a_fenced_device_stays_fenced_when_its_service_restarts() {
     };
     for name in DRIVERS {
         worker.rig.net.drystone(&format!("image create {name} --pool=ssd --size=1M"));
-        worker.rig.net.drystone(&format!("map {name} --driver={name}"));
+        worker.rig.net.drystone(&format!("map {name} --driver={name} --owner=csi:{name}"));
     }
     assert_eq!(write('a'), [true; 2]);
 

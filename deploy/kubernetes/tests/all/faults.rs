@@ -4,7 +4,7 @@ use crate::rig::*;
 use std::time::Duration;
 
 /// Every call of the controller that changes something.
-fn life_cycle(rig: &Rig) {
+pub fn life_cycle(rig: &Rig) {
     let id = &rig.create(CreateVolumeRequest { mutable_parameters: pairs("iops=900"), ..blank("v", MIB) });
     rig.call(publication(id, "node:a", SingleNodeWriter)).unwrap();
     rig.io(id, "write -P1 0 64k").unwrap();
@@ -89,6 +89,22 @@ fn a_missing_cluster_is_never_taken_for_a_missing_volume() {
         ok!(rig, DeleteVolumeRequest { volume_id: volume });
     }
     rig.assert_nothing_is_left();
+}
+
+#[test]
+fn changes_wait_for_a_cluster_that_boots_and_reports_do_not() {
+    let mut rig = Rig::new();
+    rig.note_commands();
+    rig.nodes.clear();
+    refused!(rig, Unavailable, GetCapacityRequest {});
+    let count = |rig: &Rig, start: &str| rig.commands().iter().filter(|line| line.starts_with(start)).count();
+    assert!(count(&rig, "status") <= 2, "one is that of the driver's start");
+
+    let socket = rig.files.path("csi.sock");
+    let call = std::thread::spawn(move || send(&socket, Duration::MAX, blank("v", MIB)).unwrap());
+    until(|| count(&rig, "image info") > 1 || call.is_finished());
+    rig.nodes = (1..=3).map(|number| rig.node(number)).collect();
+    call.join().unwrap().unwrap();
 }
 
 #[test]

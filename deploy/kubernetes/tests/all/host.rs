@@ -4,19 +4,21 @@ use crate::proto::volume_capability::{AccessType, MountVolume};
 use crate::rig::*;
 use crate::worker::Worker;
 
-/// Takes the place of `drystone` for `map` and `unmap`, and notes those calls.
-const WRAPPER: &str = r#"#!/bin/sh
-case $2 in map | unmap) ;; *) exec REAL "$@" ;; esac
-cd "$(dirname "$0")"; echo "$*" >>calls
-for image; do :; done
-device=$(losetup -nONAME -j "$image.raw")
+/// Takes the place of `drystone` for `map` and `unmap`, and notes those calls. Its devices have no owners, like an older release's.
+const WRAPPER: &str = r#"
+case $2 in map | unmap) ;; *) exec "$real" "$@" ;; esac
+cd "$files"; echo "$*" >>calls
+for last; do :; done
 case "$2 $3" in
-    "map ls") echo "[${device:+{\"path\": \"$device\"\}}]" ;;
-    map*) truncate -s '>256M' "$image.raw"; echo "{\"path\": \"${device:-$(losetup -f --show "$image.raw")}\"}" ;;
-    *) if grep -qs " $device " /proc/[0-9]*/mountinfo || losetup -j "$device" | grep -q .; then
-           echo '{"error": {"kind": "in_use", "message": "in use"}}' >&2; exit 1
-       fi
-       losetup -d "$device"; echo {} ;;
+    "map ls") device=$(losetup -nONAME -j "$last.raw"); echo "[${device:+{\"path\": \"$device\"\}}]" ;;
+    map*) truncate -s '>256M' "$last.raw"; device=$(losetup -nONAME -j "$last.raw")
+          echo "{\"path\": \"${device:-$(losetup -f --show "$last.raw")}\"}" ;;
+    "unmap --dry-run")
+        if grep -qs " $last " /proc/[0-9]*/mountinfo || losetup -j "$last" | grep -q .; then
+            echo '{"error": {"kind": "in_use", "message": "in use"}}' >&2; exit 1
+        fi
+        echo {} ;;
+    *) losetup -d "$last"; echo {} ;;
 esac
 "#;
 
@@ -26,13 +28,7 @@ impl Host {
     fn new() -> Self {
         assert!(std::env::var_os("DRYSTONE_OWN_MOUNTS").is_some(), "this mounts: run `./test host`");
         let rig = Rig::with_disks(1, 512 * MIB);
-        let path = rig.files.path("drystone");
-        output(command("sh", "-ec").args([
-            r#"printf %s "$1" >"$0"; chmod +x "$0""#,
-            &path,
-            &WRAPPER.replace("REAL", &drystone_program()),
-        ]))
-        .unwrap();
+        rig.wrap("drystone", WRAPPER);
         rig.restart_driver();
         Self(Worker { services: Vec::new(), rig })
     }

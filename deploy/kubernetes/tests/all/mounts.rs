@@ -110,12 +110,12 @@ fn pods_share_a_file_system_through_restarts_of_the_driver_and_the_service() {
     let (rig, how) = (&worker.rig, &access("", MultiNodeMultiWriter));
     let serve = || rig.service("serve --portmap=none");
     let service = serve();
-    rig.net.drystone(&format!("fs address --yes {}.100/24", rig.net.0));
-    let id = &rig.create(message!(CreateVolumeRequest {
-        volume_capabilities: [how.clone()],
-        parameters: pairs("pool=ssd networks=127.0.0.0/8"),
-        ..blank("v", 8 * MIB)
-    }));
+    rig.set_address(100);
+    let shared = |request| CreateVolumeRequest {
+        volume_capabilities: vec![how.clone()],
+        ..with("networks=127.0.0.0/8", request)
+    };
+    let id = &rig.create(shared(blank("v", 8 * MIB)));
     until(|| rig.net.drystone("fs info csi-v")["state"] == "served");
     let context = ok!(
         rig,
@@ -156,4 +156,29 @@ fn pods_share_a_file_system_through_restarts_of_the_driver_and_the_service() {
     ok!(rig, NodeUnpublishVolumeRequest { volume_id: id, target_path: reader });
     worker.down(id);
     assert!(!sh("cat /proc/mounts").contains("csi-v"));
+
+    // Its copies hold what it held, also when it is gone.
+    publish(writer, false);
+    let snapshot = &rig.snapshot(id, "s");
+    assert_eq!(sh(&format!("echo later >{writer}/file; cat {writer}/.snapshots/csi-s/file")), "kept");
+    let clone = rig.create(shared(cloned("clone", 8 * MIB, id)));
+    ok!(rig, NodeUnpublishVolumeRequest { volume_id: id, target_path: writer });
+    ok!(rig, ControllerUnpublishVolumeRequest { volume_id: id });
+    ok!(rig, DeleteVolumeRequest { volume_id: id });
+    let restored = rig.create(shared(cloned("restored", 16 * MIB, snapshot)));
+    for (copy, text, bytes) in [(&clone, "later", 8 * MIB), (&restored, "kept", 16 * MIB)] {
+        rig.call(worker.staging(copy, how)).unwrap();
+        ok!(
+            rig,
+            NodePublishVolumeRequest { publish_context: context.clone(), ..worker.publishing(copy, how) }
+        );
+        let path = &worker.paths(copy)[1];
+        assert_eq!(sh(&format!("cat {path}/file; echo own >{path}/file")), text);
+        assert_eq!(worker.statistics(copy).usage[0].total, bytes);
+        worker.down(copy);
+    }
+
+    // The service closes a snapshot a while after its last reader.
+    until(|| rig.call(message!(DeleteSnapshotRequest { snapshot_id: snapshot })).is_ok());
+    assert_eq!(rig.net.drystone("fs ls").as_array().unwrap().len(), 2);
 }

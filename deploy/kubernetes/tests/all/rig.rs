@@ -191,19 +191,20 @@ pub fn own_program() -> String {
     std::env::var("DRYSTONE_GUEST_DRIVER").unwrap_or(env!("CARGO_BIN_EXE_drystone-kube").into())
 }
 
-/// Three bytes of loopback addresses for one test, which can then use the default ports.
-pub struct Network(pub String);
+/// Three bytes of loopback addresses for one test, which can then use the default ports, and the file with its commands' key.
+pub struct Network(pub String, pub Option<String>);
 
 impl Network {
     pub fn new() -> Self {
-        Self(format!("127.{}.{}", fastrand::u8(100..250), fastrand::u8(..)))
+        Self(format!("127.{}.{}", fastrand::u8(100..250), fastrand::u8(..)), None)
     }
 
     pub fn command(&self, program: &str, words: &str) -> Command {
         let mut command = command(program, words);
         command
             .env("DRYSTONE_CLUSTER", format!("{0}.1,{0}.2,{0}.3", self.0))
-            .env("DRYSTONE_TRANSPORT", "tcp");
+            .env("DRYSTONE_TRANSPORT", "tcp")
+            .envs(self.1.iter().map(|key| ("DRYSTONE_KEY_FILE", key)));
         command
     }
 
@@ -226,6 +227,8 @@ pub struct Rig {
     /// If set, each call is cut off after this time, and then later and later until it gets through.
     pub first_cut: Cell<Option<Duration>>,
     pub cuts: Cell<u32>,
+    /// Further flags of the driver, from its next start.
+    pub driver_flags: RefCell<String>,
 }
 
 impl Rig {
@@ -243,6 +246,7 @@ impl Rig {
             files,
             first_cut: None.into(),
             cuts: 0.into(),
+            driver_flags: RefCell::default(),
         };
         let mut verb = "create".to_owned();
         for number in 1..=count {
@@ -281,12 +285,52 @@ impl Rig {
         self.driver.take();
         // A child that was being started holds the old socket for a moment.
         until(|| !listens(&socket));
-        let mut driver = self.net.command(&own_program(), &format!("csi --node=a --socket={socket}"));
-        // A test may have put a program of its own in front of the real one.
+        let mut driver = self.net.command(
+            &own_program(),
+            &format!("csi --node=a --socket={socket} {}", self.driver_flags.borrow()),
+        );
+        // A test may have put programs of its own in front of the real ones.
+        driver.env("PATH", format!("{}:{}", self.files.path(""), std::env::var("PATH").unwrap()));
         let wrapper = self.files.path("drystone");
         driver.envs(Path::new(&wrapper).exists().then_some(("DRYSTONE_PROGRAM", wrapper)));
         self.driver.replace(Some(self.files.start("driver", &mut driver)));
         until(|| listens(&socket));
+    }
+
+    /// From its next start the driver runs this script in place of a program. `$real` is the program, and `$files` the test's folder.
+    pub fn wrap(&self, program: &str, script: &str) {
+        let real =
+            if program == "drystone" { drystone_program() } else { sh(&format!("command -v {program}")) };
+        let text = format!("#!/bin/sh\nreal={real} files={}\n{script}\n", self.files.path(""));
+        // A file that this process had open for writing could not be run while another test forks.
+        let install = r#"printf %s "$1" >"$0"; chmod +x "$0""#;
+        output(command("sh", "-ec").args([install, &self.files.path(program), &text])).unwrap();
+    }
+
+    /// Restarts the driver, and notes its commands for `commands`.
+    pub fn note_commands(&self) {
+        self.wrap("drystone", r#"echo "$*" >>"$files/commands"; exec "$real" "$@""#);
+        self.restart_driver();
+    }
+
+    /// The arguments of each, without `--json`.
+    pub fn commands(&self) -> Vec<String> {
+        let noted = std::fs::read_to_string(self.files.path("commands")).unwrap_or_default();
+        noted.lines().map(|line| line.trim_start_matches("--json ").to_owned()).collect()
+    }
+
+    /// Makes another cluster known to the driver as `far`. It has no key for it yet.
+    pub fn add_cluster(&self, far: &Rig) {
+        let keys = self.files.path("");
+        self.driver_flags.replace(format!("--named-cluster=far={}.1 --named-keys={keys}", far.net.0));
+        self.restart_driver();
+    }
+
+    /// Closes the cluster. The test's own commands go on with a node's secret.
+    pub fn close(&mut self) {
+        self.net.drystone("cluster secure");
+        self.net.1 = Some(self.files.path("n1/secret"));
+        self.net.drystone("cluster secure --finish --force");
     }
 
     /// `None` if the caller has hung up first.
@@ -319,6 +363,30 @@ impl Rig {
             .snapshot_id
     }
 
+    /// The identifiers on all pages of the list of volumes.
+    pub fn listed(&self, max_entries: i32) -> Vec<Vec<String>> {
+        let mut pages = Vec::new();
+        let mut token = String::new();
+        loop {
+            let page = ok!(self, ListVolumesRequest { max_entries: max_entries, starting_token: token });
+            pages.push(page.entries.into_iter().map(|entry| entry.volume.unwrap().volume_id).collect());
+            token = page.next_token;
+            if token.is_empty() {
+                return pages;
+            }
+        }
+    }
+
+    pub fn snapshots(&self, request: ListSnapshotsRequest) -> Vec<Snapshot> {
+        self.call(request).unwrap().entries.into_iter().map(|entry| entry.snapshot.unwrap()).collect()
+    }
+
+    /// Gives the cluster a service address, without which it makes no shares. It returns where workers would mount them.
+    pub fn set_address(&self, last: u8) -> String {
+        self.net.drystone(&format!("fs address --yes {}.{last}/24", self.net.0));
+        format!("{}.{last}:2049", self.net.0)
+    }
+
     /// An attach service, and the command of a `qemu-io` that uses a volume through it.
     pub fn client(&self, volume: &str, flags: &str) -> (Process, Command) {
         let socket = self.files.path(&format!("{}.sock", fastrand::u32(..)));
@@ -338,6 +406,7 @@ impl Rig {
     #[track_caller]
     pub fn assert_nothing_is_left(&self) {
         assert_eq!(self.net.drystone("image ls --all"), json!([]));
+        assert_eq!(self.net.drystone("fs ls"), json!([]));
         until(|| self.net.drystone("snap ls") == json!([]));
     }
 }
@@ -390,6 +459,17 @@ pub fn blank(name: &str, bytes: i64) -> CreateVolumeRequest {
         volume_capabilities: [block()],
         parameters: pairs("pool=ssd")
     })
+}
+
+/// The same request, of a class with these further parameters.
+pub fn with(parameters: &str, mut request: CreateVolumeRequest) -> CreateVolumeRequest {
+    request.parameters.extend(pairs(parameters));
+    request
+}
+
+#[track_caller]
+pub fn says(status: tonic::Status, words: &str) {
+    assert!(status.message().contains(words), "{status}");
 }
 
 /// A clone of a volume or a snapshot.

@@ -345,3 +345,44 @@ fn groups_are_taken_and_deleted_whole() {
     ok!(rig, DeleteVolumeGroupSnapshotRequest { group_snapshot_id: id, snapshot_ids: members });
     rig.assert_nothing_is_left();
 }
+
+#[test]
+fn an_encrypted_volume_has_room_for_its_header_and_mixes_with_no_plain_one() {
+    let rig = Rig::with_disks(1, 512 * MIB);
+    let encrypted = |request| with("encrypted=true", request);
+    let disk_bytes = || rig.net.drystone("image info csi-v --no-space")["disk_bytes"].take();
+    let volume = rig.call(encrypted(blank("v", 500_000_000))).unwrap().volume.unwrap();
+    let id = &volume.volume_id;
+    assert_eq!((&**id, volume.capacity_bytes), ("luks/csi-v", 500_002_816));
+    assert_eq!(disk_bytes(), volume.capacity_bytes + 2 * MIB);
+    refused!(rig, AlreadyExists, CreateVolumeRequest { ..blank("v", 500_000_000) });
+    refused!(rig, InvalidArgument, CreateVolumeRequest { ..with("encrypted=yes", blank("w", MIB)) });
+
+    let snapshot = &rig.snapshot(id, "s");
+    let grown = ok!(rig, ControllerExpandVolumeRequest { volume_id: id, capacity_range: range(1 << 30, 0) });
+    assert_eq!((grown.capacity_bytes, disk_bytes()), (1 << 30, json!(1026 * MIB)));
+    let plain = &rig.create(blank("plain", MIB));
+    for request in [cloned("w", 0, id), cloned("w", 0, snapshot), encrypted(cloned("w", 0, plain))] {
+        says(refused!(rig, InvalidArgument, CreateVolumeRequest { ..request }), "encrypted, or neither");
+    }
+
+    let stage = |id: &str, secrets: &str| {
+        let request = message!(NodeStageVolumeRequest {
+            volume_id: id,
+            staging_target_path: rig.files.path("target"),
+            volume_capability: block(),
+            secrets: pairs(secrets)
+        });
+        refused!(rig, InvalidArgument, NodeStageVolumeRequest { ..request })
+    };
+    says(stage(id, "password=a"), "needs a node-stage Secret with the entry `passphrase`");
+    says(stage(id, "passphrase="), "must have 1 to 4096 bytes");
+    says(stage(plain, "passphrase=a"), "is not encrypted");
+
+    ok!(rig, DeleteVolumeRequest { volume_id: id });
+    let [listed] = &rig.snapshots(message!(ListSnapshotsRequest {}))[..] else { panic!("not one snapshot") };
+    assert_eq!((&listed.snapshot_id, listed.size_bytes), (snapshot, 500_000_000));
+    let restored = rig.call(encrypted(cloned("restored", 500_000_000, snapshot))).unwrap().volume.unwrap();
+    assert_eq!(restored.capacity_bytes, volume.capacity_bytes);
+    assert_eq!(rig.listed(0), [["csi-plain", "luks/csi-restored"]]);
+}

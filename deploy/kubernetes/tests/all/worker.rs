@@ -2,6 +2,9 @@
 
 use crate::rig::*;
 
+/// Of all encrypted volumes.
+pub const PASSPHRASE: &str = "--correct\thorse'$(battery)\nstäple\n";
+
 pub struct Worker {
     pub services: Vec<Process>,
     pub rig: Rig,
@@ -31,6 +34,7 @@ impl Worker {
 
     /// Where a volume is staged, and where its pod has it.
     pub fn paths(&self, id: &str) -> [String; 2] {
+        let id = id.replace('/', "-");
         [format!("staged {id}"), format!("pod-{id}")].map(|name| self.rig.files.path(&name))
     }
 
@@ -40,7 +44,12 @@ impl Worker {
         message!(NodeStageVolumeRequest {
             volume_id: id,
             staging_target_path: staged,
-            volume_capability: how.clone()
+            volume_capability: how.clone(),
+            secrets: pairs(&if id.contains("luks/") {
+                format!("passphrase={PASSPHRASE}")
+            } else {
+                String::new()
+            })
         })
     }
 
@@ -71,7 +80,13 @@ impl Worker {
     }
 
     pub fn is_mapped(&self, id: &str) -> bool {
-        self.rig.net.drystone(&format!("map ls {id}")) != json!([])
+        !self.mapping(id).is_null()
+    }
+
+    /// Its line of `drystone map ls`.
+    pub fn mapping(&self, id: &str) -> Value {
+        let image = id.rsplit('/').next().unwrap();
+        self.rig.net.drystone(&format!("map ls --no-users {image}"))[0].clone()
     }
 
     #[track_caller]
@@ -100,7 +115,7 @@ impl Drop for Worker {
             return;
         }
         let script = format!(
-            "for device in /dev/drystone/ssd/*; do {} unmap --force $device; done",
+            "dmsetup remove_all --force; for device in /dev/drystone/ssd/*; do {} unmap --force $device; done",
             drystone_program()
         );
         let _ = output(command("sh", "-c").arg(script));

@@ -16,6 +16,8 @@ const FINALIZER: &str = "drystone.io/test";
 const HANDLE: &str = "drystone.io/snapshot-handle";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+const STAGE_SECRET_NAME: &str = "csi.storage.k8s.io/node-stage-secret-name";
+const STAGE_SECRET_NAMESPACE: &str = "csi.storage.k8s.io/node-stage-secret-namespace";
 const STORAGE: &str = "storage.k8s.io";
 
 fn text(value: &Value) -> String {
@@ -181,6 +183,10 @@ impl Sidecar {
         let fs_type = &class["parameters"][FS_TYPE];
         let mut parameters = strings(&class["parameters"]);
         parameters.remove(FS_TYPE);
+        let secret_namespace = parameters.remove(STAGE_SECRET_NAMESPACE);
+        let secret = parameters
+            .remove(STAGE_SECRET_NAME)
+            .map(|name| json!({"name": name, "namespace": secret_namespace}));
         parameters.insert("csi.storage.k8s.io/pvc/name".into(), name(claim));
         parameters.insert("csi.storage.k8s.io/pvc/namespace".into(), text(&metadata["namespace"]));
 
@@ -209,7 +215,10 @@ impl Sidecar {
             "storageClassName": name(&class), "persistentVolumeReclaimPolicy": class["reclaimPolicy"],
             "mountOptions": class["mountOptions"],
             "claimRef": {"name": name(claim), "namespace": metadata["namespace"], "uid": metadata["uid"]},
-            "csi": {"driver": DRIVER, "volumeHandle": volume.volume_id, "fsType": fs_type, "volumeAttributes": volume.volume_context},
+            "csi": {
+                "driver": DRIVER, "volumeHandle": volume.volume_id, "fsType": fs_type, "volumeAttributes": volume.volume_context,
+                "nodeStageSecretRef": secret,
+            },
         });
         let metadata =
             json!({"name": volume_name, "annotations": {"pv.kubernetes.io/provisioned-by": DRIVER}});
