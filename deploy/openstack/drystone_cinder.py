@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from typing import Any
+from urllib.parse import urlsplit
 
-from cinder import coordination, exception, interface
+from cinder import exception, interface
 from cinder.context import RequestContext
 from cinder.image import image_utils
-from cinder.objects.fields import VolumeAttachStatus, VolumeStatus
+from cinder.objects.fields import VolumeStatus
 from cinder.objects.snapshot import Snapshot
-from cinder.objects.volume import Volume
+from cinder.objects.volume import Volume, VolumeList
 from cinder.volume import configuration, driver, volume_utils
 from oslo_config import cfg
 from oslo_log import log
 
-from drystone_driver import GIB, Cluster, DrystoneError, Image, Kind, Remote, tolerating
+import drystone_cinder_qos as qos
+from drystone_cinder_hosts import AllowList, Hosts, locked
+from drystone_cinder_manage import Existing, whole_gib
+from drystone_driver import GIB, Cluster, DrystoneError, Kind, tolerating, unless_done
 
 LOG = log.getLogger(__name__)
 OPTIONS = [
@@ -26,24 +29,20 @@ OPTIONS = [
     cfg.StrOpt("drystone_key_file", help="File with an administrator's key. Default: this host's key."),
     cfg.StrOpt("drystone_ssh_options", default="-l drystone-cinder", help="Options for ssh to the compute hosts."),
     cfg.BoolOpt("drystone_ssh_by_ip", default=False, help="Log in at a compute host's IP address, not at its name."),
+    cfg.ListOpt(
+        "drystone_allowed_hosts",
+        default=[],
+        help="The hosts to which the driver may log in: names, with wildcards, and networks. Default: any host.",
+    ),
 ]
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
 
-#: An image has this label, followed by the host's name, for each host that may have it mapped.
-HOST = "cinder.host."
-ATTACHED = "attached"
-#: The host was away when the volume was detached, and will map it again when it boots.
-STALE = "stale"
-#: The label of the address that is used instead of a host's name. Cinder does not give it again for a stale host.
-ADDRESS = "cinder.address."
 #: With this label, the attach service stores no blocks of zeroes.
 DETECT_ZEROES = "detect-zeroes"
 #: A volume that is created from a backup never has the status `restoring-backup`.
 BEING_FILLED = (VolumeStatus.RESTORING_BACKUP, VolumeStatus.CREATING)
-NOVA_CANNOT_RESIZE = (
-    "%s and its device have grown, but Nova cannot tell an instance the new size of a local device. "
-    "The instance sees it after a hard reboot, a new attachment, or `virsh blockresize` on its host."
-)
+#: The mount point in the connectors of Glance's Cinder store.
+GLANCE_STORE = "glance_store"
 
 Fields = Mapping[str, Any]
 
@@ -64,44 +63,59 @@ def _translated(busy: Exception | None = None) -> Iterator[None]:
         raise exception.VolumeBackendAPIException(data=str(error)) from error
 
 
-def _hosts(image: Image) -> dict[str, str]:
-    return {key.removeprefix(HOST): state for key, state in image["labels"].items() if key.startswith(HOST)}
-
-
 def _spec(snapshot: Snapshot) -> str:
     return f"{snapshot.volume_name}@{snapshot.name}"
 
 
-@contextmanager
-def _locked(name: str) -> Iterator[None]:
-    with coordination.COORDINATOR.get_lock(f"drystone-{name}"):
-        yield
+def _is_filled(volume: Volume, connector: Fields | None) -> bool:
+    """Whether a connection writes a whole disk with all its zeroes, as a restore and Glance's uploads do."""
+    connector = connector or {}
+    is_upload = connector.get("mountpoint") == GLANCE_STORE and connector.get("mode") != "ro"
+    return is_upload or volume.status in BEING_FILLED
+
+
+def _volume_of_image(context: RequestContext, location: Sequence[Any], image: Fields) -> Volume | None:
+    """The volume in which Glance's Cinder store keeps an image."""
+    direct_url, locations = location
+    urls = [urlsplit(url) for url in (direct_url, *(each.get("url") for each in locations or [])) if url]
+    identifiers = [(url.netloc + url.path).rpartition("/")[2] for url in urls if url.scheme == "cinder"]
+
+    for source in VolumeList.get_all(context.elevated(), filters={"id": identifiers}) if identifiers else []:
+        # Users may be allowed to set locations, and must not read another project's volume that way.
+        if image.get("owner") and image["owner"] in (source.project_id, source.metadata.get("image_owner")):
+            return source
+    return None
 
 
 @interface.volumedriver
 class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships no types.
     """Drystone volume driver."""
 
-    VERSION = "1.0.0"
+    VERSION = "1.1.0"
     CI_WIKI_NAME = "Drystone"
+    SUPPORTS_ACTIVE_ACTIVE = True
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         super().__init__(*args, **kwargs)
         self.configuration.append_config_values(OPTIONS)
         self._cluster = Cluster(self.configuration.drystone_cluster, self.configuration.drystone_key_file)
         self._pool: str = self.configuration.drystone_pool
+        self._hosts = Hosts(self._cluster, self.configuration)
+        self._existing = Existing(self._cluster, self._pool)
 
     @staticmethod
-    def get_driver_options() -> list[cfg.StrOpt]:
+    def get_driver_options() -> list[cfg.Opt]:
         return OPTIONS
 
     @_translated()
     def check_for_setup_error(self) -> None:
         if not self._pool:
             raise exception.InvalidConfigurationValue(option="drystone_pool", value=self._pool)
+        AllowList(self.configuration.drystone_allowed_hosts)
+
         # Cinder gives a driver up for good after a few failed starts. The statistics say that the back end is down.
         with tolerating(Kind.UNREACHABLE):
-            self._cluster.pool(self._pool)
+            self._cluster.without_waiting().pool(self._pool)
 
     def _update_volume_stats(self) -> None:
         self._stats = {
@@ -114,52 +128,165 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
             "thin_provisioning_support": True,
             "sparse_copy_volume": True,
             "shared_targets": False,
-            "multiattach": False,
+            "multiattach": True,
+            "QoS_support": True,
             "online_extend_support": True,
             "backend_state": "down",
             "total_capacity_gb": 0,
             "free_capacity_gb": 0,
         }
+        cluster = self._cluster.without_waiting()
         try:
-            pool, images = self._cluster.pool(self._pool), self._cluster.images(self._pool)
+            pool = cluster.pool(self._pool)
+            image_counts = {each["name"]: each["images"] for each in cluster.call("status")["pools"]}
+            self._hosts.sweep(self._pool)
         except DrystoneError as error:
             LOG.warning("%s", error)
             return
+
         self._stats.update(
             backend_state="up",
             total_capacity_gb=round(pool["capacity_bytes"] / GIB, 2),
             free_capacity_gb=round(pool["available_bytes"] / GIB, 2),
             provisioned_capacity_gb=round(pool["provisioned_bytes"] / GIB, 2),
-            total_volumes=len(images),
+            total_volumes=image_counts.get(self._pool, 0),
         )
-        self._unmap_stale(images)
 
     @_translated()
     def create_volume(self, volume: Volume) -> None:
-        self._cluster.create(volume.name, self._pool, volume.size * GIB)
+        self._create(volume, None)
 
     @_translated()
     def create_volume_from_snapshot(self, volume: Volume, snapshot: Snapshot) -> None:
-        self._cluster.clone(_spec(snapshot), volume.name, self._pool, volume.size * GIB)
+        self._create(volume, _spec(snapshot))
 
     @_translated()
     def create_cloned_volume(self, volume: Volume, src_vref: Volume) -> None:
-        self._cluster.clone(src_vref.name, volume.name, self._pool, volume.size * GIB)
+        self._create(volume, src_vref.name)
+
+    @_translated()
+    def clone_image(
+        self, context: RequestContext, volume: Volume, image_location: Any, image_meta: Fields, image_service: object
+    ) -> tuple[None, bool]:
+        """Clones an image in Glance's Cinder store.
+
+        Cinder's own code for that finds only the volumes of the same service and pool, and takes a snapshot each time.
+        """
+        is_raw = (image_meta.get("disk_format"), image_meta.get("container_format")) == ("raw", "bare")
+        if not (is_raw and image_location and "cinder" in cfg.CONF.allowed_direct_url_schemes):
+            return None, False
+
+        source = _volume_of_image(context, image_location, image_meta)
+        if not source or source.encryption_key_id or source.size > volume.size:
+            return None, False
+
+        # Glance's images never change, so all clones share a snapshot. A volume of another back end is not found.
+        snapshot = f"{source.name}@glance-{image_meta['id']}"
+        with tolerating(Kind.NOT_FOUND):
+            with locked(source.name):
+                self._cluster.snapshot(snapshot)
+            self._create(volume, snapshot)
+            return None, True
+        return None, False
+
+    def _create(self, volume: Volume, source: str | None) -> None:
+        limits = qos.limits_of(volume.volume_type_id, volume.size)
+        if source:
+            self._cluster.clone(source, volume.name, self._pool, volume.size * GIB)
+        else:
+            self._cluster.create(volume.name, self._pool, volume.size * GIB)
+
+        if limits:
+            self._limit(volume.name, limits)
+
+    def _limit(self, name: str, limits: qos.Limits) -> None:
+        with locked(name):
+            qos.apply(self._cluster, self._cluster.image(name), limits)
 
     @_translated()
     def extend_volume(self, volume: Volume, new_size: int) -> None:
+        limits = qos.limits_of(volume.volume_type_id, new_size)
         self._cluster.grow(volume.name, new_size * GIB)
-        if volume.attach_status == VolumeAttachStatus.ATTACHED:
-            LOG.warning(NOVA_CANNOT_RESIZE, volume.name)
+        self._limit(volume.name, limits)
+        self._hosts.resize_guests(volume.name)
 
-    def retype(self, context: RequestContext, volume: Volume, new_type: object, diff: Fields, host: Fields) -> bool:
-        """Images are the same for all types. Cinder asks only within one back end, and not to change encryption."""
+    @_translated()
+    def retype(self, context: RequestContext, volume: Volume, new_type: Fields, diff: Fields, host: Fields) -> bool:
+        """Types differ only in their limits. Cinder asks only within one back end, and not to change encryption."""
+        self._limit(volume.name, qos.limits_of(new_type["id"], volume.size))
         return True
 
     def delete_volume(self, volume: Volume) -> None:
-        with _translated(exception.VolumeIsBusy(volume_name=volume.name)), tolerating(Kind.NOT_FOUND):
-            self._unmap_stale([self._cluster.image(volume.name)])
+        with _translated(exception.VolumeIsBusy(volume_name=volume.name)):
+            # A device from before 0.14 holds its image. Later ones are unmapped by themselves once it is removed.
+            self._hosts.unmap_stale(volume.name, set())
             self._cluster.remove(volume.name)
+
+    @_translated()
+    def get_manageable_volumes(
+        self,
+        cinder_volumes: Sequence[Volume],
+        marker: object,
+        limit: int,
+        offset: int,
+        sort_keys: Sequence[str],
+        sort_dirs: Sequence[str],
+    ) -> Any:
+        entries = self._existing.volumes(cinder_volumes)
+        return volume_utils.paginate_entries_list(entries, marker, limit, offset, sort_keys, sort_dirs)
+
+    @_translated()
+    def manage_existing_get_size(self, volume: Volume, existing_ref: Fields) -> int:
+        return whole_gib(self._existing.image(existing_ref))
+
+    @_translated()
+    def manage_existing(self, volume: Volume, existing_ref: Fields) -> None:
+        """Gives the image the volume's name and limits, and rounds its size up."""
+        image = self._existing.image(existing_ref)
+        limits = qos.limits_of(volume.volume_type_id, whole_gib(image))
+
+        # The rename comes first: it is refused if the image is in use, and only one of two requests can win it.
+        self._cluster.rename(image["name"], volume.name)
+        try:
+            self._cluster.grow(volume.name, whole_gib(image) * GIB)
+            self._limit(volume.name, limits)
+        except DrystoneError:
+            self._cluster.rename(volume.name, image["name"])
+            raise
+
+    def unmanage(self, volume: Volume) -> None:
+        """Leaves the image under its name, without the devices, labels and limits that Cinder gave it."""
+        with _translated(), tolerating(Kind.NOT_FOUND):
+            # The labels of a stale host stay, so that its device is still unmapped.
+            self._hosts.disconnect_all(volume.name)
+            self._limit(volume.name, {})
+
+    @_translated()
+    def get_manageable_snapshots(
+        self,
+        cinder_snapshots: Sequence[Snapshot],
+        marker: object,
+        limit: int,
+        offset: int,
+        sort_keys: Sequence[str],
+        sort_dirs: Sequence[str],
+    ) -> Any:
+        entries = self._existing.snapshots(cinder_snapshots)
+        return volume_utils.paginate_entries_list(entries, marker, limit, offset, sort_keys, sort_dirs)
+
+    @_translated()
+    def manage_existing_snapshot_get_size(self, snapshot: Snapshot, existing_ref: Fields) -> int:
+        return whole_gib(self._existing.snapshot(snapshot.volume_name, existing_ref))
+
+    @_translated()
+    def manage_existing_snapshot(self, snapshot: Snapshot, existing_ref: Fields) -> None:
+        image = snapshot.volume_name
+        found = self._existing.snapshot(image, existing_ref)
+        with unless_done(lambda: snapshot.name in self._cluster.snapshots(image)):
+            self._cluster.call("snap", "rename", "--", f"{image}@{found['name']}", snapshot.name, passing=[Kind.IN_USE])
+
+    def unmanage_snapshot(self, snapshot: Snapshot) -> None:
+        """The snapshot stays under its name."""
 
     @_translated()
     def create_snapshot(self, snapshot: Snapshot) -> None:
@@ -201,62 +328,28 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
             raise exception.InvalidConnectorException(missing="host")
 
     @_translated()
-    def initialize_connection(self, volume: Volume, connector: Fields, initiator_data: object = None) -> Fields:
+    def initialize_connection(
+        self, volume: Volume, connector: MutableMapping[str, Any], initiator_data: object = None
+    ) -> Fields:
         self.validate_connector(connector)
-        host = connector["host"]
-        address = connector.get("ip") if self.configuration.drystone_ssh_by_ip else None
-        remote = self._remote(address or host)
-        with _locked(volume.name):
-            hosts = _hosts(self._cluster.image(volume.name))
-            # A second host means a migration or an evacuation. A holder that Cinder does not know keeps the image.
-            admit = ["--admit"] if hosts.keys() - {host} else []
-            if hosts.get(host) != ATTACHED:
-                # If this call is cut off, the device is found and unmapped later.
-                self._cluster.label(volume.name, {HOST + host: STALE, ADDRESS + host: address})
-            if volume.status in BEING_FILLED:
-                # A restore writes the whole volume, with all its zeroes.
-                self._cluster.label(volume.name, {DETECT_ZEROES: "on"})
-            path = remote.device("attach", "--persist", *admit, volume.name)
-            self._cluster.label(volume.name, {HOST + host: ATTACHED, ADDRESS + host: address})
+        self._hosts.check_allowed(connector)
+
+        # Cinder tells no driver when QoS specs change. As at the front end, they apply from the next attachment.
+        self._limit(volume.name, qos.limits_of(volume.volume_type_id, volume.size))
+        if _is_filled(volume, connector):
+            self._cluster.label(volume.name, {DETECT_ZEROES: "on"})
+
+        path = self._hosts.connect(volume, connector)
         return {"driver_volume_type": "local", "data": {"device_path": path, "discard": True}}
 
     @_translated()
     def terminate_connection(self, volume: Volume, connector: Fields | None, **kwargs: object) -> None:
-        if connector:
-            self.validate_connector(connector)
-            # Resizing or rebuilding an instance in place attaches twice, and then ends the first attachment.
-            if sum((each.connector or {}).get("host") == connector["host"] for each in volume.volume_attachment) > 1:
-                return
-        with _locked(volume.name), tolerating(Kind.NOT_FOUND):
-            for host in _hosts(self._cluster.image(volume.name)):
-                if not connector or connector["host"] == host:
-                    self._unmap(volume.name, host)
-            if volume.status in BEING_FILLED:
+        with tolerating(Kind.NOT_FOUND):
+            if connector:
+                self.validate_connector(connector)
+                self._hosts.disconnect(volume, connector)
+            else:
+                self._hosts.disconnect_all(volume.name)
+
+            if _is_filled(volume, connector):
                 self._cluster.label(volume.name, {DETECT_ZEROES: None})
-
-    def _remote(self, host: str) -> Remote:
-        return Remote(host, shlex.split(self.configuration.drystone_ssh_options))
-
-    def _unmap(self, name: str, host: str) -> bool:
-        """Returns whether the host was reached."""
-        reached, address = False, self._cluster.image(name)["labels"].get(ADDRESS + host)
-        with tolerating(Kind.HOST_AWAY):
-            self._remote(address or host).device("detach", name)
-            reached = True
-        if not reached:
-            LOG.warning("Cannot reach %s by ssh; %s is unmapped there when it is back.", host, name)
-        self._cluster.label(name, {HOST + host: None, ADDRESS + host: None} if reached else {HOST + host: STALE})
-        return reached
-
-    def _unmap_stale(self, images: list[Image]) -> None:
-        stale = [(image["name"], host) for image in images for host, state in _hosts(image).items() if state == STALE]
-        away = set()
-        for name, host in stale:
-            if host in away:
-                continue
-            try:
-                with _locked(name):
-                    if _hosts(self._cluster.image(name)).get(host) == STALE and not self._unmap(name, host):
-                        away.add(host)
-            except DrystoneError as error:
-                LOG.warning("Cannot unmap %s on %s: %s", name, host, error)

@@ -11,6 +11,7 @@ from rig import INSTALL, Host, sh
 CONFIG = """[DEFAULT]
 transport_url = fake:/
 state_path = {home}
+allowed_direct_url_schemes = cinder
 cinder_internal_tenant_project_id = cache
 cinder_internal_tenant_user_id = cache
 [database]
@@ -34,7 +35,7 @@ class Cloud:
         from cinder import context, coordination, exception, privsep, rpc
         from cinder.common.config import CONF
         from cinder.db import migration
-        from cinder.volume import manager, volume_types
+        from cinder.volume import manager, qos_specs, volume_types
         from os_brick import privileged
         from os_brick.initiator.connector import InitiatorConnector
 
@@ -51,6 +52,7 @@ class Cloud:
         coordination.COORDINATOR.start()
         self.objects, self.errors, self.context = objects, exception, context.get_admin_context()
         self.brick = InitiatorConnector
+        self.qos_specs = qos_specs
         self._common = {"project_id": "p", "user_id": "u", "status": "creating"}
         self._common["volume_type_id"] = volume_types.get_default_volume_type()["id"]
         service = objects.Service(self.context, host=BACKEND, binary="cinder-volume", topic="cinder-volume")
@@ -64,7 +66,7 @@ class Cloud:
 
     def record(self, size: int = 1, **fields: object) -> Any:
         place = {"host": f"{BACKEND}#drystone", "availability_zone": "nova", "attach_status": "detached"}
-        volume = self.objects.Volume(self.context, size=size, **place, **self._common, **fields)
+        volume = self.objects.Volume(self.context, size=size, **{**place, **self._common, **fields})
         volume.create()
         return volume
 
@@ -79,13 +81,33 @@ class Cloud:
         self.manager.create_snapshot(self.context, snapshot)
         return snapshot
 
-    def attach(self, volume: Any, host: Host) -> tuple[str, str]:
-        """Returns the attachment, and the device that os-brick gives Nova."""
-        fields = {"instance_uuid": str(uuid.uuid4()), "attach_status": "reserved", "attach_mode": "rw"}
+    def volume_type(self, **specs: str) -> str:
+        """The ID of a new type with these QoS specs."""
+        name = str(uuid.uuid4())
+        fields = {"name": name, "extra_specs": {"tier": name}, "is_public": True, "projects": [], "description": ""}
+        volume_type = self.objects.VolumeType(self.context, **fields)
+        volume_type.create()
+        if specs:
+            qos = self.qos_specs.create(self.context, name, specs)
+            self.qos_specs.associate_qos_with_type(self.context, qos.id, volume_type.id)
+        return str(volume_type.id)
+
+    def reserve(self, volume: Any, instance: str | None = None) -> str:
+        """Each volume has an instance of its own, unless another is named."""
+        fields = {"instance_uuid": instance or volume.id, "attach_status": "reserved", "attach_mode": "rw"}
         attachment = self.objects.VolumeAttachment(self.context, volume_id=volume.id, **fields)
         attachment.create()
-        info = self.manager.attachment_update(self.context, volume, {"host": host.name}, attachment.id)
-        return attachment.id, self.brick.factory(info["driver_volume_type"], "sudo").connect_volume(info)["path"]
+        return str(attachment.id)
+
+    def attach(self, volume: Any, host: Host, instance: str | None = None) -> tuple[str, str]:
+        """Returns the attachment, and the device that os-brick gives Nova."""
+        attachment = self.reserve(volume, instance)
+        try:
+            info = self.manager.attachment_update(self.context, volume, {"host": host.name}, attachment)
+        except Exception:
+            self.detach(volume, attachment)
+            raise
+        return attachment, self.brick.factory(info["driver_volume_type"], "sudo").connect_volume(info)["path"]
 
     def detach(self, volume: Any, attachment: str) -> None:
         self.manager.attachment_delete(self.context, attachment, self.objects.Volume.get_by_id(self.context, volume.id))
