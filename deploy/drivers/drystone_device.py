@@ -24,6 +24,8 @@ class Device(TypedDict):
     size_bytes: int
     persist: bool
     used: list[str] | None
+    #: Why it is not connected.
+    problem: str | None
     on_demand: bool
     idle: bool
     owners: list[str]
@@ -63,9 +65,12 @@ def attach(
     flags = ["--on-demand", f"--owner={owner}", *(["--persist"] if persist else [])]
 
     if device and is_from_older_release(device) and device["persist"] and not persist:
-        # The administrator has mapped it for good. A plain `map` records that, so no `detach` removes it.
-        flags = ["--persist"]
-    elif device and not device["on_demand"]:
+        # It is the administrator's or Cinder's. As its only owner, this caller would unmap it when it leaves.
+        if admitted:
+            admit(cluster, image)
+        return device["path"] if device["path"] and not device["problem"] else _map(cluster, image, "--persist")
+
+    if device and not device["on_demand"]:
         # Such a device is fenced for good once another host has had the image. It stays if it is in use, or another's.
         detach(cluster, image, owner)
         device = find(cluster, image)
