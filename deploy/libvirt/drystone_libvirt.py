@@ -9,10 +9,11 @@ import os
 import re
 import sys
 from contextlib import ExitStack
+from typing import NamedTuple
 from xml.etree import ElementTree as ET
 
-from drystone_device import admit, attach, release
-from drystone_driver import Cluster, DrystoneError, Kind
+from drystone_device import admit, attach, detach, find, is_from_older_release, mapped
+from drystone_driver import DOMAIN_OWNER, Cluster, DrystoneError, Kind, domain_owner
 
 DEVICE = re.compile(r"/dev/drystone/[^/]+/([^/]+)")
 SOCKET = "/run/drystone/nbd.sock"
@@ -20,21 +21,37 @@ VHOST_USER = re.compile(r"/run/drystone/vhost-user/([^/]+)\.sock")
 LINKS_MAX = 8
 
 
+class Disk(NamedTuple):
+    image: str
+    path: str
+    is_shareable: bool
+    is_read_only: bool
+
+
 def unescaped(name: str) -> str:
     return os.fsdecode(re.sub(rb"\\x([0-9a-f]{2})", lambda code: bytes([int(code[1], 16)]), os.fsencode(name)))
 
 
-def devices(domain: ET.Element) -> dict[str, str]:
-    """Images by their paths. A disk may name a link to the path, as OpenNebula's do."""
-    found = {}
-    for source in domain.iterfind("devices/disk/source"):
+def disks(domain: ET.Element) -> list[Disk]:
+    """The disks on mapped devices. A disk may name a link to the device's path, as OpenNebula's do."""
+    found = []
+    for disk in domain.iterfind("devices/disk"):
+        if (source := disk.find("source")) is None:
+            continue
+
         path = os.path.normpath(source.get("dev") or source.get("file", ""))
         for _ in range(LINKS_MAX):
-            if match := DEVICE.fullmatch(path):
-                found[path] = unescaped(match[1])
-            if match or not os.path.islink(path):
+            if DEVICE.fullmatch(path) or not os.path.islink(path):
                 break
             path = os.path.normpath(os.path.join(os.path.dirname(path), os.readlink(path)))
+
+        if match := DEVICE.fullmatch(path):
+            image = unescaped(match[1])
+            # Any number of hosts can read a snapshot as it is.
+            is_snapshot = "@" in image
+            is_shareable = disk.find("shareable") is not None and not is_snapshot
+            is_read_only = disk.find("readonly") is not None or is_snapshot
+            found.append(Disk(image, path, is_shareable, is_read_only))
     return found
 
 
@@ -54,37 +71,68 @@ def vhost_user_disks(cluster: Cluster, domain: ET.Element) -> list[str]:
             found.append(unescaped(start))
             continue
 
-        plain_start = start.partition("\\")[0].encode()
-        for image in cluster.call("image", "ls"):
-            may_fit = image["name"].encode("ascii", "ignore").startswith(plain_start)
-            if may_fit and match[0] in cluster.call("attach", "show", "--for=libvirt-vhost-user", "--", image["name"]):
+        prefix = start.partition("\\")[0]
+        for image in cluster.call("image", "ls", "--no-users", f"--prefix={prefix}"):
+            if match[0] in cluster.call("attach", "show", "--for=libvirt-vhost-user", "--", image["name"]):
                 found.append(image["name"])
     return found
 
 
-def handle(operation: str, domain: ET.Element) -> None:
-    cluster, images = Cluster(), devices(domain)
-    if operation == "migrate":
-        for image in [*images.values(), *exports(domain), *vhost_user_disks(cluster, domain)]:
-            admit(cluster, image)
+def migrate(cluster: Cluster, domain: ET.Element, _owner: str) -> None:
+    """Only a migration is admitted, so an ordinary start never takes a disk from a machine on another host."""
+    exclusive = [disk.image for disk in disks(domain) if not disk.is_shareable]
+    for image in [*exclusive, *exports(domain), *vhost_user_disks(cluster, domain)]:
+        admit(cluster, image)
+
+
+def _check_no_other_domain(cluster: Cluster, disk: Disk, owner: str) -> None:
+    """QEMU's locks do not protect a device here: libvirt gives each domain a /dev of its own."""
+    if disk.is_shareable or disk.is_read_only or not (device := find(cluster, disk.image)):
         return
-    # All are released even if one fails; after `prepare` only if that failed.
+
+    # A domain stays an owner after the disk was unplugged from it, so only an open device counts.
+    others = [each for each in device["owners"] if each.startswith(DOMAIN_OWNER) and each != owner]
+    if others and (device := find(cluster, disk.image, users=True)) and device["used"]:
+        name = others[0].removeprefix(DOMAIN_OWNER)
+        raise DrystoneError(Kind.IN_USE, f"image '{disk.image}' is in use by the domain {name}, and is not shareable")
+
+
+def prepare(cluster: Cluster, domain: ET.Element, owner: str) -> None:
+    with ExitStack() as undo:
+        undo.callback(release, cluster, domain, owner)
+        for disk in disks(domain):
+            _check_no_other_domain(cluster, disk, owner)
+            if (path := attach(cluster, disk.image, owner, shared=disk.is_shareable)) != disk.path:
+                raise DrystoneError(Kind.INVALID, f"the domain names {disk.path}, but the image is {path}")
+        undo.pop_all()
+
+
+def started(cluster: Cluster, domain: ET.Element, owner: str) -> None:
+    """Takes the images of devices that went idle before QEMU opened them, since a guest may leave a disk unread."""
+    for disk in disks(domain):
+        if (device := find(cluster, disk.image)) and device["idle"]:
+            attach(cluster, disk.image, owner, shared=disk.is_shareable)
+
+
+def release(cluster: Cluster, domain: ET.Element, owner: str) -> None:
+    """Also gives up disks that were unplugged, which the XML does not name."""
+    images = {disk.image for disk in disks(domain)}
+    # All are released even if one fails.
     with ExitStack() as releases:
-        for image in images.values():
-            releases.callback(release, cluster, image)
-        if operation == "prepare":
-            for path, image in images.items():
-                release(cluster, image)
-                if (mapped := attach(cluster, image)) != path:
-                    raise DrystoneError(Kind.INVALID, f"the domain names {path}, but the image is {mapped}")
-            releases.pop_all()
+        for device in mapped(cluster):
+            is_inherited = device["image"] in images and is_from_older_release(device) and not device["persist"]
+            if is_inherited or owner in device["owners"]:
+                releases.callback(detach, cluster, device["image"], owner)
+
+
+OPERATIONS = {operation.__name__: operation for operation in (migrate, prepare, started, release)}
 
 
 def main() -> None:
     xml = sys.stdin.buffer.read()
-    if sys.argv[2:3] in (["migrate"], ["prepare"], ["release"]):
+    if len(sys.argv) > 2 and (operation := OPERATIONS.get(sys.argv[2])):
         try:
-            handle(sys.argv[2], ET.fromstring(xml))
+            operation(Cluster(), ET.fromstring(xml), domain_owner(sys.argv[1]))
         except (DrystoneError, ET.ParseError) as error:
             sys.exit(f"drystone: {error}")
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from rig import INSTALL, CommandError, Host, Rig, end, sh, spawn, until, uri
+from drystone_driver import DEVICE_PROGRAM
+from rig import INSTALL, MIB, CommandError, Host, Rig, end, sh, spawn, until, uri
 
 DEVICE = "/dev/drystone/ssd/vm1"
 QEMU_CONF = """user = "root"
@@ -21,13 +25,13 @@ stdio_handler = "file"
 """
 
 
-def block(path: str) -> str:
+def block(path: str, more: str = "") -> str:
     driver = "<driver name='qemu' type='raw' cache='none'/>"
-    return f"<disk type='block'>{driver}<source dev='{path}'/><target dev='vda' bus='virtio'/></disk>"
+    return f"<disk type='block'>{driver}<source dev='{path}'/><target dev='vda' bus='virtio'/>{more}</disk>"
 
 
-def domain(*disks: str) -> str:
-    machine = "<name>guest</name><memory unit='M'>16</memory><os><type arch='x86_64'>hvm</type></os>"
+def domain(*disks: str, name: str = "guest") -> str:
+    machine = f"<name>{name}</name><memory unit='M'>16</memory><os><type arch='x86_64'>hvm</type></os>"
     machine += "<features><acpi/></features>"
     return f"<domain type='qemu'>{machine}<devices>{''.join(disks)}</devices></domain>"
 
@@ -40,8 +44,8 @@ def virsh(host: Host, *words: str, stdin: str = "") -> str:
     return sh("virsh", "--connect", address(host), *words, stdin=stdin)
 
 
-def guest_writes(host: Host, byte: int) -> None:
-    command = f'qemu-io -d /machine/peripheral/virtio-disk0/virtio-backend "write -P {byte} 0 64k"'
+def guest_writes(host: Host, byte: int, extent: str = "0 64k") -> None:
+    command = f'qemu-io -d /machine/peripheral/virtio-disk0/virtio-backend "write -P {byte} {extent}"'
     virsh(host, "qemu-monitor-command", "--hmp", "guest", command)
 
 
@@ -52,7 +56,7 @@ def _image(rig: Rig) -> None:
 
 
 @pytest.fixture
-def daemons(rig: Rig, tmp_path: Path) -> Iterator[None]:
+def daemons(rig: Rig, tmp_path: Path) -> Iterator[dict[Host, subprocess.Popen[bytes]]]:
     Path("/etc/libvirt/qemu.conf").write_text(QEMU_CONF)
 
     def start(host: Host) -> subprocess.Popen[bytes]:
@@ -64,10 +68,10 @@ def daemons(rig: Rig, tmp_path: Path) -> Iterator[None]:
         return process
 
     started = {host: start(host) for host in (rig.a, rig.b)}
-    yield
+    yield started
     for host, process in started.items():
-        if virsh(host, "list", "--name"):
-            virsh(host, "destroy", "guest")
+        for name in virsh(host, "list", "--name").split():
+            virsh(host, "destroy", name)
         end(process)
 
 
@@ -114,24 +118,121 @@ def test_second_start_is_refused(rig: Rig) -> None:
     rig.a.verify(uri("vm1"), 1)
 
 
+@pytest.mark.usefixtures("daemons")
+def test_second_domain_on_one_host(rig: Rig) -> None:
+    virsh(rig.a, "create", "/dev/stdin", stdin=domain(block(DEVICE)))
+    with pytest.raises(CommandError, match="in use by the domain guest"):
+        virsh(rig.a, "create", "/dev/stdin", stdin=domain(block(DEVICE), name="second"))
+    assert rig.a.device("vm1")["owners"] == ["libvirt:guest"]
+
+
+@pytest.mark.usefixtures("daemons")
+def test_shareable_disk(rig: Rig) -> None:
+    disk = block(DEVICE, "<shareable/>")
+    for host, name in ((rig.a, "guest"), (rig.a, "second"), (rig.b, "guest")):
+        virsh(host, "create", "/dev/stdin", stdin=domain(disk, name=name))
+    virsh(rig.a, "destroy", "second")
+
+    for byte, (writer, reader) in enumerate([(rig.a, rig.b), (rig.b, rig.a), (rig.a, rig.b)], start=1):
+        guest_writes(writer, byte)
+        reader.verify(DEVICE, byte)
+
+    virsh(rig.b, "destroy", "guest")
+    virsh(rig.a, "migrate", "--live", "guest", address(rig.b), "tcp://127.0.0.1")
+    guest_writes(rig.b, 4)
+    rig.b.verify(DEVICE, 4)
+    assert not rig.a.mapped()
+
+
+@pytest.mark.usefixtures("daemons")
+def test_running_domain_is_told_its_size(rig: Rig) -> None:
+    virsh(rig.a, "create", "/dev/stdin", stdin=domain(block(DEVICE)))
+    rig.call("image", "resize", "vm1", "--size=8M")
+    for _ in range(2):
+        rig.a.run(DEVICE_PROGRAM, "resize-guests", "vm1")
+    assert f"Capacity: {8 * MIB}" in " ".join(virsh(rig.a, "domblkinfo", "guest", "vda").split())
+    guest_writes(rig.a, 1, "7M 64k")
+    rig.a.verify(DEVICE, 1, "7M 64k")
+
+
+def test_hook_is_found_after_a_reload(rig: Rig, request: pytest.FixtureRequest) -> None:
+    """The package reloads the daemon, and does not restart it."""
+    sh(INSTALL, "remove", "libvirt")
+    daemons = request.getfixturevalue("daemons")
+    sh(INSTALL, "libvirt")
+    daemons[rig.a].send_signal(signal.SIGHUP)
+    until(lambda: virsh(rig.a, "create", "/dev/stdin", stdin=domain(block(DEVICE))))
+    assert rig.a.mapped() == {"vm1"}
+
+
+def test_slow_start(rig: Rig) -> None:
+    """The device goes idle before QEMU opens it."""
+    rig.a.hook("prepare", xml := domain(block(DEVICE)))
+    until(lambda: rig.a.device("vm1")["idle"])
+    rig.b.hook("prepare", xml)
+    with rig.b.opened(DEVICE), pytest.raises(CommandError, match="cannot use image 'vm1'"):
+        rig.a.hook("started", xml)
+
+
+def test_slow_migration(rig: Rig) -> None:
+    rig.b.hook("prepare", xml := domain(block(DEVICE)))
+    with rig.b.opened(DEVICE):
+        rig.a.hook("migrate", xml)
+        rig.a.hook("prepare", xml)
+        until(lambda: rig.a.device("vm1")["idle"])
+        rig.b.write(DEVICE, 1)
+        with open(DEVICE):
+            rig.a.hook("started", xml)
+            rig.a.verify(DEVICE, 1)
+            rig.a.write(DEVICE, 2)
+
+
+def test_unplugged_disk_is_released(rig: Rig) -> None:
+    rig.a.hook("prepare", domain(block(DEVICE)))
+    rig.a.hook("release", domain())
+    assert not rig.a.mapped()
+
+
+def test_devices_of_an_older_release(rig: Rig) -> None:
+    """The older hook has mapped one of them, and the administrator the other."""
+    rig.call("image", "create", "kept", "--pool=ssd", "--size=1M")
+    with rig.b.mapping_as("old-release"):
+        rig.b.drystone("map", "vm1")
+        rig.b.drystone("map", "--persist", "kept")
+
+    xml = domain(block(DEVICE), block("/dev/drystone/ssd/kept"))
+    for operations in (["release"], ["prepare", "started", "release"]):
+        for operation in operations:
+            rig.b.hook(operation, xml)
+        assert rig.b.mapped() == {"kept"}
+        assert rig.b.device("kept")["persist"]
+        assert not rig.b.device("kept")["owners"]
+
+
 def test_idle_disk_migrates_twice(rig: Rig) -> None:
     """A disk that is first written during its second migration."""
-    xml = domain(block(DEVICE))
-    for host, operations in ((rig.a, "prepare"), (rig.b, "migrate prepare"), (rig.a, "release")):
-        for operation in operations.split():
-            host.hook(operation, xml)
-    rig.c.hook("migrate", xml)
-    rig.c.hook("prepare", xml)
-    rig.b.write(DEVICE, 1)
-    rig.c.verify(DEVICE, 1)
-    rig.c.write(DEVICE, 2)
+    rig.a.hook("prepare", xml := domain(block(DEVICE)))
+    with ExitStack() as second:
+        with rig.a.opened(DEVICE):
+            rig.b.hook("migrate", xml)
+            rig.b.hook("prepare", xml)
+            second.enter_context(rig.b.opened(DEVICE))
+        rig.a.hook("release", xml)
+
+        rig.c.hook("migrate", xml)
+        rig.c.hook("prepare", xml)
+        with rig.c.opened(DEVICE):
+            rig.b.write(DEVICE, 1)
+            rig.c.verify(DEVICE, 1)
+            rig.c.write(DEVICE, 2)
 
 
 @pytest.mark.guest
 def test_dead_host(rig: Rig) -> None:
     rig.b.hook("prepare", xml := domain(block(DEVICE)))
-    rig.b.write(DEVICE, 1)
-    rig.b.cut_power()
+    with rig.b.opened(DEVICE):
+        rig.b.write(DEVICE, 1)
+        rig.b.cut_power()
     rig.a.hook("prepare", xml)
     rig.a.verify(DEVICE, 1)
     rig.a.write(DEVICE, 2)
@@ -167,10 +268,23 @@ def test_key_refused(rig: Rig) -> None:
         rig.a.hook("prepare", domain(block(DEVICE)))
 
 
-def test_cluster_away(rig: Rig) -> None:
+def test_start_waits_for_the_cluster(rig: Rig) -> None:
+    with ThreadPoolExecutor() as threads, rig.hung(2):
+        start = threads.submit(rig.a.hook, "prepare", domain(block(DEVICE)))
+        # Each of these lasts as long as one of the hook's attempts.
+        for _ in range(2):
+            with pytest.raises(CommandError, match="unreachable"):
+                rig.call("image", "info", "vm1")
+        assert not start.done()
+    start.result()
+    rig.a.write(DEVICE, 1)
+
+
+def test_cluster_away(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     with rig.hung(1):
         rig.a.hook("prepare", xml := domain(block(DEVICE)))
         rig.a.write(DEVICE, 1)
+    monkeypatch.setenv("DRYSTONE_DRIVER_WAIT_SECONDS", "1")
     with rig.hung(3):
         rig.a.hook("release", xml)
         rig.a.hook("prepare", domain(block("/dev/null")))
