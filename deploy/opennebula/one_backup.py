@@ -6,6 +6,7 @@ An increment is the difference between two snapshots, so it does not depend on w
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import PurePosixPath
@@ -13,7 +14,7 @@ from xml.etree import ElementTree as ET
 
 import one_staging
 import one_tenants
-from drystone_driver import MIB, DrystoneError, Kind, Remote, plain, run, tolerating
+from drystone_driver import MIB, DrystoneError, Kind, Remote, plain, run, tolerating, unless_done
 from one_model import CLUSTER, REMOTES, Disk, Place, child, encoded, is_yes, need, quiesced, received, show
 
 PREFIX = "one-backup-"
@@ -22,11 +23,17 @@ READ_BYTES_MAX = 32 * MIB
 ALL_DISKS = "-1"
 
 
+def _name(disk: Disk, number: int) -> str:
+    """The snapshot of a backup. Each machine that shares an image has a chain of its own."""
+    return f"{PREFIX}{number}" + (f"-of-{int(need(disk.vm, 'ID'))}" if disk.shareable else "")
+
+
 def forget(disk: Disk, keep: str | None = None) -> None:
-    """Removes the snapshots of earlier backups."""
+    """Removes the snapshots of this machine's earlier backups."""
+    own = re.compile(rf"{PREFIX}\d+(-of-{int(need(disk.vm, 'ID'))})?")
     with tolerating(Kind.NOT_FOUND):
         for name in CLUSTER.snapshots(disk.image):
-            if name.startswith(PREFIX) and name != keep:
+            if own.fullmatch(name) and name != keep:
                 CLUSTER.remove(f"{disk.image}@{name}")
 
 
@@ -52,7 +59,8 @@ def _reads(extents: Iterable[dict[str, int]]) -> Iterator[str]:
 
 
 def _write(host: Remote, disk: Disk, number: int, file: PurePosixPath) -> None:
-    snapshot, last = f"{disk.image}@{PREFIX}{number}", f"{PREFIX}{number - 1}"
+    snapshot = f"{disk.image}@{_name(disk, number)}"
+    last = _name(disk, number - 1)
     uri = CLUSTER.call("attach", "show", snapshot, "--for=nbd")
     if number == 0:
         run(*host.command("qemu-img", "convert", "-f", "raw", "-O", "qcow2", uri, file), limit_s=None)
@@ -67,6 +75,11 @@ def _write(host: Remote, disk: Disk, number: int, file: PurePosixPath) -> None:
     host.run("qemu-img", "rebase", "-u", "-f", "qcow2", "-b", "", file)
 
 
+def _take_snapshots(disks: list[Disk], number: int) -> None:
+    with unless_done(lambda: all(_name(disk, number) in CLUSTER.snapshots(disk.image) for disk in disks)):
+        CLUSTER.call("snap", "create", *(f"{disk.image}@{_name(disk, number)}" for disk in disks))
+
+
 def _prepare(location: str, ids: str, *, live: bool) -> None:
     place, vm = Place(location), received()
     config, disks, directory = child(vm, "BACKUPS/BACKUP_CONFIG"), _disks(vm, ids), _directory(place)
@@ -74,9 +87,9 @@ def _prepare(location: str, ids: str, *, live: bool) -> None:
         raise DrystoneError(Kind.INVALID, "this driver makes no interactive backups, and none of machines with a TPM")
     number = int(need(config, "LAST_INCREMENT_ID")) + 1 if _is_chain(vm) else 0
     for disk in disks:
-        forget(disk, keep=f"{PREFIX}{number - 1}")
+        forget(disk, keep=_name(disk, number - 1))
     with quiesced(place.host, vm, config.findtext("FS_FREEZE", "") if live else "NONE", required=True):
-        CLUSTER.call("snap", "create", *(f"{disk.image}@{PREFIX}{number}" for disk in disks))
+        _take_snapshots(disks, number)
     host = _worker(place, vm)
     host.run("rm", "-rf", directory)
     host.run("mkdir", "-p", directory)
@@ -126,15 +139,17 @@ def restore(location: str, vm_id: str, backup_id: str, increment: str, wanted: s
         raise DrystoneError(Kind.NOT_FOUND, f"backup {backup_id} has no disk {wanted}")
     with ExitStack() as cleanup:
         for disk, url in urls.items():
-            place.host.device("detach", disk.image)
+            place.host.device("detach", disk.image, f"--owner={disk.owner}")
             CLUSTER.remove(restored := f"{disk.image}.restored")
             cleanup.callback(CLUSTER.remove, restored)
             with one_staging.staged(disk.datastore()) as file:
                 one_staging.download(url, file, "--nodecomp")
                 one_staging.store(file, restored, disk.pool)
         for disk in urls:
+            CLUSTER.check_removable(disk.image)
+        for disk in urls:
             CLUSTER.remove(disk.image)
-            CLUSTER.call("image", "rename", f"{disk.image}.restored", disk.image)
+            CLUSTER.rename(f"{disk.image}.restored", disk.image)
             one_tenants.enrol(disk)
 
 

@@ -10,7 +10,7 @@ from xml.etree import ElementTree as ET
 
 import one_staging
 import one_tenants
-from drystone_driver import MIB, DrystoneError, Kind, run
+from drystone_driver import MIB, DrystoneError, Kind, run, tolerating
 from one_model import CLUSTER, REMOTES, child, encoded, is_yes, need, new_source, received, split_source
 
 
@@ -78,15 +78,18 @@ def rm(number: str) -> None:
     request = received()
     # An image whose creation was cut off has no source.
     pool, image = split_source(source) if (source := request.findtext("IMAGE/SOURCE")) else _new(request, number)
-    if any(each["name"] == image for each in CLUSTER.images(pool)):
-        CLUSTER.remove(image)
+    with tolerating(Kind.NOT_FOUND):
+        if CLUSTER.image(image)["pool_name"] == pool:
+            CLUSTER.remove(image)
 
 
 def monitor(_number: str) -> str:
     datastore = child(received(), "DATASTORE")
-    pool = CLUSTER.pool(need(datastore, "TEMPLATE/POOL_NAME"))
+    # oned asks again within minutes, and shows the last answer meanwhile.
+    cluster = CLUSTER.without_waiting()
+    pool = cluster.pool(need(datastore, "TEMPLATE/POOL_NAME"))
     # No other action hears of a new budget.
-    one_tenants.rebalance(datastore)
+    one_tenants.rebalance(cluster, datastore)
     used, free = pool["used_bytes"] // MIB, pool["available_bytes"] // MIB
     return f"USED_MB={used}\nFREE_MB={free}\nTOTAL_MB={used + free}"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from xml.etree import ElementTree as ET
 
-from drystone_driver import DrystoneError, Kind, run
+from drystone_driver import DrystoneError, Kind, run, unless_done
 from one_model import CLUSTER, REMOTES
 
 #: Formats that keep all of a disk in one file, unless they name a backing or data file.
@@ -43,7 +43,8 @@ def store(file: Path, image: str, pool: str) -> None:
         raw.replace(file)
     elif info["format"] not in ("raw", "luks"):
         raise DrystoneError(Kind.INVALID, f"convert this {info['format']} image to qcow2 or raw first")
-    CLUSTER.call("image", "import", "--raw", "--again", file, image, f"--pool={pool}", limit_s=None)
+    with unless_done(lambda: CLUSTER.has(image, pool)):
+        CLUSTER.call("image", "import", "--raw", "--again", file, image, f"--pool={pool}", limit_s=None)
 
 
 def create(datastore: ET.Element, image: str, pool: str, size: int, file_system: str | None) -> None:

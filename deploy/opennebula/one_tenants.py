@@ -7,8 +7,8 @@ import re
 from collections import defaultdict
 from xml.etree import ElementTree as ET
 
-from drystone_driver import MIB, DrystoneError, Image, Kind, tolerating
-from one_model import CLUSTER, Disk, need, new_source, split_source
+from drystone_driver import MIB, Cluster, DrystoneError, Image, Kind, tolerating
+from one_model import CLUSTER, Disk, need, new_source, show, split_source
 
 USER, GROUP, DATASTORE = "one.user", "one.group", "one.datastore"
 #: For each of an image's limits: the datastore's attribute, its unit, and the flag of `image set`.
@@ -33,18 +33,19 @@ def _budget(datastore: ET.Element, group: str) -> dict[str, int]:
     return found
 
 
-def _set(image: str, limit: str, value: int) -> None:
+def _set(cluster: Cluster, image: str, limit: str, value: int) -> None:
     with tolerating(Kind.NOT_FOUND):
-        CLUSTER.call("image", "set", image, f"{LIMITS[limit][2]}={value}")
+        cluster.call("image", "set", image, f"{LIMITS[limit][2]}={value}")
 
 
-def _rebalance(datastore: ET.Element) -> None:
+def _rebalance(cluster: Cluster, datastore: ET.Element, only: str | None) -> None:
     pool, prefix = split_source(new_source(datastore, ""))
+    labels = {DATASTORE: need(datastore, "ID"), **({GROUP: only} if only else {})}
     groups: dict[str, list[Image]] = defaultdict(list)
-    for image in CLUSTER.images(pool):
-        is_ours = re.match(rf"{re.escape(prefix)}(sys-)?\d", image["name"])
-        if is_ours and image["labels"].get(DATASTORE) == need(datastore, "ID"):
+    for image in cluster.images(pool, labels):
+        if re.match(rf"{re.escape(prefix)}(sys-)?\d", image["name"]):
             groups[image["labels"].get(GROUP, "")].append(image)
+
     changes = []
     for group, images in groups.items():
         for limit, total in _budget(datastore, group).items():
@@ -54,30 +55,43 @@ def _rebalance(datastore: ET.Element) -> None:
                     changes.append((UNLIMITED < now < share, image["name"], limit, share))
     # Shares shrink before others grow, so their sum stays within the budget.
     for _grows, name, limit, share in sorted(changes):
-        _set(name, limit, share)
+        _set(cluster, name, limit, share)
 
 
-def rebalance(datastore: ET.Element) -> None:
-    if any(datastore.findtext(f"TEMPLATE/{attribute}") for attribute, _, _ in LIMITS.values()):
-        # oned runs many actions at once, all on its leader.
-        with open(LOCK, "a") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            _rebalance(datastore)
+def rebalance(cluster: Cluster, datastore: ET.Element, group: str | None = None) -> None:
+    """Splits the budget of one group, or those of all. Where there is no budget, no image is listed."""
+    has_budgets = any(datastore.findtext(f"TEMPLATE/{attribute}") for attribute, _, _ in LIMITS.values())
+    if not has_budgets or (group and not _budget(datastore, group)):
+        return
+
+    # oned runs many actions at once, all on its leader.
+    with open(LOCK, "a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        _rebalance(cluster, datastore, group)
 
 
 def enrol(disk: Disk) -> None:
     """Gives a disk its owners and its share, before its machine can use it."""
     owners = {USER: need(disk.vm, "UID"), GROUP: need(disk.vm, "GID"), DATASTORE: need(disk.xml, "DATASTORE_ID")}
     CLUSTER.label(disk.image, owners)
-    rebalance(disk.datastore())
+    rebalance(CLUSTER, disk.datastore(), owners[GROUP])
+
+
+def _has_other_machines(disk: Disk) -> bool:
+    machines = show("image", need(disk.xml, "IMAGE_ID")).iterfind("VMS/ID")
+    return any(machine.text != need(disk.vm, "ID") for machine in machines)
 
 
 def dismiss(disk: Disk) -> None:
     """Hands the share of a disk that has left its machine to the others. A mistyped budget does not hold that up."""
+    if disk.shareable and _has_other_machines(disk):
+        return
+
     datastore = disk.datastore()
+    group = need(disk.vm, "GID")
     with tolerating(Kind.NOT_FOUND, Kind.INVALID):
         if disk.persistent:
             CLUSTER.label(disk.image, dict.fromkeys((USER, GROUP, DATASTORE)))
-            for limit in _budget(datastore, need(disk.vm, "GID")):
-                _set(disk.image, limit, UNLIMITED)
-        rebalance(datastore)
+            for limit in _budget(datastore, group):
+                _set(CLUSTER, disk.image, limit, UNLIMITED)
+        rebalance(CLUSTER, datastore, group)

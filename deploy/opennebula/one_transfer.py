@@ -1,7 +1,7 @@
 """The transfer driver: machines' disks and directories.
 
 A disk is a link to its device. OpenNebula calls no driver when it powers a machine off or on, or after a host's reboot:
-there the libvirt hook maps and unmaps.
+there the libvirt hook maps and unmaps, as the same owner.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import uuid
 import one_backup
 import one_staging
 import one_tenants
-from drystone_driver import MIB, Kind, run, tolerating
+from drystone_driver import MIB, DrystoneError, Kind, run, tolerating
 from one_model import CLUSTER, DRIVER, REMOTES, Disk, Place, encoded, need, quiesced, received, show, split_source
 
 #: LCM_STATE of a machine that is recovered from a dead host: UNKNOWN, PROLOG_MIGRATE_UNKNOWN and its failure.
@@ -27,19 +27,19 @@ def _disk(location: str, vm_id: str) -> tuple[Place, Disk]:
 
 def _attach(place: Place, disk: Disk) -> None:
     one_tenants.enrol(disk)
-    place.host.device("attach", disk.image)
+    place.host.device("attach", disk.image, f"--owner={disk.owner}", *(["--shared"] if disk.shareable else []))
     disk.link(place)
 
 
-def _if_mapped(place: Place, disk: Disk, action: str) -> None:
+def _if_mapped(place: Place, disk: Disk, action: str, *flags: str) -> None:
     # The place may be the front end, which maps nothing. A dead host's devices die with it.
     with tolerating(Kind.HOST_AWAY):
         if place.host.run("sh", "-c", 'readlink "$0" || true', disk.device):
-            place.host.device(action, disk.image)
+            place.host.device(action, disk.image, *flags)
 
 
 def _detach(place: Place, disk: Disk) -> None:
-    _if_mapped(place, disk, "detach")
+    _if_mapped(place, disk, "detach", f"--owner={disk.owner}")
 
 
 def clone(_source: str, location: str, vm_id: str, *_: str) -> None:
@@ -99,13 +99,19 @@ def cpds(location: str, target: str, snap_id: str, vm_id: str, *_: str) -> None:
 
 def resize(location: str, size: str, vm_id: str, *_: str) -> None:
     place, disk = _disk(location, vm_id)
+    _if_mapped(place, disk, "check-resize")
     CLUSTER.grow(disk.image, int(size) * MIB)
     _if_mapped(place, disk, "await-size")
 
 
 def _take_snapshot(disk: Disk, snap_id: str) -> None:
-    # One of that number is what a failed call has left.
-    CLUSTER.remove(snapshot := f"{disk.image}@{int(snap_id)}")
+    snapshot = f"{disk.image}@{int(snap_id)}"
+    # Each machine numbers the snapshots of its own disk, so one of that number may be another machine's.
+    if disk.shareable and str(int(snap_id)) in CLUSTER.snapshots(disk.image):
+        raise DrystoneError(Kind.EXISTS, f"another machine has made the snapshot {snapshot} of this shareable image")
+
+    # Otherwise it is what a failed call has left.
+    CLUSTER.remove(snapshot)
     CLUSTER.snapshot(snapshot)
 
 

@@ -12,6 +12,7 @@ from rig import INSTALL, Host, Rig, sh
 REMOTES = Path("/var/lib/one/remotes")
 DOCUMENTS = Path("/var/lib/one/documents")
 STAGING = Path("/var/lib/one/staging")
+HOOK = "/etc/libvirt/hooks/qemu.d/drystone"
 VIRSH_LOG = DOCUMENTS / "virsh"
 DATASTORE: dict[str, Any] = {
     "ID": 100,
@@ -92,8 +93,12 @@ class Machine:
         )
 
     def libvirt(self, operation: str, host: Host | None = None) -> None:
-        disks = "".join(f"<disk><source dev='{self.disk(index)}'/></disk>" for index in range(len(self.disks)))
-        (host or self.host).hook(operation, f"<domain><devices>{disks}</devices></domain>")
+        disks = "".join(
+            f"<disk><source dev='{self.disk(index)}'/>{'<shareable/>' if 'SHAREABLE' in disk else ''}</disk>"
+            for index, disk in enumerate(self.disks)
+        )
+        words = (HOOK, self.fields["DEPLOY_ID"], operation, "begin", "-")
+        assert (host or self.host).run(*words, stdin=f"<domain><devices>{disks}</devices></domain>") == ""
 
     def deploy(self) -> Machine:
         for index, disk in enumerate(self.disks):

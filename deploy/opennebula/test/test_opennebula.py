@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
@@ -22,6 +23,7 @@ from rig import MIB, CommandError, Nodes, Rig, end, lacking, sh, sources, until,
 SOURCE = "hdd/one-1"
 CLONED: dict[str, object] = {"SOURCE": SOURCE, "CLONE": "YES"}
 PERSISTENT: dict[str, object] = {"SOURCE": SOURCE, "CLONE": "NO", "PERSISTENT": "YES"}
+SHAREABLE: dict[str, object] = {**PERSISTENT, "SHAREABLE": "YES", "IMAGE_ID": 1}
 CDROM: dict[str, object] = {"SOURCE": SOURCE, "CLONE": "NO", "READONLY": "YES"}
 
 
@@ -150,10 +152,11 @@ def test_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
 def migrate_back_and_forth(rig: Rig, vm: Machine, driver: str) -> None:
     for turn, (target, succeeds) in enumerate([(rig.b, False), (rig.b, True), (rig.a, True)], start=2):
         words = (vm.host.name, target.name, vm.directory)
-        vm.tm("premigrate", *words, driver=driver)
-        vm.libvirt("migrate", target)
-        vm.libvirt("prepare", target)
-        vm.host.write(vm.disk(), turn)
+        with vm.host.opened(vm.disk()):
+            vm.tm("premigrate", *words, driver=driver)
+            vm.libvirt("migrate", target)
+            vm.libvirt("prepare", target)
+            vm.host.write(vm.disk(), turn)
         left, vm.host = (vm.host, target) if succeeds else (target, vm.host)
         vm.libvirt("release", left)
         if succeeds or driver == "drystone":
@@ -220,8 +223,9 @@ def test_cold_migration(rig: Rig) -> None:
 
 def test_dead_host(rig: Rig) -> None:
     vm = Machine(7, rig.b, CLONED).deploy()
-    rig.b.write(vm.disk(), 2)
-    rig.b.cut_power()
+    with rig.b.opened(vm.disk()):
+        rig.b.write(vm.disk(), 2)
+        rig.b.cut_power()
     vm.fields["LCM_STATE"] = 60
     vm.move(rig.a)
     vm.libvirt("prepare", rig.a)
@@ -229,13 +233,119 @@ def test_dead_host(rig: Rig) -> None:
     rig.a.write(vm.disk(), 3)
 
 
-@pytest.mark.parametrize("running", [False, pytest.param(True, marks=pytest.mark.kernel)])
+def test_closed_disk_blocks_nothing(rig: Rig) -> None:
+    """A deployment has failed before its machine started, and nobody has cleaned up."""
+    failed = Machine(7, rig.b, PERSISTENT).deploy()
+    failed.tm("snap_create", failed.at(), 0)
+    rig.b.write(failed.disk(), 2)
+    datastore("snap_revert", 1, SOURCE=SOURCE, TARGET_SNAPSHOT=0)
+
+    vm = Machine(8, rig.a, PERSISTENT).deploy()
+    rig.a.verify(vm.disk(), 1)
+    datastore("rm", 1, SOURCE=SOURCE)
+    rig.assert_empty()
+
+
+def test_live_disk_is_not_taken(rig: Rig) -> None:
+    vm = Machine(7, rig.a, PERSISTENT).deploy()
+    with rig.a.opened(vm.disk()):
+        with pytest.raises(CommandError, match="in use"):
+            Machine(8, rig.b, PERSISTENT).deploy()
+        rig.a.write(vm.disk(), 2)
+
+
+def test_shareable_image(rig: Rig) -> None:
+    def registered(*machines: int) -> None:
+        (DOCUMENTS / "image-1").write_text(xml("IMAGE", {"VMS": {"ID": list(machines)}}))
+
+    first, beside, away = (Machine(number, host, SHAREABLE) for number, host in ((7, rig.a), (8, rig.a), (9, rig.b)))
+    with ExitStack() as running:
+        for vm in (first, away):
+            running.enter_context(vm.host.opened(vm.deploy().disk()))
+        beside.deploy()
+        for byte, (writer, reader) in enumerate([(first, away), (away, beside), (beside, away)], start=2):
+            writer.host.write(writer.disk(), byte)
+            reader.host.verify(reader.disk(), byte)
+
+        first.tm("snap_create", first.at(), 0)
+        with pytest.raises(CommandError, match="another machine has made"):
+            away.tm("snap_create", away.at(), 0)
+
+    registered(7, 8, 9)
+    first.terminate()
+    rig.a.write(beside.disk(), 5)
+    assert rig.images()["one-1"]["labels"]
+
+    beside.terminate()
+    registered(9)
+    away.terminate()
+    assert not any(host.mapped() for host in rig.hosts)
+    assert not rig.images()["one-1"]["labels"]
+
+
+def test_backups_of_a_shareable_image(rig: Rig, tmp_path: Path) -> None:
+    """Another machine's backup falls between two of this one's."""
+    vm, other = (Machine(number, rig.a, SHAREABLE).deploy() for number in (7, 8))
+    back_up(vm, tmp_path, MODE="INCREMENT", LAST_INCREMENT_ID=-1)
+    rig.a.write(vm.disk(), 2)
+    back_up(other, tmp_path / "other", MODE="INCREMENT", LAST_INCREMENT_ID=-1)
+    back_up(vm, tmp_path, MODE="INCREMENT", LAST_INCREMENT_ID=0)
+
+    sh("qemu-img", "rebase", "-u", "-Fqcow2", "-b", "disk.0.0", tmp_path / "disk.0.1")
+    sh("qemu-io", "-c", "read -P 2 0 64k", tmp_path / "disk.0.1")
+
+
+def test_device_of_an_older_driver(rig: Rig) -> None:
+    vm = Machine(7, rig.b, CLONED).deploy()
+    vm.libvirt("release")
+    with rig.b.mapping_as("old-release"):
+        rig.b.drystone("map", "one-1-7-0")
+
+    with rig.b.opened(vm.disk()):
+        vm.tm("resize", vm.at(), 8)
+        rig.b.write(vm.disk(), 2, "7M 64k")
+    vm.terminate()
+    assert (rig.b.mapped(), list(rig.images())) == (set(), ["one-1"])
+
+
+def test_calls_list_no_pool(rig: Rig, tmp_path: Path) -> None:
+    script(logger := Path("/usr/local/bin/drystone"), f'echo "$*" >>{tmp_path}/calls; exec /usr/bin/drystone "$@"')
+    try:
+        vm = Machine(7, rig.a, CLONED, PERSISTENT, {"TYPE": "swap"}).deploy()
+        vm.tm("snap_create", vm.at(), 0)
+        vm.tm("resize", vm.at(), 8)
+        vm.terminate()
+        datastore("monitor", 100)
+        datastore("rm", 1, SOURCE=SOURCE)
+    finally:
+        logger.unlink()
+
+    calls = (tmp_path / "calls").read_text()
+    assert " image rm " in calls
+    assert not re.findall(r"image ls.*|snap ls$", calls, re.MULTILINE)
+
+
+def test_device_that_cannot_grow_while_open(rig: Rig) -> None:
+    with rig.b.mapping_as("fixed-size"):
+        vm = Machine(7, rig.b, PERSISTENT).deploy()
+    with rig.b.opened(vm.disk()), pytest.raises(CommandError, match="stop its machine first"):
+        vm.tm("resize", vm.at(), 8)
+    assert rig.images()["one-1"]["disk_bytes"] == 4 * MIB
+
+    vm.tm("resize", vm.at(), 8)
+    rig.b.write(vm.disk(), 2, "7M 64k")
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize("running", [False, True])
 def test_resize(rig: Rig, running: bool) -> None:
     vm = Machine(7, rig.a, PERSISTENT).deploy()
-    if not running:
+    if running:
+        with rig.a.opened(vm.disk()):
+            vm.tm("resize", vm.at(), 8)
+    else:
         vm.libvirt("release")
-    vm.tm("resize", vm.at(), 8)
-    if not running:
+        vm.tm("resize", vm.at(), 8)
         vm.libvirt("prepare")
     assert int(sh("blockdev", "--getsize64", vm.disk())) == 8 * MIB
 
@@ -307,11 +417,6 @@ def test_backup_and_restore(rig: Rig, tmp_path: Path) -> None:
 
 
 def test_counters_by_group(rig: Rig) -> None:
-    for number, host, writes in ((21, rig.b, 1), (22, rig.b, 2), (23, rig.c, 3)):
-        vm = Machine(number, host, CLONED).deploy()
-        for _ in range(writes):
-            host.write(vm.disk(), 2, "0 4k")
-
     def counted(group: int) -> int:
         curl = ("curl", "-s", "--noproxy", "*", "--unix-socket", "/run/drystone/nbd.sock.http", "localhost/metrics")
         page = "\n".join(host.run(*curl) for host in (rig.b, rig.c))
@@ -319,7 +424,13 @@ def test_counters_by_group(rig: Rig) -> None:
         images = rig.call("image", "ls", f"--label=one.group={group}", "--label=one.datastore=100")
         return sum(int(counters.get(image["name"], 0)) for image in images)
 
-    until(lambda: (counted(0), counted(1)) == (2, 4))
+    with ExitStack() as running:
+        for number, host, writes in ((21, rig.b, 1), (22, rig.b, 2), (23, rig.c, 3)):
+            vm = Machine(number, host, CLONED).deploy()
+            running.enter_context(host.opened(vm.disk()))
+            for _ in range(writes):
+                host.write(vm.disk(), 2, "0 4k")
+        until(lambda: (counted(0), counted(1)) == (2, 4))
 
 
 def test_limits_by_group(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -372,12 +483,12 @@ def test_bad_input(rig: Rig, tmp_path: Path) -> None:
         "neither": lambda: vm.tm("delete", "a:/var/lib/one/datastores/100"),
         "DISK_ID='5'": lambda: vm.tm("delete", vm.at(5)),
         "cuts data off": lambda: vm.tm("resize", vm.at(), 1),
-        "in use": lambda: vm.tm("delete", vm.at()),
+        "in use|is open": lambda: vm.tm("delete", vm.at()),
         "no route": lambda: vm.tm("premigrate", "a", "nowhere", vm.directory),
         "ended with 1": lambda: back_up(vm, tmp_path, "_live", FS_FREEZE="AGENT"),
         "interactive": lambda: back_up(vm, tmp_path, INTERACTIVE="YES"),
     }
-    with open(vm.disk()):
+    with rig.a.opened(vm.disk()):
         for why, call in refusals.items():
             with pytest.raises(CommandError, match=rf"^\w+: .*({why})"):
                 call()
@@ -396,8 +507,19 @@ def test_key_refused(rig: Rig) -> None:
             own.unlink()
 
 
-def test_cluster_away(rig: Rig) -> None:
+def test_only_monitoring_gives_up(rig: Rig) -> None:
+    with ThreadPoolExecutor() as threads, rig.hung(2):
+        deployed = threads.submit(Machine(7, rig.a, CLONED).deploy)
+        for _ in range(2):
+            with pytest.raises(CommandError, match=r"^monitor: cannot"):
+                datastore("monitor", 100)
+        assert not deployed.done()
+    rig.a.verify(deployed.result().disk(), 1)
+
+
+def test_cluster_away(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     vm = Machine(7, rig.a, CLONED).deploy()
+    monkeypatch.setenv("DRYSTONE_DRIVER_WAIT_SECONDS", "1")
     with rig.hung(2):
         with pytest.raises(CommandError, match=r"^rm: cannot"):
             datastore("rm", 1, SOURCE=SOURCE)
