@@ -81,10 +81,14 @@ class NvmeTarget(Target):
 
     def _allow_host(self, name: str, credentials: Credentials) -> None:
         host = HOSTS / name
-        if _read_credentials(host) != credentials:
-            self._check_others_agree(name, credentials)
+        former = _read_credentials(host)
+        if former != credentials:
             # A secret cannot be cleared, except by making the host anew.
-            self._disallow_host(name)
+            must_clear = former is not None and _count_secrets(former) > _count_secrets(credentials)
+            self._check_other_subsystems(name, credentials, must_clear=must_clear)
+            if must_clear:
+                self._disallow_host(name)
+
             host.mkdir(exist_ok=True)
             _write_credentials(host, credentials)
 
@@ -92,14 +96,19 @@ class NvmeTarget(Target):
         if not link.exists():
             link.symlink_to(host)
 
-    def _check_others_agree(self, name: str, credentials: Credentials) -> None:
+    def _check_other_subsystems(self, name: str, credentials: Credentials, *, must_clear: bool) -> None:
         """nvmet has one set of secrets for a host, so a change would apply to the other subsystems too."""
         agreeing = {config.target for config in load_all() if config.initiators.get(name) == credentials}
-        for subsystem in children(SUBSYSTEMS):
-            is_affected = subsystem != self._subsystem and (subsystem / "allowed_hosts" / name).exists()
-            if is_affected and subsystem.name not in agreeing:
-                message = f"initiator {name} has other secrets for {subsystem.name}, and a host keeps only one set"
+        for other in children(SUBSYSTEMS):
+            if other == self._subsystem or not (other / "allowed_hosts" / name).exists():
+                continue
+
+            if other.name not in agreeing:
+                message = f"initiator {name} has other secrets for {other.name}, and a gateway keeps only one set"
                 raise DrystoneError(Kind.EXISTS, message)
+            if must_clear:
+                message = f"a secret of initiator {name} can be removed only while {other.name} is stopped"
+                raise DrystoneError(Kind.IN_USE, message)
 
     def _disallow_host(self, name: str) -> None:
         (self._subsystem / "allowed_hosts" / name).unlink(missing_ok=True)
@@ -145,8 +154,13 @@ def _read_credentials(host: Path) -> Credentials | None:
     return Credentials(secret=read(host / "dhchap_key"), target_secret=read(host / "dhchap_ctrl_key"))
 
 
+def _count_secrets(credentials: Credentials) -> int:
+    return bool(credentials.secret) + bool(credentials.target_secret)
+
+
 def _write_credentials(host: Path, credentials: Credentials) -> None:
     if credentials.secret and not (host / "dhchap_key").exists():
+        remove_if_unused(host)
         message = "this kernel's NVMe target has no DH-HMAC-CHAP, which needs Linux 6.0 and CONFIG_NVME_TARGET_AUTH"
         raise DrystoneError(Kind.FAILED, message)
 
@@ -154,10 +168,6 @@ def _write_credentials(host: Path, credentials: Credentials) -> None:
         write(host / "dhchap_key", credentials.secret)
     if credentials.target_secret:
         write(host / "dhchap_ctrl_key", credentials.target_secret)
-
-    if _read_credentials(host) != credentials:
-        message = f"a secret of initiator {host.name} can be removed only while its other exports are stopped"
-        raise DrystoneError(Kind.IN_USE, message)
 
 
 def _find_or_make_port(portal: Portal) -> Path:

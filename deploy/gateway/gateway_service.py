@@ -1,16 +1,8 @@
-"""The life of one export on one gateway: standby until the image is free, and active while this host holds it.
-
-The cluster fences a former gateway, whatever this program does. But a fenced device fails its requests, and initiators
-pass such errors on. So the times below make a gateway withdraw before another one takes over:
-
-    cut off from the cluster:  SILENCE_LIMIT_S         < the rest of the hold's lease + TAKEOVER_DELAY_S
-    attach service is gone:    LAPSE_LIMIT_S + POLL_S  < TAKEOVER_DELAY_S
-"""
+"""The life of one export on one gateway: standby until the image is free, and active while this host holds it."""
 
 from __future__ import annotations
 
 import itertools
-import math
 import os
 import socket
 import sys
@@ -24,17 +16,9 @@ import gateway_config
 from drystone_driver import Cluster, DrystoneError, Kind
 from gateway_claim import Claim
 from gateway_config import Config, ConfigError
-from gateway_hold import Hold, disk_identity, read_hold
+from gateway_hold import POLL_S, SILENCE_LIMIT_S, Hold, HoldWatch, Vacancy, disk_identity, read_hold
 from gateway_target import Disk, Target
 
-#: The pause between two looks at the hold.
-POLL_S = 1
-#: How long the active gateway goes on without an answer from the cluster. It outlasts an election.
-SILENCE_LIMIT_S = 8
-#: How long it goes on while its attach service shows no sign of life. It outlasts a restart of that service.
-LAPSE_LIMIT_S = 3
-#: How long a standby leaves the image to a holder that shows no sign of life.
-TAKEOVER_DELAY_S = 6
 MAP_LIMIT_S = 45
 #: A floating address is announced at so many first polls, and then at every so many, since announcements can be lost.
 FIRST_ANNOUNCEMENTS = 3
@@ -56,8 +40,7 @@ class Gateway:
         self._config = config
         self._cluster = cluster
         self._contents: Contents | None = None
-        #: Since when the hold with this number has shown no sign of life.
-        self._lapsed_since: dict[int, float] = {}
+        self._vacancy = Vacancy()
         self._status = ""
 
     def run(self) -> None:
@@ -90,7 +73,7 @@ class Gateway:
             image_id = self._contents.image_id if self._contents else self._look_up_image()
             hold = read_hold(self._cluster, image_id, SILENCE_LIMIT_S)
             self._contents = self._contents or Contents(image_id, hold.generation)
-            if not self._is_vacant(hold):
+            if not self._vacancy.observe(hold):
                 self._report(f"standby: {hold.host or 'the destination of a migration'} holds the image")
                 return None
 
@@ -99,7 +82,7 @@ class Gateway:
                 self._report("waiting: somebody else has mapped the image on this host")
                 return None
         except DrystoneError as error:
-            self._lapsed_since = {}
+            self._vacancy = Vacancy()
             self._report(f"waiting: {error}")
             return None
         return image_id
@@ -112,15 +95,6 @@ class Gateway:
             if error.kind in (Kind.NOT_FOUND, Kind.INVALID):
                 raise ConfigError(str(error)) from error
             raise
-
-    def _is_vacant(self, hold: Hold) -> bool:
-        if hold.is_alive or hold.host is None:
-            self._lapsed_since = {}
-            return not hold.is_alive
-
-        since = self._lapsed_since.get(hold.number, time.monotonic())
-        self._lapsed_since = {hold.number: since}
-        return time.monotonic() - since >= TAKEOVER_DELAY_S
 
     def _check_contents(self, hold: Hold) -> None:
         if Contents(self._look_up_image(), hold.generation) != self._contents:
@@ -151,7 +125,6 @@ class Gateway:
             return False
 
         disk = Disk(Path(mapped["path"]).resolve(), identity, hold.number)
-        size = _size(disk)
         target.create(disk, authenticates=self._config.authenticates)
         target.allow(self._config.initiators)
         if address:
@@ -159,7 +132,13 @@ class Gateway:
         target.open(self._config.portals)
         self._report(f"active: {target.name} at {', '.join(map(str, self._config.portals))}")
 
-        watch = HoldWatch(self._cluster, image_id, hold)
+        self._serve(target, disk, interface, HoldWatch(self._cluster, image_id, hold))
+        return True
+
+    def _serve(self, target: Target, disk: Disk, interface: str, watch: HoldWatch) -> None:
+        address = self._config.floating_address
+        announced_size = None
+
         for poll in itertools.count():
             if address and (poll < FIRST_ANNOUNCEMENTS or poll % POLLS_PER_ANNOUNCEMENT == 0):
                 # An interface without a carrier refuses, and may get one again.
@@ -169,12 +148,12 @@ class Gateway:
             time.sleep(POLL_S)
             if reason := self._reason_to_withdraw(target, watch):
                 self._report(f"withdrawing: {reason}")
-                break
+                return
 
-            if (new_size := _size(disk)) != size:
-                size = new_size
+            size = Path("/sys/class/block", disk.device.name, "size").read_text()
+            if size != announced_size:
+                announced_size = size
                 target.announce_size()
-        return True
 
     def _reason_to_withdraw(self, target: Target, watch: HoldWatch) -> str | None:
         if self.is_stopping:
@@ -211,37 +190,6 @@ class Gateway:
             self._status = status
             _log(status)
             _notify_systemd(f"READY=1\nSTATUS={' '.join(status.split())}")
-
-
-class HoldWatch:
-    """Tells the active gateway when another one may have the image, or may soon take it."""
-
-    def __init__(self, cluster: Cluster, image_id: int, first: Hold) -> None:
-        self._cluster = cluster
-        self._image_id = image_id
-        self._first = first
-        self._silence_deadline = time.monotonic() + SILENCE_LIMIT_S
-        self._lapse_deadline = math.inf
-
-    def find_doubt(self) -> str | None:
-        limit_s = max(min(self._silence_deadline, self._lapse_deadline) - time.monotonic(), POLL_S)
-        try:
-            hold = read_hold(self._cluster, self._image_id, limit_s)
-        except DrystoneError as error:
-            is_late = time.monotonic() >= min(self._silence_deadline, self._lapse_deadline)
-            return f"the cluster does not confirm the hold: {error}" if is_late else None
-
-        if not hold.is_ours_since(self._first):
-            return "this host has lost the image"
-
-        now = time.monotonic()
-        self._silence_deadline = now + SILENCE_LIMIT_S
-        self._lapse_deadline = math.inf if hold.is_alive else min(self._lapse_deadline, now + LAPSE_LIMIT_S)
-        return "the service that holds the image on this host is gone" if now >= self._lapse_deadline else None
-
-
-def _size(disk: Disk) -> str:
-    return Path("/sys/class/block", disk.device.name, "size").read_text()
 
 
 def _log(message: str) -> None:

@@ -11,9 +11,10 @@ import re
 import shutil
 import subprocess
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import MappingProxyType
 
 from rig import MIB, PATIENCE_S, CommandError, Host, end, sh, spawn, until
 
@@ -139,6 +140,11 @@ class Initiator(ABC):
     TARGET: str
     #: Where the kernel has the target.
     OBJECT: Path
+    #: The text of the page's commands without which the initiator does not authenticate, and what replaces it.
+    WITHOUT_SECRET: Mapping[str, str]
+    #: The lines that give the target a secret.
+    TARGET_SECRET: str
+    DISCOVER: str
 
     def __init__(self) -> None:
         self._written_mib = 0
@@ -149,10 +155,12 @@ class Initiator(ABC):
         self.config = gateway.file(self.EXPORT).read_text()
         [self.secret] = re.findall(r"^secret = (.*)", self.config, re.MULTILINE)
 
-    def connect(self, secret: str | None = None, **replacements: str) -> None:
+    def connect(self, secret: str | None = None, edits: Mapping[str, str] | None = None) -> None:
+        """Runs the page's commands, with some of their text replaced."""
         block = page_blocks(self.HEADING)[1]
-        for attribute, value in replacements.items():
-            block = block.replace(getattr(self, attribute), value)
+        for old, new in (edits or {}).items():
+            assert old in block
+            block = block.replace(old, new)
 
         sh("env", f"secret={secret or self.secret}", "bash", "-ec", block)
         until(lambda: self.disks() and all(disk.is_block_device() for disk in self.disks()))
@@ -196,6 +204,14 @@ class Initiator(ABC):
         for offset_mib in range(0, self._written_mib, FIO_WRITES * 4096 // MIB):
             sh(*self._fio(device, offset_mib), "--verify_only")
 
+    def discovers(self) -> bool:
+        done = subprocess.run(self.DISCOVER.split(), capture_output=True, text=True)
+        return self.TARGET in done.stdout
+
+    @abstractmethod
+    def expecting(self, target_secret: str) -> Mapping[str, str]:
+        """The edits that make the initiator authenticate the target."""
+
     @abstractmethod
     def disks(self) -> list[Path]: ...
 
@@ -223,6 +239,9 @@ class IscsiInitiator(Initiator):
     NAME = "iqn.2027-01.com.example:host1"
     TARGET = "iqn.2027-01.com.example:lun1"
     OBJECT = CONFIGFS / "target/iscsi" / TARGET
+    WITHOUT_SECRET = MappingProxyType({"-v CHAP": "-v None", "-v host1": "-v ''", '-v "$secret"': "-v ''"})
+    TARGET_SECRET = "target_user = gateway\ntarget_secret = {}\n"
+    DISCOVER = f"iscsiadm --mode discovery --type sendtargets --op nonpersistent --portal {ADDRESS}"
     SESSIONS = Path("/sys/class/iscsi_session")
 
     def __init__(self) -> None:
@@ -232,6 +251,10 @@ class IscsiInitiator(Initiator):
         Path("/etc/iscsi/initiatorname.iscsi").write_text(f"InitiatorName={self.NAME}\n")
         self._daemon = spawn("iscsid", "--foreground")
         until(lambda: "@ISCSIADM_ABSTRACT_NAMESPACE" in Path("/proc/net/unix").read_text())
+
+    def expecting(self, target_secret: str) -> Mapping[str, str]:
+        settings = f"-n node.session.auth.username_in -v gateway -n node.session.auth.password_in -v {target_secret}"
+        return {"-v CHAP": f"-v CHAP {settings}"}
 
     def disks(self) -> list[Path]:
         return [Path("/dev", disk.name) for disk in self.SESSIONS.glob("*/device/target*/*/block/*")]
@@ -263,12 +286,18 @@ class NvmeInitiator(Initiator):
     NAME = "nqn.2027-01.com.example:host1"
     TARGET = "nqn.2027-01.com.example:ns1"
     OBJECT = CONFIGFS / "nvmet/subsystems" / TARGET
+    WITHOUT_SECRET = MappingProxyType({'--dhchap-secret "$secret"': ""})
+    TARGET_SECRET = "target_secret = {}\n"
+    DISCOVER = f"nvme discover --transport tcp --traddr {ADDRESS} --trsvcid 4420"
     CONTROLLERS = Path("/sys/class/nvme")
 
     def __init__(self) -> None:
         super().__init__()
         sh("modprobe", "nvme_tcp")
         Path("/etc/nvme/hostnqn").write_text(f"{self.NAME}\n")
+
+    def expecting(self, target_secret: str) -> Mapping[str, str]:
+        return {"--dhchap-secret": f"--dhchap-ctrl-secret {target_secret} --dhchap-secret"}
 
     def disks(self) -> list[Path]:
         return [Path("/dev", disk.name) for disk in Path("/sys/class/nvme-subsystem").glob("*/nvme*n1")]

@@ -14,11 +14,9 @@ import pytest
 
 import gateway_address
 import gateway_config
-import gateway_service
 from drystone_driver import Cluster, DrystoneError
 from gateway_claim import Claim
-from gateway_hold import disk_identity, read_hold
-from gateway_service import HoldWatch
+from gateway_hold import POLL_S, SILENCE_LIMIT_S, HoldWatch, Vacancy, disk_identity, read_hold
 from gateways import UNIT
 from rig import PATIENCE_S, Rig, end, sh, spawn, until, uri
 
@@ -210,13 +208,25 @@ def test_a_gateway_withdraws_when_the_cluster_is_silent(rig: Rig, watch: HoldWat
     with rig.hung(3):
         start = time.monotonic()
         assert "does not confirm" in await_doubt(watch)
-        assert time.monotonic() - start < gateway_service.SILENCE_LIMIT_S + 2 * gateway_service.POLL_S
+        assert time.monotonic() - start < SILENCE_LIMIT_S + 2 * POLL_S
 
 
-def test_a_gateway_sees_that_its_service_hangs_and_that_it_is_fenced(rig: Rig, watch: HoldWatch) -> None:
+def test_a_gateway_whose_service_hangs_withdraws_before_the_standby_takes_over(rig: Rig, watch: HoldWatch) -> None:
+    image_id = rig.images()["lun1"]["id"]
+    vacancy = Vacancy()
+
+    def is_vacant() -> bool:
+        return vacancy.observe(read_hold(Cluster(), image_id, PATIENCE_S))
+
+    def has_withdrawn() -> bool:
+        doubt = watch.find_doubt()
+        assert not is_vacant()
+        return doubt == "the service that holds the image on this host is gone"
+
     rig.a.service.send_signal(signal.SIGSTOP)
     try:
-        assert "is gone" in await_doubt(watch)
+        until(has_withdrawn)
+        until(is_vacant)
         rig.b.write(uri("lun1"), 1)
     finally:
         rig.a.service.send_signal(signal.SIGCONT)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -134,6 +134,21 @@ def test_verified_writes_outlast_faults_of_the_only_gateway(rig: Rig, a: Gateway
     assert "withdrawing: the service that holds the image on this host is gone" in a.log()
 
 
+def test_a_ublk_device_is_exported_and_withdrawn_too(rig: Rig, a: Gateway, initiator: Initiator) -> None:
+    settings = rig.a.path("/etc/drystone/attach.env")
+    before = settings.read_text()
+    settings.write_text(f"{before}DRYSTONE_MAP_DRIVER=ublk\n")
+    try:
+        a.systemctl("restart", initiator.EXPORT)
+        a.await_status(initiator.EXPORT, "active")
+        initiator.connect()
+        with initiator.writing(), rig.hung(3):
+            until(lambda: not has_address(initiator.ADDRESS), pause_s=1)
+        assert a.device(initiator.EXPORT).name.startswith("ublkb")
+    finally:
+        settings.write_text(before)
+
+
 def test_a_fenced_gateway_serves_no_write_and_no_stale_read(rig: Rig, a: Gateway, initiator: Initiator) -> None:
     export = initiator.EXPORT
     initiator.connect()
@@ -170,6 +185,7 @@ def test_the_disk_discards_grows_and_ends_with_a_rollback(rig: Rig, a: Gateway, 
     assert '"data": true' not in sh("qemu-img", "map", "--output=json", "--max-length=4M", "-fraw", uri(export))
 
     if isinstance(initiator, IscsiInitiator):
+        assert "Maximum compare and write length: 1 " in sh("sg_vpd", "--page=bl", initiator.disk)
         with pytest.raises(CommandError, match="not supported"):
             sh("sg_persist", "--out", "--register", "--param-sark=1", initiator.disk)
 
@@ -198,17 +214,22 @@ def test_only_allowed_initiators_with_their_secrets_get_in(a: Gateway, initiator
         with a.logging("the configuration is reloaded"):
             a.follow(initiator.on_page("The file"))
 
-    def assert_refused(secret: str) -> None:
+    def assert_refused(secret: str, edits: Mapping[str, str] | None = None) -> None:
         with pytest.raises(CommandError):
-            initiator.connect(secret)
+            initiator.connect(secret, edits)
         assert not initiator.disks()
         initiator.disconnect()
 
     other_secret = initiator.new_secret()
+    target_secret = initiator.new_secret()
+    assert initiator.discovers()
     assert_refused(other_secret)
-    reload(initiator.config.replace(initiator.secret, other_secret))
+    assert_refused(initiator.secret, initiator.WITHOUT_SECRET)
+
+    reload(initiator.config.replace(initiator.secret, other_secret) + initiator.TARGET_SECRET.format(target_secret))
     assert_refused(initiator.secret)
-    initiator.connect(other_secret)
+    assert_refused(other_secret, initiator.expecting(initiator.secret))
+    initiator.connect(other_secret, initiator.expecting(target_secret))
 
     a.configure(export, "nonsense")
     with pytest.raises(CommandError):
@@ -218,11 +239,12 @@ def test_only_allowed_initiators_with_their_secrets_get_in(a: Gateway, initiator
     reload(initiator.config.replace(initiator.NAME, f"{initiator.NAME}-other"))
     until(lambda: not initiator.is_connected())
     initiator.disconnect()
-    assert_refused(initiator.secret)
+    assert_refused(other_secret)
+    assert not initiator.discovers()
 
     reload(initiator.config.split("\n\n")[0] + f"\nauthentication = none\n[initiator {initiator.NAME}]\n")
     until(lambda: a.log().count("active:") > 1)
-    initiator.connect(other_secret)
+    initiator.connect(edits=initiator.WITHOUT_SECRET)
     assert other_secret not in a.log()
 
 
@@ -249,7 +271,7 @@ def test_exports_share_a_port_and_leave_other_targets_alone(rig: Rig, a: Gateway
 
     a.systemctl("start", "second")
     a.await_status("second", "active")
-    initiator.connect(ADDRESS=OWN_ADDRESS, TARGET=second_target)
+    initiator.connect(edits={initiator.ADDRESS: OWN_ADDRESS, initiator.TARGET: second_target})
     identity = initiator.identity()
     a.systemctl("stop", export)
     rig.a.write(initiator.disk, 5)
@@ -259,7 +281,7 @@ def test_exports_share_a_port_and_leave_other_targets_alone(rig: Rig, a: Gateway
     a.systemctl("start", export)
     a.await_status(export, "active")
     a.systemctl("stop", "second")
-    initiator.connect(ADDRESS=OWN_ADDRESS)
+    initiator.connect(edits={initiator.ADDRESS: OWN_ADDRESS})
     assert initiator.identity() != identity
 
     initiator.disconnect()
