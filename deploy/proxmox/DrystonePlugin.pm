@@ -4,169 +4,147 @@ package PVE::Storage::Custom::DrystonePlugin;
 
 use v5.36;
 
-use IO::File ();
-use IPC::Open3 qw(open3);
 use JSON qw(decode_json encode_json);
 use List::Util qw(any first min);
-use POSIX qw(WNOHANG);
+use POSIX ();
 use Time::HiRes ();
 
-use PVE::Exception ();
+use PVE::Cluster ();
 use PVE::Tools ();
+
+use PVE::Storage::Custom::Drystone::Cluster qw(fail is_kind report);
+use PVE::Storage::Custom::Drystone::Devices qw(device_of map_export release release_with_snapshots release_old_devices);
 
 use parent qw(PVE::Storage::Plugin);
 
+my $CLUSTER = 'PVE::Storage::Custom::Drystone::Cluster';
 my $API_TESTED = 15;
 my $SOCKET = '/run/drystone/nbd.sock';
-my $SERVICE_ENV = '/etc/drystone/attach.env';
-my $LAST_ANSWERS = '/run/drystone-proxmox';
+my $STATE = '/run/drystone-proxmox';
 # What a template's clones and readers use. No name that Proxmox allows for a snapshot has a dot.
 my $TEMPLATE = 'pve.template';
-my $QUERY_LIMIT_MS = 1500;
-# Below the 60 s after which Proxmox breaks a storage's lock.
-my $CHANGE_LIMIT_S = 50;
-my $NO_LIMIT = 0;
+my $STATUS_LIMIT_MS = 1500;
+my $STATUS_LIMIT_MAX_MS = 50_000;
+my $WAIT_MAX_S = 3600;
+# For lists, and for adding a storage. Proxmox' proxy gives up after 30 s.
+my $REQUEST_LIMIT_S = 25;
+# How long a task waits for the storage's lock. Proxmox' own 10 s are shorter than a few removals.
+my $LOCK_WAIT_S = 120;
 # How long a silent cluster still shows as active.
 my $STALE_LIMIT_S = 300;
 my $RECONNECT_S = 300;
 my $OPEN_S = 10;
-my $POLL_S = 0.2;
-my $LOOKS_PER_POLL = 20;
-# The exit code of timeout(1).
-my $KILLED = 137;
 my $VOLUME = qr/(vm|base)-(\d+)-[\w.+-]+/a;
 
 push @PVE::Storage::Plugin::SHARED_STORAGE, 'drystone'; ## no critic (ProhibitPackageVars)
 
-# Calling drystone
-
-# The attach service's value, or an empty list.
-my sub service_setting ($name) {
-    my $env = -e $SERVICE_ENV ? PVE::Tools::file_get_contents($SERVICE_ENV) : '';
-    return $env =~ /.*^$name=["']?([^"'\n]*[^"'\s])/ms;
+my sub patiently ($storeid, $scfg, $work) {
+    my $cluster = $CLUSTER->new($storeid, $scfg);
+    return $cluster->patiently(sub { $work->($cluster) });
 }
 
-my sub command (@words) {
-    return (qw(drystone --json), (map { "--cluster=$_" } service_setting('DRYSTONE_CLUSTER')), @words);
-}
+my sub configured ($storeid) { return PVE::Storage::storage_config(PVE::Storage::config(), $storeid) }
 
-my sub key_variable () { return map { (DRYSTONE_KEY_FILE => $_) } service_setting('DRYSTONE_KEY_FILE') }
+my sub this_host () { return (POSIX::uname())[1] }
 
-my sub silence ($limit_s) { return { kind => 'unreachable', message => "the cluster did not answer in $limit_s s" } }
+# Changes that were cut off
 
-my sub is_silence ($failure) { return $failure && $failure->{kind} eq 'unreachable' }
-
-# Returns the answer, or undef and a failure with `kind` and `message`.
-my sub outcome ($code, $out, @errors) {
-    # Proxmox' daemons run in taint mode.
-    return decode_json(($out =~ /(.+)/s)[0] // '{}') if $code == 0;
-    return (undef, eval { decode_json($errors[-1])->{error} } // { kind => 'failed', message => "@errors" });
-}
-
-my sub attempt ($limit_s, $words, %streams) {
-    my ($out, @errors) = ('');
-    my %key = key_variable();
-    local @ENV{ keys %key } = values %key;
-    my $code = PVE::Tools::run_command(
-        [qw(timeout --foreground --signal=KILL), $limit_s, command(@$words)],
-        noerr => 1,
-        errfunc => sub ($line) { push @errors, $line },
-        $streams{output} ? () : (outfunc => sub ($line) { $out .= $line }),
-        %streams,
-    );
-    return $code == $KILLED ? (undef, silence($limit_s)) : outcome($code, $out, @errors);
-}
-
-my sub checked ($answer, $failure = undef) {
-    return $answer if defined $answer;
-    PVE::Exception::raise_perm_exc("drystone: $failure->{message}") if $failure->{kind} eq 'denied';
-    die "drystone: $failure->{message}\n";
-}
-
-# For changes that an earlier call may have made already.
-my sub checked_unless ($kind, $answer, $failure = undef) {
-    return $failure && $failure->{kind} eq $kind ? undef : checked($answer, $failure);
-}
-
-my sub query ($scfg, @words) {
-    return attempt(($scfg->{'drystone-timeout'} // $QUERY_LIMIT_MS) / 1000, \@words);
-}
-
-# Runs a change for as long as the cluster answers queries. A short fixed limit would not do: while a node is down, a
-# removal has to wait for that node's clients to turn up elsewhere.
-my sub watched ($scfg, @words) {
-    my ($out, $errors) = map { IO::File->new_tmpfile // die "drystone: no temporary file: $!\n" } 1 .. 2;
-    my %key = key_variable();
-    local @ENV{ keys %key } = values %key;
-    my $pid = open3(my $in, '>&' . fileno $out, '>&' . fileno $errors, command(@words));
-    my ($deadline, $looks, $failure) = (time + $CHANGE_LIMIT_S, 0);
-    while (!waitpid $pid, WNOHANG) {
-        if (is_silence($failure) || time > $deadline) {
-            kill KILL => $pid;
-            waitpid $pid, 0;
-            return (undef, is_silence($failure) ? $failure : silence($CHANGE_LIMIT_S));
-        }
-        Time::HiRes::sleep($POLL_S / $LOOKS_PER_POLL);
-        (undef, $failure) = query($scfg, qw(pool ls)) if ++$looks % $LOOKS_PER_POLL == 0;
-    }
-    my $code = $?;
-    $_->seek(0, 0) for $out, $errors;
-    return outcome($code, join('', $out->getlines), $errors->getlines);
-}
-
-my sub change ($scfg, @words) { return checked(watched($scfg, @words)) }
-
-my sub change_unless ($scfg, $kind, @words) { return checked_unless($kind, watched($scfg, @words)) }
-
-# A change that was cut off may have taken effect. It leaves a note, by which the next attempt knows the result for its own.
-my sub note_of ($subject) { return "$LAST_ANSWERS/cut-off.$subject" }
+# Such a change may have taken effect. It leaves a note, by which the next attempt knows the result for its own.
+my sub note_of ($subject) { return "$STATE/cut-off.$subject" }
 
 my sub noted ($subject) {
     return -e note_of($subject) ? (PVE::Tools::file_get_contents(note_of($subject)) =~ /(.*)/)[0] : undef;
 }
 
-my sub change_noting ($scfg, $subject, $note, @words) {
-    my ($answer, $failure) = watched($scfg, @words);
-    mkdir $LAST_ANSWERS;
-    PVE::Tools::file_set_contents(note_of($subject), $note) if is_silence($failure);
-    unlink note_of($subject) if $answer;
-    return checked($answer, $failure);
-}
-
-# These two do not need the cluster.
-my sub mapped (@words) { return checked(attempt($CHANGE_LIMIT_S, [qw(map ls), @words]))->@* }
-
-my sub unmap ($export) { return checked_unless('not_found', attempt($CHANGE_LIMIT_S, ['unmap', $export])) }
-
-# Returns the answer, or the last one if the cluster is silent, and its age in seconds.
-my sub query_or_recall ($scfg, $storeid, @words) {
-    my $file = "$LAST_ANSWERS/$storeid.$words[0]";
-    my ($answer, $failure) = query($scfg, @words);
-    if (is_silence($failure) && -e $file) {
-        my $age = time - (stat $file)[9];
-        warn "drystone: $failure->{message}; storage '$storeid' is shown as it was $age s ago\n";
-        return (decode_json(PVE::Tools::file_get_contents($file)), $age);
+my sub change_noting ($cluster, $subject, $note, @words) {
+    if (eval { $cluster->call(@words) }) {
+        unlink note_of($subject);
+        return;
     }
-    mkdir $LAST_ANSWERS;
-    PVE::Tools::file_set_contents($file, encode_json(checked($answer, $failure)));
-    return ($answer, 0);
+
+    my $failure = $@;
+    mkdir $STATE;
+    PVE::Tools::file_set_contents(note_of($subject), $note) if is_kind($failure, 'unreachable');
+    die $failure;
 }
 
-my sub listing ($scfg) { return (qw(image ls --no-users), "--pool=$scfg->{pool}") }
+# Removes an image whose creation was reported as failed, unless somebody has found and used it since.
+my sub remove_orphan ($cluster, $image) {
+    my ($call) = ($image->{labels}{'pve.call'} // '') =~ /\A([\d.-]+)\z/a;
+    return 0 if !$call || !noted($call);
 
-# Every change begins with this, so it fails quickly and does nothing while the cluster is away.
-my sub images ($scfg) {
-    return { map { $_->{name} => $_ } checked(query($scfg, listing($scfg)))->@* };
+    my $info = $cluster->call(qw(image info --no-users), $image->{name});
+    return 0 if !$info->{space};
+
+    my $is_blank = !$info->{space}{used_bytes} && !$info->{snapshots}->@*;
+    my $removed = $is_blank && $cluster->call_unless('in_use', qw(image rm --yes), $image->{name});
+    unlink note_of($call);
+    return $removed;
+}
+
+# Status and lists
+
+my sub remember ($file, $answer) {
+    mkdir $STATE;
+    PVE::Tools::file_set_contents("$STATE/$file", encode_json($answer));
+    return $answer;
+}
+
+# Returns the last answer and its age in seconds, if there is one and the failure is the cluster's silence.
+my sub recall ($storeid, $file, $failure) {
+    my ($bytes, $written) = (stat "$STATE/$file")[7, 9];
+    report($failure) if !is_kind($failure, 'unreachable') || !$bytes;
+
+    my $age = time - $written;
+    warn "drystone: $failure->{message}; storage '$storeid' is shown as it was $age s ago\n";
+    # Without a limit of its own, this function refuses the list of a few thousand volumes.
+    return (decode_json(PVE::Tools::file_get_contents("$STATE/$file", 2 * $bytes)), $age);
+}
+
+# Returns the storage's pool, or undef and a failure.
+my sub probe ($cluster, $scfg) {
+    return $cluster->within(($scfg->{'drystone-timeout'} // $STATUS_LIMIT_MS) / 1000, sub { $cluster->find_pool });
+}
+
+my sub as_volumes ($storeid, @images) {
+    my @volumes;
+    for my $image (@images) {
+        my ($name, undef, $vmid) = $image->{name} =~ /\A\Q$storeid\E\.($VOLUME)\z/ or next;
+        # A label, not the parent: the ID in the guest's configuration must outlast `image flatten`.
+        my $volid = "$storeid:" . join '/', $image->{labels}{'pve.base'} // (), $name;
+        my $ctime = int($image->{created_ms} / 1000);
+        push @volumes, { volid => $volid, vmid => $vmid, format => 'raw', size => $image->{disk_bytes}, ctime => $ctime };
+    }
+    return \@volumes;
+}
+
+my sub images_of_guest ($cluster, $vmid) { return map { $cluster->images("$_-$vmid-") } qw(vm base) }
+
+# The volumes of one guest or of all. While the cluster is silent, those of the last full list.
+my sub list_volumes_of ($storeid, $scfg, $vmid) {
+    my $cluster = $CLUSTER->new($storeid, $scfg);
+    my $list = sub { as_volumes($storeid, defined $vmid ? images_of_guest($cluster, $vmid) : $cluster->images('')) };
+    # Proxmox is looking for the linked clones of a template that it is about to remove.
+    return $cluster->patiently($list) if $CLUSTER->is_locked;
+
+    # Tasks list one guest's volumes, on every storage: they outlast an election, but no storage keeps them for minutes.
+    my ($volumes, $failure);
+    (undef, $failure) = probe($cluster, $scfg) if !defined $vmid;
+    ($volumes, $failure) = $cluster->retrying($REQUEST_LIMIT_S, $list) if !$failure;
+
+    return (recall($storeid, "$storeid.volumes", $failure))[0] if $failure;
+    return defined $vmid ? $volumes : remember("$storeid.volumes", $volumes);
 }
 
 # Names
 
 my sub image_of ($storeid, $volname) { return "$storeid." . (__PACKAGE__->parse_volname($volname))[1] }
 
-my sub existing ($scfg, $storeid, $volname) {
-    my $image = image_of($storeid, $volname);
-    die "drystone: no such volume '$storeid:$volname'\n" if !images($scfg)->{$image};
-    return $image;
+my sub name_of ($cluster, $image) { return substr $image->{name}, length "$cluster->{storeid}." }
+
+my sub existing ($cluster, $volname) {
+    my $storeid = $cluster->{storeid};
+    return $cluster->image(image_of($storeid, $volname)) // fail('not_found', "no such volume '$storeid:$volname'");
 }
 
 # What to open. Any number of hosts can read a template, as that is a snapshot.
@@ -177,63 +155,47 @@ my sub export_of ($storeid, $volname, $snap) {
     return image_of($storeid, $volname) . "\@$name";
 }
 
-my sub create ($scfg, @words) {
-    my $call = sprintf '%d-%.6f', $$, Time::HiRes::time;
-    return change_noting($scfg, $call, "@words", 'image', @words, "--label=pve.call=$call");
-}
-
-# Removes an image whose creation was reported as failed, unless somebody has found and used it since.
-my sub remove_orphan ($scfg, $image) {
-    my ($call) = ($image->{labels}{'pve.call'} // '') =~ /\A([\d.-]+)\z/a;
-    return 0 if !$call || !noted($call);
-    my $info = change($scfg, qw(image info --no-users), $image->{name});
-    return 0 if !$info->{space};
-    my $is_blank = !$info->{space}{used_bytes} && !$info->{snapshots}->@*;
-    my $removed = $is_blank && change_unless($scfg, 'in_use', qw(image rm --yes), $image->{name});
-    unlink note_of($call);
-    return $removed;
-}
-
-my sub rename_image ($scfg, $image, $new) {
-    return change_noting($scfg, $image, images($scfg)->{$image}{id}, qw(image rename), $image, $new);
-}
-
-# The name that a call which was cut off has given a volume, if it begins as wanted.
-my sub renamed ($scfg, $storeid, $volname, $wanted) {
-    my $old = image_of($storeid, $volname);
-    my $id = noted($old) // return;
-    my $images = images($scfg);
-    my $image = (first { $_->{id} == $id && !$images->{$old} } values %$images) // return;
-    my ($name) = $image->{name} =~ /\A\Q$storeid\E\.(\Q$wanted\E.*)/ or return;
-    unlink note_of($old);
-    return $name;
-}
-
-my sub new_name ($scfg, $storeid, $vmid, $name) {
-    my $images = images($scfg);
-    delete $images->@{ grep { /\A\Q$storeid.vm-$vmid-\E/ && remove_orphan($scfg, $images->{$_}) } keys %$images };
-    my @taken = map { /\A\Q$storeid\E\.($VOLUME)\z/ ? $1 : () } keys %$images;
-    $name ||= PVE::Storage::Plugin::get_next_vm_diskname(\@taken, $storeid, $vmid, 'raw', $scfg);
-    die "drystone: a volume of guest $vmid is named vm-$vmid-*, not '$name'\n" if $name !~ /\Avm-\Q$vmid\E-/;
-    die "drystone: volume '$name' already exists\n" if $images->{ image_of($storeid, $name) };
-    return $name;
-}
-
 my sub below ($base, $name) { return $base ? "$base/$name" : $name }
 
-my sub device_of ($export, @flags) {
-    return first { $_->{path} } mapped(@flags, '--', $export);
+# Checks the name of a guest's new volume, or chooses one. `@images` are those of the guest.
+my sub new_name ($cluster, $scfg, $vmid, $name, @images) {
+    my @taken = map { name_of($cluster, $_) } grep { !remove_orphan($cluster, $_) } @images;
+    $name ||= PVE::Storage::Plugin::get_next_vm_diskname(\@taken, $cluster->{storeid}, $vmid, 'raw', $scfg);
+    die "drystone: a volume of guest $vmid is named vm-$vmid-*, not '$name'\n" if $name !~ /\Avm-\Q$vmid\E-/;
+    die "drystone: volume '$name' already exists\n" if any { $_ eq $name } @taken;
+    return $name;
 }
 
-my sub unmap_idle ($export) {
-    my $device = device_of($export);
-    unmap($export) if $device && !$device->{used}->@*;
-    return;
+# Makes a guest's volume with `drystone image WORDS… IMAGE`, and returns its name.
+my sub create ($storeid, $scfg, $vmid, $wanted, @words) {
+    my $call = sprintf '%d-%.6f', $$, Time::HiRes::time;
+    return patiently($storeid, $scfg, sub ($cluster) {
+        my @images = images_of_guest($cluster, $vmid);
+        if (my $made = first { ($_->{labels}{'pve.call'} // '') eq $call } @images) {
+            unlink note_of($call);
+            return name_of($cluster, $made);
+        }
+
+        my $name = new_name($cluster, $scfg, $vmid, $wanted, @images);
+        change_noting($cluster, $call, $name, 'image', @words, image_of($storeid, $name), "--label=pve.call=$call");
+        return $name;
+    });
 }
 
-my sub unmap_with_snapshots ($image) {
-    unmap($_) for grep { /\A\Q$image\E(?:\@|\z)/ } map { $_->{image} } mapped('--no-users');
-    return;
+my sub rename_image ($cluster, $image, $name) {
+    my $new = image_of($cluster->{storeid}, $name);
+    return change_noting($cluster, $image->{name}, $image->{id}, qw(image rename), $image->{name}, $new);
+}
+
+# The name that an attempt which was cut off has given a volume, if it begins as wanted.
+my sub renamed ($cluster, $volname, $wanted) {
+    my $old = image_of($cluster->{storeid}, $volname);
+    my $id = noted($old) // return;
+    return if $cluster->image($old);
+
+    my $image = (first { $_->{id} == $id } $cluster->images($wanted)) // return;
+    unlink note_of($old);
+    return name_of($cluster, $image);
 }
 
 # Registration. Methods end in `@`, as later versions of the interface append arguments.
@@ -246,47 +208,101 @@ sub plugindata (@) {
     return {
         content => [{ images => 1, rootdir => 1 }, { images => 1, rootdir => 1 }],
         format => [{ raw => 1 }, 'raw'],
-        'sensitive-properties' => {},
+        # Proxmox' own property, because `pvesm` reads only that one from a file, and every version keeps it secret.
+        'sensitive-properties' => { keyring => 1 },
     };
 }
 
 sub properties (@) {
     return {
+        'drystone-cluster' => {
+            description => "Addresses of the cluster's nodes, separated by commas. The default is this node's cluster.",
+            type => 'string',
+            pattern => '[A-Za-z0-9_.:,%\[\]-]+',
+            maxLength => 1024,
+        },
         'drystone-nbd' => {
             description => 'Connect virtual machines to the NBD socket instead of mapping block devices.',
             type => 'boolean',
         },
         'drystone-timeout' => {
-            description => 'Milliseconds after which the cluster counts as unreachable.',
+            description => 'Milliseconds after which status and lists show the last answer of the cluster.',
             type => 'integer',
             minimum => 100,
-            maximum => $CHANGE_LIMIT_S * 1000,
-            default => $QUERY_LIMIT_MS,
+            maximum => $STATUS_LIMIT_MAX_MS,
+            default => $STATUS_LIMIT_MS,
+        },
+        'drystone-wait' => {
+            description => 'Seconds for which starts and changes wait for the cluster.',
+            type => 'integer',
+            minimum => 1,
+            maximum => $WAIT_MAX_S,
+            default => $CLUSTER->default_wait_s,
         },
     };
 }
 
 sub options (@) {
-    my @optional = qw(nodes disable content bwlimit drystone-nbd drystone-timeout);
+    my @optional = qw(nodes disable content bwlimit keyring drystone-cluster drystone-nbd drystone-timeout drystone-wait);
     return { pool => { fixed => 1 }, map { $_ => { optional => 1 } } @optional };
 }
 
-sub on_add_hook ($class, $storeid, $scfg, @) {
+# Whether machines connect to the socket of this node's attach service, which has one cluster and one key.
+my sub uses_nbd ($scfg, $needs_own_service) {
+    return 0 if !$scfg->{'drystone-nbd'};
+    die "drystone: drystone-nbd cannot be combined with drystone-cluster or keyring\n" if $needs_own_service;
+    return 1;
+}
+
+my sub storage_uses_nbd ($storeid, $scfg) { return uses_nbd($scfg, $CLUSTER->new($storeid, $scfg)->{needs_own_service}) }
+
+sub on_add_hook ($class, $storeid, $scfg, %sensitive) {
     die "drystone: the pool's name may have letters, digits and _.+- only\n" if $scfg->{pool} !~ /\A\w[\w.+-]*\z/a;
-    images($scfg);
+    uses_nbd($scfg, defined($scfg->{'drystone-cluster'} // $sensitive{keyring}));
+
+    $CLUSTER->store_key($storeid, $sensitive{keyring});
+    my $cluster = $CLUSTER->new($storeid, $scfg);
+    my (undef, $failure) = $cluster->within($REQUEST_LIMIT_S, sub { $cluster->find_pool });
+    return if !$failure;
+
+    $CLUSTER->store_key($storeid, undef);
+    return report($failure);
+}
+
+sub on_update_hook ($class, $storeid, $update, %sensitive) {
+    my $scfg = { configured($storeid)->%*, %$update };
+    my $has_key = exists $sensitive{keyring} ? defined $sensitive{keyring} : -e $CLUSTER->key_file($storeid);
+    uses_nbd($scfg, $has_key || $scfg->{'drystone-cluster'});
+
+    $CLUSTER->store_key($storeid, $sensitive{keyring}) if exists $sensitive{keyring};
     return;
 }
 
 sub on_delete_hook ($class, $storeid, @) {
-    unlink map { "$LAST_ANSWERS/$storeid.$_" } qw(pool image);
+    $CLUSTER->store_key($storeid, undef);
+    unlink map { "$STATE/$storeid.$_" } qw(status volumes);
     return;
 }
 
 sub activate_storage (@) { return 1 }
 
+# Proxmox allocates, clones, renames and removes under this lock, which other nodes wait for too.
+sub cluster_lock_storage ($class, $storeid, $shared, $timeout, $work, @arguments) {
+    # An outage is waited out before the lock is taken, since that lasts only a minute.
+    patiently($storeid, configured($storeid), sub ($cluster) { $cluster->call(qw(pool ls)) });
+
+    my $limited = sub (@given) { $CLUSTER->under_lock(sub { $work->(@given) }) };
+    return $class->SUPER::cluster_lock_storage($storeid, $shared, $timeout // $LOCK_WAIT_S, $limited, @arguments);
+}
+
 sub status ($class, $storeid, $scfg, @) {
-    my ($pools, $age) = query_or_recall($scfg, $storeid, qw(pool ls));
-    my $pool = (first { $_->{name} eq $scfg->{pool} } @$pools) // die "drystone: no pool named '$scfg->{pool}'\n";
+    my $cluster = $CLUSTER->new($storeid, $scfg);
+    # Here, because Proxmox asks every node every 10 s.
+    my (undef, $problem) = $cluster->within($REQUEST_LIMIT_S, sub { release_old_devices($cluster) });
+    warn 'drystone: cannot unmap old devices: ', ref $problem ? "$problem->{message}\n" : $problem if $problem;
+
+    my ($answer, $failure) = probe($cluster, $scfg);
+    my ($pool, $age) = $failure ? recall($storeid, "$storeid.status", $failure) : (remember("$storeid.status", $answer), 0);
     my ($free, $used) = map { $_ // 0 } $pool->@{qw(available_bytes used_bytes)};
     return ($free + $used, $free, $used, $age < $STALE_LIMIT_S ? 1 : 0);
 }
@@ -300,64 +316,80 @@ sub parse_volname ($class, $volname, @) {
 }
 
 sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
-    my ($images) = query_or_recall($scfg, $storeid, listing($scfg));
-    my @volumes;
-    for my $image (@$images) {
-        my ($name, undef, $owner) = $image->{name} =~ /\A\Q$storeid\E\.($VOLUME)\z/ or next;
-        # A label, not the parent: the ID in the guest's configuration must outlast `image flatten`.
-        my $volid = "$storeid:" . below($image->{labels}{'pve.base'}, $name);
-        next if $vollist ? !any { $_ eq $volid } @$vollist : defined $vmid && $vmid ne $owner;
-        my $ctime = int($image->{created_ms} / 1000);
-        push @volumes, { volid => $volid, vmid => $owner, format => 'raw', size => $image->{disk_bytes}, ctime => $ctime };
-    }
-    return \@volumes;
+    my %wanted = map { $_ => 1 } ($vollist // [])->@*;
+    my @volumes = list_volumes_of($storeid, $scfg, $vollist ? undef : $vmid)->@*;
+    return [grep { $vollist ? $wanted{ $_->{volid} } : !defined $vmid || $vmid eq $_->{vmid} } @volumes];
 }
 
 # Never from the last answer: Proxmox sizes copies by it.
 sub volume_size_info ($class, $scfg, $storeid, $volname, @) {
-    my $image = images($scfg)->{ image_of($storeid, $volname) } // die "drystone: no such volume '$storeid:$volname'\n";
+    my $image = patiently($storeid, $scfg, sub ($cluster) { existing($cluster, $volname) });
     return wantarray ? ($image->{disk_bytes}, 'raw', 0, $image->{labels}{'pve.base'}) : $image->{disk_bytes};
 }
 
 sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kib, @) {
     die "drystone: volumes are raw, not $format\n" if $format ne 'raw';
-    $name = new_name($scfg, $storeid, $vmid, $name);
-    create($scfg, 'create', image_of($storeid, $name), "--pool=$scfg->{pool}", sprintf '--size=%.0f', $kib * 1024);
-    return $name;
+    return create($storeid, $scfg, $vmid, $name, 'create', "--pool=$scfg->{pool}", sprintf '--size=%.0f', $kib * 1024);
 }
 
 sub free_image ($class, $storeid, $scfg, $volname, @) {
     my $image = image_of($storeid, $volname);
-    return if !images($scfg)->{$image};
-    unmap_with_snapshots($image);
-    change_unless($scfg, 'not_found', qw(image rm --yes), $image);
+    patiently($storeid, $scfg, sub ($cluster) {
+        return if !$cluster->image($image);
+        release_with_snapshots($cluster, $image);
+        $cluster->call_unless('not_found', qw(image rm --yes), $image);
+    });
     return;
+}
+
+# Fails if the image's user on this node would not see a new size. For containers Proxmox never sets `$running`.
+my sub check_resize ($cluster, $scfg, $image, $running) {
+    my $device = device_of($cluster, $image);
+    my $is_open = $device && $device->{used}->@*;
+    die "drystone: with drystone-nbd a running machine cannot see a new size: shut it down first\n"
+        if $running && (!$device || $scfg->{'drystone-nbd'} && !$is_open);
+    return if !$device || $device->{resizable} || $device->{on_demand} && !$is_open;
+
+    # Whatever only looks at a new device closes it soon, so that is waited for.
+    return fail(
+        $running ? 'invalid' : 'in_use',
+        "this kernel cannot resize the ublk device $device->{path} while it is in use: shut the guest down first."
+            . ' DRYSTONE_MAP_DRIVER=auto in /etc/drystone/attach.env avoids such devices',
+    );
 }
 
 sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snap = undef, @) {
     die "drystone: a snapshot cannot be resized\n" if $snap;
-    my $image = existing($scfg, $storeid, $volname);
-    die "drystone: with drystone-nbd a running machine cannot see a new size: shut it down first\n"
-        if $running && !device_of($image, '--no-users');
-    change($scfg, qw(image resize), $image, "--size=$size");
-    my $deadline = time + $CHANGE_LIMIT_S;
-    while (my $device = device_of($image, '--no-users')) {
-        last if $device->{size_bytes} >= $size;
-        die "drystone: $device->{path} has not grown: is drystone-map running?\n" if time > $deadline;
-        Time::HiRes::sleep($POLL_S);
-        checked(query($scfg, qw(pool ls)));
-    }
+    my $image = image_of($storeid, $volname);
+    patiently($storeid, $scfg, sub ($cluster) {
+        return if existing($cluster, $volname)->{disk_bytes} == $size;
+        check_resize($cluster, $scfg, $image, $running);
+        $cluster->call(qw(image resize), $image, "--size=$size");
+    });
+
+    patiently($storeid, $scfg, sub ($cluster) {
+        my $device = device_of($cluster, $image, '--no-users');
+        return if !$device || $device->{size_bytes} >= $size;
+        # A device does not grow during an outage, which this waits out.
+        $cluster->call(qw(pool ls));
+        fail('not_ready', "$device->{path} has not grown: is drystone-map running?");
+    });
     return 1;
 }
 
-sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $name = undef, @) {
+sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $wanted = undef, @) {
     my $parent = ($class->parse_volname($volname))[3];
-    my $done = renamed($scfg, $storeid, $volname, $name || "vm-$vmid-");
-    return "$storeid:" . below($parent, $done) if $done;
-    my $image = existing($scfg, $storeid, $volname);
-    $name = new_name($scfg, $storeid, $name ? ($class->parse_volname($name))[2] : $vmid, $name);
-    unmap_with_snapshots($image);
-    rename_image($scfg, $image, image_of($storeid, $name));
+    $vmid = ($class->parse_volname($wanted))[2] if $wanted;
+    my $name = patiently($storeid, $scfg, sub ($cluster) {
+        my $done = renamed($cluster, $volname, $wanted || "vm-$vmid-");
+        return $done if $done;
+
+        my $image = existing($cluster, $volname);
+        my $new = new_name($cluster, $scfg, $vmid, $wanted, images_of_guest($cluster, $vmid));
+        release_with_snapshots($cluster, $image->{name});
+        rename_image($cluster, $image, $new);
+        return $new;
+    });
     return "$storeid:" . below($parent, $name);
 }
 
@@ -371,16 +403,18 @@ sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, $snap = und
 
 # Attaching
 
+my sub nbd_uri ($export) { return "nbd+unix:///$export?socket=$SOCKET" }
+
 sub path ($class, $scfg, $volname, $storeid, $snap = undef, @) {
     my $export = export_of($storeid, $volname, $snap);
-    my $path = $scfg->{'drystone-nbd'} ? "nbd+unix:///$export?socket=$SOCKET" : "/dev/drystone/$scfg->{pool}/$export";
+    my $path = storage_uses_nbd($storeid, $scfg) ? nbd_uri($export) : "/dev/drystone/$scfg->{pool}/$export";
     return wantarray ? ($path, ($class->parse_volname($volname))[2], 'images') : $path;
 }
 
 sub qemu_blockdev_options ($class, $scfg, $storeid, $volname, $machine = undef, $options = undef, @) {
     my $snap = $options->{'snapshot-name'};
     return { driver => 'host_device', filename => scalar $class->path($scfg, $volname, $storeid, $snap) }
-        if !$scfg->{'drystone-nbd'};
+        if !storage_uses_nbd($storeid, $scfg);
     return {
         driver => 'nbd',
         server => { type => 'unix', path => $SOCKET },
@@ -390,27 +424,35 @@ sub qemu_blockdev_options ($class, $scfg, $storeid, $volname, $machine = undef, 
     };
 }
 
+# QEMU does not wait as `drystone map` does: neither for the attach service, nor for another node to release the image.
+my sub try_nbd ($cluster, $export) {
+    my ($code, @errors) = $cluster->run([qw(qemu-img info -f raw), nbd_uri($export)], outfunc => sub (@) { });
+    return $code == 0 || fail('not_ready', "@errors");
+}
+
 sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
-    my ($image, $export) = (existing($scfg, $storeid, $volname), export_of($storeid, $volname, $snap));
-    if ($export eq $image) {
-        # Proxmox decides where a guest runs, and does not deactivate after every operation. So the image follows the
-        # first write, and a left-over device, which may have been fenced since, is replaced.
-        unmap_idle($image);
-        change($scfg, qw(attach admit), $image);
-    }
-    change($scfg, 'map', $export) if !$scfg->{'drystone-nbd'};
+    my $export = export_of($storeid, $volname, $snap);
+    # Proxmox sets this in the process that starts the target of a live migration. Only that may take a live node's disk.
+    my $is_migrating = $ENV{PVE_MIGRATED_FROM} && $export !~ /\@/;
+    my $is_nbd = storage_uses_nbd($storeid, $scfg);
+
+    patiently($storeid, $scfg, sub ($cluster) {
+        existing($cluster, $volname);
+        $cluster->call(qw(attach admit), $export) if $is_migrating;
+        return $is_nbd ? try_nbd($cluster, $export) : map_export($cluster, $export);
+    });
     return 1;
 }
 
 sub map_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
-    existing($scfg, $storeid, $volname);
-    return change($scfg, 'map', export_of($storeid, $volname, $snap))->{path};
+    return patiently($storeid, $scfg, sub ($cluster) {
+        existing($cluster, $volname);
+        return map_export($cluster, export_of($storeid, $volname, $snap));
+    });
 }
 
 sub unmap_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
-    my $export = export_of($storeid, $volname, $snap);
-    # Several copies may be reading one snapshot.
-    $export =~ /\@/ ? unmap_idle($export) : unmap($export);
+    patiently($storeid, $scfg, sub ($cluster) { release($cluster, export_of($storeid, $volname, $snap)) });
     return 1;
 }
 
@@ -421,24 +463,35 @@ sub deactivate_volume ($class, @arguments) { return $class->unmap_volume(@argume
 sub volume_snapshot_needs_fsfreeze (@) { return 1 }
 
 sub volume_snapshot ($class, $scfg, $storeid, $volname, $snap, @) {
-    existing($scfg, $storeid, $volname);
     my $export = export_of($storeid, $volname, $snap);
-    change_unless($scfg, 'not_found', qw(snap rm --yes), $export) if noted($export);
-    change_noting($scfg, $export, 'snapshot', qw(snap create), $export);
+    patiently($storeid, $scfg, sub ($cluster) {
+        existing($cluster, $volname);
+        # Only a snapshot that was not there before may be noted, and so be replaced.
+        if ($cluster->image($export)) {
+            die "drystone: volume '$volname' has a snapshot '$snap' already\n" if !noted($export);
+            $cluster->call_unless('not_found', qw(snap rm --yes), $export);
+        }
+        change_noting($cluster, $export, 'snapshot', qw(snap create), $export);
+    });
     return;
 }
 
 sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snap, @) {
-    return if !images($scfg)->{ image_of($storeid, $volname) };
-    unmap(my $export = export_of($storeid, $volname, $snap));
-    change_unless($scfg, 'not_found', qw(snap rm --yes), $export);
+    my $export = export_of($storeid, $volname, $snap);
+    patiently($storeid, $scfg, sub ($cluster) {
+        return if !$cluster->image(image_of($storeid, $volname));
+        release($cluster, $export);
+        $cluster->call_unless('not_found', qw(snap rm --yes), $export);
+    });
     return;
 }
 
 sub volume_snapshot_info ($class, $scfg, $storeid, $volname, @) {
     my $image = image_of($storeid, $volname);
+    my $snapshots = patiently($storeid, $scfg, sub ($cluster) { $cluster->call(qw(snap ls), $image) });
+
     my %info;
-    for my $snap (checked(query($scfg, qw(snap ls), $image))->@*) {
+    for my $snap (@$snapshots) {
         next if $snap->{hidden} || $snap->{image} ne $image;
         $info{ $snap->{name} } = {
             id => "$snap->{image_id}.$snap->{id}",
@@ -449,37 +502,80 @@ sub volume_snapshot_info ($class, $scfg, $storeid, $volname, @) {
     return \%info;
 }
 
+my sub is_stopped_here ($vmid) {
+    my $guest = PVE::Cluster::get_vmlist()->{ids}{$vmid};
+    return 0 if !$guest || ($guest->{node} // '') ne this_host() =~ s/\..*//r;
+    return !-e "/run/qemu-server/$vmid.pid" if $guest->{type} eq 'qemu';
+
+    open my $sockets, '<', '/proc/net/unix' or return 0;
+    my $is_running = any { m{ \@/var/lib/lxc/$vmid/command$} } <$sockets>;
+    close $sockets;
+    return !$is_running;
+}
+
+# Whether a client is this node's attach service or drystone-map.
+my sub is_local_service ($user) {
+    return 0 if ($user->{host} // '') ne this_host();
+    my $words = eval { PVE::Tools::file_get_contents("/proc/$user->{pid}/cmdline") } // '';
+    return $words =~ /\0(?:attach|map\0watch)\0/;
+}
+
+# Whether an image will be unused once Proxmox has stopped its guest.
+my sub is_used_only_by_guest ($cluster, $image) {
+    my $device = device_of($cluster, $image, '--no-users');
+    return 0 if $device && !$device->{on_demand} && any { !/\Apid:/ } $device->{owners}->@*;
+    return !any { $_->{snapshots} || !is_local_service($_) } $cluster->users($image);
+}
+
+# Proxmox asks this for all disks, and only then stops and locks the guest. A rollback that fails leaves it locked.
 sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snap, @) {
-    return 1 if $class->volume_snapshot_info($scfg, $storeid, $volname)->{$snap};
-    die "drystone: volume '$volname' has no snapshot '$snap'\n";
+    my $export = export_of($storeid, $volname, $snap);
+    my $vmid = ($class->parse_volname($volname))[2];
+    return patiently($storeid, $scfg, sub ($cluster) {
+        my $image = existing($cluster, $volname)->{name};
+        die "drystone: volume '$volname' has no snapshot '$snap'\n" if !$cluster->image($export);
+
+        my $may_run = !is_stopped_here($vmid);
+        release_with_snapshots($cluster, $image, $may_run ? $image : ());
+        return 1 if eval { $cluster->call(qw(snap rollback --dry-run), $export) };
+        my $failure = $@;
+        return 1 if is_kind($failure, 'in_use') && $may_run && is_used_only_by_guest($cluster, $image);
+        die $failure;
+    });
 }
 
 sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snap, @) {
-    unmap(existing($scfg, $storeid, $volname));
-    change($scfg, qw(snap rollback --yes), export_of($storeid, $volname, $snap));
+    patiently($storeid, $scfg, sub ($cluster) {
+        release_with_snapshots($cluster, existing($cluster, $volname)->{name});
+        $cluster->call(qw(snap rollback --yes), export_of($storeid, $volname, $snap));
+    });
     return;
 }
 
 sub create_base ($class, $storeid, $scfg, $volname, @) {
     my (undef, $name, undef, $parent, undef, $is_base) = $class->parse_volname($volname);
     die "drystone: '$volname' is a template already\n" if $is_base;
+
     my $base = $name =~ s/\Avm/base/r;
-    return below($parent, $base) if renamed($scfg, $storeid, $volname, $base);
-    my $image = existing($scfg, $storeid, $volname);
-    unmap_with_snapshots($image);
-    # The new name comes last, so a call that was cut off can be repeated.
-    change_unless($scfg, 'not_found', qw(snap rm --yes), "$image\@$TEMPLATE");
-    change($scfg, qw(snap create), "$image\@$TEMPLATE");
-    rename_image($scfg, $image, image_of($storeid, $base));
+    patiently($storeid, $scfg, sub ($cluster) {
+        return if renamed($cluster, $volname, $base);
+        my $image = existing($cluster, $volname);
+        release_with_snapshots($cluster, $image->{name});
+
+        # The new name comes last, so an attempt that was cut off can be repeated.
+        $cluster->call_unless('not_found', qw(snap rm --yes), "$image->{name}\@$TEMPLATE");
+        $cluster->call(qw(snap create), "$image->{name}\@$TEMPLATE");
+        rename_image($cluster, $image, $base);
+    });
     return below($parent, $base);
 }
 
 sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snap = undef, @) {
     my ($source, $is_base) = ($class->parse_volname($volname))[1, 5];
     die "drystone: a linked clone needs a template or a snapshot\n" if !$is_base && !$snap;
-    my $name = new_name($scfg, $storeid, $vmid, undef);
+
     my @label = $is_base ? "--label=pve.base=$source" : ();
-    create($scfg, 'clone', export_of($storeid, $volname, $snap), image_of($storeid, $name), @label);
+    my $name = create($storeid, $scfg, $vmid, undef, 'clone', @label, export_of($storeid, $volname, $snap));
     return below($is_base && $source, $name);
 }
 
@@ -498,24 +594,29 @@ my sub check_stream ($format, $since, $all) {
 
 sub volume_export ($class, $scfg, $storeid, $fh, $volname, $format, $snap, $since, $all, @) {
     check_stream($format, $since, $all);
+    my $cluster = $CLUSTER->new($storeid, $scfg);
     my $export = export_of($storeid, $volname, $snap);
-    my $info = checked(query($scfg, qw(image info --no-users --no-space), $export));
+    my $info = $cluster->patiently(sub { $cluster->call(qw(image info --no-users --no-space), $export) });
+
     PVE::Storage::Plugin::write_common_header($fh, ($info->{snapshot} // $info)->{disk_bytes});
-    checked(attempt($NO_LIMIT, [qw(image export), $export, '-'], output => '>&' . fileno $fh));
+    $cluster->without_limit(sub { $cluster->call_with([qw(image export), $export, '-'], output => '>&' . fileno $fh) });
     return;
 }
 
 sub volume_import ($class, $scfg, $storeid, $fh, $volname, $format, $snap, $since, $all, $may_rename, @) {
     check_stream($format, $since, $all);
-    my ($name, $vmid, $is_base) = ($class->parse_volname($volname))[1, 2, 5];
-    if (images($scfg)->{ image_of($storeid, $name) }) {
-        die "drystone: volume '$name' already exists\n" if !$may_rename;
-        $name = '';
-    }
-    $name = new_name($scfg, $storeid, $vmid, $name =~ s/\Abase/vm/r);
+    my $cluster = $CLUSTER->new($storeid, $scfg);
+    my ($wanted, $vmid, $is_base) = ($class->parse_volname($volname))[1, 2, 5];
+    my $name = $cluster->patiently(sub {
+        my @images = images_of_guest($cluster, $vmid);
+        my $is_taken = any { name_of($cluster, $_) eq $wanted } @images;
+        die "drystone: volume '$wanted' already exists\n" if $is_taken && !$may_rename;
+        return new_name($cluster, $scfg, $vmid, $is_taken ? undef : $wanted =~ s/\Abase/vm/r, @images);
+    });
+
     my ($size) = PVE::Storage::Plugin::read_common_header($fh) =~ /(\d+)/;
     my @import = (qw(image import --raw -), image_of($storeid, $name), "--pool=$scfg->{pool}", "--expect=$size");
-    checked(attempt($NO_LIMIT, \@import, input => '<&' . fileno $fh));
+    $cluster->without_limit(sub { $cluster->call_with(\@import, input => '<&' . fileno $fh) });
     return "$storeid:" . ($is_base ? $class->create_base($storeid, $scfg, $name) : $name);
 }
 

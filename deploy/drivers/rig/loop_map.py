@@ -41,8 +41,8 @@ IDLE_AFTER_S = 2
 #: How long a request waits for another host to release the image, and for the service to come back.
 TAKE_LIMIT_S = 10
 RECONNECT_LIMIT_S = 300
-LOOK_S = 0.25
-FOLLOW_S = 1
+LOOK_S = 0.5
+FOLLOW_S = 2
 #: The size of nbdfuse's file, of which the loop device shows as much as the image has.
 FILE_BYTES = 1 << 50
 LOOP_SET_STATUS64, LOOP_GET_STATUS64, LOOP_INFO_BYTES, LOOP_SIZE_LIMIT_AT = 0x4C04, 0x4C05, 232, 32
@@ -296,7 +296,9 @@ class Relay:
         while True:
             time.sleep(LOOK_S)
             with self.lock:
-                if Path("idle").exists() and not self.has_failed:
+                # Looking for users is expensive, and a device that has just had a request has one.
+                is_busy = time.monotonic() - self.used_at < LOOK_S / 2
+                if is_busy or (Path("idle").exists() and not self.has_failed):
                     continue
                 if not self.is_releasable():
                     self.used_at = time.monotonic()

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal, NoReturn, cast
 
 import pytest
 
@@ -128,6 +128,12 @@ class Nodes:
         finally:
             self.resume()
 
+    def restart(self, index: int) -> None:
+        """A node crashes and comes back."""
+        end(self.processes[index])
+        self.processes[index] = spawn(*cast("list[str]", self.processes[index].args))
+        self.settle()
+
     def resume(self) -> None:
         for process in self.processes:
             process.send_signal(signal.SIGCONT)
@@ -148,7 +154,7 @@ class Host:
         # One kernel can map an image only once, so only one host gets its NBD client.
         if HAS_NBD and name == "a":
             self.path("/run/real-map").touch()
-            spawn(*self._program, "map", "watch")
+            self.watcher = spawn(*self._program, "map", "watch")
 
     def _make_namespaces(self) -> None:
         """Sets `pid`, a process in them, and `enter`, the words that run a command there."""
@@ -176,6 +182,11 @@ class Host:
     def _listens(self) -> bool:
         with socket.socket(socket.AF_UNIX) as probe:
             return probe.connect_ex(str(self.path("/run/drystone/nbd.sock"))) == 0
+
+    def restart_watcher(self) -> None:
+        """The same for `drystone map watch`, on the host with real devices."""
+        end(self.watcher)
+        self.watcher = spawn(*self._program, "map", "watch")
 
     @contextmanager
     def opened(self, path: object) -> Iterator[None]:
@@ -276,11 +287,11 @@ class Qemu:
                 return reply["return"]
         raise CommandError("QEMU has ended")
 
-    def io(self, command: str) -> None:
+    def io(self, command: str, node: str = "disk") -> None:
         self._printed = ""
-        said = self.call("human-monitor-command", command_line=f'qemu-io disk "{command}"') + self._printed
-        assert "ops/sec" in said
-        assert "failed" not in said
+        said = self.call("human-monitor-command", command_line=f'qemu-io {node} "{command}"') + self._printed
+        assert "ops/sec" in said, said
+        assert "failed" not in said, said
 
 
 class Rig(Nodes):

@@ -2,100 +2,22 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
-import subprocess
-import time
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack
+import signal
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
+from pve import CONFIG, STORAGES, Pve, intercepting
 
-from rig import INSTALL, MIB, CommandError, Host, Qemu, Rig, end, lacking, sh, sources, until, uri
+from rig import MIB, PROGRAM, ROOT, CommandError, Nodes, Rig, end, sh, until
 
-# Long timeouts, so that a busy machine fails no test.
-STORAGES = """\
-dir: local
-\tpath /var/lib/vz
-\tcontent images
-
-drystone: dev
-\tpool ssd
-\tdrystone-timeout 50000
-
-drystone: nbd
-\tpool hdd
-\tdrystone-nbd 1
-\tdrystone-timeout 50000
-"""
-CONFIG = Path("/etc/pve/storage.cfg")
 BOTH = pytest.mark.parametrize("storage", ["dev", "nbd"])
 
 
-class Pve:
-    def __init__(self, host: Host, source: Path) -> None:
-        libraries = [f"-I{source}/{package}/src" for package in ("pve-storage", "pve-common")]
-        words = [*host.enter, "perl", "-T", *libraries, str(Path(__file__).with_name("call.pl"))]
-        self.host = host
-        self.process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self.has_blockdev = "sub qemu_blockdev_options" in (source / "pve-storage/src/PVE/Storage.pm").read_text()
-
-    def __call__(self, *call: object, warns: str = "") -> Any:
-        assert self.process.stdout
-        print(json.dumps(call, default=str), file=self.process.stdin, flush=True)
-        reply = json.loads(self.process.stdout.readline())
-        warnings = "".join(reply["warnings"])
-        if reply["error"]:
-            raise CommandError(warnings + reply["error"])
-        assert warns in warnings if warns else not warnings
-        return reply["result"]
-
-    def alloc(self, storage: str, kib: float = 4096, name: str | None = None, vmid: int = 100) -> str:
-        return str(self("vdisk_alloc", storage, vmid, "raw", name, kib))
-
-    def open(self, volume: str, snapshot: str | None = None) -> str:
-        self("activate_volumes", [volume], snapshot)
-        return str(self("path", volume, snapshot))
-
-    def volumes(self, storage: str) -> list[str]:
-        return [volume["volid"] for volume in self("vdisk_list", storage)[storage]]
-
-    def start(self, volume: str, *flags: str) -> AbstractContextManager[Qemu]:
-        disk = ["-drive", f"file={self.open(volume)},if=none,format=raw,cache=none,node-name=disk"]
-        if self.has_blockdev:
-            file = self("qemu_blockdev_options", volume, "10.0", {})
-            node = {"driver": "raw", "node-name": "disk", "cache": {"direct": True}, "file": file}
-            disk = ["-blockdev", json.dumps(node)]
-        return self.host.qemu(*disk, "-device", "virtio-blk,drive=disk,share-rw=on", *flags)
-
-
-@pytest.fixture(params=sources("PVE_SOURCES"))
-def source(request: pytest.FixtureRequest) -> Path:
-    if not request.param:
-        lacking("PVE_SOURCES")
-    return Path(request.param)
-
-
-@pytest.fixture
-def pve(source: Path, rig: Rig) -> Iterator[Pve]:
-    sh(INSTALL, "proxmox")
-    sh("mkdir", "-p", CONFIG.parent, "/var/lib/vz", "/run/lock")
-    CONFIG.write_text(STORAGES)
-    yield (node := Pve(rig.a, source))
-    end(node.process)
-
-
-@pytest.fixture
-def other(source: Path, rig: Rig, pve: Pve) -> Iterator[Pve]:
-    yield (node := Pve(rig.b, source))
-    end(node.process)
-
-
 def test_loads_without_warnings(pve: Pve) -> None:
-    pve("add", "new", {"pool": "ssd", "drystone-timeout": 50000})
+    pve("add", "new", {"pool": "ssd", "drystone-timeout": 50000, "drystone-wait": 60})
     with pytest.raises(CommandError, match="no pool named 'tape'"):
         pve("add", "new", {"pool": "tape", "drystone-timeout": 50000})
     assert pve("storage_info", None, 1)["dev"]["shared"] == 1
@@ -155,6 +77,8 @@ def test_snapshots(rig: Rig, pve: Pve, storage: str) -> None:
         rig.a.verify(pve.open(volume), byte)
     rig.a.verify(pve.open(volume, "s1"), 1)
     rig.a.verify(pve.open(pve("vdisk_clone", volume, 101, "s1")), 1)
+    with pytest.raises(CommandError, match="already"):
+        pve("volume_snapshot", volume, "s1")
     for _ in range(2):
         pve("volume_snapshot_delete", volume, "s1")
     assert list(pve("volume_snapshot_info", volume)) == ["s2"]
@@ -188,7 +112,8 @@ def test_live_migration(pve: Pve, other: Pve, storage: str, tmp_path: Path) -> N
         source = machines.enter_context(here.start(volume))
         for turn in range(1, 4):
             address = f"unix:{tmp_path}/{turn}"
-            target = machines.enter_context(there.start(volume, "-incoming", address))
+            with there.task(migrated_from=here.host):
+                target = machines.enter_context(there.start(volume, "-incoming", address))
             source.io(f"write -P {turn} 0 64k")
             source.call("migrate", uri=address)
             until(target.is_running)
@@ -202,21 +127,96 @@ def test_live_migration(pve: Pve, other: Pve, storage: str, tmp_path: Path) -> N
 @pytest.mark.guest
 def test_left_over_device(rig: Rig, pve: Pve, other: Pve) -> None:
     volume = pve.alloc("dev")
-    rig.a.write(path := pve.open(volume), 1)
+    rig.a.write(pve.open(volume), 1)
     rig.b.write(other.open(volume), 2)
-    with pytest.raises(CommandError):
-        rig.a.write(path, 3)
-    other("deactivate_volumes", [volume])
-    rig.a.verify(pve.open(volume), 2)
+    rig.a.verify(path := pve.open(volume), 2)
     rig.a.write(path, 4)
+    other("vdisk_free", volume)
+    rig.assert_empty()
 
 
-def test_dead_host(rig: Rig, pve: Pve, other: Pve) -> None:
-    rig.b.write(other.open(volume := pve.alloc("dev")), 1)
-    rig.b.cut_power()
-    with pve.start(volume) as machine:
-        machine.io("read -P 1 0 64k")
-        machine.io("write 0 64k")
+def test_task_keeps_its_device(rig: Rig, pve: Pve) -> None:
+    path = pve.open(base := pve("vdisk_create_base", pve.alloc("dev")))
+    with pve.task():
+        pve.open(base)
+        pve("deactivate_volumes", [base])
+    rig.a.verify(path, 0)
+
+    pve("deactivate_volumes", [base])
+    assert not rig.a.mapped()
+
+
+def test_administrator_keeps_a_device(rig: Rig, pve: Pve) -> None:
+    pve("volume_snapshot", volume := pve.alloc("dev"), "s")
+    path = rig.a.drystone("map", "dev.vm-100-disk-0")["path"]
+    pve.open(volume)
+    pve("deactivate_volumes", [volume])
+    pve("storage_info")
+    with pytest.raises(CommandError, match=r"in use|open"):
+        pve("volume_rollback_is_possible", volume, "s")
+    rig.a.write(path, 1)
+
+
+def test_devices_of_an_older_release(rig: Rig, pve: Pve, other: Pve) -> None:
+    running, stopped, restarted = (pve.alloc("dev", vmid=vmid) for vmid in (100, 101, 102))
+    with rig.a.mapping_as("old-release"):
+        paths = [rig.a.drystone("map", volume.replace(":", "."))["path"] for volume in (running, stopped, restarted)]
+
+    with rig.a.opened(paths[0]):
+        pve.open(restarted)
+        assert rig.a.device("dev.vm-102-disk-0")["on_demand"]
+        pve("storage_info")
+        rig.b.write(other.open(stopped), 1)
+
+        assert pve.open(running) == paths[0]
+        pve("volume_snapshot", running, "s")
+        assert pve("volume_rollback_is_possible", running, "s")
+        rig.a.write(paths[0], 1)
+
+    pve("deactivate_volumes", [running])
+    other("volume_snapshot_rollback", running, "s")
+
+
+@BOTH
+def test_second_machine_is_refused(pve: Pve, other: Pve, storage: str) -> None:
+    with pve.start(volume := pve.alloc(storage)) as machine:
+        machine.io("write -P 1 0 64k")
+        with pytest.raises(CommandError, match=r"in use.* on a"):
+            other.open(volume)
+        machine.io("write -P 2 0 64k")
+    with other.start(volume) as machine:
+        machine.io("read -P 2 0 64k")
+
+
+@BOTH
+@pytest.mark.parametrize("death", [signal.SIGKILL, signal.SIGSTOP], ids=["crash", "hang"])
+def test_dead_host(rig: Rig, pve: Pve, other: Pve, storage: str, death: signal.Signals) -> None:
+    with other.start(volume := pve.alloc(storage), "-S") as lost:
+        lost.io("write -P 1 0 64k")
+        rig.b.service.send_signal(death)
+        try:
+            with pve.start(volume) as machine:
+                machine.io("read -P 1 0 64k")
+                machine.io("write 0 64k")
+        finally:
+            rig.b.cut_power()
+
+
+@pytest.mark.parametrize("obstacle", ["other node", "snapshot", "stopped guest"])
+def test_rollback_is_refused_in_time(rig: Rig, pve: Pve, other: Pve, obstacle: str) -> None:
+    """Of the guests here, Proxmox knows only that 300 is stopped."""
+    volume = pve.alloc("dev", vmid=300 if obstacle == "stopped guest" else 100)
+    pve("volume_snapshot", volume, "s")
+    node = other if obstacle == "other node" else pve
+    path = node.open(volume, "s" if obstacle == "snapshot" else None)
+    with (
+        node.host.opened(path),
+        pytest.raises(CommandError, match="open.* on b" if node is other else f"{path} is in use"),
+    ):
+        pve("volume_rollback_is_possible", volume, "s")
+
+    assert pve("volume_rollback_is_possible", volume, "s")
+    pve("volume_snapshot_rollback", volume, "s")
 
 
 def test_nbd_reconnects(rig: Rig, other: Pve) -> None:
@@ -250,7 +250,21 @@ def test_resize(pve: Pve) -> None:
     assert pve("volume_size_info", volume) == 8 * MIB
 
 
-@pytest.mark.kernel
+def test_resize_on_a_device_that_cannot_grow(rig: Rig, pve: Pve) -> None:
+    with rig.a.mapping_as("fixed-size"):
+        path = pve.open(volume := pve.alloc("dev"))
+    with rig.a.opened(path):
+        # Proxmox does not say of a container that it runs.
+        for running in (1, 0):
+            with pytest.raises(CommandError, match="shut the guest down"):
+                pve("volume_resize", volume, 8 * MIB, running)
+    assert pve("volume_size_info", volume) == 4 * MIB
+
+    pve("volume_resize", volume, 8 * MIB, 0)
+    rig.a.write(path, 1, "7M 64k")
+
+
+@pytest.mark.guest
 def test_resize_running(pve: Pve) -> None:
     with pve.start(volume := pve.alloc("dev"), "-S") as machine:
         pve("volume_resize", volume, 8 * MIB, 1)
@@ -322,72 +336,6 @@ def test_bad_input(rig: Rig, pve: Pve) -> None:
     assert list(rig.images()) == ["dev.vm-100-disk-9"]
 
 
-@pytest.mark.parametrize("nodes", [2, 3])
-def test_cluster_away(rig: Rig, pve: Pve, nodes: int) -> None:
-    volume = pve.alloc("dev")
-    status, listed = pve("storage_info")["dev"], pve("vdisk_list", "dev")
-    CONFIG.write_text(STORAGES.replace("\tdrystone-timeout 50000\n", ""))
-    silent = "did not answer in 1.5 s"
-    with rig.hung(nodes):
-        for call in (("vdisk_alloc", "dev", 100, "raw", None, 4), ("vdisk_free", volume), ("map_volume", volume)):
-            with pytest.raises(CommandError, match=silent):
-                pve(*call)
-        assert pve("storage_info", warns=silent)["dev"] == status
-        assert pve("vdisk_list", "dev", warns=silent) == listed
-        with pve.start(pve.alloc("local")) as machine:
-            machine.io("write 0 4k")
-        os.utime("/run/drystone-proxmox/dev.pool", (0, 0))
-        os.remove("/run/drystone-proxmox/nbd.pool")
-        assert [name for name, info in pve("storage_info", warns=silent).items() if info["active"]] == ["local"]
-    assert len(rig.images()) == 1
-
-
-def cut_off(rig: Rig, pve: Pve, step: str, *call: object, applied: bool = True) -> None:
-    """Makes a call in which all nodes fall silent at one command: before it, or so that only its answer is lost."""
-    shim, mark = Path("/usr/sbin/drystone"), Path("/run/silent")
-    first = '/usr/bin/drystone "$@" >/dev/null' if applied else ":"
-    stop = f"kill -STOP {' '.join(str(node.pid) for node in rig.processes)}; touch {mark}"
-    script = f'#!/bin/sh\ncase "$*" in *"{step}"*) {first}; {stop} ;; esac\nexec /usr/bin/drystone "$@"\n'
-    sh("install", "/dev/stdin", shim, stdin=script)
-    CONFIG.write_text(STORAGES.replace("\tdrystone-timeout 50000\n", ""))
-    try:
-        with pytest.raises(CommandError, match=r"did not answer in 1\.5 s"):
-            pve(*call)
-        print(f"{call[0]} ended {time.time() - mark.stat().st_mtime:.2f} s into the silence")
-    finally:
-        sh("rm", "-f", shim, mark)
-        CONFIG.write_text(STORAGES)
-        rig.resume()
-
-
-@pytest.mark.parametrize("applied", [False, True])
-def test_silence_during_a_change(rig: Rig, pve: Pve, applied: bool) -> None:
-    def repeated(step: str, *call: object) -> Any:
-        cut_off(rig, pve, step, *call, applied=applied)
-        return pve(*call)
-
-    volume = repeated("image create", "vdisk_alloc", "nbd", 100, "raw", None, 64)
-    repeated("attach admit", "activate_volumes", [volume])
-    rig.a.write(pve.open(volume), 1)
-    repeated("image resize", "volume_resize", volume, MIB, 0)
-    for step, suffix in (("create", ""), ("rollback", "_rollback"), ("rm", "_delete")):
-        repeated(f"snap {step}", f"volume_snapshot{suffix}", volume, "s")
-    base = repeated("image rename", "vdisk_create_base", volume)
-    clone = repeated("image rename", "rename_volume", repeated("image clone", "vdisk_clone", base, 101), 102)
-    assert pve.volumes("nbd") == [base, clone] == ["nbd:base-100-disk-0", "nbd:base-100-disk-0/vm-102-disk-0"]
-    rig.a.verify(pve.open(clone), 1)
-    repeated("image rm", "vdisk_free", clone)
-    pve("vdisk_free", base)
-    rig.assert_empty()
-
-
-def test_orphan_with_data_is_kept(rig: Rig, pve: Pve) -> None:
-    cut_off(rig, pve, "image create", "vdisk_alloc", "nbd", 100, "raw", None, 64)
-    rig.a.write(orphan := uri("nbd.vm-100-disk-0"), 1)
-    assert pve.alloc("nbd") == "nbd:vm-100-disk-1"
-    rig.a.verify(orphan, 1)
-
-
 def test_degraded_and_full(rig: Rig, pve: Pve) -> None:
     def free() -> int:
         info = pve("storage_info")["dev"]
@@ -413,3 +361,59 @@ def test_key_refused(rig: Rig, pve: Pve) -> None:
             with pytest.raises(CommandError, match=r"Permission check failed \(drystone: refused /its own\.key\)"):
                 pve(*call)
     assert pve.volumes("dev") == [volume]
+
+
+def test_own_cluster_and_key(rig: Rig, pve: Pve, other: Pve, tmp_path: Path) -> None:
+    second = Nodes(PROGRAM, 7810)
+    try:
+        second.call("cluster", "secure", "--yes")
+        administer = (f"--key-file={ROOT}/node-7810-1/data/secret", "--yes")
+        second.call("key", "create", "pve", "--pool=ssd", f"--output={tmp_path}/pve", *administer)
+        second.call("cluster", "secure", "--finish", *administer)
+        key, stored = (tmp_path / "pve").read_text(), Path("/etc/pve/priv/drystone/far.key")
+        options = {"pool": "ssd", "drystone-cluster": second.addresses}
+
+        for why, more in (
+            ("Permission check failed", {}),
+            ("no pool named", {"pool": "tape", "keyring": key}),
+            ("cannot be combined", {"drystone-nbd": 1, "keyring": key}),
+        ):
+            with pytest.raises(CommandError, match=why):
+                pve("add", "far", {**options, **more})
+            assert not stored.exists()
+        with pytest.raises(CommandError, match="cannot be combined"):
+            pve("update", "nbd", {"keyring": key})
+
+        pve("add", "far", {**options, "keyring": key})
+        CONFIG.write_text(f"{STORAGES}\ndrystone: far\n\tpool ssd\n\tdrystone-cluster {second.addresses}\n")
+        assert stored.stat().st_mode & 0o777 == 0o600
+        rig.a.write(pve.open(volume := pve.alloc("far")), 1)
+        rig.b.verify(other.open(volume), 1)
+        assert not rig.images()
+
+        pve("update", "far", {}, ["keyring"])
+        with pytest.raises(CommandError, match="Permission check failed"):
+            pve("vdisk_free", volume)
+        pve("update", "far", {"keyring": key})
+        other("vdisk_free", volume)
+        pve("remove", "far")
+        assert not stored.exists()
+    finally:
+        for process in second.processes:
+            end(process)
+
+
+def test_a_call_reads_only_its_own_guest(rig: Rig, pve: Pve, tmp_path: Path) -> None:
+    pve.alloc("dev", vmid=1000)
+    with intercepting(f'/usr/bin/drystone "$@" >{tmp_path}/$$; code=$?; cat {tmp_path}/$$; exit $code'):
+        pve.open(volume := pve.alloc("dev"))
+        pve("volume_resize", volume, 8 * MIB, 0)
+        for call in ("snapshot", "snapshot_rollback", "snapshot_delete"):
+            pve(f"volume_{call}", volume, "s")
+        clone = pve("rename_volume", pve("vdisk_clone", pve("vdisk_create_base", volume), 101), 102)
+        assert [each["volid"] for each in pve("vdisk_list", "dev", 102)["dev"]] == [clone]
+        pve("vdisk_free", clone)
+
+    answers = "".join(file.read_text() for file in tmp_path.iterdir())
+    assert "vm-100-" in answers
+    assert "vm-1000-" not in answers
