@@ -142,6 +142,9 @@ class Hosts:
             elif _is_moving(volume, image, host):
                 flags.append("--admit")
 
+            if _hosts(image).get(host) == STALE:
+                # The volume may have gained or lost multi-attach since that device was mapped.
+                remote.device("detach", OWNER, name)
             if _hosts(image).get(host) != ATTACHED:
                 # If this call is cut off, the device is found and unmapped later.
                 self._to_sweep.add(name)

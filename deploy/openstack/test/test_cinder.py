@@ -193,6 +193,7 @@ def test_busy_volume_names_its_user(rig: Rig, cloud: Cloud, caplog: pytest.LogCa
     rig.assert_empty()
 
 
+@pytest.mark.guest
 def test_live_migration(rig: Rig, cloud: Cloud) -> None:
     volume, here = cloud.volume(), rig.a
     old, path = cloud.attach(volume, here)
@@ -296,22 +297,38 @@ def test_attachment_of_an_earlier_release(rig: Rig, cloud: Cloud) -> None:
     assert not rig.b.mapped()
 
 
+@pytest.mark.guest
 def test_multi_attach(rig: Rig, cloud: Cloud) -> None:
     volume = cloud.volume(multiattach=True)
-    hosts = (rig.b, rig.b, rig.c)
+    hosts = (rig.a, rig.a, rig.c)
     attachments = [cloud.attach(volume, host, instance=str(uuid.uuid4())) for host in hosts]
     path = attachments[0][1]
 
-    with rig.b.opened(path), rig.c.opened(path):
-        for byte, (writer, reader) in enumerate([(rig.b, rig.c), (rig.c, rig.b), (rig.b, rig.c)], start=1):
+    with rig.a.opened(path), rig.c.opened(path):
+        for byte, (writer, reader) in enumerate([(rig.a, rig.c), (rig.c, rig.a), (rig.a, rig.c)], start=1):
             writer.write(path, byte)
             reader.verify(path, byte)
 
     # A stopped instance does not have its device open, and still needs it.
-    for (attachment, _), left in zip(attachments, ([rig.b, rig.c], [rig.c], [])):
+    for (attachment, _), left in zip(attachments, ([rig.a, rig.c], [rig.c], [])):
         cloud.detach(volume, attachment)
         assert [host for host in rig.hosts if host.mapped()] == left
     assert rig.images()[volume.name]["labels"] == {}
+
+
+def test_stale_device_is_replaced_after_a_retype(rig: Rig, cloud: Cloud) -> None:
+    attachment, path = cloud.attach(volume := cloud.volume(), rig.b)
+    with rig.b.opened(path):
+        cloud.detach(volume, attachment)
+
+    volume.multiattach = True
+    volume.save()
+    for host in (rig.b, rig.c):
+        cloud.attach(volume, host, instance=str(uuid.uuid4()))
+    with rig.b.opened(path), rig.c.opened(path):
+        rig.b.write(path, 1)
+        rig.c.write(path, 2)
+        rig.b.verify(path, 2)
 
 
 def test_calls_overtake_the_database(rig: Rig, cloud: Cloud) -> None:
