@@ -458,9 +458,9 @@ def map_image(image: str, args: argparse.Namespace) -> dict[str, object]:
         raise
     set_size(record, size)
 
+    record["on_demand"] = args.on_demand and (record["on_demand"] or not record["owners"])
     if not OLD_RELEASE.exists():
         record["owners"] = sorted({*record["owners"], args.owner or ADMINISTRATOR})
-    record["on_demand"] = record["on_demand"] and args.on_demand
     keep(record, persist=args.persist)
     return describe(record, no_users=True)
 

@@ -20,11 +20,11 @@ from pve import CONFIG, STORAGES
 from rig import CommandError, Host, Rig
 
 SEEDS = [int(seed) for seed in os.environ.get("LIFE_SEEDS", "1 2").split()]
-ROUNDS = 30
+ROUNDS = 24
 TASKS_AT_ONCE = 3
-GUESTS_MAX = 6
+GUESTS_MAX = 5
 SNAPSHOTS_MAX = 2
-POWER_CUT_EVERY = 12
+POWER_CUT_EVERY = 10
 RESTART_CHANCE = 0.3
 
 Task = partial[None]
@@ -105,10 +105,10 @@ class Director:
         if not guest.snapshots and storage != disk.storage and not (guest.machine and guest.is_container):
             tasks += 2 * [partial(proxmox.move_disk, guest, storage)]
         if guest.machine:
-            return [*tasks, partial(proxmox.stop, guest)]
+            return tasks + 3 * [partial(proxmox.stop, guest)]
 
-        tasks += 6 * [partial(proxmox.start, guest)]
-        tasks += [partial(proxmox.restore, guest, storage), partial(proxmox.destroy, guest)]
+        tasks += 5 * [partial(proxmox.start, guest)]
+        tasks += [partial(proxmox.restore, guest, storage)] + 2 * [partial(proxmox.destroy, guest)]
         tasks += [self._clone(guest)] if has_room else []
         return tasks + ([] if guest.snapshots else [partial(proxmox.reassign, guest, next(self.vmids))])
 
@@ -119,13 +119,13 @@ class Director:
 
     def round(self, template: Guest) -> list[Task]:
         guests = [guest for _, guest in sorted(self.proxmox.guests.items()) if guest is not template]
-        if len(guests) <= GUESTS_MAX - TASKS_AT_ONCE:
+        if len(guests) < TASKS_AT_ONCE:
             tasks = [
                 self._clone(template) if self.dice.random() < 0.7 else self.creation() for _ in range(TASKS_AT_ONCE)
             ]
         else:
             chosen = self.dice.sample(guests, TASKS_AT_ONCE)
-            tasks = [self.dice.choice(self._choices(guest, has_room=len(guests) < GUESTS_MAX)) for guest in chosen]
+            tasks = [self.dice.choice(self._choices(guest, has_room=len(guests) <= GUESTS_MAX)) for guest in chosen]
         return [*tasks, self._restart()] if self.dice.random() < RESTART_CHANCE else tasks
 
     def cut_power(self) -> None:
