@@ -75,11 +75,13 @@ class HoldWatch:
         self._lapse_deadline = math.inf
 
     def find_doubt(self) -> str | None:
-        limit_s = max(min(self._silence_deadline, self._lapse_deadline) - time.monotonic(), POLL_S)
+        deadline = min(self._silence_deadline, self._lapse_deadline)
+        limit_s = max(round(deadline - time.monotonic()), POLL_S)
         try:
             hold = read_hold(self._cluster, self._image_id, limit_s)
         except DrystoneError as error:
-            is_late = time.monotonic() >= min(self._silence_deadline, self._lapse_deadline)
+            # The next try would begin after the deadline.
+            is_late = time.monotonic() + POLL_S >= deadline
             return f"the cluster does not confirm the hold: {error}" if is_late else None
 
         if not hold.is_ours_since(self._first):

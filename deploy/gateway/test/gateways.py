@@ -27,8 +27,8 @@ CGROUPS = Path("/sys/fs/cgroup")
 INTERFACE = "gateways"
 OWN_ADDRESS = "10.0.0.2"
 #: One run of fio writes so many blocks of 4 KiB, slowly enough for something to happen meanwhile.
-FIO_WRITES = 1024
-FIO_IOPS = 40
+FIO_WRITES = 256
+FIO_IOPS = 12
 WRITES_FIELD = 4
 
 
@@ -85,7 +85,7 @@ class Gateway:
         self.file(export).write_text(text)
 
     def follow(self, block: str) -> None:
-        self.host.run("bash", "-ec", block)
+        self.host.run("bash", "-ec", f"export $(cat /etc/drystone/attach.env)\n{block}")
 
     def systemctl(self, verb: str, export: str, *flags: str) -> str:
         return self.host.run("systemctl", verb, *flags, f"drystone-gateway@{export}")
