@@ -98,6 +98,11 @@ impl IoThreads {
         self.workers.wake(place);
     }
 
+    /// The thread that a name is routed to, which stays the same while the result is kept.
+    pub(crate) fn thread_of(&self, name: &str) -> IoThread {
+        IoThread { all: self.clone(), route: self.routes.find(name) }
+    }
+
     /// Opens an image for one user, on the thread that its name is routed to. Ends early when `stop` is set.
     pub fn open(
         &self,
@@ -106,7 +111,7 @@ impl IoThreads {
         history: UserHistory,
         stop: &AtomicBool,
     ) -> Result<OpenImage, CallError> {
-        let thread = IoThread { all: self.clone(), route: self.routes.find(name) };
+        let thread = self.thread_of(name);
         let (sender, opened) = channel();
 
         let name = name.to_owned();
@@ -164,6 +169,22 @@ impl IoThread {
         self.post(move |scope| drop(sender.send(call(scope))));
         result.recv().map_err(|_| CallError::ThreadEnded)
     }
+
+    /// Makes a device on this thread, for an image that is open there, or as yet without one.
+    pub fn install<D: Device, E: From<CallError> + Send + 'static>(
+        &self,
+        image: Option<ImageHandle>,
+        make: impl FnOnce(&mut Port<'_>) -> Result<D, E> + Send + 'static,
+    ) -> Result<Installed<D>, E> {
+        let place = self.call(move |Scope { client, env, table, .. }| {
+            let mut seat = table.free_seat(image);
+            let place = seat.place;
+            let device = make(&mut Port { client, env, seat: &mut seat })?;
+            table.insert(seat, Box::new(device));
+            Ok::<usize, E>(place)
+        })??;
+        Ok(Installed { thread: self.clone(), place, stays_installed: false, kind: PhantomData })
+    }
 }
 
 /// An image that is open on an I/O thread. Dropping it closes the image.
@@ -175,7 +196,7 @@ pub struct OpenImage {
     /// What its user needs to open it again.
     pub token: Option<FencingToken>,
     pub(crate) thread: IoThread,
-    handle: ImageHandle,
+    pub(crate) handle: ImageHandle,
     stays_held: bool,
 }
 
@@ -216,7 +237,7 @@ impl OpenImage {
     }
 
     /// Closes the image, and waits briefly until others can use it. False while operations are still in flight.
-    pub(crate) fn give_back(&self) -> Result<bool, CallError> {
+    pub fn give_back(&self) -> Result<bool, CallError> {
         self.close();
 
         let handle = self.handle;
@@ -237,15 +258,7 @@ impl OpenImage {
         &self,
         make: impl FnOnce(&mut Port<'_>) -> Result<D, E> + Send + 'static,
     ) -> Result<Installed<D>, E> {
-        let handle = self.handle;
-        let place = self.thread.call(move |Scope { client, env, table, .. }| {
-            let mut seat = table.free_seat(handle);
-            let place = seat.place;
-            let device = make(&mut Port { client, env, seat: &mut seat })?;
-            table.insert(seat, Box::new(device));
-            Ok::<usize, E>(place)
-        })??;
-        Ok(Installed { thread: self.thread.clone(), place, stays_installed: false, kind: PhantomData })
+        self.thread.install(Some(self.handle), make)
     }
 }
 

@@ -37,7 +37,8 @@ pub(crate) struct Port<'a> {
 /// What a thread keeps for a device.
 pub(crate) struct Seat {
     pub place: usize,
-    pub image: ImageHandle,
+    /// Without one, the client takes no operations.
+    pub image: Option<ImageHandle>,
     /// Its operations that the client has.
     pub in_flight: usize,
     pub epoll: Rc<OwnedFd>,
@@ -51,13 +52,14 @@ pub(crate) fn place_and_tag(done: &IoDone) -> (usize, u32) {
 impl Port<'_> {
     pub fn submit(&mut self, op: Op, tag: u32) -> Result<(), SubmitError> {
         let user = attach_nbd::DEVICE_USER | (self.seat.place as u64) << u32::BITS | u64::from(tag);
-        self.client.submit(self.env, self.seat.image, op, user).map_err(|(error, _)| error)?;
+        let image = self.seat.image.ok_or(SubmitError::Busy)?;
+        self.client.submit(self.env, image, op, user).map_err(|(error, _)| error)?;
         self.seat.in_flight += 1;
         Ok(())
     }
 
     pub fn info(&self) -> Option<ImageInfo> {
-        self.client.info(self.seat.image)
+        self.client.info(self.seat.image?)
     }
 
     pub fn now_ns(&self) -> u64 {
@@ -66,7 +68,9 @@ impl Port<'_> {
 
     /// Tells the client of changes that wait outside it, for its reports of stalled requests.
     pub fn note_space_wait<T>(&mut self, changes: &SpaceWait<T>) {
-        changes.report(self.now_ns(), |count, ms| self.client.note_space_wait(self.seat.image, count, ms));
+        if let Some(image) = self.seat.image {
+            changes.report(self.now_ns(), |count, ms| self.client.note_space_wait(image, count, ms));
+        }
     }
 
     /// Gives the device a turn whenever this is signalled. It need not be read.

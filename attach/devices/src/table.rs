@@ -31,7 +31,7 @@ enum Slot {
     },
 }
 
-/// Each device has an open image, which bounds their number.
+/// Each device has an open image or is one of the kernel's, which bounds their number.
 pub(crate) struct Table {
     /// The last one is never free.
     slots: Vec<Slot>,
@@ -52,7 +52,7 @@ impl Table {
     }
 
     /// The seat for the next device.
-    pub fn free_seat(&self, image: ImageHandle) -> Seat {
+    pub fn free_seat(&self, image: Option<ImageHandle>) -> Seat {
         let place = self.slots.iter().position(|slot| matches!(slot, Slot::Free)).unwrap_or(self.slots.len());
         Seat { place, image, in_flight: 0, epoll: self.epoll.clone() }
     }
@@ -125,7 +125,7 @@ impl Table {
         self.arm();
 
         attach.set_device_waits(self.slots.iter().filter_map(|slot| match slot {
-            Slot::Used(entry) => Some((entry.seat.image, entry.device.waiting())),
+            Slot::Used(entry) => Some((entry.seat.image?, entry.device.waiting())),
             Slot::Free | Slot::Draining { .. } => None,
         }));
     }

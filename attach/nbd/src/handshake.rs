@@ -33,6 +33,8 @@ pub enum Next {
     Find(Lookup),
     /// Have this image's clients reconnect if it has grown, and answer the option.
     Reconnect(String),
+    /// End the connections of this export's mapped device, and answer the option.
+    Release(String),
     /// Send the answers as they are. All later bytes, in both directions, go through TLS.
     StartTls,
     /// The client uses the image now.
@@ -283,6 +285,7 @@ impl Handshake {
                 return Some(Next::List);
             }
             option::RECONNECT => return Some(Next::Reconnect(String::from_utf8_lossy(data).into_owned())),
+            option::RELEASE => return Some(Next::Release(String::from_utf8_lossy(data).into_owned())),
             option::STRUCTURED_REPLY => {
                 self.structured = true;
                 put_answer(out, option, answer::ACK, &[]);

@@ -35,6 +35,8 @@ pub mod option {
     pub const SET_META_CONTEXT: u32 = 10;
     /// Drystone's own, with an image's name: its clients are to reconnect if it has grown.
     pub const RECONNECT: u32 = u32::from_be_bytes(*b"DRY1");
+    /// Drystone's own, with an export's name: the connections of its mapped device are to end, which releases the image.
+    pub const RELEASE: u32 = u32::from_be_bytes(*b"DRY2");
 }
 
 /// Answers to options.

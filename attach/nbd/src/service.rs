@@ -75,6 +75,8 @@ struct Peer {
     listing: Option<Listing>,
     /// Whose fencing token ends when the client closes this connection.
     user: Option<User>,
+    /// The name of its export, if it is the connection of a mapped device.
+    mapped_export: Option<String>,
     denials: DenialLog,
     /// Of the image that it has named last.
     route: Option<Route>,
@@ -97,6 +99,7 @@ impl Peer {
             lookup: None,
             listing: None,
             user: None,
+            mapped_export: None,
             denials: DenialLog::default(),
             route: None,
             deferred: None,
@@ -357,6 +360,7 @@ impl Attach {
         {
             let user = user_of(env, peer.conn, peer.from, handshake);
             let name = handshake.chosen().map_or("", |(name, _)| name);
+            let mapped_export = handshake.is_mapped_device().then(|| name.to_owned());
             let known = user
                 .as_ref()
                 .filter(|user| self.tokens.as_ref().is_some_and(|tokens| tokens.get(user).is_some()));
@@ -383,6 +387,7 @@ impl Attach {
                     peer.phase = Phase::Using { image, read_only, transmission: Transmission::new(agreed) };
                     unused = None;
                     peer.user.clone_from(&user);
+                    peer.mapped_export = mapped_export;
                     begun = user.zip(token);
                 }
                 (Next::Refuse(why), _) => {
@@ -451,6 +456,7 @@ impl Attach {
                 }
                 Next::List => return self.list(env, place, Ok(Listing::new())),
                 Next::Reconnect(name) => return self.reconnect(place, &name),
+                Next::Release(name) => return self.release(place, &name),
                 Next::Find(lookup) => return self.look_up(env, place, lookup),
                 Next::StartTls => starts_tls = true,
                 Next::End => ended = true,

@@ -1,15 +1,18 @@
 //! Block devices of the kernel's NBD client and of its ublk driver, as `/sys` and `/proc` show them: whose they are, and who uses
 //! them. Nothing here opens a device: that can take as long as the service is away.
 
-use collections::{SortedMap, SortedSet};
+mod users;
+
+pub use users::{OpenDevices, User, users, users_of};
+
 use serde::Serialize;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use support_os::kernel::{UblkSupport, ublk_support, upstream_version};
 use wire::{ClusterId, ImageId, Layer};
 
-/// Where the kernel shows its block devices, and its processes.
+/// Where the kernel shows its block devices.
 const BLOCK: &str = "/sys/block";
-const PROC: &str = "/proc";
 /// Links with the names of ublk devices lead to the records of their images: the driver keeps no text.
 const RECORDS: &str = "/run/drystone/maps";
 /// How the identifiers of our devices begin.
@@ -27,6 +30,11 @@ pub enum Driver {
 }
 
 impl Driver {
+    /// Whether its devices can grow while they are open, on this host's kernel.
+    pub fn can_resize(self) -> bool {
+        self == Self::Nbd || ublk_on_this_kernel() == UblkSupport::Full
+    }
+
     /// How names of its devices begin.
     fn prefix(self) -> &'static str {
         match self {
@@ -34,6 +42,11 @@ impl Driver {
             Self::Ublk => "ublkb",
         }
     }
+}
+
+/// What the ublk driver of this host's kernel is good for.
+pub fn ublk_on_this_kernel() -> UblkSupport {
+    upstream_version(Path::new("/")).map_or(UblkSupport::Unusable, ublk_support)
 }
 
 /// A device by the driver's number.
@@ -120,6 +133,17 @@ impl Backend {
     pub fn image(&self) -> Option<ImageId> {
         self.0.rsplit(':').next()?.parse().ok()
     }
+    /// The number of the image, also for one of its snapshots, and that snapshot.
+    pub fn source(&self) -> Option<(ImageId, Option<Layer>)> {
+        let mut parts = self.0.split(':').skip(2);
+        let image = parts.next()?.parse().ok()?;
+        let snapshot = parts.next().and_then(|layer| layer.strip_prefix('s')?.parse().ok());
+        Some((image, snapshot.map(Layer)))
+    }
+    /// Whether both are of one cluster.
+    pub fn has_cluster_of(&self, other: &Self) -> bool {
+        self.0.split(':').nth(1) == other.0.split(':').nth(1)
+    }
     /// The text.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -156,6 +180,11 @@ pub fn size_bytes(device: Device) -> u64 {
     device.told("size").and_then(|size| size.parse::<u64>().ok()).unwrap_or(0) * SYSFS_SECTOR_BYTES
 }
 
+/// Whether a device takes no writes.
+pub fn is_read_only(device: Device) -> bool {
+    device.told("ro").as_deref() == Some("1")
+}
+
 /// What a device's requests do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
@@ -189,148 +218,9 @@ pub fn announce(device: Device) {
     }
 }
 
-/// Who uses a device.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum User {
-    /// A file system that is mounted there.
-    Mount(String),
-    /// The same, only in another mount namespace than this program's: that of a container, for example.
-    MountElsewhere {
-        /// The mount point, as it is called there.
-        at: String,
-        /// The name of a program in that namespace.
-        name: String,
-        /// Its number.
-        pid: u32,
-    },
-    /// A device above it: LVM, RAID, encryption.
-    Above(String),
-    /// Swap space, on this device.
-    Swap(String),
-    /// A process that has it open.
-    Process {
-        /// The program's name.
-        name: String,
-        /// Its number.
-        pid: u32,
-    },
-}
-
-impl fmt::Display for User {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Mount(at) => write!(f, "mounted at {at}"),
-            Self::MountElsewhere { at, name, pid } => {
-                write!(f, "mounted at {at} in the mount namespace of {name} (process {pid})")
-            }
-            Self::Above(name) => write!(f, "part of {name}"),
-            Self::Swap(path) => write!(f, "swap space ({path})"),
-            Self::Process { name, pid } => write!(f, "open in {name} (process {pid})"),
-        }
-    }
-}
-
-impl User {
-    /// The command that ends the use, where there is one.
-    pub fn how_to_end(&self) -> Option<String> {
-        match self {
-            Self::Mount(at) => Some(format!("umount {}", admin::words::shell_word(Path::new(at)))),
-            Self::MountElsewhere { at, pid, .. } => Some(format!(
-                "restart that process, or unmount it there: nsenter --target {pid} --mount umount {}",
-                admin::words::shell_word(Path::new(at))
-            )),
-            Self::Swap(path) => Some(format!("swapoff {path}")),
-            Self::Above(_) | Self::Process { .. } => None,
-        }
-    }
-}
-
-/// Devices by their paths and by the kernel's pairs of numbers, and by those of their partitions.
-type Nodes = SortedMap<String, Device>;
-
-/// Everybody who uses a device or one of its partitions, but for this process.
-pub fn users(device: Device) -> Vec<User> {
-    users_of([device]).remove(&device).into_iter().flatten().collect()
-}
-
-/// The same of several devices, with one look at each process.
-pub fn users_of(devices: impl IntoIterator<Item = Device>) -> SortedMap<Device, SortedSet<User>> {
-    let (mut nodes, mut users) = (Nodes::new(), SortedMap::<Device, SortedSet<User>>::new());
-    let mut add = |device, user| users.entry(device).or_default().insert(user);
-    for device in devices {
-        let entries = std::fs::read_dir(device.dir()).into_iter().flatten().flatten();
-        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        let partitions = names
-            .filter(|name| name.starts_with(&device.name()))
-            .map(|name| (device.dir().join(&name), name));
-        for (dir, name) in partitions.chain([(device.dir(), device.name())]) {
-            nodes.insert(format!("/dev/{name}"), device);
-            nodes.extend(read(&dir, "dev").map(|numbers| (numbers, device)));
-            for holder in std::fs::read_dir(dir.join("holders")).into_iter().flatten().flatten() {
-                add(device, User::Above(name_above(&holder.file_name().to_string_lossy())));
-            }
-        }
-    }
-    if nodes.is_empty() {
-        return users;
-    }
-    let swaps = read(Path::new(PROC), "swaps").unwrap_or_default();
-    for (path, device) in
-        swaps.lines().filter_map(|line| nodes.get_key_value(line.split_whitespace().next()?))
-    {
-        add(*device, User::Swap(path.clone()));
-    }
-    // Each mount namespace has a list of its own. This program's comes first: copies of its mounts are not named again.
-    let (mut namespaces, mut mounts) = (SortedSet::new(), SortedSet::new());
-    let own = (None, Path::new(PROC).join("self"));
-    for (pid, dir) in [own].into_iter().chain(processes().map(|(pid, dir)| (Some(pid), dir))) {
-        let name = || read(&dir, "comm").unwrap_or_default();
-        if std::fs::read_link(dir.join("ns/mnt")).is_ok_and(|namespace| namespaces.insert(namespace)) {
-            let found = mounted(&read(&dir, "mountinfo").unwrap_or_default(), &nodes);
-            for (device, at) in found.into_iter().filter(|mount| mounts.insert(mount.clone())) {
-                let user = match pid {
-                    Some(pid) => User::MountElsewhere { at, name: name(), pid },
-                    None => User::Mount(at),
-                };
-                add(device, user);
-            }
-        }
-        let Some(pid) = pid.filter(|pid| *pid != std::process::id()) else { continue };
-        let files = std::fs::read_dir(dir.join("fd")).into_iter().flatten().flatten();
-        for device in files.filter_map(|file| nodes.get(std::fs::read_link(file.path()).ok()?.to_str()?)) {
-            add(*device, User::Process { name: name(), pid });
-        }
-    }
-    users
-}
-
 /// What a file of `/sys` or `/proc` says.
 fn read(dir: &Path, file: &str) -> Option<String> {
     std::fs::read(dir.join(file)).ok().map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
-}
-
-fn processes() -> impl Iterator<Item = (u32, PathBuf)> {
-    let entries = std::fs::read_dir(PROC).into_iter().flatten().flatten();
-    entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
-}
-
-/// A device's name for people: device mapper has better ones.
-fn name_above(name: &str) -> String {
-    let better = std::fs::read_to_string(Path::new(BLOCK).join(name).join("dm/name"));
-    better.map_or_else(|_| format!("/dev/{name}"), |better| format!("/dev/mapper/{}", better.trim()))
-}
-
-/// Where these devices are mounted, by a process's list of mounts.
-fn mounted(mountinfo: &str, nodes: &Nodes) -> Vec<(Device, String)> {
-    let is_there = |line: &str| {
-        let (before, after) = line.split_once(" - ")?;
-        let mut fields = before.split(' ');
-        let (numbers, at) = (fields.nth(2)?, fields.nth(1)?);
-        let source = after.split(' ').nth(1)?;
-        // File systems that span devices have numbers of their own.
-        nodes.get(numbers).or(nodes.get(source)).map(|device| (*device, support_os::procfs::unescape(at)))
-    };
-    mountinfo.lines().filter_map(is_there).collect()
 }
 
 #[cfg(test)]
@@ -351,21 +241,13 @@ mod tests {
         let backend = Backend::of(ClusterId(0xab), ImageId(17));
         let snapshot = Backend::parse(backend.clone().at(Some(Layer(17))).as_str()).unwrap();
         assert_eq!([backend.image(), snapshot.image()], [Some(ImageId(17)), None]);
+        assert_eq!(backend.source(), Some((ImageId(17), None)));
+        assert_eq!(snapshot.source(), Some((ImageId(17), Some(Layer(17)))));
+        assert!(backend.has_cluster_of(&snapshot));
+        assert!(!backend.has_cluster_of(&Backend::of(ClusterId(0xac), ImageId(17))));
         assert_eq!(Backend::parse(backend.as_str()), Some(backend));
         assert_eq!(Backend::parse("vm1"), None);
         assert_eq!(Backend::parse("drystone:../../etc/passwd"), None);
-    }
-
-    #[test]
-    fn mounts_are_found_by_number_and_by_path_also_of_partitions() {
-        let device = Device::nbd(0);
-        let nodes = ["/dev/nbd0", "43:0", "/dev/nbd0p1", "43:1"].map(|node| (node.to_owned(), device)).into();
-        let mountinfo = "\
-22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
-30 22 43:1 / /mnt/my\\040disk rw,relatime shared:2 - ext4 /dev/nbd0p1 rw
-31 22 0:44 / /srv rw - btrfs /dev/nbd0 rw
-32 22 43:16 / /other rw - ext4 /dev/nbd1 rw";
-        assert_eq!(mounted(mountinfo, &nodes), ["/mnt/my disk", "/srv"].map(|at| (device, at.to_owned())));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use crate::device::{Device, User};
 use admin::words::shell_word;
 use admin::{Failure, Kind};
+use client::AdminError;
 use std::io;
 use std::path::{Path, PathBuf};
 use thiserror::Error;
@@ -34,6 +35,31 @@ impl Error {
     pub fn io(what: impl Into<String>, source: std::io::Error) -> Self {
         admin::Error::io(what, source).into()
     }
+
+    /// Whether an image could not be opened only because the cluster, or its pool, does not serve.
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::Admin(admin::Error::Admin { source, .. }) => {
+                matches!(source, AdminError::Unreachable { .. } | AdminError::NoAnswer { .. })
+            }
+            // Services give their reasons only as text.
+            Self::Map(MapError::Refused { why, .. }) => {
+                why.contains(&AdminError::POOL_NOT_SERVING.to_string())
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether the cluster or the service has said that a device cannot have its image. Waiting for either of them would not help.
+    pub(crate) fn is_refusal(&self) -> bool {
+        let is_about_image = match self {
+            Self::Admin(error) => matches!(error.kind(), Kind::NotFound | Kind::InUse | Kind::Denied),
+            Self::Map(error) => {
+                matches!(error, MapError::Refused { .. } | MapError::NameTaken(_) | MapError::Fenced(_))
+            }
+        };
+        is_about_image && !self.is_outage()
+    }
 }
 
 impl Failure for Error {
@@ -41,7 +67,7 @@ impl Failure for Error {
         match self {
             Self::Admin(error) => error.kind(),
             Self::Map(MapError::NotMapped(_)) => Kind::NotFound,
-            Self::Map(MapError::InUse { .. }) => Kind::InUse,
+            Self::Map(MapError::InUse { .. } | MapError::MappedOtherwise { .. }) => Kind::InUse,
             Self::Map(_) => Kind::Failed,
         }
     }
@@ -91,6 +117,9 @@ pub enum MapError {
         /// What is wrong.
         source: io::Error,
     },
+    /// The service does not know what is asked of it.
+    #[error("`drystone attach` is older than this program, and cannot release the image of an unused device")]
+    OldService,
     /// The service does not give the image.
     #[error("cannot use image '{image}': {why}")]
     Refused {
@@ -144,6 +173,20 @@ pub enum MapError {
     /// An image that `drystone map watch` serves, or should.
     #[error("the image cannot be served: {0}")]
     Served(String),
+    /// Their names do not fit into its record.
+    #[error("the device of image '{0}' has too many owners")]
+    TooManyOwners(String),
+    /// One device cannot be both shared and exclusive, and one path cannot lead to two clusters.
+    #[error("'{image}' is mapped on this host already, {how}")]
+    MappedOtherwise {
+        /// The image's name.
+        image: String,
+        /// What is different.
+        how: &'static str,
+    },
+    /// The service that a device is to have for itself does not come.
+    #[error("`drystone map watch` has not started an attach service for this device")]
+    NoOwnService,
     /// There is one already.
     #[error("another `drystone map watch` runs on this host")]
     Watched,
@@ -172,6 +215,7 @@ impl MapError {
                 None => "start it: systemctl start drystone-attach (docs/use/attach.md); --socket names another place"
                     .into(),
             },
+            Self::OldService => "systemctl restart drystone-attach".into(),
             Self::NoAnswer { .. } => "`drystone status` says whether the cluster serves".into(),
             Self::Refused { .. } => "`drystone image ls` shows the images, and who has them open".into(),
             Self::Kernel { .. } => "`dmesg` may say more".into(),
@@ -197,6 +241,10 @@ impl MapError {
             Self::Served(_) => {
                 "`journalctl -u drystone-map` may say more; --driver nbd does without it".into()
             }
+            Self::TooManyOwners(_) | Self::MappedOtherwise { .. } => {
+                "`drystone map ls` shows its owners, and `drystone unmap` gives it back".into()
+            }
+            Self::NoOwnService => "it has to run, and be as new as this program: systemctl restart drystone-map".into(),
             Self::Watched => {
                 "one is enough: `systemctl status drystone-map`; --replace takes its place".into()
             }

@@ -3,7 +3,7 @@
 use crate::Error;
 use attach_devices::{CallError, IoThreads, OpenImage};
 use attach_nbd::tokens::why_refused;
-use client::UserHistory;
+use client::{AdminError, UserHistory};
 use drystone::OpenMode;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -31,6 +31,11 @@ pub fn is_over(pid: Pid) -> bool {
     }
 }
 
+/// The cluster's refusal of an image.
+pub fn refused_use(name: &str, source: AdminError) -> Error {
+    admin::Error::Admin { what: format!("use image '{name}'"), source }.into()
+}
+
 /// Opens an image in this mode, or a snapshot for reading. Ends early when `stop` is set.
 pub fn open(
     threads: &IoThreads,
@@ -44,6 +49,11 @@ pub fn open(
             CallError::Cluster(error) => history.token().and(why_refused(error)),
             CallError::ThreadEnded | CallError::Stopping => None,
         };
-        Error::refused(format!("use image '{name}'"), stale.unwrap_or_else(|| error.to_string()))
+        match (stale, error) {
+            (None, CallError::Cluster(source)) => refused_use(name, source),
+            (stale, error) => {
+                Error::refused(format!("use image '{name}'"), stale.unwrap_or_else(|| error.to_string()))
+            }
+        }
     })
 }

@@ -34,7 +34,7 @@ pub fn check(socket: &Path, image: &str) -> Result<(), Error> {
 
 /// Has the service at a socket close, at their next request, the connections that were made before an image grew.
 pub fn run(socket: &Path, image: &str) -> Result<(), Error> {
-    let why = match ask(socket, image) {
+    let why = match ask_option(socket, option::RECONNECT, image) {
         Ok(Some(answer::ACK)) => return Ok(()),
         Ok(Some(answer::ERR_UNKNOWN)) => NO_CLIENT.into(),
         Ok(Some(answer::ERR_UNSUP)) => {
@@ -46,11 +46,11 @@ pub fn run(socket: &Path, image: &str) -> Result<(), Error> {
     Err(refused(image, why))
 }
 
-/// The kind of the service's answer.
-fn ask(socket: &Path, image: &str) -> io::Result<Option<u32>> {
+/// Sends one of Drystone's own options for an image, and returns the kind of the service's answer.
+pub(crate) fn ask_option(socket: &Path, option: u32, image: &str) -> io::Result<Option<u32>> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(ANSWER_LIMIT))?;
-    let option = [option::RECONNECT, image.len() as u32].map(u32::to_be_bytes).concat();
+    let option = [option, image.len() as u32].map(u32::to_be_bytes).concat();
     let flags = proto::FIXED_NEWSTYLE.to_be_bytes();
     stream
         .write_all(&[&flags[..], &proto::OPTION_MAGIC.to_be_bytes(), &option, image.as_bytes()].concat())?;

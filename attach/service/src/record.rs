@@ -4,6 +4,12 @@
 //! Names of images and pools become names of files: whatever is odd there is written as udev does it in `/dev/disk`,
 //! `\x20` for a space.
 
+mod own_service;
+mod owners;
+
+pub use own_service::OwnService;
+pub use owners::{Owner, Owners};
+
 use crate::Error;
 use crate::device::{Backend, Device, Driver};
 use crate::error::MapError;
@@ -16,14 +22,18 @@ use std::fmt::Write as _;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use support_os::paths::write_durably;
+use std::time::Duration;
+use support_os::deadline::{wait_for, wall_ms};
+use support_os::paths::{read_text, write_durably};
 use wire::HoldNumber;
 
 /// For tests: a folder that stands for `/`.
 const ROOT_VARIABLE: &str = "DRYSTONE_MAP_ROOT";
 /// What is mapped. Forgotten when the host restarts.
 const RUNNING: &str = "run/drystone/maps";
-/// What is mapped again after that.
+/// A folder for each service that `drystone map watch` runs itself.
+const SERVICES: &str = "run/drystone/services";
+/// What is mapped again after a restart.
 const LASTING: &str = "etc/drystone/maps";
 /// Links to devices.
 const DEV: &str = "dev";
@@ -49,6 +59,15 @@ const KEY_FILE: &str = "DRYSTONE_KEY_FILE";
 const DRIVER: &str = "DRYSTONE_DRIVER";
 /// Its value for images that `drystone map watch` serves.
 const UBLK: &str = "ublk";
+const ON_DEMAND: &str = "DRYSTONE_ON_DEMAND";
+/// The value of a switch that is on.
+const YES: &str = "yes";
+/// The note of an idle device for which `drystone map` waits. That of other idle devices is empty.
+const WANTED: &str = "wanted";
+/// How long that note holds. The command gives up sooner, but it may have been killed.
+const WANTED_LIMIT: Duration = Duration::from_secs(35);
+/// How often a lock is tried that is not waited for without a limit.
+const LOCK_LOOK: Duration = Duration::from_millis(10);
 /// The setting, and the variable, that names the driver for new devices.
 pub const DEFAULT_DRIVER: &str = "DRYSTONE_MAP_DRIVER";
 /// The setting, and the variable, that says how long requests of NBD devices wait for the service.
@@ -67,6 +86,21 @@ pub struct Record {
     pub socket: PathBuf,
     /// What makes the device.
     pub driver: Driver,
+    /// The device holds its image only while somebody has it open.
+    pub on_demand: bool,
+    /// For whom it is mapped. The records of older releases name nobody.
+    pub owners: Owners,
+    /// The service at `socket`, if `drystone map watch` runs it.
+    pub service: Option<OwnService>,
+}
+
+/// What becomes of a device that has released its image.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Idleness {
+    /// It takes the image again for its next request.
+    UntilRequest,
+    /// `drystone map` waits for it to take the image.
+    Wanted,
 }
 
 /// Text as a file's name. Two texts never give the same.
@@ -103,18 +137,59 @@ impl Record {
         Ok(Path::new(LINKS).join(file_name(&self.pool)?).join(file_name(&self.image)?))
     }
 
+    /// That of a device with no owner, which the service at `socket` serves all the time.
+    pub fn new(image: &str, socket: &Path, driver: Driver) -> Self {
+        Self {
+            image: image.to_owned(),
+            pool: String::new(),
+            socket: socket.to_owned(),
+            driver,
+            on_demand: false,
+            owners: Owners::default(),
+            service: None,
+        }
+    }
+
     fn text(&self) -> Result<String, Error> {
-        let (link, socket) = (self.link()?, self.socket.display());
-        let Self { image, pool, driver, .. } = self;
-        let driver = if *driver == Driver::Ublk { format!("{DRIVER}={UBLK}\n") } else { String::new() };
-        let link = link.display();
-        Ok(format!("{IMAGE}={image}\n{POOL}={pool}\n{SOCKET}={socket}\n{LINK}={link}\n{driver}"))
+        let link = self.link()?;
+        let Self { image, pool, socket, .. } = self;
+        let mut text = format!(
+            "{IMAGE}={image}\n{POOL}={pool}\n{SOCKET}={}\n{LINK}={}\n",
+            socket.display(),
+            link.display()
+        );
+
+        if self.driver == Driver::Ublk {
+            text += &format!("{DRIVER}={UBLK}\n");
+        }
+        if self.on_demand {
+            text += &format!("{ON_DEMAND}={YES}\n");
+        }
+        if let Some(service) = &self.service {
+            text += &service.lines();
+        }
+        text += &self.owners.lines();
+
+        if text.len() as u64 > RECORD_BYTES_MAX {
+            return Err(MapError::TooManyOwners(image.clone()).into());
+        }
+        Ok(text)
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let [image, pool, socket] = [IMAGE, POOL, SOCKET].map(|name| value(text, name).map(str::to_owned));
-        let driver = if value(text, DRIVER) == Some(UBLK) { Driver::Ublk } else { Driver::Nbd };
-        Some(Self { image: image?, pool: pool?, socket: socket?.into(), driver })
+        Some(Self {
+            image: value(text, IMAGE)?.to_owned(),
+            pool: value(text, POOL)?.to_owned(),
+            socket: value(text, SOCKET)?.into(),
+            driver: if value(text, DRIVER) == Some(UBLK) { Driver::Ublk } else { Driver::Nbd },
+            on_demand: value(text, ON_DEMAND) == Some(YES),
+            owners: Owners::parse(text),
+            service: OwnService::parse(text),
+        })
+    }
+
+    fn read(path: &Path) -> Option<Self> {
+        Self::parse(&read_text(path, RECORD_BYTES_MAX).ok()?)
     }
 }
 
@@ -130,6 +205,13 @@ fn remove(path: &Path) -> Result<bool, Error> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(failed("remove", path)(error)),
     }
+}
+
+/// A clock that has jumped makes a file seem older.
+fn was_written_within(path: &Path, time: Duration) -> bool {
+    let written = std::fs::metadata(path).and_then(|file| file.modified());
+    let written = written.ok().and_then(|written| written.duration_since(std::time::UNIX_EPOCH).ok());
+    written.is_some_and(|written| written.abs_diff(Duration::from_millis(wall_ms())) < time)
 }
 
 /// The records and links of this host.
@@ -160,16 +242,30 @@ impl Store {
         Ok(self.root.join(DEV).join(record.link()?))
     }
 
-    /// Waits until nobody else maps or unmaps.
-    pub fn lock(&self) -> Result<Lock, Error> {
+    fn open_lock(&self) -> Result<(PathBuf, OwnedFd), Error> {
         let dir = self.root.join(RUNNING);
         std::fs::create_dir_all(&dir).map_err(failed("make", &dir))?;
-        let lock = || -> Result<OwnedFd, Errno> {
-            let dir = open(&dir, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-            flock(&dir, FlockOperation::LockExclusive)?;
-            Ok(dir)
-        };
-        lock().map(Lock).map_err(|error| failed("lock", &dir)(error.into()))
+        let file = open(&dir, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+        let file = file.map_err(|error| failed("lock", &dir)(error.into()))?;
+        Ok((dir, file))
+    }
+
+    /// Waits until nobody else maps or unmaps.
+    pub fn lock(&self) -> Result<Lock, Error> {
+        let (dir, file) = self.open_lock()?;
+        flock(&file, FlockOperation::LockExclusive).map_err(|error| failed("lock", &dir)(error.into()))?;
+        Ok(Lock(file))
+    }
+
+    /// The same with a limit, for a thread that whoever unmaps may be waiting for.
+    pub fn lock_within(&self, limit: Duration) -> Result<Lock, Error> {
+        let (dir, file) = self.open_lock()?;
+        let locked = wait_for(limit, LOCK_LOOK, |is_late| {
+            let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
+            (locked != Err(Errno::WOULDBLOCK) || is_late).then_some(locked)
+        });
+        locked.map_err(|error| failed("lock", &dir)(error.into()))?;
+        Ok(Lock(file))
     }
 
     fn watcher(&self, how: FlockOperation) -> Result<Option<Lock>, Error> {
@@ -267,6 +363,34 @@ impl Store {
         std::fs::read_to_string(self.generation_note(backend)).ok()?.parse().ok()
     }
 
+    /// Forgets the notes by which a device is fenced.
+    pub fn forget_fence(&self, backend: &Backend) -> Result<(), Error> {
+        self.keep_first_hold(backend, None)?;
+        remove(&self.generation_note(backend)).map(drop)
+    }
+
+    fn idle_note(&self, backend: &Backend) -> PathBuf {
+        self.root.join(RUNNING).join(format!(".{}.idle", backend.as_str()))
+    }
+
+    /// Notes that a device has released its image, or with `None` that it has not.
+    pub fn keep_idleness(&self, backend: &Backend, idleness: Option<Idleness>) -> Result<(), Error> {
+        let note = self.idle_note(backend);
+        match idleness {
+            Some(Idleness::UntilRequest) => self.write(&note, ""),
+            Some(Idleness::Wanted) => self.write(&note, WANTED),
+            None => remove(&note).map(drop),
+        }
+    }
+
+    /// What was noted.
+    pub fn idleness(&self, backend: &Backend) -> Option<Idleness> {
+        let note = self.idle_note(backend);
+        let text = std::fs::read_to_string(&note).ok()?;
+        let is_wanted = text == WANTED && was_written_within(&note, WANTED_LIMIT);
+        Some(if is_wanted { Idleness::Wanted } else { Idleness::UntilRequest })
+    }
+
     /// Whether a process watches.
     pub fn is_watched(&self) -> bool {
         matches!(self.watcher(FlockOperation::NonBlockingLockShared), Ok(None))
@@ -316,15 +440,31 @@ impl Store {
 
     /// Records that it is to be mapped after a restart of the host, too.
     pub fn keep_lasting(&self, record: &Record) -> Result<(), Error> {
+        let record = Record { owners: record.owners.without_processes(), ..record.clone() };
         self.write(&self.lasting(&record.image)?, &record.text()?)
+    }
+
+    /// The record of an image that is mapped.
+    pub fn record(&self, backend: &Backend) -> Option<Record> {
+        Record::read(&self.running(backend))
+    }
+
+    /// The record of an image that is to be mapped after a restart of the host.
+    pub fn lasting_record(&self, image: &str) -> Option<Record> {
+        Record::read(&self.lasting(image).ok()?)
+    }
+
+    /// Whether the record of a mapped image was written this recently.
+    pub fn was_kept_within(&self, backend: &Backend, time: Duration) -> bool {
+        was_written_within(&self.running(backend), time)
     }
 
     /// Forgets that an image is mapped, and its link.
     pub fn forget(&self, backend: &Backend, record: Option<&Record>) -> Result<(), Error> {
         remove(&self.running(backend))?;
         self.tell(backend, None)?;
-        self.keep_first_hold(backend, None)?;
-        remove(&self.generation_note(backend))?;
+        self.forget_fence(backend)?;
+        self.keep_idleness(backend, None)?;
         let Some(record) = record else { return Ok(()) };
         let link = self.link_path(record)?;
         if link.is_symlink() {
@@ -447,8 +587,31 @@ mod tests {
     }
 
     fn record(image: &str) -> Record {
-        let socket = "/run/drystone/nbd.sock".into();
-        Record { image: image.into(), pool: "ssd".into(), socket, driver: Driver::Nbd }
+        Record { pool: "ssd".into(), ..Record::new(image, Path::new("/run/drystone/nbd.sock"), Driver::Nbd) }
+    }
+
+    #[test]
+    fn owners_and_services_are_recorded_and_processes_do_not_outlast_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store { root: dir.path().into() };
+        let backend = Backend::of(ClusterId(1), ImageId(2));
+        let service = OwnService {
+            cluster: Some("a:1,b:2".into()),
+            key_file: Some("/my key".into()),
+            mode: drystone::OpenMode::ReadWrite,
+        };
+        let mut record = Record { on_demand: true, service: Some(service), ..record("x") };
+        record.owners.add("DRYSTONE_IMAGE=y".parse().unwrap());
+        let lasting = record.clone();
+        record.owners.add(format!("pid:{}", std::process::id()).parse().unwrap());
+
+        store.keep(&backend, &record).unwrap();
+        store.keep_lasting(&record).unwrap();
+        assert_eq!(store.record(&backend), Some(record.clone()));
+        assert_eq!(store.lasting_record("x"), Some(lasting));
+
+        (0..400).for_each(|number| record.owners.add(format!("{number:0200}").parse().unwrap()));
+        assert!(store.keep(&backend, &record).unwrap_err().to_string().contains("too many owners"));
     }
 
     #[test]

@@ -5,9 +5,12 @@ use admin::plan::Plan;
 use admin::units::ByteSize;
 use attach_service::Error;
 use attach_service::device::Driver;
-use attach_service::map::{self, Line, Mapped};
+use attach_service::map::unmap::Condition;
+use attach_service::map::{self, DriverChoice, Line, MapRequest, Mapped};
+use attach_service::record::Owner;
 use attach_service::service::SOCKET;
 use clap::{Args, Subcommand, ValueEnum};
+use drystone::OpenMode;
 use std::path::PathBuf;
 
 /// Makes an image a block device of this host and prints its path. `drystone attach` must run here.
@@ -16,6 +19,7 @@ use std::path::PathBuf;
 #[command(after_help = "Examples:
   drystone map vm1                  prints /dev/drystone/ssd/vm1: the pool, and the image
   drystone map vm1 --persist        also after each restart of this host
+  drystone map vm1 --on-demand      holds the image only while the device is open
   drystone map ls
   drystone unmap vm1
 
@@ -29,6 +33,21 @@ pub struct MapArgs {
     /// Map it again whenever this host has been restarted
     #[arg(long)]
     pub persist: bool,
+    /// Hold the image only while somebody has the device open, so that an unused device blocks nothing
+    #[arg(long)]
+    pub on_demand: bool,
+    /// Who needs the device, for `drystone unmap --owner`: any text, or pid:N for as long as that process runs
+    #[arg(long, value_name = "NAME")]
+    pub owner: Option<Owner>,
+    /// Use this command's cluster and key instead of the host's, through an attach service that drystone-map runs
+    #[arg(long, conflicts_with_all = ["socket", "driver"])]
+    pub own_service: bool,
+    /// Let other hosts write at the same time, for a cluster file system. drystone-map runs an attach service for that
+    #[arg(long, conflicts_with_all = ["socket", "driver"])]
+    pub shared: bool,
+    /// Only read, also while another host holds the image. drystone-map runs an attach service for that
+    #[arg(long, conflicts_with_all = ["socket", "driver", "shared"])]
+    pub read_only: bool,
     /// The unix socket of `drystone attach`
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
@@ -47,6 +66,8 @@ pub enum DriverName {
     Nbd,
     /// The kernel's ublk driver, which is faster: needs `drystone map watch`
     Ublk,
+    /// ublk where it can do all that nbd can, and else nbd
+    Auto,
 }
 
 /// What else there is to do.
@@ -85,9 +106,38 @@ pub struct UnmapArgs {
     /// Also when it is mounted or open: whoever uses it gets errors, and what was not written yet is lost
     #[arg(long)]
     pub force: bool,
+    /// Only remove this owner. The device stays while it has other owners, or somebody has it open
+    #[arg(long, value_name = "NAME", conflicts_with = "force")]
+    pub owner: Option<Owner>,
     /// Say what would happen, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+}
+
+impl MapArgs {
+    fn request<'a>(&'a self, image: &'a str) -> MapRequest<'a> {
+        let driver = self.driver.map(|name| match name {
+            DriverName::Nbd => DriverChoice::Only(Driver::Nbd),
+            DriverName::Ublk => DriverChoice::Only(Driver::Ublk),
+            DriverName::Auto => DriverChoice::Auto,
+        });
+        let mode = match self {
+            Self { shared: true, .. } => OpenMode::ReadWrite,
+            Self { read_only: true, .. } => OpenMode::ReadOnly,
+            _ => OpenMode::Exclusive,
+        };
+
+        MapRequest {
+            image,
+            socket: &self.socket,
+            driver,
+            persist: self.persist,
+            on_demand: self.on_demand,
+            owner: self.owner.clone().unwrap_or_else(Owner::administrator),
+            own_service: self.own_service,
+            mode,
+        }
+    }
 }
 
 /// Runs `map`.
@@ -106,13 +156,7 @@ pub fn run(global: &Global, args: &MapArgs) -> Result<(), Error> {
         }
         (None, Some(image)) if args.dry_run => Ok(global.show_plan(&plan_map(global, image, args)?)?),
         (None, Some(image)) => {
-            let driver = args.driver.map(|name| match name {
-                DriverName::Nbd => Driver::Nbd,
-                DriverName::Ublk => Driver::Ublk,
-            });
-
-            let Mapped { record, device, path } =
-                map::map(&global.contact(), image, &args.socket, driver, args.persist, global)?;
+            let Mapped { record, device, path } = map::map(&global.contact(), args.request(image), global)?;
             let path = path.display().to_string();
             Ok(global.either(
                 &serde_json::json!({ "image": record.image, "path": path, "device": device }),
@@ -130,6 +174,9 @@ fn plan_map(global: &Global, name: &str, args: &MapArgs) -> Result<Plan, admin::
     admin::files::check_disk(&image.name, "map")?;
 
     let mut plan = Plan::with(format!("map {name}"), ["it is a block device of this host"]);
+    if args.on_demand {
+        plan.extend(["the device holds it only while it is open"]);
+    }
     if args.persist {
         plan.extend(["it is mapped again after each restart"]);
     }
@@ -138,17 +185,26 @@ fn plan_map(global: &Global, name: &str, args: &MapArgs) -> Result<Plan, admin::
 
 /// Runs `unmap`.
 pub fn unmap(global: &Global, args: &UnmapArgs) -> Result<(), Error> {
+    let condition = match &args.owner {
+        Some(owner) => Condition::LastOwner(owner),
+        None if args.force => Condition::Force,
+        None => Condition::Unused,
+    };
+
     if args.dry_run {
-        map::unmap::check(&args.image, args.force)?;
+        map::unmap::check(&args.image, condition)?;
 
         let effect = "its device is given back, and not mapped again after a restart";
         let mut plan = Plan::with(format!("unmap {}", args.image), [effect]);
         if args.force {
             plan.extend(["whoever uses it gets errors"]);
         }
+        if args.owner.is_some() {
+            plan.extend(["it stays if it has other owners, or somebody has it open"]);
+        }
         return Ok(global.show_plan(&plan)?);
     }
-    Ok(global.done(&map::unmap::run(&args.image, args.force)?)?)
+    Ok(global.done(&map::unmap::run(&args.image, condition)?)?)
 }
 
 fn table(lines: &[Line]) -> String {
@@ -160,5 +216,7 @@ fn table(lines: &[Line]) -> String {
         .with(">SIZE", |line| ByteSize(line.size_bytes))
         .with("PERSIST", |line| yes_no(line.persist))
         .with("USED", |line| or_dash(line.used.as_ref().map(in_words)))
+        .with("ON DEMAND", |line| if line.idle { "idle" } else { yes_no(line.on_demand) })
+        .with("OWNERS", |line| or_dash(Some(&line.owners).filter(|owners| !owners.is_empty())))
         .text()
 }

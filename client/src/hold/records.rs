@@ -79,6 +79,14 @@ impl HoldRecords<'_> {
             .then(|| self.refusal_by_destination(&hold))
     }
 
+    /// Why opening the image on this host could fence another host's user, who may only be silent for a moment. `None` if the image is
+    /// free or this host's, or if this host is admitted.
+    pub fn refusal_without_takeover(&self, host: &str, now: WallMs) -> Option<AdminError> {
+        let hold = self.hold().ok()??.hold;
+        let is_foreign = !hold.free && hold.program.host != host;
+        (is_foreign && !self.admits(host, now)).then(|| AdminError::held_by(&hold))
+    }
+
     fn refusal_by_destination(&self, hold: &Hold) -> AdminError {
         let host = self.successor().map_or_else(|| "another host".to_owned(), |successor| successor.host);
         AdminError::Held {

@@ -78,19 +78,21 @@ impl Control {
         }
     }
 
-    /// Makes a device with a mark and returns its number. It appears with `start`. It has no more queues than the host has CPUs.
-    pub fn add(&mut self, mark: u64, queues: usize) -> Result<u32, UblkError> {
+    /// Makes a device with a mark and returns its number, which is `number` or else any. It appears with `start`. It has no more
+    /// queues than the host has CPUs.
+    pub fn add(&mut self, number: Option<u32>, mark: u64, queues: usize) -> Result<u32, UblkError> {
+        let device = number.unwrap_or(abi::ANY_DEVICE);
         let mut info = Info {
             queues: queues.clamp(1, QUEUES_MAX.into()) as u16,
             depth: DEPTH,
             io_bytes: IO_BYTES,
-            device: abi::ANY_DEVICE,
+            device,
             flags: abi::RECOVERY | abi::RECOVERY_REISSUE,
             mark,
             ..Info::default()
         };
         let payload = (&raw mut info as u64, size_of::<Info>() as u16);
-        self.call(abi::ADD, abi::ANY_DEVICE, payload, 0).map_err(not_added)?;
+        self.call(abi::ADD, device, payload, 0).map_err(not_added)?;
         // SAFETY: the driver has written to it; the compiler does not know.
         Ok(unsafe { (&raw const info).read_volatile() }.device)
     }
@@ -146,15 +148,18 @@ impl Control {
         done.map(|_| ()).map_err(failed("change the size of a device"))
     }
 
-    /// Removes a device. Whoever uses it gets errors.
-    pub fn remove(&mut self, device: u32) -> Result<(), UblkError> {
+    /// Has a device disappear after its last request. It keeps its number.
+    pub(super) fn stop(&mut self, device: u32) -> Result<(), UblkError> {
         match self.call(abi::STOP, device, (0, 0), 0) {
             Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(failed("stop a device")(error)),
-            _ => {
-                let done = self.call(abi::DELETE, device, (0, 0), 0);
-                done.map(|_| ()).map_err(failed("remove a device"))
-            }
+            _ => Ok(()),
         }
+    }
+
+    /// Removes a device. Whoever uses it gets errors. It returns only after the device's server has let go of it.
+    pub fn remove(&mut self, device: u32) -> Result<(), UblkError> {
+        self.stop(device)?;
+        self.call(abi::DELETE, device, (0, 0), 0).map(drop).map_err(failed("remove a device"))
     }
 
     /// A device that is there.

@@ -41,7 +41,7 @@ pub struct Disk {
     mode: Mode,
     /// Is told once that the device has been removed, or cannot be served.
     on_end: Option<Sender<Result<(), UblkError>>>,
-    /// Requests for which the client library had no room: at most one for each tag.
+    /// Requests for which the client library had no room, or no image: at most one for each tag.
     waiting: VecDeque<Request>,
     /// Requests that the client library has, by tag.
     begun: Vec<Option<Request>>,
@@ -133,6 +133,23 @@ impl Disk {
 
     pub fn pause(&mut self) {
         self.mode = Mode::Paused;
+    }
+
+    /// Whether requests wait that the client library does not have.
+    pub fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty() || self.no_space.is_active()
+    }
+
+    /// Fails the requests that wait for an image.
+    pub fn fail_waiting(&mut self) {
+        while let Some(request) = self.waiting.pop_front() {
+            self.answer(request.tag, -libc::EIO);
+        }
+    }
+
+    /// Fails all requests of a device that has no image.
+    pub fn fail_from_now_on(&mut self) {
+        self.mode = Mode::Failing;
     }
 
     /// Fails the requests that wait, and then all further ones. A device without any is left alone: they are not what keeps it.

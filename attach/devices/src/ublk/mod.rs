@@ -1,6 +1,6 @@
 //! An image as a block device that the kernel's ublk driver makes and this process serves.
 //!
-//! `Control` makes devices, starts them, finds those that a process has left behind, and removes them. `serve` runs one: `device`
+//! `Control` makes devices, starts them, finds those that a process has left behind, and removes them. `Server` runs one: `device`
 //! takes the requests of its `Queues` and gives them to the client library, on an I/O thread. The process may die: the
 //! kernel keeps the device and its requests until another one serves it. `abi` has the kernel's numbers.
 
@@ -14,7 +14,7 @@ mod server;
 pub use control::{Control, DeviceStatus, State};
 pub use device::Served;
 pub use rings::LeftRings;
-pub use server::serve;
+pub use server::Server;
 
 use std::io;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! What the service does for all exports, or for all connections of one: it lists them, counts their use, and has clients
-//! reconnect that would not learn a new size otherwise.
+//! What the service does for all exports, or for all connections of one: it lists them, counts their use, has clients
+//! reconnect that would not learn a new size otherwise, and ends the connections of a device that nobody has open.
 
 use super::{Attach, Phase};
 use crate::handshake::Refused;
@@ -74,6 +74,29 @@ impl Attach {
         if let Some(peer) = self.peer(place) {
             let answer = if found { answer::ACK } else { answer::ERR_UNKNOWN };
             proto::put_answer(&mut peer.out.small, option::RECONNECT, answer, &[]);
+        }
+        self.dirty.push_back(place);
+    }
+
+    /// Answers `option::RELEASE`. Requests that have come whole are still carried out.
+    pub(super) fn release(&mut self, place: u16, name: &str) {
+        // A client over TCP is not this host's `drystone map`, and only a unix socket has no port.
+        let is_local = self.peer(place).is_some_and(|peer| peer.from.port() == 0);
+
+        for (place, peer) in (0..).zip(&mut self.peers) {
+            if let Some(peer) = peer
+                && is_local
+                && peer.mapped_export.as_deref() == Some(name)
+                && let Phase::Using { transmission, .. } = &mut peer.phase
+            {
+                transmission.end();
+                self.dirty.push_back(place);
+            }
+        }
+
+        if let Some(peer) = self.peer(place) {
+            let answer = if is_local { answer::ACK } else { answer::ERR_POLICY };
+            proto::put_answer(&mut peer.out.small, option::RELEASE, answer, &[]);
         }
         self.dirty.push_back(place);
     }

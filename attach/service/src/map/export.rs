@@ -1,8 +1,7 @@
 //! The service's side: an image is asked for as any NBD client does it, and its connection is kept for the kernel.
 
-use crate::Error;
-use crate::device::{self, Device};
 use crate::error::MapError;
+use crate::reconnect::ask_option;
 use attach_nbd::proto::{self, answer, info, option};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::io::{self, Read, Write};
@@ -33,12 +32,6 @@ pub struct Export {
 }
 
 impl Export {
-    /// A connection for a device that leads to this process instead of the service, and our end of it.
-    pub(super) fn local(device: Device) -> Result<(Self, UnixStream), Error> {
-        let (connection, ours) = UnixStream::pair().map_err(|source| Error::io("make a socket", source))?;
-        Ok((Self { connection, size_bytes: device::size_bytes(device), flags: 0 }, ours))
-    }
-
     /// Whether the other side has closed the connection. It reads nothing, since the kernel may be using it.
     pub(super) fn has_ended(&self) -> bool {
         poll(&mut [PollFd::new(&self.connection, PollFlags::empty())], Some(&Timespec::default())) == Ok(1)
@@ -57,10 +50,28 @@ pub fn connect(socket: &Path) -> Result<UnixStream, MapError> {
 
 /// Asks that service for an image.
 pub fn open(connection: UnixStream, socket: &Path, image: &str) -> Result<Export, MapError> {
+    ask(connection, socket, option::GO, image)
+}
+
+/// Only asks what an image is like, which does not take it. The connection is good for nothing more.
+pub(super) fn describe(socket: &Path, image: &str) -> Result<Export, MapError> {
+    ask(connect(socket)?, socket, option::INFO, image)
+}
+
+/// Has the service end the connection of an image's device.
+pub fn release(socket: &Path, image: &str) -> Result<(), MapError> {
+    match ask_option(socket, option::RELEASE, image) {
+        Ok(Some(answer::ACK)) => Ok(()),
+        Ok(_) => Err(MapError::OldService),
+        Err(source) => Err(MapError::NoService { socket: socket.to_owned(), source }),
+    }
+}
+
+fn ask(connection: UnixStream, socket: &Path, option: u32, image: &str) -> Result<Export, MapError> {
     let no_service = |source: io::Error| MapError::NoService { socket: socket.to_owned(), source };
     let limit = |limit| connection.set_read_timeout(limit).and_then(|()| connection.set_write_timeout(limit));
     limit(Some(ANSWER_LIMIT)).map_err(no_service)?;
-    let (size_bytes, flags) = match greet(&connection, image) {
+    let (size_bytes, flags) = match greet(&connection, option, image) {
         Ok(Ok(told)) => told,
         Ok(Err(why)) => return Err(MapError::Refused { image: image.to_owned(), why }),
         Err(source) => return Err(MapError::NoAnswer { socket: socket.to_owned(), source }),
@@ -81,18 +92,18 @@ fn take(from: &mut impl Read, len: usize) -> io::Result<Vec<u8>> {
 }
 
 /// The handshake: size and flags, or the server's refusal.
-fn greet(mut stream: impl Read + Write, image: &str) -> io::Result<Result<(u64, u16), String>> {
+fn greet(mut stream: impl Read + Write, option: u32, image: &str) -> io::Result<Result<(u64, u16), String>> {
     let greeting = take(&mut stream, GREETING_BYTES)?;
     let mut fields = Fields(&greeting);
     if (fields.u64(), fields.u64()) != (Some(proto::INIT_MAGIC), Some(proto::OPTION_MAGIC)) {
         return Err(strange("who listens there does not speak NBD"));
     }
-    stream.write_all(&asked(image))?;
+    stream.write_all(&asked(option, image))?;
     let mut told = None;
     for _ in 0..ANSWERS_MAX {
         let head = take(&mut stream, ANSWER_HEAD_BYTES)?;
         let mut fields = Fields(&head);
-        let is_ours = fields.u64() == Some(proto::OPTION_REPLY_MAGIC) && fields.u32() == Some(option::GO);
+        let is_ours = fields.u64() == Some(proto::OPTION_REPLY_MAGIC) && fields.u32() == Some(option);
         let (Some(kind), Some(len)) = (fields.u32(), fields.u32()) else {
             return Err(strange("a short answer"));
         };
@@ -115,10 +126,10 @@ fn greet(mut stream: impl Read + Write, image: &str) -> io::Result<Result<(u64, 
 }
 
 /// Our flags, and the wish to use the image. Structured replies are not asked for: the kernel does not know them.
-fn asked(image: &str) -> Vec<u8> {
+fn asked(option: u32, image: &str) -> Vec<u8> {
     let mut out = (proto::FIXED_NEWSTYLE | proto::NO_ZEROES).to_be_bytes().to_vec();
     out.extend_from_slice(&proto::OPTION_MAGIC.to_be_bytes());
-    out.extend_from_slice(&option::GO.to_be_bytes());
+    out.extend_from_slice(&option.to_be_bytes());
     // The name's length, the name, and two questions. Who asks the first may use all sizes that the answer allows.
     out.extend_from_slice(&(4 + image.len() as u32 + 6).to_be_bytes());
     out.extend_from_slice(&(image.len() as u32).to_be_bytes());
@@ -189,20 +200,20 @@ mod tests {
     #[test]
     fn the_service_tells_size_and_flags_or_why_not() {
         let mut server = Server::new(Ok(Told { size_bytes: 1 << 30, read_only: true }));
-        let (size, flags) = greet(&mut server, "Büro 1").unwrap().unwrap();
+        let (size, flags) = greet(&mut server, option::GO, "Büro 1").unwrap().unwrap();
         assert_eq!((size, server.image.as_str()), (1 << 30, "Büro 1"));
         assert!(server.handshake.is_mapped_device());
         assert!(flags & proto::export_flag::READ_ONLY != 0 && flags & proto::export_flag::SEND_DF == 0);
 
         let mut server = Server::new(Err(Refused::Unknown("no such image".to_owned())));
-        assert_eq!(greet(&mut server, "x").unwrap(), Err("no such image".to_owned()));
+        assert_eq!(greet(&mut server, option::GO, "x").unwrap(), Err("no such image".to_owned()));
     }
 
     #[test]
     fn somebody_else_at_the_socket_is_named_as_such() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         theirs.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
-        let why = greet(&ours, "x").unwrap_err();
+        let why = greet(&ours, option::GO, "x").unwrap_err();
         assert!(why.to_string().contains("does not speak NBD"), "{why}");
     }
 }

@@ -6,22 +6,16 @@
 //! second note has the generation of the image that the device shows.
 
 use super::Directory;
-use super::export::Export;
 use crate::Error;
-use crate::device::{self, Backend, Device};
+use crate::device::{self, Backend};
 use crate::error::MapError;
-use crate::own_image::{boot_id, has_ended};
+use crate::own_image::{boot_id, has_ended, refused_use};
 use crate::record::Store;
-use attach_nbd::problem::Problem;
-use attach_nbd::proto::{self, Command, Request};
-use client::{AdminError, HoldRecords, IoError, Machine};
+use client::{AdminError, HoldRecords, Machine};
 use placement::{Hold, key};
 use reactor::WallMs;
-use std::io::{self, Read, Write};
-use std::os::unix::net::UnixStream;
 use support_os::deadline::wall_ms;
 use support_os::host_name;
-use support_os::process::spawn_thread;
 use wire::HoldNumber;
 
 impl Directory {
@@ -47,6 +41,15 @@ impl Directory {
         Ok(HoldRecords { id, items: &items }.refusal_of_new_user(&machine, WallMs(wall_ms()), has_ended()))
     }
 
+    /// Refuses an image that another host has not given back, be that host silent or not.
+    pub(super) fn refuse_takeover(&mut self, backend: &Backend, name: &str) -> Result<(), Error> {
+        let Some(id) = backend.image() else { return Ok(()) };
+        let items = self.cluster.range(&key::hold(id))?;
+        let refusal =
+            HoldRecords { id, items: &items }.refusal_without_takeover(&host_name(), WallMs(wall_ms()));
+        refusal.map_or(Ok(()), |source| Err(refused_use(name, source)))
+    }
+
     /// What to note for a device whose image has just been opened. The destination of a migration has yet to get its number.
     pub(super) fn first_hold(&mut self, backend: &Backend) -> Result<HoldNumber, Error> {
         Ok(match self.hold(backend)? {
@@ -56,7 +59,7 @@ impl Directory {
     }
 
     /// How often an image's contents were replaced. Those of a snapshot never are.
-    fn generation(&mut self, backend: &Backend) -> Result<u64, Error> {
+    pub(super) fn generation(&mut self, backend: &Backend) -> Result<u64, Error> {
         let Some(image) = backend.image() else { return Ok(0) };
         Ok(self.cluster.value(&key::generation(image))?.unwrap_or(0))
     }
@@ -94,29 +97,5 @@ impl Directory {
         let items = self.cluster.range(&key::hold(image))?;
         let machine = Machine { host: host_name(), boot_id: boot_id() };
         Ok(HoldRecords { id: image, items: &items }.is_fenced(&machine, first, WallMs(wall_ms())))
-    }
-}
-
-/// A connection on which every request fails. Without one they would wait for minutes, and a disconnected device's number would go
-/// to another image while paths still lead to it.
-pub fn dead_end(device: Device) -> Result<Export, Error> {
-    let (export, ours) = Export::local(device)?;
-    spawn_thread("fenced", move || drop(refuse_all(&ours)))?;
-    Ok(export)
-}
-
-/// Ends when the kernel closes its side.
-fn refuse_all(mut stream: &UnixStream) -> io::Result<()> {
-    loop {
-        let (mut head, mut reply) = ([0; proto::REQUEST_BYTES], Vec::new());
-        stream.read_exact(&mut head)?;
-        let request = Request::decode(&head).ok_or(io::ErrorKind::InvalidData)?;
-        match request.command {
-            Command::Disconnect => return Ok(()),
-            Command::Write => _ = io::copy(&mut stream.take(request.len.into()), &mut io::sink())?,
-            _ => {}
-        }
-        proto::put_simple(&mut reply, request.cookie, Problem::Io(IoError::FENCED).errno());
-        stream.write_all(&reply)?;
     }
 }

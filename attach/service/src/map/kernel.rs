@@ -151,9 +151,14 @@ impl Kernel {
         // The kernel takes no connection while a new size waits. If the service has died meanwhile, the size and the requests would
         // wait for each other until the reconnect timeout, so the size is left to the next connection.
         if device::size_bytes(device) != export.size_bytes && !export.has_ended() {
-            self.change(device, backend, "size", |to| to.u64(SIZE_BYTES, export.size_bytes))?;
+            self.resize(device, backend, export.size_bytes)?;
         }
         Ok(())
+    }
+
+    /// Gives a device another size, after the requests in flight.
+    pub fn resize(&mut self, device: Device, backend: &Backend, size_bytes: u64) -> Result<(), MapError> {
+        self.change(device, backend, "size", |to| to.u64(SIZE_BYTES, size_bytes))
     }
 
     /// Gives a device back. Requests that wait for a service fail.

@@ -5,23 +5,27 @@
 //! driver's mark that it is the same, takes the image over from its former self, and gets the requests that have waited.
 
 use super::Directory;
+use super::idle::{self, Refusals};
+use super::monitor::Monitor;
+use super::task::Task;
 use super::threads::ThreadPool;
-use crate::device::{self, Backend, Device};
+use crate::device::{self, Backend, Device, Driver, Progress};
 use crate::error::MapError;
-use crate::record::{Record, Store};
+use crate::record::{Idleness, Record, Store};
 use crate::threading::Threading;
 use crate::{Error, own_image};
-use admin::cluster::Cluster;
+use admin::cluster::{Cluster, Contact, service_addresses};
 use attach_devices::OpenImage;
-use attach_devices::ublk::{Control, DEPTH, Served, State, UblkError};
+use attach_devices::ublk::{self, Control, DEPTH, Served, State, UblkError};
 use client::UserHistory;
 use collections::SortedMap;
 use drystone::{NodeAddresses, OpenMode};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_os::Stop;
 use support_os::deadline::Deadline;
 use support_os::process::spawn_thread;
 use wire::ClusterId;
@@ -64,7 +68,6 @@ pub fn clear(store: &Store, backend: &Backend) -> Result<(), Error> {
 }
 
 /// An image to be served, and where.
-#[derive(Clone)]
 struct Order {
     store: Store,
     backend: Backend,
@@ -85,6 +88,8 @@ struct Ready {
 struct Server {
     served: Arc<Served>,
     thread: JoinHandle<Result<(), Error>>,
+    /// Tells it that its device was closed after the requests had made this progress.
+    unused: Sender<Progress>,
     /// The device has this size, or the driver has refused it.
     told_bytes: u64,
     cluster: ClusterId,
@@ -94,28 +99,78 @@ struct Server {
 /// All devices that this program serves.
 pub struct Servers {
     running: SortedMap<Backend, Server>,
+    /// When each may be started, also again.
+    starts: SortedMap<Backend, Task>,
     threading: Threading,
 }
 
 impl Servers {
     /// None yet.
     pub fn new(threading: Threading) -> Self {
-        Self { running: SortedMap::new(), threading }
+        Self { running: SortedMap::new(), starts: SortedMap::new(), threading }
     }
 
-    /// Whether an image is served, or about to be.
-    pub fn has(&self, backend: &Backend) -> bool {
-        self.running.contains_key(backend)
-    }
-
-    /// Begins to serve an image.
-    pub fn start(
+    /// Serves the images of these records, and no others.
+    pub fn follow(
         &mut self,
+        contact: &Contact,
         store: &Store,
-        (backend, record): (&Backend, &Record),
-        cluster: ClusterId,
-        addresses: NodeAddresses,
+        records: &SortedMap<&Backend, &Record>,
+        monitor: &Monitor,
+        stop: &Stop,
+    ) {
+        self.starts.retain(|backend, _| records.contains_key(&backend));
+        for (backend, server) in &self.running {
+            if let Some(size_bytes) =
+                monitor.size_bytes(backend).filter(|_| store.idleness(backend).is_some())
+            {
+                server.served.size_bytes.store(size_bytes, Ordering::Relaxed);
+            }
+        }
+
+        for (backend, error) in self.look(|backend| records.contains_key(&backend)) {
+            let Some(task) = self.starts.get_mut(&backend) else { continue };
+            let Some(error) = error else {
+                // Its device has been removed, and the next one is waited for.
+                *task = Task::default();
+                continue;
+            };
+            task.log_once(backend.as_str(), &error);
+            if let Err(error) = store.tell(&backend, Some(&error.to_string())) {
+                tracing::warn!("{error}");
+            }
+        }
+
+        for (&backend, &record) in records {
+            let mut task = self.starts.remove(backend).unwrap_or_default();
+            if !self.running.contains_key(backend) && task.is_due() && !stop.is_requested() {
+                task.begin();
+                if let Err(error) = self.start(contact, store, backend, record) {
+                    task.log_once(&record.image, &error);
+                }
+            }
+            self.starts.insert(backend.clone(), task);
+        }
+    }
+
+    /// Has a device release its image that was closed after its requests had made this progress.
+    pub fn release(&self, backend: &Backend, seen: Progress) {
+        if let Some(server) = self.running.get(backend) {
+            // A server that has ended holds nothing.
+            let _ = server.unused.send(seen);
+        }
+    }
+
+    fn start(
+        &mut self,
+        contact: &Contact,
+        store: &Store,
+        backend: &Backend,
+        record: &Record,
     ) -> Result<(), Error> {
+        let cluster = Directory::connect(contact, store)?.id;
+        let addresses = contact.cluster.clone().or_else(|| store.service_cluster());
+        let addresses = service_addresses(&addresses.unwrap_or_default())?;
         let pool =
             match self.running.values().find(|server| server.cluster == cluster && !server.pool.has_failed())
             {
@@ -133,14 +188,15 @@ impl Servers {
             pool: pool.clone(),
         };
         let shared = served.clone();
-        let thread = spawn_thread("image", move || order.carry_out(&shared))?;
-        self.running.insert(backend.clone(), Server { served, thread, told_bytes: 0, cluster, pool });
+        let (unused, told_unused) = channel();
+        let thread = spawn_thread("image", move || order.carry_out(&shared, told_unused))?;
+        self.running.insert(backend.clone(), Server { served, thread, unused, told_bytes: 0, cluster, pool });
         Ok(())
     }
 
     /// Looks after all: ends those that are not `wanted`, tells new sizes, and returns those that have ended, with the reason if
     /// that was an error.
-    pub fn look(&mut self, wanted: impl Fn(&Backend) -> bool) -> Vec<(Backend, Option<Error>)> {
+    fn look(&mut self, wanted: impl Fn(&Backend) -> bool) -> Vec<(Backend, Option<Error>)> {
         for (backend, server) in &mut self.running {
             if !wanted(backend) {
                 server.served.unmapped.store(true, Ordering::Relaxed);
@@ -186,19 +242,19 @@ impl Server {
             return;
         }
         if let Err(error) = Control::open().and_then(|mut driver| driver.resize(device.number, size_bytes)) {
-            tracing::warn!(%device, "the new size is seen when the image is mapped again: {error}");
+            tracing::warn!(%device, "the new size is seen when the device is idle or mapped again: {error}");
         }
     }
 }
 
 impl Order {
     /// Serves the image until its device is removed.
-    fn carry_out(&self, served: &Arc<Served>) -> Result<(), Error> {
+    fn carry_out(&self, served: &Arc<Served>, unused: Receiver<Progress>) -> Result<(), Error> {
         let (sender, ready) = channel();
         std::thread::scope(|scope| {
             // The start reads the partition table, which may hang. Meanwhile the device can still be unmapped.
-            let server = scope.spawn(|| self.serve(served, sender));
-            let started = ready.recv().map_or(Ok(()), |ready| self.start(&ready));
+            let server = scope.spawn(move || self.serve(served, &sender, &unused));
+            let started = ready.iter().try_for_each(|ready| self.start(&ready));
             if started.is_err() {
                 served.has_failed.store(true, Ordering::Relaxed);
                 served.stop.store(true, Ordering::Release);
@@ -223,28 +279,62 @@ impl Order {
         Ok(())
     }
 
-    fn serve(&self, served: &Arc<Served>, ready: Sender<Ready>) -> Result<(), Error> {
-        let image = self.open(served)?;
-        let size_bytes = image.info.disk_bytes;
-        served.size_bytes.store(size_bytes, Ordering::Relaxed);
-        let mut driver = Control::open().map_err(MapError::Ublk)?;
-        let (number, orphaned) = match self.orphan(&mut driver)? {
-            Some(number) => (number, true),
-            None => (self.make(&mut driver, size_bytes, image.snapshot.is_some())?, false),
+    fn serve(
+        &self,
+        served: &Arc<Served>,
+        ready: &Sender<Ready>,
+        unused: &Receiver<Progress>,
+    ) -> Result<(), Error> {
+        let Self { store, backend, record, pool, .. } = self;
+        let mut image = store.idleness(backend).is_none().then(|| self.open(served)).transpose()?;
+        let size_bytes = match &image {
+            Some(image) => image.info.disk_bytes,
+            None => self.directory()?.size_bytes(&record.image)?,
         };
-        let outcome =
-            attach_devices::ublk::serve(number, image, served, self.pool.left_rings.clone(), || {
+        served.size_bytes.store(size_bytes, Ordering::Relaxed);
+
+        let mut driver = Control::open().map_err(MapError::Ublk)?;
+        let mut orphan = self.orphan(&mut driver)?;
+        let number = orphan.map_or_else(|| self.make(&mut driver, None, size_bytes), Ok)?;
+        loop {
+            let server = ublk::Server::new(
+                number,
+                &pool.io,
+                &record.image,
+                image.take(),
+                served,
+                pool.left_rings.clone(),
+            );
+            let mut tending =
+                Tending { order: self, served, unused, refusals: Refusals::default(), is_withdrawn: false };
+            let outcome = server.and_then(|server| {
                 // Who waits for it has gone only together with this thread.
-                let _ = ready.send(Ready { number, orphaned });
+                let _ = ready.send(Ready { number, orphaned: orphan.take().is_some() });
+                server.run(|server| tending.turn(server, Device::ublk(number)))
             });
-        if matches!(driver.find(number), Ok(None)) {
-            self.store.unname(Device::ublk(number))?;
+
+            if outcome.is_err() || !tending.is_withdrawn || served.stop.load(Ordering::Acquire) {
+                if matches!(driver.find(number), Ok(None)) {
+                    store.unname(Device::ublk(number))?;
+                }
+                return outcome.map_err(|error| MapError::Ublk(error).into());
+            }
+            self.make(&mut driver, Some(number), served.size_bytes.load(Ordering::Relaxed))?;
         }
-        outcome.map_err(|error| MapError::Ublk(error).into())
     }
 
-    fn make(&self, driver: &mut Control, size_bytes: u64, read_only: bool) -> Result<u32, Error> {
-        let number = driver.add(mark(&self.backend), self.pool.thread_count()).map_err(MapError::Ublk)?;
+    /// Makes a device. One that replaces another gets its number, since copies of its node may exist, as in containers.
+    fn make(&self, driver: &mut Control, replaced: Option<u32>, size_bytes: u64) -> Result<u32, Error> {
+        let _lock = self.store.lock()?;
+        if let Some(number) = replaced {
+            driver.remove(number).map_err(MapError::Ublk)?;
+            self.store.unname(Device::ublk(number))?;
+        }
+        self.store.record(&self.backend).ok_or_else(|| MapError::NotMapped(self.record.image.clone()))?;
+
+        let read_only = self.backend.image().is_none();
+        let number =
+            driver.add(replaced, mark(&self.backend), self.pool.thread_count()).map_err(MapError::Ublk)?;
         let described = self.store.name(Device::ublk(number), &self.backend).and_then(|()| {
             driver.describe(number, size_bytes, read_only).map_err(|error| MapError::Ublk(error).into())
         });
@@ -285,10 +375,14 @@ impl Order {
         Ok(None)
     }
 
+    fn directory(&self) -> Result<Directory, Error> {
+        Ok(Directory { cluster: Cluster::at(&self.addresses.current())?, id: self.cluster })
+    }
+
     /// Opens the image for this host only; for a fenced device, to read it, unless its contents were replaced.
     fn open(&self, served: &Served) -> Result<OpenImage, Error> {
         let Self { store, backend, record, .. } = self;
-        let mut directory = Directory { cluster: Cluster::at(&self.addresses.current())?, id: self.cluster };
+        let mut directory = self.directory()?;
         if directory.is_fenced(store, backend)? {
             tracing::warn!("{}", MapError::Fenced(record.image.clone()));
             let mut image = self.open_as(served, OpenMode::ReadOnly)?;
@@ -311,8 +405,8 @@ impl Order {
 
     fn open_as(&self, served: &Served, mode: OpenMode) -> Result<OpenImage, Error> {
         let name = &self.record.image;
-        let history =
-            if device::find(&self.backend).is_some() { UserHistory::Unknown } else { UserHistory::New };
+        let is_in_use = device::find(&self.backend).is_some() && self.store.idleness(&self.backend).is_none();
+        let history = if is_in_use { UserHistory::Unknown } else { UserHistory::New };
         let image = own_image::open(&self.pool.io, name, mode, history, &served.stop)?;
 
         // The name may be another image's by now.
@@ -320,6 +414,75 @@ impl Order {
             return Ok(image);
         }
         Err(MapError::NameTaken(name.clone()).into())
+    }
+}
+
+/// What the thread of a device does for it if it is mapped on demand.
+struct Tending<'a> {
+    order: &'a Order,
+    served: &'a Served,
+    unused: &'a Receiver<Progress>,
+    refusals: Refusals,
+    /// The device has been taken away, to be made again with another size.
+    is_withdrawn: bool,
+}
+
+impl Tending<'_> {
+    fn turn(&mut self, server: &mut ublk::Server, device: Device) -> Result<(), UblkError> {
+        let seen = self.unused.try_iter().last();
+        if server.has_image() {
+            return seen.map_or(Ok(()), |seen| self.release(server, seen));
+        }
+
+        let Order { store, backend, .. } = self.order;
+        let Some(idleness) = store.idleness(backend).filter(|_| !self.is_withdrawn) else { return Ok(()) };
+        if server.has_requests()? {
+            return self.wake(server, idleness);
+        }
+
+        let is_started = device::backend_of(device).is_some();
+        let is_outgrown = self.served.size_bytes.load(Ordering::Relaxed) != device::size_bytes(device);
+        if is_started && is_outgrown && !Driver::Ublk.can_resize() && device::users(device).is_empty() {
+            self.is_withdrawn = true;
+            return server.withdraw();
+        }
+        if idleness == Idleness::Wanted { self.wake(server, idleness) } else { Ok(()) }
+    }
+
+    fn release(&self, server: &mut ublk::Server, seen: Progress) -> Result<(), UblkError> {
+        let Order { store, backend, record, .. } = self.order;
+        let mut image = None;
+        let released = idle::release(store, backend, seen, || {
+            image = server.detach().map_err(MapError::Ublk)?;
+            Ok(image.is_some())
+        });
+        if let Err(error) = released {
+            tracing::info!("{} is not released: {error}", record.image);
+        }
+
+        match image {
+            Some(image) if store.idleness(backend).is_some() => Ok(image.give_back().map(drop)?),
+            Some(image) => server.attach(image),
+            None => Ok(()),
+        }
+    }
+
+    fn wake(&mut self, server: &mut ublk::Server, idleness: Idleness) -> Result<(), UblkError> {
+        let Order { store, backend, record, .. } = self.order;
+        let opened = self.order.directory().and_then(|mut directory| {
+            directory.wake(store, (backend, record), idleness, || {
+                Ok((self.order.open_as(self.served, OpenMode::Exclusive)?, backend.image().is_some()))
+            })
+        });
+
+        match opened {
+            Ok(image) => {
+                self.refusals = Refusals::default();
+                server.attach(image)
+            }
+            Err(error) if self.refusals.note(store, backend, idleness, &error) => server.fail_requests(),
+            Err(_) => Ok(()),
+        }
     }
 }
 

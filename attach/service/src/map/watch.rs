@@ -1,117 +1,41 @@
-//! `drystone map watch`: maps what is to be mapped after a restart of the host, serves the devices of the ublk driver, and gives
-//! those of the NBD client new connections when theirs have ended, and new sizes when their images change.
+//! `drystone map watch`: maps what is to be mapped after a restart of the host, serves the devices of the ublk driver, connects those of
+//! the NBD client again, and has unused devices release their images.
 //!
-//! The kernel tells of connections that have ended. Messages can be lost; a device whose requests stand still gets another
-//! connection, too. That does no harm: the kernel takes one only in place of one that has ended.
+//! The first thread looks after the devices of the host's services. Each service that this program runs itself gets a further one, so
+//! that a cluster which does not answer holds up no device of another.
 
-use super::export::Export;
-use super::kernel::{Dead, Kernel};
+use super::connections::Connections;
+use super::idle::UnusedDevices;
+use super::local::{LocalConnection, Requests};
 use super::monitor::Monitor;
+use super::registration::Registration;
 use super::served::Servers;
-use super::standby::{Standby, is_outage};
-use super::{Directory, choose, export, fence, only_root, open_kernel};
-use crate::device::{self, Backend, Device, Driver, Progress};
+use super::supervisor::{Supervisor, contact_of};
+use super::task::Task;
+use super::{Directory, DriverChoice, choose, export, only_root, open_kernel, unmap};
+use crate::device::{self, Backend, Device, Driver};
 use crate::error::MapError;
-use crate::record::{Record, Store};
+use crate::record::{Idleness, OwnService, Record, Store};
 use crate::threading::Threading;
 use crate::{Error, process};
-use admin::cluster::{Contact, service_addresses};
+use admin::cluster::Contact;
 use admin::context::Context;
+use admin::{Failure, Kind};
 use collections::SortedMap;
-use reactor::{Backoff, Retry};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::Stop;
-use support_os::deadline::{Deadline, Stopwatch, mono};
+use support_os::deadline::{Deadline, Stopwatch};
 use support_os::notify::{self, Notifier};
+use support_os::process::spawn_thread;
 
-/// How long the kernel's messages are waited for: how long a signal, or a new record, may go unseen.
-const TURN: Duration = Duration::from_millis(250);
-/// The same while a device waits for the service to come back.
-const HURRY: Duration = Duration::from_millis(25);
-/// How long a device's requests may stand still before it gets another connection unasked.
-const STILL: Duration = Duration::from_secs(8);
-/// The pause between two tries for one device.
-const PAUSE: Backoff = Backoff { min_ms: 250, max_ms: 8_000 };
-/// A server that lasted this long was a good one.
-const GOOD: Duration = Duration::from_secs(60);
 /// How long programs that need the devices wait at the host's start for images that cannot be had yet.
 const START_LIMIT: Duration = Duration::from_secs(60);
-
-/// Something that is tried until it succeeds.
-struct Task {
-    retry: Retry,
-    since: Stopwatch,
-    /// The last error that was told: once is enough.
-    told: String,
-}
-
-impl Task {
-    fn new() -> Self {
-        Self { retry: Retry::default(), since: Stopwatch::start(), told: String::new() }
-    }
-
-    /// Waits for the shortest pause, without counting a failure.
-    fn postpone(&mut self) {
-        self.retry.schedule(mono().plus_ms(PAUSE.min_ms));
-    }
-
-    fn log_once(&mut self, image: &str, error: &Error) {
-        let text = error.to_string();
-        if self.told != text {
-            tracing::warn!("{image}: {text}");
-            self.told = text;
-        }
-    }
-}
-
-/// A device and what is known of its connection.
-struct WatchedDevice {
-    /// It needs another connection, or another size.
-    wanted: bool,
-    task: Task,
-    progress: Option<Progress>,
-    /// Since when that has not changed.
-    still: Stopwatch,
-    /// Only while the service runs and the cluster is away.
-    standby: Option<Standby>,
-}
-
-impl WatchedDevice {
-    /// Nobody knows what has happened before: one connection more does no harm.
-    fn new() -> Self {
-        Self { wanted: true, task: Task::new(), progress: None, still: Stopwatch::start(), standby: None }
-    }
-
-    /// The connection that has ended may be the standby.
-    fn lose_connection(&mut self) {
-        self.wanted = true;
-        self.standby = None;
-    }
-
-    /// Looks whether requests stand still. While they do not, the device is to have its image's size.
-    fn look(&mut self, device: Device, size_bytes: Option<u64>) {
-        let progress = device::progress(device);
-        if progress != self.progress || progress.is_none_or(|progress| progress.in_flight == 0) {
-            self.wanted |= size_bytes.is_some_and(|size_bytes| size_bytes != device::size_bytes(device));
-            self.progress = progress;
-            self.still = Stopwatch::start();
-        } else if self.still.elapsed() >= STILL {
-            self.wanted = true;
-            self.still = Stopwatch::start();
-        }
-    }
-}
-
-struct Watch<'a> {
-    contact: &'a Contact,
-    store: &'a Store,
-    kernel: Kernel,
-    devices: SortedMap<Backend, WatchedDevice>,
-    servers: Servers,
-    monitor: Monitor,
-    /// Images that are to be mapped and are not yet, by name.
-    missing: SortedMap<String, (Record, Task)>,
-}
+/// How long a service that this program runs outlives its last device.
+const LINGER: Duration = Duration::from_secs(10);
 
 /// Watches until the context stops it. With `replace`, in the place of the process that does so now.
 pub fn run(
@@ -122,37 +46,35 @@ pub fn run(
 ) -> Result<(), Error> {
     let store = &Store::of_host();
     only_root("connect devices")?;
-    let (serves, kernel) = (has_ublk(), open_kernel(store)?);
+    let serves = has_ublk();
+    let mut watch = Watch::new(contact, store, None, threading)?;
     if let Some(former) = replace.then(|| store.watching()).flatten() {
         process::replace(former)?;
     }
+
     let _watching = store.watch(serves)?;
     let stop = context.stop()?;
     process::become_io_flusher().unwrap_or_else(|why| tracing::warn!("{why}"));
-    let dead_links = kernel.dead_links()?;
-    let monitor = Monitor::start(contact.cluster.clone(), store.clone(), stop.clone())?;
-    let missing = store.all_lasting().into_iter().map(|record| (record.image.clone(), (record, Task::new())));
-    let missing = missing.collect();
-    let servers = Servers::new(threading);
-    let mut watch = Watch { contact, store, kernel, devices: SortedMap::new(), servers, monitor, missing };
+    let mut services = OwnServices { contact, store, threading, stop: &stop, threads: SortedMap::new() };
+    services.start(store.all_lasting().iter());
+
     let starting = Deadline::after(START_LIMIT);
     let mut notifier = Notifier::default();
-    while !stop.is_requested() {
-        watch.look();
-        watch.map_missing(&stop, context);
-        watch.serve(&stop);
-        let wait = watch.connect(&stop);
-        if watch.missing.is_empty() || starting.passed() {
+    let mut outcome = Ok(());
+    while outcome.is_ok() && !stop.is_requested() {
+        let running = store.all_running();
+        services.start(running.iter().map(|(_, record)| record));
+        outcome = watch.turn(&running, &stop, &|line| drop(context.announce(line)));
+        if watch.has_mapped_all() && services.have_mapped_all() || starting.passed() {
             notifier.report_serving(&[]);
         }
-        match dead_links.next(wait)? {
-            Dead::Any => watch.devices.values_mut().for_each(WatchedDevice::lose_connection),
-            Dead::Some(dead) => dead.into_iter().for_each(|device| watch.died(device)),
-        }
     }
+
     notify::report_stopping();
+    stop.request();
     watch.servers.stop();
-    Ok(())
+    services.join();
+    outcome
 }
 
 /// Whether the kernel's ublk driver can be used.
@@ -161,251 +83,308 @@ fn has_ublk() -> bool {
     opens() || (std::process::Command::new("modprobe").args(["-q", "ublk_drv"]).status().is_ok() && opens())
 }
 
-impl Watch<'_> {
-    /// Learns which devices there are now.
-    fn look(&mut self) {
-        let running = self.store.all_running();
-        self.devices.retain(|backend, _| running.iter().any(|(found, _)| found == backend));
-        let of_nbd = running.iter().filter(|(_, record)| record.driver == Driver::Nbd);
-        self.monitor.set_images(of_nbd.filter_map(|(backend, _)| backend.image()).collect());
-        if running.iter().all(|(_, record)| record.driver != Driver::Nbd) {
-            return;
-        }
-        for (device, backend) in device::ours() {
-            let is_nbd = device.driver == Driver::Nbd;
-            if is_nbd && running.iter().any(|(found, _)| *found == backend) {
-                let size_bytes = self.monitor.size_bytes(&backend);
-                self.devices.entry(backend).or_insert_with(WatchedDevice::new).look(device, size_bytes);
+/// The socket of a device's service, if this program runs that.
+fn own_socket(record: &Record) -> Option<&Path> {
+    record.service.as_ref().map(|_| record.socket.as_path())
+}
+
+/// The threads of the services that this program runs, by their sockets. Each says whether it has mapped all that is to last.
+struct OwnServices<'a> {
+    contact: &'a Contact,
+    store: &'a Store,
+    threading: Threading,
+    stop: &'a Stop,
+    threads: SortedMap<PathBuf, (JoinHandle<()>, Arc<AtomicBool>)>,
+}
+
+impl OwnServices<'_> {
+    /// Starts those that these records need.
+    fn start<'a>(&mut self, records: impl Iterator<Item = &'a Record>) {
+        self.threads.retain(|_, (thread, _)| !thread.is_finished());
+
+        for record in records {
+            let Some(service) = record.service.clone().filter(|_| !self.threads.contains_key(&record.socket))
+            else {
+                continue;
+            };
+            let thread = ServiceThread {
+                contact: contact_of(&service, self.contact, self.store),
+                store: self.store.clone(),
+                socket: record.socket.clone(),
+                service,
+                threading: self.threading,
+                stop: self.stop.clone(),
+                has_mapped_all: Arc::default(),
+            };
+
+            let has_mapped_all = thread.has_mapped_all.clone();
+            match spawn_thread("service", move || {
+                thread.run().unwrap_or_else(|error| tracing::warn!("{error}"))
+            }) {
+                Ok(thread) => drop(self.threads.insert(record.socket.clone(), (thread, has_mapped_all))),
+                Err(error) => tracing::warn!("{error}"),
             }
         }
     }
 
-    fn died(&mut self, device: Device) {
-        if let Some(care) = device::backend_of(device).and_then(|backend| self.devices.get_mut(&backend)) {
-            tracing::info!(%device, "the connection has ended");
-            care.lose_connection();
+    fn have_mapped_all(&self) -> bool {
+        self.threads.values().all(|(_, has_mapped_all)| has_mapped_all.load(Ordering::Relaxed))
+    }
+
+    fn join(self) {
+        for (_, (thread, _)) in self.threads {
+            let _ = thread.join();
         }
+    }
+}
+
+/// Runs one service and looks after its devices, for as long as it has any.
+struct ServiceThread {
+    contact: Contact,
+    store: Store,
+    socket: PathBuf,
+    service: OwnService,
+    threading: Threading,
+    stop: Stop,
+    has_mapped_all: Arc<AtomicBool>,
+}
+
+impl ServiceThread {
+    fn run(&self) -> Result<(), Error> {
+        let Self { contact, store, socket, stop, .. } = self;
+        let mut supervisor = Supervisor::new(socket, &self.service, contact);
+        let mut watch = Watch::new(contact, store, Some(socket), self.threading)?;
+        let has_device =
+            |running: &[(Backend, Record)]| running.iter().any(|(_, record)| record.socket == *socket);
+
+        let mut needed = Stopwatch::start();
+        while !stop.is_requested() {
+            supervisor.keep_running(store);
+            let running = store.all_running();
+            watch.turn(&running, stop, &|line| tracing::info!("{line}"))?;
+            self.has_mapped_all.store(watch.has_mapped_all(), Ordering::Relaxed);
+
+            if has_device(&running) || !watch.missing.is_empty() {
+                needed = Stopwatch::start();
+            } else if needed.elapsed() >= LINGER {
+                // Who records a device after this finds no service, and waits for the next.
+                let _lock = store.lock()?;
+                if !has_device(&store.all_running()) {
+                    drop(supervisor);
+                    return store.forget_service(socket);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An image that is to be mapped after a restart of the host, and is not yet.
+#[derive(Default)]
+struct Missing {
+    task: Task,
+    /// The cluster has no such image, so nothing waits for it.
+    is_gone: bool,
+}
+
+/// The devices that one thread looks after.
+struct Watch<'a> {
+    contact: &'a Contact,
+    store: &'a Store,
+    /// They are those of this service, or else all that have none of their own.
+    own_socket: Option<&'a Path>,
+    connections: Connections<'a>,
+    servers: Servers,
+    monitor: Monitor,
+    unused: UnusedDevices,
+    /// The idle devices whose images seem to be gone.
+    orphans: SortedMap<Backend, Task>,
+    /// By the images' names.
+    missing: SortedMap<String, Missing>,
+}
+
+impl<'a> Watch<'a> {
+    fn new(
+        contact: &'a Contact,
+        store: &'a Store,
+        socket: Option<&'a Path>,
+        threading: Threading,
+    ) -> Result<Self, Error> {
+        let lasting = store.all_lasting().into_iter().filter(|record| own_socket(record) == socket);
+        Ok(Self {
+            contact,
+            store,
+            own_socket: socket,
+            connections: Connections::new(contact, store)?,
+            servers: Servers::new(threading),
+            monitor: Monitor::start(contact.clone(), store.clone(), socket.is_none())?,
+            unused: UnusedDevices::new(),
+            orphans: SortedMap::new(),
+            missing: lasting.map(|record| (record.image, Missing::default())).collect(),
+        })
+    }
+
+    fn has_mapped_all(&self) -> bool {
+        self.missing.values().all(|missing| missing.is_gone)
+    }
+
+    fn turn(
+        &mut self,
+        running: &[(Backend, Record)],
+        stop: &Stop,
+        announce: &dyn Fn(&str),
+    ) -> Result<(), Error> {
+        let own = running.iter().filter(|(_, record)| own_socket(record) == self.own_socket);
+        let records: SortedMap<&Backend, &Record> = own.map(|(backend, record)| (backend, record)).collect();
+        let present = if records.is_empty() { Vec::new() } else { device::ours() };
+        let with_records =
+            present.iter().filter_map(|(device, backend)| Some((*device, backend, *records.get(&backend)?)));
+        let devices = Vec::from_iter(with_records);
+
+        // The server of a ublk device learns its image's size by itself, unless the device is idle.
+        let followed = records.iter().filter(|(_, record)| record.driver == Driver::Nbd || record.on_demand);
+        self.monitor.set_devices(followed.map(|(backend, _)| *backend));
+        self.connections.look(&devices, &self.monitor);
+
+        self.map_missing(stop, announce);
+        let served = records.iter().filter(|(_, record)| record.driver == Driver::Ublk);
+        let served = served.map(|(backend, record)| (*backend, *record)).collect();
+        self.servers.follow(self.contact, self.store, &served, &self.monitor, stop);
+        let wait = self.connections.connect(&self.monitor, stop);
+
+        let on_demand = devices.into_iter().filter(|(_, _, record)| record.on_demand);
+        let (idle, holding): (Vec<_>, Vec<_>) =
+            on_demand.partition(|(_, backend, _)| self.store.idleness(backend).is_some());
+        self.release_unused(&holding);
+        self.unmap_orphans(&idle);
+
+        self.connections.wait(wait)
+    }
+
+    fn release_unused(&mut self, devices: &[(Device, &Backend, &Record)]) {
+        let unused = self.unused.among(devices.iter().map(|(device, ..)| *device));
+        for (device, backend, _) in devices {
+            let Some(&seen) = unused.get(device) else { continue };
+            match device.driver {
+                Driver::Nbd => self.connections.release(backend, seen),
+                Driver::Ublk => self.servers.release(backend, seen),
+            }
+        }
+    }
+
+    /// Unmaps those of these idle devices whose images have been removed or renamed.
+    fn unmap_orphans(&mut self, idle: &[(Device, &Backend, &Record)]) {
+        let mut before = std::mem::take(&mut self.orphans);
+        for &(device, backend, record) in idle {
+            if !self.monitor.misses(backend, &record.image) {
+                continue;
+            }
+
+            let mut task = before.remove(backend).unwrap_or_default();
+            if task.is_due() {
+                task.back_off();
+                if let Err(error) = self.unmap_orphan(device, backend, record) {
+                    task.log_once(&record.image, &error);
+                }
+            }
+            self.orphans.insert(backend.clone(), task);
+        }
+    }
+
+    fn unmap_orphan(&mut self, device: Device, backend: &Backend, record: &Record) -> Result<(), Error> {
+        match Directory::connect(self.contact, self.store)?.check_name(backend, &record.image) {
+            Err(Error::Map(MapError::NameTaken(_))) => {}
+            Err(error) if error.kind() == Kind::NotFound => {}
+            other => return other,
+        }
+
+        let _lock = self.store.lock()?;
+        if self.store.idleness(backend) != Some(Idleness::UntilRequest) || !device::users(device).is_empty() {
+            return Ok(());
+        }
+
+        // Its path may lead to another image of its name by now.
+        let has_link = Device::at(&self.store.link_path(record)?) == Some(device);
+        unmap::remove(self.store, backend, has_link.then_some(record))?;
+        tracing::info!(image = record.image, %device, "it is gone, so its idle device is unmapped");
+        self.missing.entry(record.image.clone()).or_default();
+        Ok(())
     }
 
     /// Maps what is to be mapped after a restart of the host.
-    fn map_missing(&mut self, stop: &Stop, context: &dyn Context) {
-        let (contact, store) = (self.contact, self.store);
-        self.missing.retain(|image, (record, task)| {
-            if !task.retry.is_due(mono()) || stop.is_requested() {
+    fn map_missing(&mut self, stop: &Stop, announce: &dyn Fn(&str)) {
+        let Self { contact, store, .. } = *self;
+        self.missing.retain(|image, Missing { task, is_gone }| {
+            if !task.is_due() || stop.is_requested() {
                 return true;
             }
             // Somebody may have unmapped it meanwhile.
-            if !store.is_lasting(image) {
-                return false;
-            }
-            let mapped = Directory::connect(contact, store).and_then(|mut cluster| {
-                let driver = choose(store, record.driver).unwrap_or(Driver::Nbd);
-                if driver == Driver::Nbd {
-                    return Ok(Some(cluster.map(store, image, &record.socket, driver)?.path));
-                }
-                // To be served by this very program, at its next turn.
-                let (backend, record) = cluster.describe(image, &record.socket, driver)?;
-                store.keep(&backend, &record)?;
-                Ok(store.link_path(&record)?.is_symlink().then(|| store.link_path(&record)).transpose()?)
-            });
+            let Some(record) = store.lasting_record(image) else { return false };
+
+            let on_demand = record.on_demand;
+            let mapped =
+                Directory::connect(contact, store).and_then(|mut cluster| cluster.map_again(store, record));
+            *is_gone = mapped.as_ref().is_err_and(|error| error.kind() == Kind::NotFound);
             match mapped {
                 Ok(Some(path)) => {
-                    let _ = context.announce(&format!("{image} is {}", path.display()));
-                    false
+                    announce(&format!("{image} is {}", path.display()));
+                    return false;
                 }
-                Err(Error::Map(MapError::Fenced(_))) => false,
-                Ok(None) => {
-                    task.postpone();
-                    true
+                Ok(None) => task.postpone(),
+                Err(Error::Map(MapError::Fenced(_))) => return false,
+                Err(error) if *is_gone && on_demand && store.forget_lasting(image).is_ok() => {
+                    tracing::warn!("{image} will not be mapped again: {error}");
+                    return false;
                 }
                 Err(error) => {
                     task.log_once(image, &error);
-                    task.retry.failed(mono(), PAUSE);
-                    true
+                    task.back_off();
                 }
             }
+            true
         });
     }
-
-    /// Serves the images whose devices are the ublk driver's.
-    fn serve(&mut self, stop: &Stop) {
-        let mut running = self.store.all_running();
-        running.retain(|(_, record)| record.driver == Driver::Ublk);
-        for (backend, error) in self.servers.look(|backend| running.iter().any(|(found, _)| found == backend))
-        {
-            let Some(error) = error else { continue };
-            if let Some(care) = self.devices.get_mut(&backend) {
-                care.task.log_once(backend.as_str(), &error);
-            }
-            if running.iter().any(|(found, _)| *found == backend)
-                && let Err(error) = self.store.tell(&backend, Some(&error.to_string()))
-            {
-                tracing::warn!("{error}");
-            }
-        }
-        for (backend, record) in &running {
-            let task = &mut self.devices.entry(backend.clone()).or_insert_with(WatchedDevice::new).task;
-            if self.servers.has(backend) || !task.retry.is_due(mono()) || stop.is_requested() {
-                continue;
-            }
-            if task.since.elapsed() >= GOOD {
-                task.retry.succeeded();
-            }
-            task.retry.failed(mono(), PAUSE);
-            task.since = Stopwatch::start();
-            let cluster = self.contact.cluster.clone().or_else(|| self.store.service_cluster());
-            let started = Directory::connect(self.contact, self.store).and_then(|directory| {
-                let addresses = service_addresses(&cluster.unwrap_or_default())?;
-                self.servers.start(self.store, (backend, record), directory.id, addresses)
-            });
-            if let Err(error) = started {
-                task.log_once(&record.image, &error);
-            }
-        }
-    }
-
-    /// Gives new connections to devices that need them. Returns how long the next turn may wait.
-    fn connect(&mut self, stop: &Stop) -> Duration {
-        let mut records: SortedMap<Backend, Record> = self.store.all_running().into_iter().collect();
-        records.retain(|_, record| record.driver == Driver::Nbd);
-
-        let mut directory = None;
-        let mut wait = TURN;
-        for (backend, record) in &records {
-            let is_due = |care: &&mut WatchedDevice| care.wanted && care.task.retry.is_due(mono());
-            let Some(care) = self.devices.get_mut(backend).filter(is_due).filter(|_| !stop.is_requested())
-            else {
-                continue;
-            };
-
-            let opened = open_again(self.contact, self.store, &mut directory, backend, record);
-            let is_cluster_away = opened.as_ref().is_err_and(is_outage);
-            if !is_cluster_away && care.standby.take().is_some() {
-                // The kernel takes another connection only once it has noticed the end of this one, so the next try connects.
-                care.task.postpone();
-                continue;
-            }
-
-            let connected = opened.and_then(|(cluster, export)| {
-                reconnect(self.store, &mut self.kernel, cluster, backend, record, export)
-            });
-            note_problem(self.store, backend, connected.as_ref().err());
-            match connected {
-                Ok(device) => {
-                    tracing::info!(image = record.image, %device, "connected");
-                    if !care.task.told.is_empty() {
-                        tracing::warn!("{}: {device} is connected again", record.image);
-                    }
-                    care.task.told.clear();
-                    care.wanted = false;
-                    care.task.postpone();
-                }
-                Err(error) => {
-                    care.task.log_once(&record.image, &error);
-                    match error {
-                        Error::Map(MapError::NoService { .. } | MapError::NoAnswer { .. }) => wait = HURRY,
-                        Error::Map(MapError::Fenced(_)) => {
-                            care.wanted = false;
-                            care.task.postpone();
-                        }
-                        _ => care.task.postpone(),
-                    }
-                }
-            }
-
-            if is_cluster_away {
-                self.stand_by(&records);
-            }
-        }
-        wait
-    }
-
-    /// Gives a standby connection to every device that needs a connection and whose service runs. None can wait for its own try,
-    /// since each try takes as long as a request to the cluster may.
-    fn stand_by(&mut self, records: &SortedMap<Backend, Record>) {
-        for (backend, care) in
-            self.devices.iter_mut().filter(|(_, care)| care.wanted && care.standby.is_none())
-        {
-            let Some(record) = records.get(backend).filter(|record| export::connect(&record.socket).is_ok())
-            else {
-                continue;
-            };
-
-            let connected = self.store.lock().and_then(|_lock| {
-                let device = mapped_device(self.store, backend, record)?;
-                Standby::connect(&mut self.kernel, device, backend)
-            });
-            care.standby = connected.inspect_err(|error| care.task.log_once(&record.image, error)).ok();
-        }
-    }
 }
 
-/// Notes for `drystone map ls` why a device has no connection, or that it has one.
-fn note_problem(store: &Store, backend: &Backend, error: Option<&Error>) {
-    // A note must not outlast its device.
-    let problem = error.filter(|_| device::find(backend).is_some()).map(ToString::to_string);
-    if store.told(backend) != problem
-        && let Err(error) = store.tell(backend, problem.as_deref())
-    {
-        tracing::warn!("{error}");
-    }
-}
+impl Directory {
+    /// Maps an image that is to last. `None` until this very program has made its ublk device.
+    fn map_again(&mut self, store: &Store, mut record: Record) -> Result<Option<PathBuf>, Error> {
+        record.driver =
+            choose(store, DriverChoice::Only(record.driver), &record.socket).unwrap_or(Driver::Nbd);
+        let (backend, record) = self.describe(record)?;
+        let path = store.link_path(&record)?;
 
-/// The device, unless its image has been unmapped. The answer holds while the store is locked.
-fn mapped_device(store: &Store, backend: &Backend, record: &Record) -> Result<Device, MapError> {
-    let device =
-        device::find(backend).filter(|_| store.all_running().iter().any(|(found, _)| found == backend));
-    device.ok_or_else(|| MapError::NotMapped(record.image.clone()))
-}
+        // After a restart of only this program, the device is looked after like any other.
+        if let Some(device) = device::find(&backend).filter(|_| store.record(&backend).is_some()) {
+            return store.link(&record, device).map(Some);
+        }
+        if record.service.is_some() {
+            // The service is started by this very thread.
+            export::connect(&record.socket)?;
+        }
+        if record.driver == Driver::Nbd && !record.on_demand {
+            return Ok(Some(self.map(store, record, None)?.path));
+        }
 
-/// Asks the service for a device's image, unless the device is fenced. Also returns the cluster, which is connected at the first need.
-fn open_again<'a>(
-    contact: &Contact,
-    store: &Store,
-    directory: &'a mut Option<Directory>,
-    backend: &Backend,
-    record: &Record,
-) -> Result<(&'a mut Directory, Option<Export>), Error> {
-    let connection = export::connect(&record.socket)?;
-    let cluster = match directory {
-        Some(cluster) => cluster,
-        None => directory.insert(Directory::connect(contact, store)?),
-    };
-    let mut export = None;
-    if !cluster.is_fenced(store, backend)? {
-        cluster.check_name(backend, &record.image)?;
-        let opened = export::open(connection, &record.socket, &record.image)?;
-        cluster.check_name(backend, &record.image)?;
-        export = (!cluster.is_fenced(store, backend)?).then_some(opened);
-    }
-    Ok((cluster, export))
-}
+        // Another host may have the image, so a device that is mapped on demand begins idle.
+        let export = (record.driver == Driver::Nbd)
+            .then(|| export::describe(&record.socket, &record.image))
+            .transpose()?;
+        let record = Registration::new(store, &backend, record, None)?.record;
+        let _lock = store.lock()?;
+        if device::find(&backend).is_some() {
+            return Ok(None);
+        }
+        if record.on_demand && store.idleness(&backend).is_none() {
+            store.keep_idleness(&backend, Some(Idleness::UntilRequest))?;
+        }
+        let Some(export) = export else { return Ok(None) };
 
-/// Hands the kernel what `open_again` has got.
-fn reconnect(
-    store: &Store,
-    kernel: &mut Kernel,
-    cluster: &mut Directory,
-    backend: &Backend,
-    record: &Record,
-    export: Option<Export>,
-) -> Result<Device, Error> {
-    let lacks_note =
-        store.first_hold(backend).is_none() && export.as_ref().is_some_and(|export| export.is_writable());
-    let first = lacks_note.then(|| cluster.first_hold(backend)).transpose()?;
-    let generation = cluster.shown_generation(store, backend)?;
-    let _lock = store.lock()?;
-    let device = mapped_device(store, backend, record)?;
-    let Some(export) = export else {
-        kernel.reconnect(device, &fence::dead_end(device)?, backend)?;
-        return Err(MapError::Fenced(record.image.clone()).into());
-    };
-    if lacks_note {
-        store.keep_first_hold(backend, first)?;
+        // This connection ends at once, and the next turn makes one that stays.
+        let (_ours, connection) = LocalConnection::new(Requests::Wait)?;
+        let device = open_kernel(store)?.connect(&export::Export { connection, ..export }, &backend)?;
+        store.link(&record, device)?;
+        device::announce(device);
+        Ok(Some(path))
     }
-    if store.generation(backend).is_none() {
-        store.keep_generation(backend, generation)?;
-    }
-    kernel.reconnect(device, &export, backend)?;
-    Ok(device)
 }

@@ -22,7 +22,7 @@ const RECORDS: &str = "/run/drystone/maps";
 const RESIDENT_BYTES_MAX: u64 = 64 << 20;
 
 /// What a command says that must be refused.
-fn refused(outcome: Result<String, GuestError>) -> Result<String, GuestError> {
+pub fn refused(outcome: Result<String, GuestError>) -> Result<String, GuestError> {
     match outcome {
         Err(GuestError::Program { said, .. }) => Ok(said),
         Err(error) => Err(error),
@@ -30,7 +30,7 @@ fn refused(outcome: Result<String, GuestError>) -> Result<String, GuestError> {
     }
 }
 
-fn has(text: &str, parts: &[&str]) -> Result<(), GuestError> {
+pub fn has(text: &str, parts: &[&str]) -> Result<(), GuestError> {
     demand(parts.iter().all(|part| text.contains(part)), || format!("not all of {parts:?} in: {text}"))
 }
 

@@ -120,6 +120,13 @@ impl Host {
         self.start_by(command, WATCH)
     }
 
+    /// Starts the attach service of a host with another name.
+    pub fn start_on_other_host(&self, socket: &Path, flags: &[&str]) -> Result<Service, GuestError> {
+        let mut command = Command::new("unshare");
+        command.args(["--uts", "sh", "-ec", "hostname other; exec \"$@\"", "sh"]).arg(&self.drystone);
+        self.start_by(command, &[&["attach", "--socket", utf8(socket)?], flags].concat())
+    }
+
     /// What the services have logged.
     pub fn log(&self) -> Result<String, GuestError> {
         text(self.files.path().join("log"))
@@ -143,8 +150,13 @@ impl Host {
 
     /// Maps the image as soon as the services are ready.
     pub fn map(&self, driver: &str) -> Result<Device, GuestError> {
+        self.map_with(driver, &[IMAGE])
+    }
+
+    /// The same with these arguments.
+    pub fn map_with(&self, driver: &str, args: &[&str]) -> Result<Device, GuestError> {
         let mut command = Command::new(&self.drystone);
-        command.args(["map", IMAGE]).env("DRYSTONE_CLUSTER", self.nodes.cluster_flag());
+        command.arg("map").args(args).env("DRYSTONE_CLUSTER", self.nodes.cluster_flag());
         // As a platform's driver does, which leaves the choice to the host.
         command.env("DRYSTONE_MAP_DRIVER", driver);
         let mut map = || crate::program::run(&mut command);

@@ -32,6 +32,7 @@ mod nfs;
 // Built without RDMA, fewer tests talk to a node by themselves.
 #[cfg_attr(not(feature = "rdma"), allow(dead_code))]
 mod offers;
+mod on_demand;
 mod outage;
 pub mod pattern;
 #[cfg(feature = "rdma")]
@@ -189,6 +190,30 @@ pub const TESTS: &[Test] = &[
         about: "both drivers: a snapshot is read-only, and keeps its content and size through a crash of the service",
         phases: ORDINARY,
         run: snapshot::a_mapped_snapshot_stays_as_it_was,
+    },
+    Test {
+        name: "an_idle_nbd_device_blocks_nothing",
+        about: "map --on-demand: rollback, resize, another host and removal, and restarts of the services",
+        phases: ORDINARY,
+        run: |context| on_demand::blocks_nothing(context, mapping::NBD),
+    },
+    Test {
+        name: "an_idle_ublk_device_blocks_nothing",
+        about: "the same with the ublk driver",
+        phases: ORDINARY,
+        run: |context| on_demand::blocks_nothing(context, mapping::UBLK),
+    },
+    Test {
+        name: "idle_devices_keep_their_owners_and_come_back_after_a_restart",
+        about: "both drivers: unmap --owner, open devices, fenced ones, and --persist beside another host",
+        phases: ORDINARY,
+        run: on_demand::owners_and_restarts,
+    },
+    Test {
+        name: "a_device_gets_a_service_of_its_own",
+        about: "map --shared and --own-service, through a crash of drystone map watch",
+        phases: ORDINARY,
+        run: on_demand::own_services,
     },
     Test {
         name: "a_mapped_image_is_shrunk_and_removed",
@@ -369,6 +394,18 @@ pub const TESTS: &[Test] = &[
         about: "only by `make kubernetes-test`: raw block volumes, and a worker that dies",
         phases: &[Phase::Kubernetes],
         run: |context| csi::run(context, "devices::"),
+    },
+    Test {
+        name: "csi_encryption",
+        about: "only by `make kubernetes-test`: encrypted volumes",
+        phases: &[Phase::Kubernetes],
+        run: |context| csi::run(context, "encryption::"),
+    },
+    Test {
+        name: "csi_owners",
+        about: "only by `make kubernetes-test`: devices with several users, and further clusters",
+        phases: &[Phase::Kubernetes],
+        run: |context| csi::run(context, "owners::"),
     },
     Test {
         name: "figures_of_block_devices",

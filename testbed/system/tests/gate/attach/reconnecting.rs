@@ -1,6 +1,7 @@
 //! Whoever reconnects gets the image and the past that it had, or is refused. And what `drystone map` says of its devices.
 
 use attach_nbd::proto::{self, option};
+use attach_service::map::export;
 use demo::fleet::send_signal;
 use drystone::{IoError, OpenMode, blocking};
 use rustix::process::{Pid, Signal};
@@ -314,6 +315,41 @@ fn unmap_names_a_process_of_the_namespace_that_has_the_mount() {
     let (pid, refusal) = printed.split_once('\n').unwrap();
     assert!(refusal.contains(&format!("/m in the mount namespace of sh (process {pid})")), "{refusal}");
     assert!(refusal.contains(&format!("nsenter --target {pid} --mount umount")), "{refusal}");
+}
+
+#[test]
+fn an_owner_leaves_a_device_that_has_another_owner_or_a_user() {
+    let lines = "printf '#owner=a\\n#owner=b\\n#owner=pid:999999\\n' >>$R/drystone:ab:1
+        $D unmap i1 --owner a; $D unmap i1 --owner stranger
+        mkdir m; mount -t tmpfs /dev/nbd1 m; $D unmap i1 --owner b";
+    let printed = among_devices("ab", 1, "127.0.0.1:1", lines);
+    let [first, second, last] = printed.lines().collect::<Vec<_>>()[..] else { panic!("{printed}") };
+    assert_eq!([first, second], ["i1: it stays mapped, for b"; 2]);
+    assert!(last.starts_with("i1: it stays mapped, since it is mounted at"), "{last}");
+}
+
+#[test]
+fn releasing_an_image_ends_the_connection_of_its_device_and_no_other() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    script(&cluster, "image create j --pool p --size 1M");
+    let served = service(&cluster, &["--threads", "2"]);
+    let socket = &served.socket;
+    let [mut device, other_device] = ["i", "j"]
+        .map(|name| export::open(export::connect(socket).unwrap(), socket, name).unwrap().connection);
+    let program = connect(socket, "i").unwrap();
+
+    export::release(socket, "i").unwrap();
+    device.set_read_timeout(Some(LIMIT)).unwrap();
+    assert_eq!(device.read(&mut [0]).unwrap(), 0);
+    for mut connection in [&other_device, &program] {
+        connection.set_nonblocking(true).unwrap();
+        assert_eq!(connection.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+    }
+
+    drop(program);
+    let mut admin = cluster.admin();
+    let hold = placement::key::hold(admin.image("i").unwrap().id);
+    wait_until("the image to be free", || admin.value::<placement::Hold>(&hold).unwrap().unwrap().free);
 }
 
 #[test]

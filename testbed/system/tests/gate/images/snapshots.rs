@@ -153,6 +153,9 @@ fn labels_and_snapshots_follow_an_image_through_renaming_and_the_trash() {
     cluster.run("image clone i@s b --label owner=bo");
     assert_eq!(cluster.names("image ls --label owner"), ["a", "b"]);
     assert_eq!(cluster.names("image ls --label owner=bo --no-users"), ["b"]);
+    assert_eq!(cluster.names("image ls --prefix b --label owner"), ["b"]);
+    assert!(cluster.names("image ls --prefix a --label owner=bo").is_empty());
+    assert_eq!(cluster.names("image ls --prefix a --limit 5"), ["a"]);
     assert_eq!(cluster.data("image label a url=x=y --remove tier"), json!({"owner": "anna", "url": "x=y"}));
     assert_eq!(cluster.names("snap create a@one b@two"), ["one", "two"]);
     for line in ["trash mv a", "image mv b a", "trash mv a --expires 1d", "trash mv i --expires 1s"] {
