@@ -1,12 +1,9 @@
 //! Transfers that are under way when the whole cluster stops answering.
 
 use rustix::process::Signal;
-use std::time::Duration;
 use testbed_system::pattern;
 use testbed_system::s3::http_client::*;
 
-/// Longer than the 30 s for which other requests wait, and shorter than the client's own timeouts.
-const OUTAGE: Duration = Duration::from_secs(40);
 /// More than the sockets and the gateway's read-ahead hold.
 const DOWNLOAD_BYTES: usize = 48 << 20;
 const UPLOAD_BYTES: usize = 6 << 20;
@@ -31,13 +28,12 @@ fn uploads_and_downloads_go_on_after_an_outage_in_which_other_requests_time_out(
     rig.cluster.fleet.signal(0, Signal::STOP).unwrap();
     let downloaded = std::thread::scope(|scope| {
         let reader = scope.spawn(|| download.rest(head).body);
-        let small = scope.spawn(|| s3.put("/box/small").body("text").code());
         uploads.iter_mut().for_each(|upload| upload.write(last));
 
-        #[expect(clippy::disallowed_methods, reason = "the length of the outage is what is tested")]
-        std::thread::sleep(OUTAGE);
+        // After the second, the transfers have waited for longer than any other request does.
+        let codes = [(); 2].map(|()| s3.put("/box/small").body("text").code());
         rig.cluster.fleet.signal(0, Signal::CONT).unwrap();
-        assert_eq!(small.join().unwrap(), "ServiceUnavailable");
+        assert_eq!(codes, ["ServiceUnavailable"; 2]);
         reader.join().unwrap()
     });
     assert!(downloaded == stored, "the download has ended after {} bytes", downloaded.len());
