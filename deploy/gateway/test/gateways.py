@@ -1,11 +1,12 @@
 """Gateways and Linux's initiators in the guest.
 
 Each gateway is one of the rig's hosts with a systemd of its own, which runs the real unit. All share one kernel, so
-only the active one can have the target, and what a power cut would wipe from a kernel is wiped by `cut_power`.
+only the active one can have the device and the target, and `cut_power` wipes what a power cut would.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -16,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import MappingProxyType
 
-from rig import MIB, PATIENCE_S, CommandError, Host, end, sh, spawn, until
+from rig import PATIENCE_S, ROOT, CommandError, Host, end, sh, spawn, until
 
 DEPLOY = Path(__file__).parents[2]
 PAGE = DEPLOY.parent / "docs/use/gateway.md"
@@ -26,9 +27,11 @@ CGROUPS = Path("/sys/fs/cgroup")
 #: The interface in the page's subnet, and the gateways' own address there.
 INTERFACE = "gateways"
 OWN_ADDRESS = "10.0.0.2"
-#: One run of fio writes so many blocks of 4 KiB, slowly enough for something to happen meanwhile.
-FIO_WRITES = 256
-FIO_IOPS = 12
+#: Each run of fio has a fresh range of this size, which it does not reach the end of.
+FIO_RANGE_BYTES = 1 << 30
+FIO_IOPS = 50
+#: fio reads back after so many writes, and makes more than that before and after each event.
+FIO_BACKLOG = 16
 WRITES_FIELD = 4
 
 
@@ -40,6 +43,12 @@ def page_blocks(heading: str) -> list[str]:
 
 def writes_of(device: Path) -> int:
     return int(Path("/sys/class/block", device.name, "stat").read_text().split()[WRITES_FIELD])
+
+
+def fio(device: Path, direction: str, offset: int, length: int) -> list[str]:
+    job = f"--name=verify --filename={device} --rw={direction} --offset={offset} --size={length} --bs=4k"
+    engine = "--direct=1 --ioengine=libaio --iodepth=8 --thread --output-format=json"
+    return f"fio {job} {engine} --verify=crc32c --verify_fatal=1 --verify_state_save=0".split()
 
 
 def has_address(address: str) -> bool:
@@ -114,6 +123,7 @@ class Gateway:
         sh("ip", "address", "delete", f"{address}/32", "dev", INTERFACE)
         end(self.host.service)
         self._kill_systemd()
+        self.host.drystone("unmap", "--force", export)
         self.host.run("drystone-gateway", "clean", export)
 
     def boot(self) -> None:
@@ -147,7 +157,8 @@ class Initiator(ABC):
     DISCOVER: str
 
     def __init__(self) -> None:
-        self._written_mib = 0
+        #: The offsets and lengths of what fio has written.
+        self._written: list[tuple[int, int]] = []
 
     def export_from(self, gateway: Gateway) -> None:
         gateway.follow(page_blocks(self.HEADING)[0])
@@ -174,35 +185,42 @@ class Initiator(ABC):
         [disk] = self.disks()
         return disk
 
-    def _fio(self, device: Path, offset_mib: int) -> list[str]:
-        job = f"--name=verify --filename={device} --offset={offset_mib}M --size={FIO_WRITES * 4}k --bs=4k"
-        manner = "--rw=randwrite --direct=1 --ioengine=libaio --iodepth=8 --thread --output-format=terse"
-        return f"fio {job} {manner} --verify=crc32c --verify_fatal=1 --verify_state_save=0".split()
-
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """fio writes to a fresh range during the block. No request may fail, and it reads everything back."""
-        disk = self.disk
-        before = self._count_writes()
-        words = [*self._fio(disk, self._written_mib), f"--rate_iops=,{FIO_IOPS}"]
-        self._written_mib += FIO_WRITES * 4096 // MIB
+        """fio writes and verifies before, during and after the block. No request may fail."""
+        offset = len(self._written) * FIO_RANGE_BYTES
+        trigger = ROOT / f"stop-fio-{offset}"
+        words = [*fio(self.disk, "write", offset, FIO_RANGE_BYTES), f"--trigger-file={trigger}"]
+        words += [f"--verify_backlog={FIO_BACKLOG}", f"--rate_iops=,{FIO_IOPS}"]
+        process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, cwd=ROOT)
 
-        fio = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+        def await_writes() -> None:
+            enough = self._count_writes() + 2 * FIO_BACKLOG
+            until(lambda: self._count_writes() > enough or process.poll() is not None, pause_s=1)
+            assert process.poll() is None
+
         try:
-            until(lambda: self._count_writes() > before + FIO_IOPS or fio.poll() is not None)
-            assert fio.poll() is None
+            await_writes()
             yield
-            assert fio.wait(PATIENCE_S) == 0
+            await_writes()
+            trigger.touch()
+            report, _ = process.communicate(timeout=PATIENCE_S)
         finally:
             # It cannot be waited for while its requests are queued.
-            fio.kill()
+            process.kill()
+
+        [job] = json.loads(report[report.index("{") :])["jobs"]
+        assert job["error"] == 0
+        assert job["read"]["io_bytes"] > 0
+        self._written.append((offset, job["write"]["io_bytes"]))
 
     def _count_writes(self) -> int:
         return writes_of(self.disk)
 
     def verify_all(self, device: Path) -> None:
-        for offset_mib in range(0, self._written_mib, FIO_WRITES * 4096 // MIB):
-            sh(*self._fio(device, offset_mib), "--verify_only")
+        assert self._written
+        for offset, length in self._written:
+            sh(*fio(device, "read", offset, length))
 
     def discovers(self) -> bool:
         done = subprocess.run(self.DISCOVER.split(), capture_output=True, text=True)
