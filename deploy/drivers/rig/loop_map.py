@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypedDict
@@ -43,6 +43,8 @@ TAKE_LIMIT_S = 10
 RECONNECT_LIMIT_S = 300
 LOOK_S = 0.5
 FOLLOW_S = 2
+#: Both pauses grow where looking is expensive, as under emulation: to this many times its CPU time.
+PAUSE_PER_CPU = 20
 #: The size of nbdfuse's file, of which the loop device shows as much as the image has.
 FILE_BYTES = 1 << 50
 LOOP_SET_STATUS64, LOOP_GET_STATUS64, LOOP_INFO_BYTES, LOOP_SIZE_LIMIT_AT = 0x4C04, 0x4C05, 232, 32
@@ -96,6 +98,15 @@ def locked(name: str) -> Iterator[None]:
     with (LOCKS / name).open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
+
+
+def paced(pause_s: float, cpu_time: Callable[[], float]) -> Iterator[None]:
+    spent_s = 0.0
+    while True:
+        time.sleep(max(pause_s, PAUSE_PER_CPU * spent_s))
+        before = cpu_time()
+        yield
+        spent_s = cpu_time() - before
 
 
 def load(file: Path) -> Record | None:
@@ -293,8 +304,7 @@ class Relay:
                 link.sendall(json.dumps(error.args).encode())
 
     def release_when_unused(self) -> None:
-        while True:
-            time.sleep(LOOK_S)
+        for _ in paced(LOOK_S, time.thread_time):
             with self.lock:
                 # Looking for users is expensive, and a device that has just had a request has one.
                 is_busy = time.monotonic() - self.used_at < LOOK_S / 2
@@ -316,8 +326,7 @@ class Relay:
 
     def follow_image(self) -> None:
         image = self.record["image"]
-        while True:
-            time.sleep(FOLLOW_S)
+        for _ in paced(FOLLOW_S, lambda: os.times().children_user + os.times().children_system):
             try:
                 info = image_info(image, self.record["cluster"], self.record["environment"])
             except MapError as error:

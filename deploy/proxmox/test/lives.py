@@ -19,13 +19,14 @@ from typing import Any
 
 from pve import Pve
 
-from rig import MIB, Host, Qemu, Rig, end, until
+from rig import HAS_NBD, MIB, Host, Qemu, Rig, end, until
 
 KIB = 1024
 BLOCK_BYTES = 4 * KIB
 #: How many places of a disk a guest writes to. They include the first block and the last.
 PLACES = 5
-WRITE_PAUSE_S = 0.1
+#: Longer under emulation, where the guests would leave the tasks no CPU time.
+WRITE_PAUSE_S = 2 if HAS_NBD else 0.1
 DISK, EFI, TPM, CLOUD_INIT, ROOT_FS = "scsi0", "efidisk0", "tpmstate0", "cloudinit", "rootfs"
 #: What is opened through `map_volume`, on every kind of storage.
 MAPPED = (TPM, ROOT_FS)
