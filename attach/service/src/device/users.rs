@@ -1,5 +1,5 @@
-//! Who has a device open. The kernel does not tell, so all that can open one is looked at: mounts, open files, swap space, and the
-//! devices above it.
+//! Who has a device open. The kernel does not tell, so all that can open one is looked at: file systems, open files, memory
+//! mappings, swap space, and the devices above it.
 
 use super::{BLOCK, Device, read};
 use collections::{SortedMap, SortedSet};
@@ -8,6 +8,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 const PROC: &str = "/proc";
+/// Most file systems have a folder here for each device that they use, as long as they do.
+const FILE_SYSTEMS: &str = "/sys/fs";
 
 /// Who uses a device.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -23,6 +25,8 @@ pub enum User {
         /// Its number.
         pid: u32,
     },
+    /// A file system that is in use, and mounted nowhere that can be seen.
+    DetachedMount,
     /// A device above it: LVM, RAID, encryption.
     Above(String),
     /// Swap space, on this device.
@@ -43,6 +47,7 @@ impl fmt::Display for User {
             Self::MountElsewhere { at, name, pid } => {
                 write!(f, "mounted at {at} in the mount namespace of {name} (process {pid})")
             }
+            Self::DetachedMount => write!(f, "still mounted, as after `umount --lazy`"),
             Self::Above(name) => write!(f, "part of {name}"),
             Self::Swap(path) => write!(f, "swap space ({path})"),
             Self::Process { name, pid } => write!(f, "open in {name} (process {pid})"),
@@ -54,7 +59,7 @@ impl User {
     fn process(&self) -> Option<u32> {
         match self {
             Self::MountElsewhere { pid, .. } | Self::Process { pid, .. } => Some(*pid),
-            Self::Mount(_) | Self::Above(_) | Self::Swap(_) => None,
+            Self::Mount(_) | Self::DetachedMount | Self::Above(_) | Self::Swap(_) => None,
         }
     }
 
@@ -67,7 +72,7 @@ impl User {
                 admin::words::shell_word(Path::new(at))
             )),
             Self::Swap(path) => Some(format!("swapoff {path}")),
-            Self::Above(_) | Self::Process { .. } => None,
+            Self::DetachedMount | Self::Above(_) | Self::Process { .. } => None,
         }
     }
 }
@@ -85,6 +90,13 @@ pub fn users_of(devices: impl IntoIterator<Item = Device>) -> SortedMap<Device, 
     let mut users = SortedMap::<Device, SortedSet<User>>::new();
     for Sighting { device, user, .. } in find_users(devices, processes()) {
         users.entry(device).or_default().insert(user);
+    }
+
+    // A mounted file system shows all the signs of a detached one.
+    for users in users.values_mut() {
+        if users.iter().any(|user| matches!(user, User::Mount(_) | User::MountElsewhere { .. })) {
+            users.remove(&User::DetachedMount);
+        }
     }
     users
 }
@@ -120,22 +132,62 @@ impl OpenDevices {
 struct Sighting {
     device: Device,
     user: User,
-    /// A process's descriptor in `/proc`, and the numbers of the device or partition behind it.
-    file: Option<(PathBuf, String)>,
+    /// The link in `/proc` by which a process uses it, and what that leads to.
+    file: Option<(PathBuf, Target)>,
 }
 
 impl Sighting {
     fn is_still_open_file(&self) -> bool {
-        self.file.as_ref().is_some_and(|(file, numbers)| block_numbers(file).as_ref() == Some(numbers))
+        self.file.as_ref().is_some_and(|(file, target)| Target::of(file).as_ref() == Some(target))
     }
 }
 
-/// The kernel's pair of numbers for a path that leads to a block device. Containers have other names for their devices.
-fn block_numbers(path: &Path) -> Option<String> {
-    // The file may be on a network file system that hangs.
-    let status = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
-    let is_block_device = FileType::from_raw_mode(status.stx_mode.into()) == FileType::BlockDevice;
-    is_block_device.then(|| format!("{}:{}", status.stx_rdev_major, status.stx_rdev_minor))
+/// What a path leads to. Devices are known by their numbers, since containers have other names for them.
+#[derive(PartialEq, Eq)]
+struct Target {
+    /// Otherwise it is a file, and the numbers are those of its file system.
+    is_block_device: bool,
+    numbers: String,
+}
+
+impl Target {
+    fn of(path: &Path) -> Option<Self> {
+        // The file may be on a network file system that hangs.
+        let status = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
+        let is_block_device = FileType::from_raw_mode(status.stx_mode.into()) == FileType::BlockDevice;
+        let numbers = if is_block_device {
+            format!("{}:{}", status.stx_rdev_major, status.stx_rdev_minor)
+        } else {
+            format!("{}:{}", status.stx_dev_major, status.stx_dev_minor)
+        };
+        Some(Self { is_block_device, numbers })
+    }
+}
+
+/// The links to what the process with this folder in `/proc` has open: its files, its folders, and the devices in its memory.
+fn files_of(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let descriptors = names_in(&dir.join("fd")).map(|number| dir.join("fd").join(number));
+    let mappings = device_mappings(&read(dir, "maps").unwrap_or_default());
+    let mappings = mappings.into_iter().map(|range| dir.join("map_files").join(range));
+    descriptors.chain(mappings).chain(["cwd", "root"].map(|link| dir.join(link)))
+}
+
+/// The addresses at which files below `/dev` are mapped, as `map_files` names them.
+fn device_mappings(maps: &str) -> Vec<String> {
+    let range = |line: &str| {
+        let (start, end) = line.split(' ').next()?.split_once('-')?;
+        let address = |text| u64::from_str_radix(text, 16).ok();
+        Some(format!("{:x}-{:x}", address(start)?, address(end)?))
+    };
+    maps.lines().filter(|line| line.contains(" /dev/")).filter_map(range).collect()
+}
+
+/// The devices that file systems use, by the kernel's names.
+fn devices_of_file_systems() -> SortedSet<String> {
+    let root = Path::new(FILE_SYSTEMS);
+    let btrfs = names_in(&root.join("btrfs")).map(|id| root.join("btrfs").join(id).join("devices"));
+    let others = names_in(root).map(|kind| root.join(kind));
+    btrfs.chain(others).flat_map(|dir| names_in(&dir)).collect()
 }
 
 /// The users in the kernel and in this program's mount namespace, and those among these processes.
@@ -155,7 +207,10 @@ fn find_users(devices: impl IntoIterator<Item = Device>, pids: impl Iterator<Ite
         return found;
     }
 
-    let in_kernel = swap_spaces(&nodes).into_iter().chain(loop_devices(&nodes));
+    let in_file_systems = devices_of_file_systems().into_iter();
+    let in_file_systems =
+        in_file_systems.filter_map(|name| Some((*nodes.get(&format!("/dev/{name}"))?, User::DetachedMount)));
+    let in_kernel = in_file_systems.chain(swap_spaces(&nodes)).chain(loop_devices(&nodes));
     found.extend(in_kernel.map(|(device, user)| Sighting { device, user, file: None }));
 
     // Each mount namespace has a list of its own. This program's comes first: copies of its mounts are not named again.
@@ -177,15 +232,16 @@ fn find_users(devices: impl IntoIterator<Item = Device>, pids: impl Iterator<Ite
         }
 
         let Some(pid) = pid.filter(|pid| *pid != std::process::id()) else { continue };
-        for file in names_in(&dir.join("fd")).map(|number| dir.join("fd").join(number)) {
-            if let Some(numbers) = block_numbers(&file)
-                && let Some(&device) = nodes.get(&numbers)
+        for file in files_of(&dir) {
+            if let Some(target) = Target::of(&file)
+                && let Some(&device) = nodes.get(&target.numbers)
             {
-                found.push(Sighting {
-                    device,
-                    user: User::Process { name: name(), pid },
-                    file: Some((file, numbers)),
-                });
+                let user = if target.is_block_device {
+                    User::Process { name: name(), pid }
+                } else {
+                    User::DetachedMount
+                };
+                found.push(Sighting { device, user, file: Some((file, target)) });
             }
         }
     }
@@ -213,7 +269,8 @@ fn swap_spaces(nodes: &Nodes) -> Vec<(Device, User)> {
 fn loop_devices(nodes: &Nodes) -> Vec<(Device, User)> {
     let user = |name: String| {
         let file = read(&Path::new(BLOCK).join(&name), "loop/backing_file")?;
-        let device = nodes.get(&block_numbers(Path::new(&file))?)?;
+        let device =
+            nodes.get(&Target::of(Path::new(&file)).filter(|target| target.is_block_device)?.numbers)?;
         Some((*device, User::Above(format!("/dev/{name}"))))
     };
     names_in(Path::new(BLOCK)).filter(|name| name.starts_with("loop")).filter_map(user).collect()
@@ -245,6 +302,14 @@ fn mounted(mountinfo: &str, nodes: &Nodes) -> Vec<(Device, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mappings_of_devices_are_named_as_their_links_are() {
+        let maps = "\
+00400000-00401000 rw-s 00000000 00:05 17                 /dev/nbd0
+7f00-7f10 r-xp 00000000 08:01 99                         /usr/lib/libc.so.6";
+        assert_eq!(device_mappings(maps), ["400000-401000"]);
+    }
 
     #[test]
     fn mounts_are_found_by_number_and_by_path_also_of_partitions() {

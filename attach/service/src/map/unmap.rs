@@ -179,7 +179,8 @@ fn find(store: &Store, wanted: &str) -> Result<UnmapTarget, Error> {
 pub(super) fn users(device: Device, limit: Duration) -> Vec<User> {
     wait_for(limit, LOOK, |is_late| {
         let users = device::users(device);
-        let may_end = !users.is_empty() && users.iter().all(|user| matches!(user, User::Process { .. }));
+        let may_end = !users.is_empty()
+            && users.iter().all(|user| matches!(user, User::Process { .. } | User::DetachedMount));
         (!may_end || is_late).then_some(users)
     })
 }

@@ -4,8 +4,9 @@ use super::Context;
 use super::cluster::{IMAGE, POOL};
 use super::map::{has, refused};
 use super::mapping::{Device, Host, IMAGE_BYTES, NBD, Service, UBLK};
-use super::system::{text, tool, wait_until};
+use super::system::{Mount, text, tool, wait_until};
 use crate::error::{GuestError, demand};
+use attach_devices::Mapping;
 use attach_service::map::export;
 use serde_json::Value;
 use std::fs::File;
@@ -223,11 +224,33 @@ fn stays_while_it_is_needed(host: &Host, driver: &str) -> Result<(), GuestError>
     tool("losetup", &["--detach", above.trim()])?;
     wait_idle(host, IMAGE)?;
 
+    stays_for_hidden_users(host, driver)?;
+
     // Without the flag the device holds its image for good, and no owner takes it from the administrator.
     host.map(driver)?;
     stays_held(host)?;
     has(&unmap_for("a")?, &["stays mapped, for administrator"])?;
     has(&unmap_for("administrator")?, &["unmapped"])
+}
+
+/// Users that have neither a descriptor of the device nor a mount.
+fn stays_for_hidden_users(host: &Host, driver: &str) -> Result<(), GuestError> {
+    let device = host.map_with(driver, ON_DEMAND)?;
+    let file = open(&device)?;
+    let mapping =
+        Mapping::shared(&file, 0, BLOCK_BYTES).map_err(GuestError::io("map the device into memory"))?;
+    drop(file);
+    stays_held(host)?;
+
+    let mount = Mount::fresh(Path::new(&device.path), Path::new("/run/lazy"))?;
+    let file = File::options().read(true).open(mount.path()).map_err(GuestError::io("open a folder"))?;
+    drop(mapping);
+    shell("sync; umount --lazy /run/lazy")?;
+    stays_held(host)?;
+    has(&refused(host.nodes.command(&["unmap", IMAGE]))?, &["umount --lazy"])?;
+
+    drop(file);
+    wait_idle(host, IMAGE)
 }
 
 fn is_mapped_again_after_a_fence(host: &Host, driver: &str) -> Result<(), GuestError> {
