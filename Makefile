@@ -69,8 +69,10 @@ endif
 release: tools-demo
 	$(CARGO) build --release -p cli -p drystone_fio
 
-## make package [PROGRAMS=DIR]: a deb, an rpm, a tar file and an OCI image in target, with RDMA, all from one build. Build on Debian 12.
-## make package-test [PROGRAMS=DIR]: they have the same programs, within glibc 2.34, and the image runs. Needs root.
+## make package [PROGRAMS=DIR]: a deb, an rpm, a tar file, an OCI image and the drivers' packages in target, with RDMA, all from one build.
+## Build on Debian 12.
+## make package-test [PROGRAMS=DIR]: they have the same programs, within glibc 2.34, the image runs, and the drivers install, upgrade
+## and go. Needs root.
 .PHONY: package package-test package-programs
 KUBE := deploy/kubernetes
 package-programs: tools-package
