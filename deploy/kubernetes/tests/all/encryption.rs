@@ -122,21 +122,13 @@ fn staging_is_killed_after_every_step_and_repeated() {
     }
     rig.restart_driver();
 
-    for (kind, steps_min) in [("ext4", 7), ("block", 5)] {
+    for kind in ["ext4", "block"] {
         let how = &access(kind, SingleNodeWriter);
-        let mut steps = 1;
-        let id = loop {
-            let id = rig.create(encrypted(blank(&format!("{kind}{steps}"), 16 * MIB)));
-            if survives(rig, steps, worker.staging(&id, how)) {
-                break id;
-            }
-
-            let path = &worker.up(&id, how);
-            write(path, "new");
-            worker.down(&id);
-            steps += 1;
-        };
-        assert!(steps > steps_min, "{steps}");
+        let id = rig.create(encrypted(blank(kind, 16 * MIB)));
+        // Each attempt finds what the last has left, and gets one step further.
+        let count_kills =
+            || (1..).take_while(|steps| !survives(rig, *steps, worker.staging(&id, how))).count();
+        assert!(count_kills() >= 5);
 
         write(&worker.up(&id, how), "kept");
         let [staged, path] = &worker.paths(&id);
@@ -151,6 +143,7 @@ fn staging_is_killed_after_every_step_and_repeated() {
 
         // As a `cryptsetup open` that was killed leaves it.
         sh(&format!("DM_DISABLE_UDEV=1 dmsetup create --notable {name}"));
+        assert!(count_kills() >= 3);
         assert_eq!(read(&worker.up(&id, how)), "kept");
         worker.down(&id);
     }
