@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+import re
 import struct
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import pytest
 
@@ -144,9 +146,12 @@ def test_instance_is_evacuated(rig: Rig, cloud: Services) -> None:
     acknowledged = server.await_writes()
 
     dead.cut_power()
-    (service,) = api.nova("GET", f"os-services?host={dead.name}")["services"]
+
+    def service() -> Any:
+        return api.nova("GET", f"os-services?host={dead.name}")["services"][0]
+
     try:
-        api.nova("PUT", f"os-services/{service['id']}", {"forced_down": True})
+        api.nova("PUT", f"os-services/{service()['id']}", {"forced_down": True})
         server.act("evacuate", {"host": survivor.name})
         server.wait(survivor)
         last = server.await_writes()
@@ -161,14 +166,18 @@ def test_instance_is_evacuated(rig: Rig, cloud: Services) -> None:
         dead.boot()
         cloud.start_compute(dead)
         # Nova refuses this until the host has cleaned up after the evacuation.
-        until(lambda: api.nova("PUT", f"os-services/{service['id']}", {"forced_down": False}), POLL_S)
+        until(lambda: api.nova("PUT", f"os-services/{service()['id']}", {"forced_down": False}), POLL_S)
+        # Until its first heartbeat, the host takes new instances for interrupted ones, and sets them to ERROR.
+        changed_at = service()["updated_at"]
+        until(lambda: service()["updated_at"] != changed_at, POLL_S)
 
     assert not list(dead.path("/etc/drystone/loop-map").iterdir())
     assert_empty(rig, cloud)
 
 
-def test_second_instance_cannot_take_the_disk(rig: Rig, cloud: Services) -> None:
-    """An administrator has reset the volume's state, so Cinder itself refuses nothing."""
+@pytest.mark.parametrize("same_host", [False, True])
+def test_second_instance_cannot_take_the_disk(rig: Rig, cloud: Services, same_host: bool) -> None:
+    """The volume's state is reset, so Cinder refuses nothing. On one host, QEMU's lock of the device does."""
     api = cloud.api
     first, second = cloud.computes
     volume = boot_volume(cloud)
@@ -177,8 +186,13 @@ def test_second_instance_cannot_take_the_disk(rig: Rig, cloud: Services) -> None
 
     reset = {"status": "available", "attach_status": "detached"}
     api.cinder("POST", f"volumes/{volume}/action", {"os-reset_status": reset})
-    with pytest.raises(AssertionError, match=r"Build of instance .* aborted"):
-        Server(api, volume, second)
+    with pytest.raises(AssertionError, match="'code': 500"):
+        Server(api, volume, first if same_host else second)
+    if same_host:
+        assert 'Failed to get "write" lock' in first.path("/var/log/nova-compute.log").read_text()
+    else:
+        log = cloud.controller.run("sh", "-c", "cat /var/log/cinder-volume*.log")
+        assert re.search(rf"{volume}.*in use.* on {first.name}", log)
     assert not second.mapped()
     last = server.await_writes()
 
