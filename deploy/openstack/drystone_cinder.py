@@ -218,7 +218,7 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
 
     def delete_volume(self, volume: Volume) -> None:
         with _translated(exception.VolumeIsBusy(volume_name=volume.name)):
-            # A device from before 0.14 holds its image. Later ones are unmapped by themselves once it is removed.
+            # A device that an older driver mapped holds its image. Others go by themselves once it is removed.
             self._hosts.unmap_stale(volume.name, set())
             self._cluster.remove(volume.name)
 

@@ -64,7 +64,7 @@ def _tokens(image: Image, host: str) -> set[str]:
 
 
 def _token(connector: Connector) -> str | None:
-    """Attachments from before 0.14 have no token, and neither have the connections of cinder-backup."""
+    """Attachments that an older driver made have no token, and neither have the connections of cinder-backup."""
     token = str(connector.get(TOKEN_FIELD))
     return token if TOKEN_FORM.fullmatch(token) else None
 
