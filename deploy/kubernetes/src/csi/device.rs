@@ -131,8 +131,8 @@ impl Local {
     pub fn unmap(&self) -> Result<()> {
         if let Some(crypt) = Crypt::find(&self.id)? {
             free(&crypt.path())?;
-            crypt.close()?;
         }
+        Crypt::close(&self.id)?;
 
         let Some(mapping) = self.mapping()? else { return Ok(()) };
         free(&mapping.path)?;

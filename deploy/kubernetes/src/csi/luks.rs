@@ -173,9 +173,19 @@ impl Crypt {
         run("cryptsetup", &["resize", "--disable-keyring", &self.name], None)
     }
 
-    /// Unlike `cryptsetup close`, this reads no header, and also removes a device without a table.
-    pub fn close(self) -> Result<()> {
-        let output = execute("dmsetup", &["remove", "--retry", &self.name], None)?;
+    /// Removes a volume's device, if it has one. Unlike `cryptsetup close`, this reads no header.
+    pub fn close(id: &VolumeId) -> Result<()> {
+        if !id.encrypted {
+            return Ok(());
+        }
+
+        // A `cryptsetup` that was killed before it loaded the table leaves a device that has taken the name, but is not in /sys/block.
+        let name = name_of(id);
+        if Self::find(id)?.is_none() && !execute("dmsetup", &["info", &name], None)?.status.success() {
+            return Ok(());
+        }
+
+        let output = execute("dmsetup", &["remove", "--retry", &name], None)?;
         check("dmsetup", &output).map_err(|failure| Status::failed_precondition(failure.message()))
     }
 }
