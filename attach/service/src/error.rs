@@ -139,6 +139,11 @@ pub enum MapError {
     /// The name of a device's image has gone to another one.
     #[error("the image of this device was renamed or removed, and another one has the name '{0}'")]
     NameTaken(String),
+    /// The service does not have the image that the command has found.
+    #[error(
+        "cannot use image '{0}': this host's attach service belongs to another cluster, or its key does not see the image"
+    )]
+    OtherCluster(String),
     /// See `fence`.
     #[error(
         "the device of image '{0}' is fenced: another host has had the image since it was mapped, or the image was rolled \
@@ -215,6 +220,7 @@ impl MapError {
                 None => "start it: systemctl start drystone-attach (docs/use/attach.md); --socket names another place"
                     .into(),
             },
+            Self::OtherCluster(_) => "`drystone map --own-service` uses this command's cluster and key".into(),
             Self::OldService => "systemctl restart drystone-attach".into(),
             Self::NoAnswer { .. } => "`drystone status` says whether the cluster serves".into(),
             Self::Refused { .. } => "`drystone image ls` shows the images, and who has them open".into(),

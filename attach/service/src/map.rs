@@ -343,9 +343,14 @@ impl Directory {
         record: &Record,
     ) -> Result<Option<Device>, Error> {
         let Record { image: name, socket, .. } = record;
-        let mut kernel = open_kernel(store)?;
         let is_new = device::find(backend).is_none() || store.idleness(backend).is_some();
-        let refusal = if is_new { self.refusal_of_new_device(backend)? } else { None };
+        let mut refusal = None;
+        if is_new {
+            self.check_service(backend, record)?;
+            refusal = self.refusal_of_new_device(backend)?;
+        }
+
+        let mut kernel = open_kernel(store)?;
         let export = export::open(export::connect(socket)?, socket, name)?;
         if let Some(source) = refusal.filter(|_| export.is_writable()) {
             return Err(refused_use(name, source));

@@ -5,13 +5,14 @@
 //! device has a note of the first hold number that can be its own, and the cluster remembers which hosts have lost an image. A
 //! second note has the generation of the image that the device shows.
 
-use super::Directory;
+use super::{Directory, export};
 use crate::Error;
 use crate::device::{self, Backend};
 use crate::error::MapError;
 use crate::own_image::{boot_id, has_ended, refused_use};
-use crate::record::Store;
-use client::{AdminError, HoldRecords, Machine};
+use crate::record::{Record, Store};
+use attach_nbd::tokens::why_refused;
+use client::{AdminError, HoldRecords, Machine, Pin};
 use placement::{Hold, key};
 use reactor::WallMs;
 use support_os::deadline::wall_ms;
@@ -82,6 +83,22 @@ impl Directory {
         } else {
             Err(MapError::NameTaken(name.to_owned()).into())
         }
+    }
+
+    /// Refuses a service that has another image under a record's name, or none, because it belongs to another cluster.
+    pub(super) fn check_service(&mut self, backend: &Backend, record: &Record) -> Result<(), Error> {
+        let Some((image, snapshot)) = backend.source() else { return Ok(()) };
+        let pin = Pin::new(self.id, image, snapshot, self.generation(backend)?);
+
+        // Opening reports every other failure. A service that is too old for pins says that there is no such name.
+        let answer = export::describe(&record.socket, &format!("{}/{pin}", record.image));
+        let Err(MapError::Refused { why, .. }) = answer else { return Ok(()) };
+        if !why_refused(&AdminError::NotFound).is_some_and(|mismatch| why.contains(&mismatch)) {
+            return Ok(());
+        }
+
+        self.check_name(backend, &record.image)?;
+        Err(MapError::OtherCluster(record.image.clone()).into())
     }
 
     /// Ask before opening the image, which would take it from a holder that is restarting, and again after it, when the answer

@@ -353,6 +353,15 @@ fn releasing_an_image_ends_the_connection_of_its_device_and_no_other() {
 }
 
 #[test]
+fn an_image_is_not_mapped_through_the_service_of_another_cluster() {
+    let [own, other] = [(); 2].map(|()| TestCluster::with_image(1, 1 << 20));
+    let served = service(&own, &[]);
+    let lines = format!("$D map i --socket {} 2>&1 || true", served.socket.display());
+    let printed = among_devices("ab", 0, &other.fleet.cluster_flag(), &lines);
+    assert!(printed.contains("belongs to another cluster"), "{printed}");
+}
+
+#[test]
 fn a_mapped_device_is_not_connected_to_another_past() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     script(&cluster, "snap create i@s");
