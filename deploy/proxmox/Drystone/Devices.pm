@@ -56,7 +56,7 @@ sub map_export ($cluster, $export) {
     die $@;
 }
 
-# Unmaps the unused devices that a plug-in before 0.14 has left. They hold their images, so no other node could start
+# Unmaps the unused devices that an older plug-in has left. They hold their images, so no other node could start
 # those guests.
 sub release_old_devices ($cluster) {
     my sub is_old ($device) {
