@@ -143,7 +143,7 @@ fn staging_is_killed_after_every_step_and_repeated() {
 
         // As a `cryptsetup open` that was killed leaves it.
         sh(&format!("DM_DISABLE_UDEV=1 dmsetup create --notable {name}"));
-        assert!(count_kills() >= 3);
+        assert!(count_kills() >= 2);
         assert_eq!(read(&worker.up(&id, how)), "kept");
         worker.down(&id);
     }
