@@ -216,7 +216,8 @@ pub fn nothing_is_mapped_without_the_module_and_stale_records_do_no_harm(
 /// ends.
 fn abandoned(host: &Host, driver: &str, behind: &mut Service) -> Result<(), GuestError> {
     let (nodes, path) = (&host.nodes, host.map(driver)?.path);
-    // Opened before: after the kill, udev's look at the new device may hold up every `open`.
+    // After the kill, udev's look at the new device would hold up every `open` and `lseek`.
+    tool("sh", &["-c", "udevadm settle || true"])?;
     let device = File::options().read(true).open(&path).map_err(GuestError::io(format!("open {path}")))?;
     behind.process.kill();
     let read = host.files.path().join("read");
