@@ -362,11 +362,13 @@ impl Directory {
             // The service is started by this very thread.
             export::connect(&record.socket)?;
         }
-        if record.driver == Driver::Nbd && !record.on_demand {
+
+        // A device that is mapped on demand neither waits for another host nor takes the image from it, but begins idle.
+        let is_taken = record.on_demand && self.refuse_takeover(&backend, &record.image).is_err();
+        if record.driver == Driver::Nbd && !is_taken {
             return Ok(Some(self.map(store, record, None)?.path));
         }
 
-        // Another host may have the image, so a device that is mapped on demand begins idle.
         let export = (record.driver == Driver::Nbd)
             .then(|| export::describe(&record.socket, &record.image))
             .transpose()?;
@@ -380,9 +382,10 @@ impl Directory {
         }
         let Some(export) = export else { return Ok(None) };
 
-        // This connection ends at once, and the next turn makes one that stays.
-        let (_ours, connection) = LocalConnection::new(Requests::Wait)?;
+        // Setting a device up waits for the requests with which udev looks at it, so those fail. The next turn makes a connection that stays.
+        let (ours, connection) = LocalConnection::new(Requests::Fail)?;
         let device = open_kernel(store)?.connect(&export::Export { connection, ..export }, &backend)?;
+        drop(ours);
         store.link(&record, device)?;
         device::announce(device);
         Ok(Some(path))
