@@ -166,7 +166,7 @@ my sub new_name ($cluster, $scfg, $vmid, $name, @images) {
     return $name;
 }
 
-# Makes a guest's volume with `drystone image WORDS… IMAGE`, and returns its name.
+# Makes a guest's volume by the subcommand of `image` that `@words` begin with, and returns its name.
 my sub create ($storeid, $scfg, $vmid, $wanted, @words) {
     my $call = sprintf '%d-%.6f', $$, Time::HiRes::time;
     return patiently($storeid, $scfg, sub ($cluster) {
