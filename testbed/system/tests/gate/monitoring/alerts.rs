@@ -34,7 +34,9 @@ fn a_loop_that_is_held_up_counts_a_stall_and_how_long_it_was() {
     clients.more(100);
     let stalls = of_core(&cluster.metrics(0), "drystone_loop_stalls_total");
     // Only a stop in the middle of a batch holds one up, and not while the loop waits for something to do.
-    let was_hit = (0..STOPS_MAX).any(|_| {
+    let was_hit = (0..STOPS_MAX).any(|attempt| {
+        // On one free processor this thread runs only while the node waits, unless a timer wakes it.
+        std::thread::park_timeout(Duration::from_micros(1_000 + 37 * attempt as u64));
         cluster.fleet.signal(0, Signal::STOP).unwrap();
         let deadline = Deadline::after(PAUSE);
         while !deadline.passed() {
