@@ -8,6 +8,7 @@ use v5.36;
 
 use Exporter qw(import);
 use File::Path qw(make_path);
+use File::Temp ();
 use IO::File ();
 use JSON qw(decode_json);
 use List::Util qw(max min);
@@ -170,7 +171,8 @@ sub call_with ($self, $words, %streams) {
     local @ENV{ keys %key } = values %key;
 
     # `run_command` takes a CPU second to pass on a line of some megabytes.
-    my $out = IO::File->new_tmpfile // die "drystone: no temporary file: $!\n";
+    # A root file system that has become read-only must not keep guests from being stopped or moved.
+    my $out = IO::File->new_tmpfile // scalar File::Temp::tempfile(DIR => '/run');
     my ($code, @errors) = $self->run([qw(drystone --json), @cluster, @$words], output => '>&' . fileno $out, %streams);
     if ($code != 0) {
         my $error = eval { decode_json($errors[-1])->{error} } // { kind => 'failed', message => "@errors" };
