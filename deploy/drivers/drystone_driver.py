@@ -213,7 +213,7 @@ class Cluster:
     def call(self, *words: object, limit_s: float | None = COMMAND_LIMIT_S, passing: Collection[Kind] = ()) -> Any:
         """Runs a command, and repeats it while the cluster is unreachable or busy.
 
-        Failures of the `passing` kinds are repeated for `HOLD_LIMIT_S`. That time starts anew after an outage, since
+        Failures of the `passing` kinds are repeated for `HOLD_LIMIT_S`. That time starts again after an outage, since
         holds expire only in a cluster that runs.
         """
         outage_deadline = time.monotonic() + _outage_limit_s()

@@ -83,7 +83,7 @@ class NvmeTarget(Target):
         host = HOSTS / name
         former = _read_credentials(host)
         if former != credentials:
-            # A secret cannot be cleared, except by making the host anew.
+            # A secret cannot be cleared, except by creating the host again.
             must_clear = former is not None and _count_secrets(former) > _count_secrets(credentials)
             self._check_other_subsystems(name, credentials, must_clear=must_clear)
             if must_clear:

@@ -291,7 +291,8 @@ fn mounted(mountinfo: &str, nodes: &Nodes) -> Vec<(Device, String)> {
     let is_there = |line: &str| {
         let (before, after) = line.split_once(" - ")?;
         let mut fields = before.split(' ');
-        let (numbers, at) = (fields.nth(2)?, fields.nth(1)?);
+        let numbers = fields.nth(2)?;
+        let at = fields.nth(1)?;
         let source = after.split(' ').nth(1)?;
         // File systems that span devices have numbers of their own.
         nodes.get(numbers).or(nodes.get(source)).map(|device| (*device, support_os::procfs::unescape(at)))
