@@ -10,15 +10,23 @@ use crate::{Error, listings, salvage};
 use clap::Args;
 use meta::forgotten;
 use meta::problems::UnconfirmedRestore;
-use meta::restored::{ConfirmBlocker, LEFT_OUT, OmittedRecords, confirm, reads_confirm, record_loss};
+use meta::restored::{
+    ConfirmBlocker, LEFT_OUT, OmittedRecords, PendingRestore, confirm, reads_confirm, record_loss,
+};
 use meta::txn::disks::{accept_disk, accept_pg, reads_accept_pg, slices_of};
 use meta::txn::{Keys, listed, reads_map, some_of};
 use meta::view::View;
 use placement::skips::SKIPS;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{NodeId, PgId};
+
+/// How long `meta confirm` waits for placement groups that are being formed, and how often it looks.
+const FORMING_WAIT: Duration = Duration::from_secs(15);
+const FORMING_POLL: Duration = Duration::from_millis(250);
 
 pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<AcceptDisk>("disk/accept"),
@@ -203,7 +211,7 @@ impl Operation for ConfirmRestore {
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let keys = cluster.keys(&reads_confirm())?;
+        let keys = read_once_formed(cluster)?;
         let view = keys.view()?;
         let Some(restore) = UnconfirmedRestore::of(&view) else { return plan_forgotten(&keys, &view) };
 
@@ -252,6 +260,21 @@ impl Operation for ConfirmRestore {
             MetaReply::Applied { .. } => done(result),
             _ => Err(Error::Changed { what: "the restored metadata".into() }),
         }
+    }
+}
+
+/// Reads what a confirmation depends on. Placement groups form without anybody's help, so that is waited for, up to
+/// [`FORMING_WAIT`].
+fn read_once_formed(cluster: &mut Cluster) -> Result<Keys, Error> {
+    let deadline = Deadline::after(FORMING_WAIT);
+    loop {
+        let keys = cluster.keys(&reads_confirm())?;
+        let obstacle = PendingRestore::of(&keys.view()?).and_then(|pending| pending.obstacle);
+        if obstacle != Some(ConfirmBlocker::Forming) || deadline.passed() {
+            return Ok(keys);
+        }
+
+        cluster.pause(FORMING_POLL)?;
     }
 }
 
