@@ -176,6 +176,8 @@ pub const SCAN_STEPS_PER_EVENT: usize = 4;
 pub const MOVE_IDLE_MS: u64 = 300;
 /// Steps of moving blocks after one event: each begins a move, or looks at slots for some 20 microseconds.
 pub const MOVE_STEPS_PER_EVENT: usize = 8;
+/// Moves in flight on one core up to which scans have what they read written back in order. Each holds a buffer of 128 KiB at most.
+pub const REWRITES_PER_CORE_MAX: usize = 64;
 /// Objects recovered at once in the background on one core while no client is waiting.
 pub const RECOVERY_PARALLEL: usize = 16;
 /// How far recovery may run ahead of its rate limit, in milliseconds: it makes up for timers that are late.

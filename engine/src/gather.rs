@@ -1,16 +1,19 @@
 //! Reads of an image with layers, on its primary or on a sealed copy: each run of blocks comes from the highest layer that has it.
 //!
-//! The runs are read side by side. The store may look one up late, when a write or compaction has moved its blocks; so a read with
-//! a late run counts only if all its objects still have their versions.
+//! The store reads all runs of a copy at once, into one buffer. Those of shards are read one by one, and so are those of a copy after
+//! an error, to find the object that it concerns.
+//!
+//! The store may look a run up late, when a write or compaction has moved its blocks; so a read with a late run counts only if all its
+//! objects still have their versions.
 
 use crate::layers::Layered;
-use crate::op::OpStage;
+use crate::op::{OpStage, range_mask};
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::Key;
 use crate::stripe::ALL_BLOCKS;
 use crate::ticket;
-use engine_store::{ReadData, ResolvedAt, SliceStore, StoreError, digest_of};
+use engine_store::{ReadData, ResolvedAt, SliceStore, StoreError, Verifier, digest_of};
 use placement::layers::Lineage;
 use placement::tree::{difference, flattened, sources};
 use reactor::invariant::OrBug;
@@ -20,6 +23,15 @@ use wire::frame::{FLAG_LAYERS, FLAG_PART};
 use wire::layers::{Level, Referral, blocks, runs};
 use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, OBJECT_BLOCKS, ObjectId, Status};
 
+/// What a stack is read from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GatherFrom {
+    OwnCopy,
+    OwnShard,
+    /// The shards of the PG, which its primary reads.
+    Shards,
+}
+
 /// A read whose runs are at the store. It outlives its operation until they are back.
 pub(crate) struct Gather {
     op: Key,
@@ -27,12 +39,9 @@ pub(crate) struct Gather {
     stack: ObjectId,
     /// The blocks that the answer's payload has, back to back.
     sent: u32,
-    /// The first block of each run, and of those that are not back.
-    runs: u32,
+    plan: ReadPlan,
+    /// The first block of each run that is not back.
     outstanding: u32,
-    /// Each run's layer and length, by its first block.
-    layers: [Layer; OBJECT_BLOCKS],
-    lengths: [u8; OBJECT_BLOCKS],
     /// The runs' `stamp_of` when the read began.
     stamp: u64,
     /// The store has looked some run up later than that.
@@ -67,13 +76,14 @@ pub(crate) fn stamp_of(store: &SliceStore, stack: ObjectId, layers: impl Iterato
 impl Gather {
     /// The object of the run that a ticket's class names.
     pub(crate) fn object(&self, class: u8) -> ObjectId {
-        self.stack.in_layer(self.layers[usize::from(class - ticket::GATHER)])
+        self.stack.in_layer(self.plan.layers[usize::from(class - ticket::GATHER)])
     }
 
     /// Each run's ticket, object, first block and length.
     pub(crate) fn runs(&self, id: Key) -> impl Iterator<Item = (u64, ObjectId, u32, u16)> + use<> {
-        let Self { stack, layers, lengths, .. } = *self;
-        blocks(self.runs).map(move |block| {
+        let stack = self.stack;
+        let ReadPlan { runs, layers, lengths, .. } = self.plan;
+        blocks(runs).map(move |block| {
             (
                 id.tagged(ticket::GATHER + block as u8),
                 stack.in_layer(layers[block]),
@@ -84,7 +94,25 @@ impl Gather {
     }
 
     fn stamp(&self, store: &SliceStore) -> u64 {
-        stamp_of(store, self.stack, blocks(self.runs).map(|first| self.layers[first]))
+        stamp_of(store, self.stack, blocks(self.plan.firsts).map(|first| self.plan.layers[first]))
+    }
+
+    /// Asks the store for each run by itself.
+    fn read_runs(&mut self, id: Key, store: &mut SliceStore, verifier: Verifier) {
+        for (ticket, object, block, length) in self.runs(id) {
+            match store.read_for(verifier, ticket, object, block, length.into()) {
+                Ok(()) => self.outstanding |= 1 << block,
+                Err(error) => self.failed = Some((object, error)),
+            }
+        }
+    }
+
+    fn keep_all(&mut self, read: ReadData) {
+        self.late |= read.resolved == ResolvedAt::Later;
+        for (block, crc) in blocks(self.sent).zip(read.crcs.as_slice()) {
+            self.crcs[block] = *crc;
+        }
+        self.data = Some(read.data);
     }
 
     fn keep(&mut self, block: usize, read: ReadData) {
@@ -108,8 +136,9 @@ impl Gather {
 
 /// Where the blocks of a read lie. The masks have a bit for each block of the object.
 struct ReadPlan {
-    /// The first block of each run.
+    /// The first block of each run, and of each layer's first one.
     runs: u32,
+    firsts: u32,
     /// Each run's layer and length, by its first block.
     layers: [Layer; OBJECT_BLOCKS],
     lengths: [u8; OBJECT_BLOCKS],
@@ -124,6 +153,7 @@ impl ReadPlan {
     fn new(sources: impl Iterator<Item = Level>, range: u32, wanted: u32) -> Self {
         let mut plan = Self {
             runs: 0,
+            firsts: 0,
             layers: [Layer::BASE; OBJECT_BLOCKS],
             lengths: [0; OBJECT_BLOCKS],
             absent: wanted,
@@ -132,6 +162,7 @@ impl ReadPlan {
         for level in sources {
             plan.absent &= !level.present;
             plan.holes &= !level.data;
+            plan.firsts |= level.data & level.data.wrapping_neg();
             for (first, run) in runs(level.data) {
                 plan.runs |= 1 << first;
                 plan.layers[first as usize] = level.layer;
@@ -141,16 +172,23 @@ impl ReadPlan {
         plan
     }
 
-    /// The buffer that the runs are copied into, with its holes zeroed, if the answer needs one.
+    /// Each run's layer and blocks.
+    fn parts(&self) -> impl Iterator<Item = (Layer, u32)> {
+        blocks(self.runs)
+            .map(|first| (self.layers[first], range_mask(first as u32, self.lengths[first].into())))
+    }
+
+    /// Whether the answer is put together from several runs, or has holes.
     #[inline]
-    fn alloc_answer(&self, env: &mut dyn Env, read: &Header, sent: u32) -> Result<Option<IoBuf>, Status> {
+    fn is_composite(&self, read: &Header, sent: u32) -> bool {
         let is_one_run = self.holes & sent == 0 && self.runs.count_ones() <= 1;
         // A client that knows layers takes a bare referral for a range without data.
         let is_bare_referral = self.runs == 0 && read.flags & FLAG_LAYERS != 0;
-        if is_one_run || is_bare_referral {
-            return Ok(None);
-        }
+        !is_one_run && !is_bare_referral
+    }
 
+    /// The buffer that the runs are copied into, with its holes zeroed.
+    fn alloc_answer(&self, env: &mut dyn Env, sent: u32) -> Result<IoBuf, Status> {
         let mut buf = env.alloc(sent.count_ones() as usize * BLOCK_BYTES).map_err(|_| Status::Busy)?;
         let bytes = buf.as_mut_slice().or_bug().ok_or(Status::Busy)?;
         for (place, block) in bytes.chunks_mut(BLOCK_BYTES).zip(blocks(sent)) {
@@ -158,7 +196,7 @@ impl ReadPlan {
                 place.fill(0);
             }
         }
-        Ok(Some(buf))
+        Ok(buf)
     }
 }
 
@@ -198,7 +236,7 @@ impl Shared {
         &mut self,
         env: &mut dyn Env,
         key: Key,
-        from_shards: bool,
+        from: GatherFrom,
     ) -> Result<Option<Gathered>, Status> {
         let op = self.ops.get_mut(key).ok_or(Status::NotActive)?;
         op.stage = OpStage::Started;
@@ -224,16 +262,17 @@ impl Shared {
         if self.config.planted.has(Bug::PartialReferralDropped) {
             sent = op.mask;
         }
-        let data = plan.alloc_answer(env, &header, sent)?;
+
+        let is_composite = plan.is_composite(&header, sent);
+        let is_read_at_once = is_composite && plan.runs != 0 && from == GatherFrom::OwnCopy;
+        let data = if is_composite && !is_read_at_once { Some(plan.alloc_answer(env, sent)?) } else { None };
         let id = self.gathers.insert(Gather {
             op: key,
             pg: op.pg,
             stack,
             sent,
-            runs: plan.runs,
+            plan,
             outstanding: 0,
-            layers: plan.layers,
-            lengths: plan.lengths,
             stamp: 0,
             late: false,
             failed: None,
@@ -244,18 +283,58 @@ impl Shared {
         let gather = self.gathers.get_mut(id).or_bug().ok_or(Status::Busy)?;
         gather.stamp = gather.stamp(store);
 
-        if from_shards && plan.runs != 0 {
-            gather.outstanding = plan.runs;
+        if from == GatherFrom::Shards && gather.plan.runs != 0 {
+            gather.outstanding = gather.plan.runs;
             return Ok(Some(Gathered::Coded(id)));
         }
 
-        for (ticket, object, block, length) in gather.runs(id) {
-            match store.read(ticket, object, block, length.into()) {
-                Ok(()) => gather.outstanding |= 1 << block,
-                Err(error) => gather.failed = Some((object, error)),
+        let verifier = Verifier::Store;
+        if is_read_at_once {
+            match store.read_layers(verifier, id.tagged(ticket::STACK), stack, sent, gather.plan.parts()) {
+                Ok(()) => return Ok(None),
+                Err(error) => gather.failed = Some((stack, error)),
             }
+        } else {
+            gather.read_runs(id, store, verifier);
         }
         Ok(if gather.outstanding == 0 { self.end_gather(id) } else { None })
+    }
+
+    /// Takes all runs of a copy, or reads them again one by one. Returns the operation and how it ends, if it does.
+    pub(crate) fn stack_read(
+        &mut self,
+        env: &mut dyn Env,
+        id: Key,
+        result: Result<ReadData, StoreError>,
+    ) -> Option<(Key, Gathered)> {
+        let gather = self.gathers.get_mut(id)?;
+        let key = gather.op;
+        match result {
+            Ok(read) => gather.keep_all(read),
+            Err(_) => {
+                if let Err(error) = self.read_runs_again(env, id) {
+                    let gather = self.gathers.get_mut(id)?;
+                    gather.failed = Some((gather.stack, error));
+                }
+            }
+        }
+
+        if self.gathers.get(id)?.outstanding != 0 {
+            return None;
+        }
+        Some((key, self.end_gather(id)?))
+    }
+
+    fn read_runs_again(&mut self, env: &mut dyn Env, id: Key) -> Result<(), StoreError> {
+        let gather = self.gathers.get_mut(id).ok_or(StoreError::NotOpen)?;
+        let op = self.ops.get(gather.op).ok_or(StoreError::NotOpen)?;
+        let slice = self.slices.get_mut(op.at).ok_or(StoreError::NotOpen)?;
+        let store = slice.open_store().map_err(|_| StoreError::NotOpen)?;
+
+        gather.data = Some(gather.plan.alloc_answer(env, gather.sent).map_err(|_| StoreError::Busy)?);
+        gather.late = true;
+        gather.read_runs(id, store, Verifier::Store);
+        Ok(())
     }
 
     /// Takes a run that was read. After the last one, returns the operation and how it ends.

@@ -24,5 +24,7 @@ pub(crate) const UNTOUCHED: u8 = 9;
 pub(crate) const COMPACT_UNTOUCHED: u8 = 10;
 /// The own store takes the winner of a divergence. The key is the PG's.
 pub(crate) const COMPLETE: u8 = 11;
+/// All runs of a `gather::Gather`.
+pub(crate) const STACK: u8 = 12;
 /// A run of a `gather::Gather`. Its first block is added to the class.
 pub(crate) const GATHER: u8 = 0x20;

@@ -1,7 +1,7 @@
 //! Gives the slices' stores their turns to move blocks (`store`: order comes back), within the background's share.
 
 use super::DataCore;
-use crate::config::{MOVE_IDLE_MS, MOVE_STEPS_PER_EVENT, PIECE_OBJECTS};
+use crate::config::{MOVE_IDLE_MS, MOVE_STEPS_PER_EVENT, PIECE_OBJECTS, REWRITES_PER_CORE_MAX};
 use crate::share::BackgroundTurn;
 use crate::slices::SliceState;
 use engine_store::{MOVES_MAX, SliceStore};
@@ -13,6 +13,10 @@ fn flash_store(slice: &SliceState) -> Option<&SliceStore> {
     slice.store.as_deref().filter(|_| slice.head.is_none())
 }
 
+fn moves_in_flight(slices: &[SliceState]) -> usize {
+    slices.iter().filter_map(flash_store).map(SliceStore::moves_in_flight).sum()
+}
+
 impl DataCore {
     /// Moves come after all other background work.
     pub(crate) fn pump_moves(&mut self, env: &mut dyn Env) {
@@ -22,7 +26,30 @@ impl DataCore {
         if self.shared.slices.iter().filter_map(flash_store).any(SliceStore::wants_moves)
             && self.shared.is_running()
         {
+            self.rewrite_scanned(env);
             self.move_on_flash(env);
+        }
+    }
+
+    /// Writing what a scan has just read takes a fraction of the scan's own work, and far less than moving it later. So it counts as
+    /// part of the scan, and not against the background's share. Like other moves, it waits for recovery.
+    fn rewrite_scanned(&mut self, env: &mut dyn Env) {
+        let shared = &mut self.shared;
+        if shared.rounds.background_recoveries > 0
+            || !shared.slices.iter().filter_map(flash_store).any(SliceStore::has_scanned)
+        {
+            return;
+        }
+
+        let mut in_flight = moves_in_flight(&shared.slices);
+        for slice in &mut shared.slices {
+            if flash_store(slice).is_some_and(SliceStore::has_scanned)
+                && let Ok(store) = slice.open_store()
+            {
+                let before = store.moves_in_flight();
+                store.rewrite_scanned(env, REWRITES_PER_CORE_MAX.saturating_sub(in_flight));
+                in_flight += store.moves_in_flight() - before;
+            }
         }
     }
 
@@ -52,8 +79,7 @@ impl DataCore {
     /// The other slices take a step each in turn, until none wants one or a bound is reached.
     fn move_on_flash(&mut self, env: &mut dyn Env) {
         let shared = &mut self.shared;
-        let mut in_flight: usize =
-            shared.slices.iter().filter_map(flash_store).map(SliceStore::moves_in_flight).sum();
+        let mut in_flight = moves_in_flight(&shared.slices);
         let mut idle_slices = 0;
         let mut steps = 0;
 

@@ -175,6 +175,11 @@ impl DataCore {
         result: Result<ReadData, StoreError>,
     ) {
         let (class, key) = Key::untag(ticket);
+        // Its errors are counted when its runs are read one by one.
+        if class == ticket::STACK {
+            return self.stack_read(env, key, result);
+        }
+
         if let Err(error) = &result {
             self.on_read_error(env, at, *error, self.read_target(class, key));
         }

@@ -2,7 +2,7 @@
 
 use super::DataCore;
 use super::pg::Pg;
-use crate::gather::Gathered;
+use crate::gather::{GatherFrom, Gathered};
 use crate::local_member::LocalMember;
 use crate::op::{OpStage, range_mask};
 use crate::planted::Bug;
@@ -151,7 +151,8 @@ impl DataCore {
         let header = op.header;
 
         let local = self.pgs.get(op.pg).and_then(|pg| pg.local(header.slice));
-        if local.is_some_and(|local| local.shard.is_some()) {
+        let is_shard = local.is_some_and(|local| local.shard.is_some());
+        if is_shard {
             let state = self.shared.state_of_stack(at, &header);
             if let Some(op) = self.shared.ops.get_mut(key).or_bug() {
                 op.version = state;
@@ -159,7 +160,8 @@ impl DataCore {
         }
 
         if !self.shared.cluster_settings.is_plain(&header) {
-            if let Some(ended) = self.shared.gather(env, key, false).transpose() {
+            let from = if is_shard { GatherFrom::OwnShard } else { GatherFrom::OwnCopy };
+            if let Some(ended) = self.shared.gather(env, key, from).transpose() {
                 self.end_copy_read(env, key, ended.ok());
             }
             return;

@@ -124,7 +124,7 @@ impl DataCore {
                 Some(Header { kind: FrameKind::SubRead, .. }) | None => SpindleUser::Unknown,
                 Some(_) => SpindleUser::Client,
             },
-            (ticket::GATHER.., _) => SpindleUser::Client,
+            (ticket::STACK | ticket::GATHER.., _) => SpindleUser::Client,
             (ticket::RECOVERY_READ, _) => recovery,
             (ticket::SCRUB | ticket::COMPACT | ticket::ERASE, _) => SpindleUser::Background,
             _ => SpindleUser::Unknown,

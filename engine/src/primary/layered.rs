@@ -8,7 +8,7 @@ use super::order::QueuePlace;
 use super::state::recoveries::RecoveryPriority;
 use super::{PgContext, Primary};
 use crate::compaction::PAUSE_MAX_MS;
-use crate::gather::Gathered;
+use crate::gather::{GatherFrom, Gathered};
 use crate::layers::Layered;
 use crate::op::{Op, OpKind, OpStage, range_mask};
 use crate::planted::Bug;
@@ -167,7 +167,7 @@ impl Primary {
                 self.on_gathered(cx, key, Gathered::Answer(Status::Inherited, None, Some(referral)));
             }
             LayerRoute::Pause => self.pause_op(cx, key),
-            LayerRoute::Read => match cx.shared.gather(cx.env, key, self.is_coded()) {
+            LayerRoute::Read => match cx.shared.gather(cx.env, key, self.gather_from()) {
                 // The result comes as `PgEvent::Gathered`.
                 Ok(None) => {}
                 Ok(Some(gathered)) => self.on_gathered(cx, key, gathered),
@@ -377,6 +377,10 @@ impl Primary {
         let incomplete = self.members.iter().filter(|member| !member.missing.is_empty());
         let missing = incomplete.flat_map(move |member| member.missing.range(stack.stack()));
         self.divergences.objects_in(stack.stack()).chain(missing.map(|(object, _)| *object))
+    }
+
+    fn gather_from(&self) -> GatherFrom {
+        if self.is_coded() { GatherFrom::Shards } else { GatherFrom::OwnCopy }
     }
 
     /// Continues an operation with the result of reading its stack.

@@ -59,6 +59,8 @@ pub(crate) struct Commit {
     /// The commit that its header names as durable.
     names_durable: u64,
     writes_in_flight: u32,
+    /// Its pieces go to the drive's cache, and a flush has yet to follow them.
+    needs_flush: bool,
 }
 
 /// The bytes of the commit block. Nothing shares them before the commit is submitted.
@@ -98,6 +100,16 @@ impl Commit {
     #[inline]
     pub(crate) fn drain_tickets(&mut self) -> impl Iterator<Item = u64> {
         self.tickets.drain(..)
+    }
+
+    #[inline]
+    pub(crate) fn piece_count(&self) -> usize {
+        self.pieces.len()
+    }
+
+    /// It will be durable only after a flush that follows its last piece.
+    pub(crate) fn require_flush(&mut self) {
+        self.needs_flush = true;
     }
 
     /// Hands out its device writes. `Log::write_completed` has to follow for each.
@@ -409,12 +421,21 @@ impl Log {
         self.in_flight.push_back(commit);
     }
 
+    /// A piece of a commit, or its flush, has ended. Returns whether the flush is to be submitted now.
     #[inline]
-    pub(crate) fn write_completed(&mut self, number: u64) {
+    pub(crate) fn write_completed(&mut self, number: u64) -> bool {
         // After `abort` the commit is gone.
-        if let Some(commit) = self.in_flight.iter_mut().find(|commit| commit.number == number) {
-            commit.writes_in_flight -= 1;
+        let Some(commit) = self.in_flight.iter_mut().find(|commit| commit.number == number) else {
+            return false;
+        };
+
+        // The flush takes the last piece's place in the count.
+        if commit.writes_in_flight == 1 && commit.needs_flush {
+            commit.needs_flush = false;
+            return true;
         }
+        commit.writes_in_flight -= 1;
+        false
     }
 
     /// Takes the oldest commit in flight, if it has become durable. The log keeps its memory.

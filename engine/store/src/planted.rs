@@ -51,6 +51,8 @@ pub enum Bug {
     CountComesLate,
     /// A new row above the base layer is not put into the order of its group.
     RowLeftOutOfOrder,
+    /// A commit of many pieces counts as durable when they are in the drive's cache.
+    CommitFlushOmitted,
 }
 
 impl Bug {
@@ -114,6 +116,7 @@ impl Bug {
             Self::TentativeIsSoonFree => "coded-tentative-is-soon-free",
             Self::PairTrustsDevices => "pair-trusts-devices",
             Self::CountComesLate => "pair-count-comes-late",
+            Self::CommitFlushOmitted => "store-commit-flush-omitted",
             Self::RowLeftOutOfOrder => "layers-row-left-out-of-order",
         }
     }

@@ -52,6 +52,14 @@ impl SlotSet {
         }
     }
 
+    pub(crate) fn remove(&mut self, slot: u32) {
+        let bit = 1 << (slot % 64);
+        if let Some(word) = self.words.get_mut(slot as usize / 64) {
+            self.len -= u64::from(*word & bit != 0);
+            *word &= !bit;
+        }
+    }
+
     pub(crate) fn take(&mut self) -> Option<u32> {
         self.len = self.len.checked_sub(1)?;
         let mut round = (self.word..self.words.len()).chain(0..self.word);

@@ -65,6 +65,9 @@ pub const TENTATIVE_MAX: usize = 32_768;
 /// Moves of blocks in flight in one store: a megabyte. On a hard disk it is one batch, of 4 MiB at most.
 pub const MOVES_MAX: usize = 8;
 
+/// The same with the moves that write what a scan has just read: a row, which a scan asks for at once.
+pub const REWRITES_MAX: usize = 32;
+
 /// Smallest slice: below 16 MiB the reserve would leave nothing to use.
 pub const SLICE_BYTES_MIN: u64 = 16 << 20;
 
@@ -290,6 +293,15 @@ pub struct ReadData {
     pub presence: Presence,
     /// When the read was resolved.
     pub resolved: ResolvedAt,
+}
+
+/// Who compares the blocks that a read returns with their checksums.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Verifier {
+    #[default]
+    Store,
+    /// The bytes may be anything that the device returns. Blocks that are known to be lost still fail the read.
+    Reader,
 }
 
 /// When the blocks that a read returns were looked up.

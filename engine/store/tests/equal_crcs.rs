@@ -83,6 +83,32 @@ fn a_slow_move_does_not_undo_a_write_that_has_come_to_the_same_place() {
     }
 }
 
+#[cfg(feature = "planted")]
+#[test]
+fn a_slow_scan_does_not_undo_a_write_that_is_about_to_come_to_the_same_place() {
+    for last in 3..8 {
+        let (env, store) = &mut slice_that_reuses_blocks_at_once();
+        for block in (0..32).rev() {
+            write(env, store, object(1, 0), block, 1);
+        }
+        store.read(0, object(1, 0), 0, 32).unwrap();
+        store.flush(env);
+
+        env.delay_in_flight(|env| (2..last).for_each(|fill| write(env, store, object(1, 0), 0, fill)));
+        // This write has its place, and has not been submitted when the scan ends.
+        let data = [IoBuf::copy_of(&self_checked(last)).unwrap()];
+        store.write(env, 0, object(1, 0), version(last.into()), 0, &data, &data[0].block_crcs()).unwrap();
+        while let Some((token, result, op)) = env.complete() {
+            store.on_event(env, token, result, op);
+        }
+        store.rewrite_scanned(env, 1);
+        settle(env, store);
+
+        store.read(0, object(1, 0), 0, 1).unwrap();
+        assert_eq!(await_read(env, store), last);
+    }
+}
+
 #[test]
 fn a_power_cut_does_not_make_leftovers_pass_for_a_write() {
     let leftovers = self_checked(99).repeat(2048);

@@ -5,7 +5,7 @@ use wire::*;
 
 const MIB: f64 = (1 << 20) as f64;
 
-fn slice(mib: u64, options: StoreOptions) -> (TestEnv, SliceGeometry, SliceStore) {
+pub fn slice(mib: u64, options: StoreOptions) -> (TestEnv, SliceGeometry, SliceStore) {
     let mut env = TestEnv::new(mib << 20, DiskKind::default(), mib);
     let geometry = prepare(&mut env);
     let store = try_open(&mut env, geometry, options).unwrap().0;
@@ -13,7 +13,7 @@ fn slice(mib: u64, options: StoreOptions) -> (TestEnv, SliceGeometry, SliceStore
 }
 
 /// Writes an object block by block, from its end, so that no two blocks follow each other, or lie close.
-fn scatter(env: &mut TestEnv, store: &mut SliceStore, o: ObjectId) -> Vec<u64> {
+pub fn scatter(env: &mut TestEnv, store: &mut SliceStore, o: ObjectId) -> Vec<u64> {
     for block in (0..32).rev() {
         write_now(env, store, o, 1, block, &[100 + u64::from(block)]).unwrap();
         for _lane in 0..2 {
@@ -23,7 +23,7 @@ fn scatter(env: &mut TestEnv, store: &mut SliceStore, o: ObjectId) -> Vec<u64> {
     (100..132).collect()
 }
 
-fn device_reads(env: &mut TestEnv, store: &mut SliceStore, o: ObjectId, expected: &[u64]) -> u64 {
+pub fn device_reads(env: &mut TestEnv, store: &mut SliceStore, o: ObjectId, expected: &[u64]) -> u64 {
     let before = env.reads;
     assert_eq!(read_now(env, store, o, 0, 32).as_deref(), Ok(expected));
     env.reads - before
@@ -110,7 +110,7 @@ fn a_layer_that_has_every_other_block_is_put_in_order() {
 
 /// A full base layer under eight others, each with one block of its own and one that the next layer hides. Returns the layer and
 /// the value of each block as the highest layer sees them.
-fn stack_of_nine(env: &mut TestEnv, store: &mut SliceStore) -> [(Layer, u64); 32] {
+pub fn stack_of_nine(env: &mut TestEnv, store: &mut SliceStore) -> [(Layer, u64); 32] {
     let mut view = [(Layer::BASE, 5); 32];
     write_now(env, store, object(1, 1), 1, 0, &[5; 32]).unwrap();
     for layer in (1..=8).map(Layer) {

@@ -109,6 +109,12 @@ fn a_move_that_trusts_its_bytes_hides_damage() {
 }
 
 #[test]
+fn a_commit_without_its_flush_loses_writes() {
+    let options = StoreOptions { planted: Some(Bug::CommitFlushOmitted).into(), ..StoreOptions::default() };
+    assert!(!crate::flushes::survives_power_cuts(options));
+}
+
+#[test]
 fn every_planted_bug_of_shards_is_noticed() {
     let shape = |planted: Option<Bug>| {
         let shape = crate::shards::shape();

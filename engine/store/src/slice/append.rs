@@ -2,6 +2,9 @@
 //!
 //! `flush` seals the commit being built and submits it: usually one device write, commit block first and data after it.
 //! While enough commits are in flight the next one keeps filling, so batches grow with load by themselves.
+//!
+//! On a full slice the data goes into holes, so a commit has many pieces. A drive with a volatile cache takes those into its cache, and
+//! one flush makes them durable together.
 
 use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
@@ -23,6 +26,8 @@ const EXTENT_LEFT_MAX: u64 = OBJECT_BLOCKS as u64 + 1;
 /// checksum over it and a device write, so under load a few large ones are cheaper than many small ones,
 /// and their own completions come often enough. A lone writer never waits.
 const COMMITS_SMALL_MAX: usize = 2;
+/// From this many pieces on, a commit is flushed as a whole. The flush is a second wait for the drive, which a lone write is spared.
+const FLUSHED_PIECES_MIN: usize = 4;
 
 impl SliceStore {
     /// Writes a record that nobody waits for, and for which `checkpoint_need` has kept the room. If that fails, so has the store.
@@ -190,20 +195,30 @@ impl SliceStore {
                 .extend(commit.drain_tickets().map(|ticket| StoreEvent::Done { ticket, result: Ok(()) }));
         }
 
+        let is_flushed = commit.piece_count() >= FLUSHED_PIECES_MIN
+            && self.device.has_volatile_cache()
+            && !self.is_on_hard_disk();
+        if is_flushed && !self.options.planted.has(Bug::CommitFlushOmitted) {
+            commit.require_flush();
+        }
+
         let number = commit.number();
         for (nth, Piece { extent, bufs }) in commit.drain_pieces().enumerate() {
-            let write = DiskOp::Write { offset: self.device.offset_of(extent.start), bufs, durable: true };
+            let write =
+                DiskOp::Write { offset: self.device.offset_of(extent.start), bufs, durable: !is_flushed };
             self.submit(env, OpKind::Commit { number, is_first: nth == 0 }, write);
         }
         self.log.submitted(commit);
     }
 
-    /// A device write of a commit has ended.
-    pub(crate) fn commit_written(&mut self, number: u64, result: Result<(), DiskError>) {
+    /// A device write of a commit has ended, or its flush.
+    pub(crate) fn commit_written(&mut self, env: &mut dyn Env, number: u64, result: Result<(), DiskError>) {
         if let Err(error) = result {
             return self.fail(StoreError::Failed(error));
         }
-        self.log.write_completed(number);
+        if self.log.write_completed(number) {
+            return self.submit(env, OpKind::CommitFlush { number }, DiskOp::Flush);
+        }
 
         let throttles = self.is_on_hard_disk();
         while let Some(commit) = self.log.pop_durable() {

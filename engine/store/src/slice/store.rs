@@ -93,7 +93,7 @@ impl SliceStore {
 
         let mut store = Self {
             lifecycle: Lifecycle::default(),
-            device: Device::new(disk, geometry, blocks, tokens),
+            device: Device::new(env, disk, geometry, blocks, tokens),
             objects: Objects::new(blocks, options.history_changes),
             undecided: Undecided::default(),
             overlays: Overlays::new(),
@@ -172,12 +172,13 @@ impl SliceStore {
                     self.log.recycle_block(bufs.swap_remove(0));
                 }
                 self.scratch.recycle_vec(bufs);
-                self.commit_written(number, result);
+                self.commit_written(env, number, result);
 
                 if self.is_on_hard_disk() {
                     self.release_acks(env.now());
                 }
             }
+            (OpKind::CommitFlush { number }, _) => self.commit_written(env, number, result),
             (OpKind::Read { read }, DiskOp::Read { buf, .. }) => {
                 self.reads.return_buffer(read, buf);
                 self.part_read(env, read, result);
@@ -227,6 +228,7 @@ impl SliceStore {
     /// Seals the group commit of what was submitted since the last call, and sends it out. Call once after
     /// every batch of events.
     pub fn flush(&mut self, env: &mut dyn Env) {
+        self.moves.forget_scanned();
         self.device.drain_backlog(env);
         self.start_fresh(env);
         if self.is_on_hard_disk() {

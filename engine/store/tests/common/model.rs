@@ -151,6 +151,7 @@ impl Run {
                 }
             }
         }
+        self.store.rewrite_scanned(&mut self.env, REWRITES_MAX);
         if self.env.below(20) == 0 {
             self.store.discard(&mut self.env);
         }
@@ -290,8 +291,10 @@ impl Run {
 
     fn read(&mut self) -> Result<(), String> {
         let o = self.env.below(self.shape.objects) as usize;
-        let first = self.env.below(32) as u32;
-        let blocks = 1 + self.env.below(u64::from(32 - first)) as u32;
+        // A scan reads whole objects.
+        let is_scan = self.counter.is_multiple_of(3);
+        let first = if is_scan { 0 } else { self.env.below(32) as u32 };
+        let blocks = if is_scan { 32 } else { 1 + self.env.below(u64::from(32 - first)) as u32 };
         self.counter += 1;
         let id = self.shape.id(o);
         match self.store.read(self.counter, id, first, blocks) {

@@ -33,6 +33,8 @@ pub(crate) struct Device {
     /// The slice's size, with the part that lies on an SSD in front.
     blocks: u64,
     disk: DiskIndex,
+    /// Writes that do not ask for durability end in a cache that a power cut empties.
+    has_volatile_cache: bool,
     pair: Option<Box<Pair>>,
     queue: DeviceQueue,
     /// Nobody waits for the device any more: completions only bring memory back.
@@ -42,11 +44,18 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    pub(crate) fn new(disk: DiskIndex, geometry: SliceGeometry, blocks: u64, tokens: TokenRange) -> Self {
+    pub(crate) fn new(
+        env: &dyn Env,
+        disk: DiskIndex,
+        geometry: SliceGeometry,
+        blocks: u64,
+        tokens: TokenRange,
+    ) -> Self {
         Self {
             geometry,
             blocks,
             disk,
+            has_volatile_cache: env.disk_info(disk).is_some_and(|info| !info.write_through),
             pair: geometry.front.map(Pair::new),
             queue: DeviceQueue::new(tokens),
             is_abandoned: false,
@@ -71,6 +80,11 @@ impl Device {
 
     pub(crate) fn disk(&self) -> DiskIndex {
         self.disk
+    }
+
+    #[inline]
+    pub(crate) fn has_volatile_cache(&self) -> bool {
+        self.has_volatile_cache
     }
 
     #[inline]

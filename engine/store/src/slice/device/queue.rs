@@ -22,6 +22,10 @@ pub(crate) enum OpKind {
         number: u64,
         is_first: bool,
     },
+    /// The flush that makes the pieces of a commit durable together.
+    CommitFlush {
+        number: u64,
+    },
     /// All of a read.
     Read {
         read: u32,

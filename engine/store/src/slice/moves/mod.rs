@@ -6,8 +6,9 @@
 //!
 //! A shard is not moved while it has a tentative state.
 //!
-//! What is *read in order and found scattered* is written again in order, and so is what has gone quiet (`defrag`). When long runs are
-//! wanted and too few are left, a stretch of the slice is *cleared*: its stray blocks go into holes elsewhere.
+//! What is *read in order and found scattered* is written again in order, from the read's own buffer if possible (`scanned`), and so is
+//! what has gone quiet (`defrag`). When long runs are wanted and too few are left, a stretch of the slice is *cleared*: its stray blocks
+//! go into holes elsewhere.
 //!
 //! On a hard disk there are other reasons, and moves are made in batches (`write_back`).
 //!
@@ -20,6 +21,7 @@
 
 pub(crate) mod defrag;
 mod front;
+pub(crate) mod scanned;
 pub(crate) mod scans;
 mod stack_order;
 pub(crate) mod write_back;
@@ -28,7 +30,7 @@ use std::ops::Range;
 
 use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, DiskOp, Env, IoBuf};
-use wire::layers::blocks;
+use wire::layers::{blocks, runs};
 use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
 
 use crate::commit::Runs;
@@ -40,6 +42,7 @@ use crate::slice::store::SliceStore;
 use crate::types::{MOVES_MAX, StoreError};
 use defrag::Defrag;
 use front::FrontState;
+use scanned::ScannedObject;
 use scans::{ScanDetector, is_scattered, pieces_of};
 use stack_order::StackTop;
 use write_back::{BATCH_OBJECTS, WriteBack};
@@ -154,6 +157,7 @@ pub(crate) struct Moves {
     clearing: Clearing,
     /// What finds work: on an SSD `scans` and `defrag`, on a hard disk `scans` and `write_back`.
     scans: ScanDetector,
+    scanned: Vec<ScannedObject>,
     defrag: Defrag,
     write_back: WriteBack,
     /// What makes writers wait for write-back.
@@ -189,11 +193,17 @@ impl Moves {
         self.write_back.resume();
     }
 
-    /// A client reads an object from block `first` on, and its blocks lie at `found`.
+    /// A client reads an object from block `first` on, and its blocks lie at `found`. Returns whether it is scattered.
     #[inline(always)]
-    pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) {
+    pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) -> bool {
         self.defrag.note_read();
-        self.scans.note_read(slot, first, found);
+        self.scans.note_read(slot, first, found)
+    }
+
+    /// Drops the buffers of scans, before commits are submitted.
+    #[inline]
+    pub(crate) fn forget_scanned(&mut self) {
+        self.scanned.clear();
     }
 
     #[inline]
@@ -269,8 +279,8 @@ impl Moves {
     }
 
     fn vacant_id(&mut self, limit: usize) -> Option<usize> {
-        self.in_flight.resize_with(limit, || None);
-        self.in_flight.iter().position(Option::is_none)
+        self.in_flight.resize_with(limit.max(self.in_flight.len()), || None);
+        self.in_flight.iter().take(limit).position(Option::is_none)
     }
 
     fn insert(&mut self, id: usize, object: ObjectId, sources: Vec<(ObjectId, u32)>, target: MoveTarget) {
@@ -324,7 +334,7 @@ impl SliceStore {
         has_work && self.lifecycle.is_serving()
     }
 
-    /// Moves that have begun and not ended; `MOVES_MAX` at most, or one batch.
+    /// Moves that have begun and not ended; `REWRITES_MAX` at most, or one batch.
     #[inline]
     pub fn moves_in_flight(&self) -> usize {
         self.moves.running
@@ -338,7 +348,7 @@ impl SliceStore {
         }
 
         self.moves.defrag.check_budget(self.moves.moved_blocks);
-        if !self.wants_moves() || self.moves.running == MOVES_MAX || self.is_short_of_space() {
+        if !self.wants_moves() || self.moves.running >= MOVES_MAX || self.is_short_of_space() {
             return None;
         }
         if let Some(slot) = self.moves.clearing.next_slot {
@@ -347,7 +357,7 @@ impl SliceStore {
 
         // Large writes get long runs first.
         self.moves.wants_long_run = false;
-        if self.space.long_blocks() < self.long_reserve() / 2 {
+        if self.lacks_long_runs() {
             self.begin_clearing();
             return Some(SCAN_COST_BYTES);
         }
@@ -355,6 +365,11 @@ impl SliceStore {
 
         let slot = self.moves.scans.take_scattered().or_else(|| self.next_quiet());
         Some(slot.and_then(|slot| self.put_in_order(slot)).unwrap_or(SCAN_COST_BYTES))
+    }
+
+    /// Whether the long runs that are left are for large writes alone.
+    fn lacks_long_runs(&self) -> bool {
+        self.space.long_blocks() < self.long_reserve() / 2
     }
 
     /// The blocks of an object that take space here.
@@ -526,24 +541,23 @@ impl SliceStore {
             return;
         }
         match entry.join_parts(env).filter(|_| !entry.has_failed) {
-            Some((mask, data)) => self.write_move(env, id, mask, &data),
+            Some((mask, data)) => self.write_move(env, id, mask, mask, &data),
             None => self.end_move(id),
         }
     }
 
-    /// Writes as many blocks of a move as find a place.
-    fn write_move(&mut self, env: &mut dyn Env, id: usize, mask: u32, data: &IoBuf) {
+    /// Writes as many blocks of a move as find a place. They are those of `mask`, and `data` has those of `held` back to back.
+    fn write_move(&mut self, env: &mut dyn Env, id: usize, mask: u32, held: u32, data: &IoBuf) {
         let mut durable = true;
         if self.options.planted.has(Bug::MoveLoggedTooEarly) {
             durable = false;
         }
 
-        let mut unplaced = blocks(mask);
-        let mut offset = 0;
-        while offset < data.len()
+        let mut unplaced = mask;
+        while unplaced != 0
             && let Some(entry) = self.moves.get(id)
         {
-            let left = ((data.len() - offset) / BLOCK_BYTES) as u64;
+            let left = u64::from(unplaced.count_ones());
             let extent = match entry.target {
                 MoveTarget::InOrder => self.space.take_long(left),
                 MoveTarget::Holes => self.space.take_short(left),
@@ -553,17 +567,23 @@ impl SliceStore {
             entry.writes_in_flight += 1;
             let object = entry.object;
             let extent = self.confine(object, extent);
-            for (addr, block) in extent.blocks().zip(&mut unplaced) {
+            let mut placed = 0;
+            for (addr, block) in extent.blocks().zip(blocks(unplaced)) {
                 self.moves.set_place(id, block, addr);
+                placed |= 1 << block;
             }
+            unplaced &= !placed;
 
-            let bufs = self.scratch.take_vec_with(data.slice(offset, extent.bytes()));
+            let mut bufs = self.scratch.take_vec();
+            for (first, run) in runs(placed) {
+                let before = (held & ((1 << first) - 1)).count_ones() as usize;
+                bufs.push(data.slice(before * BLOCK_BYTES, run.count_ones() as usize * BLOCK_BYTES));
+            }
             let write = DiskOp::Write { offset: self.device.offset_of(extent.start), bufs, durable };
             self.submit(env, OpKind::Move { id: id as u8 }, write);
-            offset += extent.bytes();
         }
 
-        if offset == 0 {
+        if unplaced == mask {
             self.end_move(id);
         }
     }

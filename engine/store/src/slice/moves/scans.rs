@@ -46,9 +46,9 @@ pub(crate) struct ScanDetector {
 }
 
 impl ScanDetector {
-    /// A range of an object is read, from block `first` on.
+    /// A range of an object is read, from block `first` on. Returns whether that shows the object to be scattered.
     #[inline]
-    pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) {
+    pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) -> bool {
         let scan = &mut self.scans[slot as usize % SCANS];
         // Reads of sectors meet a block twice, and those of a layer leave out what other layers have.
         if scan.slot != slot || first + 1 < scan.next_block {
@@ -70,12 +70,18 @@ impl ScanDetector {
             self.ordered_pieces += u64::from(pieces);
             if is_scattered(blocks, pieces) {
                 self.mark_scattered(slot);
+                return true;
             }
         }
+        false
     }
 
     pub(crate) fn mark_scattered(&mut self, slot: u32) {
         self.scattered.insert(slot);
+    }
+
+    pub(crate) fn unmark_scattered(&mut self, slot: u32) {
+        self.scattered.remove(slot);
     }
 
     pub(crate) fn take_scattered(&mut self) -> Option<u32> {

@@ -20,6 +20,12 @@ pub(crate) struct StackTop {
     pub(crate) places: [BlockRef; OBJECT_BLOCKS],
 }
 
+impl StackTop {
+    pub(crate) fn mask(&self) -> u32 {
+        self.sources.iter().fold(0, |all, (_, mask)| all | mask)
+    }
+}
+
 impl SliceStore {
     /// Whether an object is ordered with others above or beneath it. A shard is too short for that, and a band comes first.
     pub(crate) fn is_in_stack(&self, slot: u32, object: ObjectId) -> bool {

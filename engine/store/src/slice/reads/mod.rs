@@ -9,9 +9,11 @@
 //!
 //! - A read that is not idle is in exactly one place: among the fresh ones, parked, or with the device.
 //! - All fresh reads are started before the index changes.
-//! - No block is returned that does not match its checksum, or whose place was written while it was fetched.
+//! - No block is returned whose place was written while it was fetched.
+//! - No block is returned that does not match its checksum, except to a reader that has asked to verify it.
 
 mod fetch;
+mod layers;
 mod parked;
 
 use std::ops::Range;
@@ -24,10 +26,13 @@ use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, Version, block_crc};
 
 use crate::page::{BlockRef, WHITEOUT, page_of, record_of};
 use crate::planted::Bug;
+use crate::slice::moves::scanned::ScannedObject;
+use crate::slice::placing::LARGE_BLOCKS;
 use crate::slice::store::SliceStore;
 use crate::slice::write::range_mask;
 use crate::types::*;
 use fetch::Fetches;
+use layers::LayerPart;
 use parked::{Awaited, Parked};
 
 /// Times a read starts again because a block moved under it. Each needs an overwrite of the very block
@@ -59,6 +64,8 @@ enum ReadKind {
     Move,
     /// As `Object`, of one version of a shard: `Read::exactly`.
     Shard,
+    /// As `Range`, for the blocks of a mask, from several layers: `Read::parts`.
+    Layers,
 }
 
 #[derive(Default)]
@@ -67,9 +74,11 @@ struct Read {
     ticket: u64,
     object: ObjectId,
     kind: ReadKind,
+    verifier: Verifier,
     /// Wanted blocks.
     mask: u32,
     exactly: Option<(Shard, Version)>,
+    parts: Vec<LayerPart>,
     /// What it was resolved to.
     found: Box<ResolvedRead>,
     resolved: ResolvedAt,
@@ -79,6 +88,8 @@ struct Read {
     suspect: Option<StoreError>,
     /// One of its blocks has been reused since the fetch began.
     is_overtaken: bool,
+    /// It is large, and has found its blocks scattered.
+    is_scattered: bool,
     failed: Option<StoreError>,
     data: Option<IoBuf>,
 }
@@ -90,16 +101,34 @@ impl Read {
         self.object = object;
         self.mask = mask;
         self.kind = kind;
+        self.verifier = Verifier::Store;
         self.resolved = ResolvedAt::Start;
         self.outstanding = 0;
         self.retries = 0;
+        self.is_scattered = false;
         self.suspect = None;
         self.failed = None;
+    }
+
+    /// What a move needs to know of it.
+    #[cold]
+    fn scanned(&self, data: IoBuf) -> ScannedObject {
+        let mut places = [BlockRef::default(); OBJECT_BLOCKS];
+        for (block, place) in wire::layers::blocks(self.mask).zip(self.found.blocks()) {
+            places[block] = *place;
+        }
+        ScannedObject { object: self.object, mask: self.mask, places, data, verifier: self.verifier }
     }
 
     /// Compares the fetched blocks with their checksums. `Corrupt` goes before `Lost`.
     #[inline]
     fn verify(&self) -> Result<(), StoreError> {
+        if self.verifier == Verifier::Reader
+            && self.found.blocks().iter().all(|place| place.crc != LOST_BLOCK_CRC)
+        {
+            return Ok(());
+        }
+
         let bytes = self.data.as_ref().map(IoBuf::as_slice).unwrap_or_default();
         let mut result = Ok(());
 
@@ -286,8 +315,22 @@ impl SliceStore {
         first_block: u32,
         blocks: u32,
     ) -> Result<(), StoreError> {
+        self.read_for(Verifier::Store, ticket, object, first_block, blocks)
+    }
+
+    /// As `read`, with a choice of who verifies the blocks.
+    pub fn read_for(
+        &mut self,
+        verifier: Verifier,
+        ticket: u64,
+        object: ObjectId,
+        first_block: u32,
+        blocks: u32,
+    ) -> Result<(), StoreError> {
         let mask = range_mask(first_block, blocks).ok_or(StoreError::Invalid)?;
-        self.begin_read(ticket, object, mask, ReadKind::Range)
+        self.state()?;
+        self.reads.begin(ticket, object, mask, ReadKind::Range)?.verifier = verifier;
+        Ok(())
     }
 
     /// Reads all written blocks of an object with its version, all durable; `StoreEvent::Object` brings them.
@@ -422,7 +465,11 @@ impl SliceStore {
         let Read { kind, mask, .. } = *read;
         // Boxed, and exchanged with the read's own: nothing here moves half a kilobyte for one block.
         let mut to = self.reads.scratch.take().unwrap_or_default();
-        let resolved = self.resolve(env, id, slot, kind, mask, &mut to);
+        let resolved = if kind == ReadKind::Layers {
+            self.resolve_layers(env, id, &mut to)
+        } else {
+            self.resolve(env, id, slot, kind, mask, &mut to)
+        };
         let Some(read) = self.reads.table.get_mut(id as usize).or_bug() else { return };
         if resolved != Resolution::Known {
             self.reads.scratch = Some(to);
@@ -435,10 +482,11 @@ impl SliceStore {
         }
 
         if let Some(slot) = slot
-            && kind == ReadKind::Range
+            && matches!(kind, ReadKind::Range | ReadKind::Layers)
             && read.retries == 0
+            && self.moves.note_read(slot, mask.trailing_zeros(), to.blocks())
         {
-            self.moves.note_read(slot, mask.trailing_zeros(), to.blocks());
+            read.is_scattered = u64::from(to.count) >= LARGE_BLOCKS && !self.objects.index().is_coded(slot);
         }
 
         // A block that has failed its checksum is bad unless it has moved meanwhile.
@@ -446,7 +494,7 @@ impl SliceStore {
         std::mem::swap(&mut read.found, &mut to);
         self.reads.scratch = Some(to);
         if let Some(error) = bad {
-            self.counters.corrupt += u64::from(error == StoreError::Corrupt);
+            self.counters.corrupt += u64::from(error == StoreError::Corrupt && kind != ReadKind::Layers);
             self.finish_read(env, id, Err(error));
             return;
         }
@@ -478,7 +526,7 @@ impl SliceStore {
             return Resolution::NotBefore(Awaited::Commit(commit));
         }
 
-        let mut missing = if self.objects.index().is_coded(slot) {
+        let missing = if self.objects.index().is_coded(slot) {
             match self.resolve_shard(id, slot, found) {
                 Ok(missing) => missing,
                 Err(error) => return Resolution::Never(error),
@@ -493,11 +541,24 @@ impl SliceStore {
             written
         };
 
+        let wanted = if is_packed { found.written } else { mask };
+        self.find_places(env, slot, wanted, missing, found)
+    }
+
+    /// Finds the `missing` ones of the `wanted` blocks, all of which the object has.
+    #[inline(always)]
+    fn find_places(
+        &mut self,
+        env: &mut dyn Env,
+        slot: u32,
+        wanted: u32,
+        mut missing: u32,
+        found: &mut ResolvedRead,
+    ) -> Resolution {
         if missing == 0 {
             return Resolution::Known;
         }
 
-        let wanted = if is_packed { found.written } else { mask };
         for overlay in self.overlays.newest_first() {
             for change in overlay.changes(slot, missing) {
                 found.put(wanted, change.block, change.to);
@@ -681,9 +742,20 @@ impl SliceStore {
         let presence = read.found.presence;
         let mask = read.found.written;
         let resolved = read.resolved;
+        let kind = read.kind;
+        let exactly = read.exactly;
         read.stage = ReadStage::Idle;
         self.reads.free.push(id);
-        let event = match read.kind {
+
+        if read.is_scattered
+            && result.is_ok()
+            && let Some(data) = &data
+        {
+            let scanned = read.scanned(data.clone());
+            self.keep_scanned(scanned);
+        }
+
+        let event = match kind {
             ReadKind::Move => {
                 let bad = result.err().filter(|error| error.is_bad_block());
                 self.events.extend(bad.map(|error| StoreEvent::BadBlock { object, error }));
@@ -692,8 +764,7 @@ impl SliceStore {
 
             // The object has become a tombstone meanwhile, or has gone.
             ReadKind::Shard
-                if read.exactly.map(|(_, version)| version)
-                    != Some(presence.version().unwrap_or_default()) =>
+                if exactly.map(|(_, version)| version) != Some(presence.version().unwrap_or_default()) =>
             {
                 StoreEvent::Object { ticket, result: result.and(Err(StoreError::OtherVersion)) }
             }
@@ -701,7 +772,7 @@ impl SliceStore {
                 ticket,
                 result: result.map(|()| ObjectData { presence, mask, data, crcs }),
             },
-            ReadKind::Range => {
+            ReadKind::Range | ReadKind::Layers => {
                 let data = result.and_then(|()| data.ok_or(StoreError::Busy));
                 StoreEvent::Read {
                     ticket,
