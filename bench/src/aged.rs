@@ -18,19 +18,21 @@ pub const YARDSTICKS: &str = "R of large-…: the same with 2 GiB on the slice; 
 const GIB: u64 = 1 << 30;
 const SNAPSHOTS: usize = 8;
 /// What nodes count is a second old at most.
-const COUNTED: Duration = Duration::from_millis(1_100);
+pub const COUNTED: Duration = Duration::from_millis(1_100);
 
 /// What a job has cost.
-struct Cost {
+pub struct Cost {
+    /// Operations a second.
+    pub rate: f64,
     /// CPU microseconds of all processes for each operation.
-    cpu_us: f64,
+    pub cpu_us: f64,
     /// Blocks that devices have read and written, and their operations, for each operation.
-    read: f64,
-    written: f64,
-    device_ops: f64,
+    pub read: f64,
+    pub written: f64,
+    pub device_ops: f64,
 }
 
-fn cost(setting: &mut Setting, job: &FioJob) -> Result<Cost, Error> {
+pub fn cost(setting: &mut Setting, job: &FioJob) -> Result<Cost, Error> {
     let counted = |setting: &mut Setting| -> Result<Vec<f64>, Error> {
         setting.cluster.pause(COUNTED)?;
         let count = |name: &str| setting.counter(&format!("drystone_slice_device_{name}_total"));
@@ -42,18 +44,18 @@ fn cost(setting: &mut Setting, job: &FioJob) -> Result<Cost, Error> {
     let mut each = counted(setting)?.into_iter().zip(before).map(|(after, before)| (after - before) / ops);
     let mut next = || each.next().unwrap_or(f64::NAN);
     let (read, written) = (next() / BLOCK_BYTES as f64, next() / BLOCK_BYTES as f64);
-    Ok(Cost { cpu_us: cpu.as_secs_f64() * 1e6 / ops, read, written, device_ops: next() })
+    Ok(Cost { rate: result.iops, cpu_us: cpu.as_secs_f64() * 1e6 / ops, read, written, device_ops: next() })
 }
 
 /// This many operations of 4 KiB.
-fn small(rw: &'static str, count: u64, more: &[&str]) -> FioJob {
+pub fn small(rw: &'static str, count: u64, more: &[&str]) -> FioJob {
     let size = format!("--io_size={}", count * BLOCK_BYTES as u64);
     let extra = more.iter().map(|flag| flag.to_string()).chain([size, "--randrepeat=0".into()]).collect();
     FioJob { name: "small".into(), rw, bs: "4k", depth: 128, extra }
 }
 
 /// One pass over the image in pieces of 1 MiB.
-fn pass(rw: &'static str) -> FioJob {
+pub fn pass(rw: &'static str) -> FioJob {
     FioJob { name: "pass".into(), rw, bs: "1m", depth: 16, extra: Vec::new() }
 }
 
@@ -136,7 +138,8 @@ fn plain_us(setting: &Setting, rw: &'static str, bs: &'static str) -> Result<f64
 /// fresh one with plain fio's 256 reads for each MiB in place of its 8.
 fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), Error> {
     let mut setting = Setting::of(&Build::own()?, dir, Shape::usual(image_bytes))?;
-    setting.fill()?;
+    setting.overwrite(&setting.image_target())?;
+    setting.fill_plain_file()?;
     let mut floor = Vec::new();
     let (mut first, mut second, mut between, mut device) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for _ in 0..runs {

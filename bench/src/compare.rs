@@ -32,8 +32,7 @@ pub fn run(
     runs: usize,
     seconds: u32,
 ) -> Result<Map<String, Value>, Error> {
-    let groups =
-        [(&ROWS[..], Shape::usual(EACH_IMAGE_BYTES)), (&cores::ROWS[..], cores::shape(cores::CORES))];
+    let groups = [(&ROWS[..], Shape::aged(EACH_IMAGE_BYTES)), (&cores::ROWS[..], cores::shape(cores::CORES))];
     let mut all_rows = Vec::new();
     let mut measured = Vec::new();
     for (rows, shape) in groups {
@@ -42,6 +41,10 @@ pub fn run(
             measured.extend(in_turn(args, shape, &rows, runs, seconds)?);
             all_rows.extend(rows);
         }
+    }
+    for (row, runs) in crate::scans::in_turn(args, wanted, runs)? {
+        all_rows.push(row);
+        measured.push(runs);
     }
 
     if all_rows.is_empty() {
@@ -59,14 +62,14 @@ fn in_turn(
     seconds: u32,
 ) -> Result<Vec<Vec<[Measured; 2]>>, Error> {
     let start = |build| Setting::of(&build, &args.dir, shape);
-    let former = args.against.clone().map(Build).map(start).transpose()?;
-    let own = start(Build::own()?)?;
+    let mut former = args.against.clone().map(Build).map(start).transpose()?;
+    let mut own = start(Build::own()?)?;
     let side = |setting: &Setting| (setting.image_target(), setting.pids());
     let other = former.as_ref().map_or_else(|| (Target::Rbd(IMAGE.into()), args.ceph.clone()), side);
     let this = side(&own);
-    progress("filling both images");
-    own.overwrite(&other.0)?;
-    own.overwrite(&this.0)?;
+    // Ceph's image comes aged.
+    progress("aging the images");
+    former.iter_mut().chain([&mut own]).try_for_each(Setting::age)?;
 
     let mut measured = vec![Vec::new(); rows.len()];
     for round in 1..=runs {

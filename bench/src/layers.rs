@@ -6,7 +6,7 @@ use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{LIMIT, POOL, Setting, io, make_pool};
 use admin::Error;
 use demo::fio::FioJob;
-use engine_control::txn::clones::{self, NewClone};
+use engine_control::txn::clones;
 use placement::layers::{SEEN, Seen, Snapshot};
 use std::path::Path;
 use std::time::Duration;
@@ -98,8 +98,7 @@ impl Bench<'_> {
     }
 
     fn snapshot(&mut self, image: &str, number: usize) -> Result<Snapshot, Error> {
-        let id = self.setting.cluster.image(image)?.id;
-        Ok(self.setting.cluster.take_snapshots(&[(id, &number.to_string())])?.pop().unwrap_or_default())
+        self.setting.snapshot(image, &number.to_string())
     }
 
     /// The last of nested clones. Its ancestors have equal shares of every object.
@@ -108,23 +107,9 @@ impl Bench<'_> {
         for level in 0..depth {
             let parent = level.to_string();
             (level..OBJECT_BLOCKS).step_by(depth).try_for_each(|block| self.write(&parent, block))?;
-            self.clone_image(&parent, (level + 1).to_string())?;
+            self.setting.clone_image(&parent, &(level + 1).to_string())?;
         }
         Ok(depth.to_string())
-    }
-
-    fn clone_image(&mut self, parent: &str, name: String) -> Result<(), Error> {
-        let Snapshot { image, lineage, .. } = self.snapshot(parent, 0)?;
-        let new = NewClone {
-            image,
-            layer: lineage.layer,
-            name,
-            pool: POOL.into(),
-            names_pool: None,
-            size_bytes: None,
-        };
-        let create = |keys: &_| clones::create(keys, &new, now_ms());
-        self.setting.cluster.change("the images", &clones::reads_create(&new), create).map(drop)
     }
 
     /// The bytes on the wire for each byte of a scan, and its CPU microseconds for each MiB.
@@ -152,7 +137,7 @@ impl Bench<'_> {
 
         for depth in 1..=2 {
             let image = depth.to_string();
-            self.clone_image(&(depth - 1).to_string(), image.clone())?;
+            self.setting.clone_image(&(depth - 1).to_string(), &image)?;
             self.setting.run(&change, &self.setting.target(&image))?;
 
             let mut bytes = Vec::new();

@@ -8,7 +8,7 @@
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
 //! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters, `files` a file system,
 //! `hypervisor` the threads of the attach service, `polling` what a node gains by not sleeping, `fairness` two images at once,
-//! `cores` hosts of several cores, `rebuild` recovery beside clients.
+//! `cores` hosts of several cores, `drives` full slices and many disks, `scans` the first scan, `rebuild` recovery beside clients.
 //! `compare` runs another revision, or Ceph, in turn with this one, and `s3` other stores.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
@@ -18,6 +18,7 @@ mod attached;
 mod coded;
 mod compare;
 mod cores;
+mod drives;
 mod echo;
 mod fairness;
 mod files;
@@ -31,6 +32,7 @@ mod rebuild;
 mod report;
 mod rows;
 mod s3;
+mod scans;
 mod setting;
 mod storm;
 
@@ -40,7 +42,7 @@ use clap::Parser;
 use demo::fio::{FioResult, Target};
 use report::{Measured, Report};
 use rows::{PAUSES, ROWS, Row, Way};
-use setting::Setting;
+use setting::{Build, IMAGE_BYTES, Setting, Shape};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -71,7 +73,7 @@ struct Args {
     /// Where the disks' files are made: a tmpfs
     #[arg(long, default_value = "/dev/shm")]
     dir: PathBuf,
-    /// Where the disk of the rows large-… is made
+    /// Where the disks of the rows large-…, full-… and disks-… are made
     #[arg(long, default_value = "/var/tmp")]
     large_dir: PathBuf,
     /// Measure the rows fs-… again with this many files, up to a million of them in one directory
@@ -131,9 +133,10 @@ fn run(args: &Args) -> Result<(), Error> {
     let rows: Vec<&Row> = ROWS.iter().filter(|row| wanted(row.name)).collect();
     let pauses: Vec<_> = PAUSES.into_iter().filter(|(name, _)| wanted(name)).collect();
     if !rows.is_empty() || !pauses.is_empty() {
-        let mut setting = Setting::new(&args.dir)?;
-        progress("filling the image and the plain file");
-        setting.fill()?;
+        let mut setting = Setting::of(&Build::own()?, &args.dir, Shape::aged(IMAGE_BYTES))?;
+        progress("aging the image, and filling the plain file");
+        setting.age()?;
+        setting.fill_plain_file()?;
         for round in 1..=runs {
             for yardstick in &echo::YARDSTICKS {
                 report.add_yardstick(yardstick, echo::measure_us(yardstick)?);
@@ -164,6 +167,8 @@ fn run(args: &Args) -> Result<(), Error> {
         rebuild::measure(&mut report, &args.dir, effort)?;
     }
     aged::measure(&mut report, &wanted, [&args.dir, &args.large_dir], effort)?;
+    drives::measure(&mut report, &wanted, &args.large_dir, effort)?;
+    scans::measure(&mut report, &wanted, args, runs)?;
     layers::measure(&mut report, &wanted, &args.dir, effort)?;
     coded::measure(&mut report, &wanted, args)?;
     keys::measure(&mut report, &wanted, args)?;

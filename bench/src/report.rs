@@ -252,6 +252,8 @@ impl Report {
         output::line(crate::hypervisor::YARDSTICKS)?;
         output::line(crate::polling::YARDSTICKS)?;
         output::line(crate::fairness::YARDSTICKS)?;
+        output::line(crate::drives::YARDSTICKS)?;
+        output::line(crate::scans::YARDSTICKS)?;
         output::line(crate::cores::YARDSTICKS)?;
         output::line(crate::rebuild::YARDSTICKS)?;
         output::line(crate::aged::YARDSTICKS)?;

@@ -1,5 +1,6 @@
 //! The setting: one core, tmpfs, three nodes, one image, one plain file.
 
+use crate::latency_log::now_ms;
 use crate::rows::Row;
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
@@ -9,8 +10,10 @@ use demo::fio::{FioJob, FioResult, FioRun, Target};
 use demo::fleet::fleet_counters;
 use demo::fleet::{Fleet, FleetPlan};
 use drystone::KeySource;
+use engine_control::txn::clones::{self, NewClone};
 use engine_control::txn::spread::SpreadChange;
 use engine_control::txn::{PoolSpec, create_pool_on, reads_create_pool};
+use placement::layers::Snapshot;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,7 +25,10 @@ use wire::access::Policy;
 use wire::shard::Code;
 
 const NODES: u64 = 3;
-const SLICES: u32 = 4;
+/// The slices of a disk, as by default.
+const SLICES: u32 = 8;
+/// How full the disks of an aged cluster are.
+const AGED_PERCENT: u64 = 70;
 pub const POOL: &str = "bench";
 pub const IMAGE: &str = "bench";
 /// Bytes of the image and of the plain file: more than the processor's caches hold.
@@ -30,6 +36,8 @@ pub const IMAGE_BYTES: u64 = 1 << 30;
 /// Size of each node's disk while measuring, in images. A store that overwrites nothing touches all of it in time,
 /// and three disks must fit the machine's memory.
 const DISK_IMAGES: u64 = 3;
+/// Disks that are larger than this many images are not written all over before a measurement.
+const PASSES_MAX: u64 = 24;
 /// Bytes of each node's disk for the idle figures.
 const IDLE_DISK_BYTES: u64 = 10 << 30;
 /// Longest wait for anything.
@@ -81,6 +89,8 @@ pub fn cpu_of(pids: &[u32]) -> Result<Duration, Error> {
 pub struct Shape {
     pub nodes: u64,
     pub cores: u16,
+    /// Of each node.
+    pub disks: u32,
     pub slices: u32,
     /// Those of the pool, if not the default.
     pub rails: Option<u8>,
@@ -97,6 +107,7 @@ impl Shape {
         Self {
             nodes: NODES,
             cores: 1,
+            disks: 1,
             slices: SLICES,
             rails: None,
             disk_bytes: DISK_IMAGES * image_bytes,
@@ -105,18 +116,24 @@ impl Shape {
             flags: &[],
         }
     }
+
+    /// The normal case: the image and its snapshot fill `AGED_PERCENT` of the disks, once `Setting::age` has run.
+    pub fn aged(image_bytes: u64) -> Self {
+        let disk_mib = 2 * (image_bytes >> 20) * 100 / AGED_PERCENT;
+        Self { disk_bytes: disk_mib << 20, ..Self::usual(image_bytes) }
+    }
 }
 
 fn fleet(
     build: &Build,
     dir: &Path,
-    Shape { nodes, cores, slices, disk_bytes, flags, .. }: Shape,
+    Shape { nodes, cores, disks, slices, disk_bytes, flags, .. }: Shape,
 ) -> Result<Fleet, Error> {
     let mut fleet = Fleet::prepare(FleetPlan {
         binary: build.file("drystone")?,
         dir: dir.to_path_buf(),
         nodes,
-        disks: 1,
+        disks,
         disk_bytes,
         slices,
         flags: ["--cores", &cores.to_string(), "--cpus", "none"].map(String::from).to_vec(),
@@ -193,6 +210,8 @@ pub struct Setting {
     pub cluster: Cluster,
     engine: PathBuf,
     image_bytes: u64,
+    /// How often the image has to be written until every byte of the disks has been.
+    passes: u64,
     /// What plain fio works on.
     pub plain_file: PathBuf,
     /// The host that fio takes for its own; with `none` it reads from primaries.
@@ -239,6 +258,10 @@ impl Setting {
             cluster,
             engine,
             image_bytes,
+            passes: (shape.disk_bytes * u64::from(shape.disks))
+                .div_ceil(image_bytes)
+                .clamp(DISK_IMAGES, PASSES_MAX)
+                + 1,
             plain_file: dir.path().join("plain"),
             read_host: "none",
             key_file,
@@ -277,19 +300,51 @@ impl Setting {
         Ok(false)
     }
 
-    /// Writes the image and the plain file.
-    pub fn fill(&mut self) -> Result<(), Error> {
+    /// Writes the image, takes a snapshot, and overwrites the image twice at random.
+    pub fn age(&mut self) -> Result<(), Error> {
         self.overwrite(&self.image_target())?;
-        self.overwrite(&Target::File(self.plain_file.clone()))?;
+        self.snapshot(IMAGE, "aged")?;
+        self.overwrite_twice_at_random(&self.image_target())?;
         ClusterStatus::wait_for(&mut self.cluster, "a clean cluster", LIMIT, ClusterStatus::is_clean)
-            .map(|_| ())
+            .map(drop)
+    }
+
+    /// Writes every block twice, in random order.
+    pub fn overwrite_twice_at_random(&self, target: &Target) -> Result<(), Error> {
+        let extra = vec![format!("--size={}", self.image_bytes), "--loops=2".into()];
+        self.run(&FioJob { name: "age".into(), rw: "randwrite", bs: "4k", depth: 128, extra }, target)
+            .map(drop)
+    }
+
+    pub fn fill_plain_file(&self) -> Result<(), Error> {
+        self.overwrite(&Target::File(self.plain_file.clone()))
+    }
+
+    pub fn snapshot(&mut self, image: &str, name: &str) -> Result<Snapshot, Error> {
+        let id = self.cluster.image(image)?.id;
+        Ok(self.cluster.take_snapshots(&[(id, name)])?.pop().unwrap_or_default())
+    }
+
+    /// Clones an image as it is now.
+    pub fn clone_image(&mut self, parent: &str, name: &str) -> Result<(), Error> {
+        let Snapshot { image, lineage, .. } = self.snapshot(parent, "parent")?;
+        let new = NewClone {
+            image,
+            layer: lineage.layer,
+            name: name.into(),
+            pool: POOL.into(),
+            names_pool: None,
+            size_bytes: None,
+        };
+        let create = |keys: &_| clones::create(keys, &new, now_ms());
+        self.cluster.change("the images", &clones::reads_create(&new), create).map(drop)
     }
 
     /// Writes a target from front to end, since reads must find data, and repeats that until every byte of the disks has been
     /// written: a file on tmpfs gets its memory when a page is first touched, which costs as much as a whole write and which
     /// no drive has.
     pub fn overwrite(&self, target: &Target) -> Result<(), Error> {
-        let extra = vec![format!("--size={}", self.image_bytes), format!("--loops={}", DISK_IMAGES + 1)];
+        let extra = vec![format!("--size={}", self.image_bytes), format!("--loops={}", self.passes)];
         self.run(&FioJob { name: "fill".into(), rw: "write", bs: "1m", depth: 16, extra }, target).map(|_| ())
     }
 
