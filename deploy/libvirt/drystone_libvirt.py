@@ -1,4 +1,4 @@
-"""libvirt's QEMU hook: maps a domain's images before it starts, admits it when it migrates here, unmaps afterwards.
+"""libvirt's QEMU hook: gives a domain its sockets and devices, admits it when it migrates here, and cleans up after it.
 
 It prints nothing: libvirt would take that for the domain's new XML.
 """
@@ -8,12 +8,13 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import NamedTuple
+from typing import NamedTuple, TypedDict, cast
 from xml.etree import ElementTree as ET
 
 from drystone_device import admit, attach, detach, find, is_from_older_release, mapped
-from drystone_driver import DOMAIN_OWNER, Cluster, DrystoneError, Kind, domain_owner
+from drystone_driver import DOMAIN_OWNER, Cluster, DrystoneError, Kind, domain_owner, tolerating
 
 DEVICE = re.compile(r"/dev/drystone/[^/]+/([^/]+)")
 SOCKET = "/run/drystone/nbd.sock"
@@ -26,6 +27,13 @@ class Disk(NamedTuple):
     path: str
     is_shareable: bool
     is_read_only: bool
+
+
+class Socket(TypedDict):
+    image: str
+    path: str
+    used: bool
+    on_demand: bool
 
 
 def unescaped(name: str) -> str:
@@ -60,22 +68,47 @@ def exports(domain: ET.Element) -> list[str]:
     return [source.get("name", "") for source in sources]
 
 
+def socket_paths(domain: ET.Element) -> list[str]:
+    paths = (source.get("path", "") for source in domain.iterfind("devices/disk[@type='vhostuser']/source"))
+    return [path for path in paths if VHOST_USER.fullmatch(path)]
+
+
+def _socket_hash(name: str) -> str:
+    """FNV-1a of 128 bits, as the attach service computes it."""
+    value = 0x6C62272E07BB014262B821756295C58D
+    for byte in name.encode():
+        value = (value ^ byte) * (1 << 88 | 0x13B) % (1 << 128)
+    return f"{value:032x}"
+
+
+def _names(cluster: Cluster, start: str) -> Iterator[str]:
+    """The names of all images and snapshots. Those that are cheap to list, and begin as a socket does, come first."""
+    for prefix in (start.partition("\\")[0], ""):
+        yield from (image["name"] for image in cluster.call("image", "ls", "--no-users", f"--prefix={prefix}"))
+    yield from (f"{snapshot['image']}@{snapshot['name']}" for snapshot in cluster.call("snap", "ls"))
+
+
 def vhost_user_disks(cluster: Cluster, domain: ET.Element) -> list[str]:
     """A long name is shortened in its socket's, which then has a `~` and a hash."""
     found = []
-    for source in domain.iterfind("devices/disk[@type='vhostuser']/source"):
-        if not (match := VHOST_USER.fullmatch(source.get("path", ""))):
-            continue
-        start, shortened, _ = match[1].partition("~")
+    for path in socket_paths(domain):
+        start, shortened, digest = os.path.basename(path).removesuffix(".sock").partition("~")
         if not shortened:
             found.append(unescaped(start))
-            continue
-
-        prefix = start.partition("\\")[0]
-        for image in cluster.call("image", "ls", "--no-users", f"--prefix={prefix}"):
-            if match[0] in cluster.call("attach", "show", "--for=libvirt-vhost-user", "--", image["name"]):
-                found.append(image["name"])
+        elif name := next((name for name in _names(cluster, start) if _socket_hash(name) == digest), None):
+            found.append(name)
+        else:
+            raise DrystoneError(Kind.NOT_FOUND, f"no image has the socket {path}")
     return found
+
+
+def sockets(cluster: Cluster, domain: ET.Element) -> list[Socket]:
+    """The domain's sockets. A service that is away or of an older release names none."""
+    if paths := socket_paths(domain):
+        with tolerating(Kind.UNREACHABLE, Kind.FAILED):
+            listed = cast("list[Socket]", cluster.without_waiting().call("attach", "socket", "ls"))
+            return [socket for socket in listed if socket["path"] in paths]
+    return []
 
 
 def migrate(cluster: Cluster, domain: ET.Element, _owner: str) -> None:
@@ -97,9 +130,29 @@ def _check_no_other_domain(cluster: Cluster, disk: Disk, owner: str) -> None:
         raise DrystoneError(Kind.IN_USE, f"image '{disk.image}' is in use by the domain {name}, and is not shareable")
 
 
+def _add_sockets(cluster: Cluster, domain: ET.Element) -> None:
+    """QEMU would wait without end for a socket that is missing, or that another machine has."""
+    for image in vhost_user_disks(cluster, domain):
+        # An attach service that is still starting causes a plain failure.
+        cluster.call("attach", "socket", "add", "--", image, passing=[Kind.FAILED])
+
+    for socket in sockets(cluster, domain):
+        if socket["used"]:
+            raise DrystoneError(Kind.IN_USE, f"another machine on this host uses the socket of '{socket['image']}'")
+
+
+def _remove_sockets(cluster: Cluster, domain: ET.Element) -> None:
+    """A snapshot's socket stays, since it would take along that of its image, for which a domain may be starting."""
+    for socket in sockets(cluster, domain):
+        if socket["on_demand"] and "@" not in socket["image"]:
+            with tolerating(Kind.IN_USE, Kind.NOT_FOUND):
+                cluster.without_waiting().call("attach", "socket", "rm", "--", socket["image"])
+
+
 def prepare(cluster: Cluster, domain: ET.Element, owner: str) -> None:
     with ExitStack() as undo:
         undo.callback(release, cluster, domain, owner)
+        _add_sockets(cluster, domain)
         for disk in disks(domain):
             _check_no_other_domain(cluster, disk, owner)
             if (path := attach(cluster, disk.image, owner, shared=disk.is_shareable)) != disk.path:
@@ -119,6 +172,7 @@ def release(cluster: Cluster, domain: ET.Element, owner: str) -> None:
     images = {disk.image for disk in disks(domain)}
     # All are released even if one fails.
     with ExitStack() as releases:
+        releases.callback(_remove_sockets, cluster, domain)
         for device in mapped(cluster):
             is_inherited = device["image"] in images and is_from_older_release(device) and not device["persist"]
             if is_inherited or owner in device["owners"]:

@@ -18,6 +18,8 @@ use support_os::deadline::{Deadline, Stopwatch, wall_ms};
 use support_os::paths::directory_of;
 use support_os::process::wait_for_exit;
 
+/// The images for which the attach service makes vhost-user sockets.
+const VHOST_USER_STATE_FILE: &str = "vhost-user-images";
 /// These would direct a command to another cluster than that of `DRYSTONE_CONFIG`.
 pub const OVERRIDING_VARIABLES: [&str; 3] = ["DRYSTONE_CLUSTER", "DRYSTONE_KEY", "DRYSTONE_KEY_FILE"];
 const READY_POLL: Duration = Duration::from_millis(10);
@@ -142,7 +144,14 @@ impl<'a> Supervisor<'a> {
             format!("--api={}", host.api),
         ];
         self.start("serve", &flags, stop)?;
-        self.start("attach", &[format!("--socket={}", host.socket.display())], stop)
+
+        // The socket may be in a temporary directory, which a reboot empties.
+        let state = self.config_file.with_file_name(VHOST_USER_STATE_FILE);
+        let flags = [
+            format!("--socket={}", host.socket.display()),
+            format!("--vhost-user-state={}", state.display()),
+        ];
+        self.start("attach", &flags, stop)
     }
 
     /// Returns when the service is ready.

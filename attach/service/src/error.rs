@@ -1,5 +1,6 @@
 //! What can go wrong with services and devices, and what helps.
 
+use crate::control::SocketError;
 use crate::device::{Device, User};
 use admin::words::shell_word;
 use admin::{Failure, Kind};
@@ -17,6 +18,9 @@ pub enum Error {
     /// An image cannot be mapped or unmapped.
     #[error(transparent)]
     Map(#[from] MapError),
+    /// A socket for vhost-user cannot be had or removed.
+    #[error(transparent)]
+    Socket(#[from] SocketError),
 }
 
 impl From<support_os::Error> for Error {
@@ -57,6 +61,7 @@ impl Error {
             Self::Map(error) => {
                 matches!(error, MapError::Refused { .. } | MapError::NameTaken(_) | MapError::Fenced(_))
             }
+            Self::Socket(_) => false,
         };
         is_about_image && !self.is_outage()
     }
@@ -69,6 +74,7 @@ impl Failure for Error {
             Self::Map(MapError::NotMapped(_)) => Kind::NotFound,
             Self::Map(MapError::InUse { .. } | MapError::MappedOtherwise { .. }) => Kind::InUse,
             Self::Map(_) => Kind::Failed,
+            Self::Socket(problem) => problem.kind(),
         }
     }
 
@@ -76,6 +82,7 @@ impl Failure for Error {
         match self {
             Self::Admin(error) => error.hint(),
             Self::Map(problem) => problem.hint(),
+            Self::Socket(problem) => problem.hint(),
         }
     }
 }

@@ -199,12 +199,20 @@ fn open_kernel(store: &Store) -> Result<Kernel, Error> {
     Ok(Kernel::open()?.with_reconnect_timeout(timeout))
 }
 
+/// Whether a ublk device could do all that one of the NBD client can with the service at this socket.
+pub(crate) fn is_ublk_best(store: &Store, socket: &Path) -> bool {
+    is_hosts_service(socket) && Driver::Ublk.can_resize() && store.is_served() && !shares_images(socket)
+}
+
+/// Whether a service says that it runs with `--shared` or `--read-only`. A ublk device would hold the image, and write to it.
+fn shares_images(socket: &Path) -> bool {
+    crate::control::describe(socket).is_ok_and(|service| !service.is_exclusive)
+}
+
 /// The driver for a new device, if it can be used.
 fn choose(store: &Store, choice: DriverChoice, socket: &Path) -> Result<Driver, MapError> {
     match choice {
-        DriverChoice::Auto if is_hosts_service(socket) && Driver::Ublk.can_resize() && store.is_served() => {
-            Ok(Driver::Ublk)
-        }
+        DriverChoice::Auto if is_ublk_best(store, socket) => Ok(Driver::Ublk),
         DriverChoice::Auto => Ok(Driver::Nbd),
         DriverChoice::Only(Driver::Ublk) if ublk_on_this_kernel() == UblkSupport::Unusable => {
             Err(MapError::UnfitKernel)

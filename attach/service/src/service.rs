@@ -21,7 +21,7 @@ use attach_nbd::limits::ARENA_BYTES;
 use attach_nbd::{Attach, LISTENER};
 use client::{OpenMode, Options, Program};
 use drystone::{Hosting, NodeAddresses};
-use machines::{Machines, Setup};
+use machines::{Machines, Requests, Selection, Setup};
 use net_rdma::Plan;
 use net_tcp::TcpTransport;
 use pages::{Front, METRICS, PAGES};
@@ -34,6 +34,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::notify::{self, Notifier};
+use support_os::paths::{absolute, with_suffix};
 use threads::{Command, Threads};
 
 /// Where clients look for the service.
@@ -54,10 +55,12 @@ pub struct Settings {
     pub listen: Option<SocketAddr>,
     /// The file of keys, one of which clients over TCP have to prove by TLS.
     pub tls_psk: Option<PathBuf>,
-    /// The folder for the sockets of vhost-user-blk.
+    /// The folder for the sockets of vhost-user-blk. Without it they are made on demand, beside `socket`.
     pub vhost_user: Option<PathBuf>,
     /// The file that names the images which get such a socket. Without it all do.
     pub vhost_user_images: Option<PathBuf>,
+    /// The file in which the images with sockets on demand are recorded. Without it that is one beside `socket`.
+    pub vhost_user_state: Option<PathBuf>,
     /// Where metrics are served.
     pub metrics: Option<SocketAddr>,
     /// The file with the token that requests to that address need.
@@ -89,7 +92,33 @@ fn this_program() -> Program {
 
 /// Where the pages of the service at a socket are: beside it.
 pub fn pages_socket(socket: &Path) -> PathBuf {
-    support_os::paths::with_suffix(socket, ".http")
+    with_suffix(socket, ".http")
+}
+
+/// Where the service at a socket makes sockets on demand. For [`SOCKET`] it is [`MACHINES`], and no two services have the same.
+fn on_demand_dir(socket: &Path) -> PathBuf {
+    match Path::new(MACHINES).file_name() {
+        Some(name) if socket.file_name() == Path::new(SOCKET).file_name() => socket.with_file_name(name),
+        _ => with_suffix(socket, ".vhost-user"),
+    }
+}
+
+/// Where the sockets for vhost-user are, and which images get one. Such a disk always holds its image.
+fn vhost_user_offer(args: &Settings) -> Result<Option<(PathBuf, Selection)>, Error> {
+    if args.mode != OpenMode::Exclusive {
+        return Ok(None);
+    }
+
+    let selection = match (&args.vhost_user, &args.vhost_user_images) {
+        (Some(_), Some(list)) => Selection::Listed(list.clone()),
+        (Some(_), None) => Selection::All,
+        (None, _) => {
+            let beside = || with_suffix(&args.socket, ".vhost-user-images");
+            Selection::OnDemand(args.vhost_user_state.clone().unwrap_or_else(beside))
+        }
+    };
+    let dir = args.vhost_user.clone().unwrap_or_else(|| on_demand_dir(&args.socket));
+    Ok(Some((absolute(&dir)?, selection)))
 }
 
 /// The keys for TLS, and the server that takes them.
@@ -189,7 +218,9 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     let inherited = inherited.and_then(|listener| Claimed::inherit(&args.socket, listener));
     let (listener, socket) = inherited.map_or_else(|| Claimed::new(&args.socket), Ok)?;
     stored::keep(&listener);
-    // Images are served without it, too.
+    // Images are served without these two. Commands take pages without a control socket for those of an older release.
+    let requests =
+        Requests::listen(&args.socket).inspect_err(|error| tracing::warn!("no control socket: {error}")).ok();
     let pages =
         Claimed::new(&pages_socket(&args.socket)).inspect_err(|error| tracing::warn!("no pages: {error}"));
     let (pages, pages_socket) = pages.ok().unzip();
@@ -220,11 +251,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         threads: threads.for_devices(),
         stop: Arc::default(),
     };
-    let machines = args
-        .vhost_user
-        .clone()
-        .map(|dir| Machines::start(dir, args.vhost_user_images.clone(), setup))
-        .transpose()?;
+    let machines = Machines::start(requests, vhost_user_offer(args)?, setup)?;
     Notifier::default().report_serving(&[]);
     context.announce(&format!("serving images at {}", places.join(" and ")))?;
 
@@ -237,11 +264,11 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
 
     notify::report_stopping();
     drop((socket, pages_socket));
-    machines.iter().for_each(Machines::stop);
+    machines.stop();
     threads.tell(|| Command::Stop);
     // This thread may be a worker for the last requests of the others.
     let deadline = Deadline::after(STOP_LIMIT);
-    while !(deadline.passed() || threads.are_drained() && machines.iter().all(Machines::have_ended)) {
+    while !(deadline.passed() || threads.are_drained() && machines.have_ended()) {
         threads.turn()?;
     }
     Ok(())

@@ -1,16 +1,18 @@
 //! What to paste so that a program uses an image: flags for QEMU, XML for libvirt, a command for fio, an address.
 
 pub mod names;
+pub mod qemu;
 
 use crate::service::{SOCKET_PATH_MAX, socket_of};
 use admin::Error;
 use attach_devices::vhost::QUEUES;
 use client::Pin;
 use meta::txn::quoted;
+use qemu::Qemu;
 use serde::Serialize;
+use serde_json::{Value, json};
 use std::fmt::Write;
 use std::path::Path;
-use std::process::Command;
 
 /// Seconds for which a virtual machine's requests wait for the service to come back before they fail.
 const RECONNECT_S: u32 = 300;
@@ -18,25 +20,6 @@ const RECONNECT_S: u32 = 300;
 const OPEN_S: u32 = 60;
 /// Longest name of a block node in QEMU.
 const NODE_NAME_MAX: usize = 31;
-/// The first QEMU that has `reconnect-ms`. From 10.2 on there is no `reconnect`.
-const RECONNECT_MS_SINCE: (u32, u32) = (9, 2);
-
-/// Reads `MAJOR.MINOR`.
-pub fn version(text: &str) -> Result<(u32, u32), String> {
-    let mut numbers = text.split('.').map(|number| number.parse().ok());
-    numbers
-        .next()
-        .flatten()
-        .zip(numbers.next().flatten())
-        .ok_or_else(|| "not MAJOR.MINOR, such as 9.2".into())
-}
-
-/// The version of this host's QEMU, by its usual name or that of Red Hat's.
-fn installed_qemu() -> Option<(u32, u32)> {
-    let programs = [format!("qemu-system-{}", std::env::consts::ARCH), "/usr/libexec/qemu-kvm".to_owned()];
-    let said = programs.iter().find_map(|program| Command::new(program).arg("--version").output().ok())?;
-    String::from_utf8_lossy(&said.stdout).split_whitespace().find_map(|word| version(word).ok())
-}
 
 /// Where the service is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -142,7 +125,8 @@ struct Blockdev<'a> {
     server: &'a Server,
     export: &'a str,
     reconnect_delay: u32,
-    open_timeout: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    open_timeout: Option<u32>,
     discard: &'static str,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     read_only: bool,
@@ -150,38 +134,115 @@ struct Blockdev<'a> {
     tls_creds: Option<&'a str>,
 }
 
-/// The flag that gives QEMU a key under a name.
-fn qemu_credentials(id: &str, Credentials { file, user }: &Credentials) -> Result<String, Error> {
+/// The object that gives QEMU a key under a name.
+fn qemu_credentials(id: &str, Credentials { file, user }: &Credentials) -> Result<Value, Error> {
     let Some(dir) = file.strip_suffix("keys.psk").filter(|dir| dir.ends_with('/')) else {
         return Err(Error::refused(format!("name {file} to QEMU"), "it reads only files named keys.psk"));
     };
-    let object = serde_json::json!({
-        "qom-type": "tls-creds-psk", "id": id, "endpoint": "client", "dir": dir, "username": user
-    });
-    Ok(format!("-object {} ", quoted(&object.to_string())))
+    Ok(json!({ "qom-type": "tls-creds-psk", "id": id, "endpoint": "client", "dir": dir, "username": user }))
 }
 
-/// Flags that make an export a disk of QEMU.
+/// An export as a block node of QEMU.
+struct NbdNode {
+    name: String,
+    credentials: Option<Value>,
+    /// In JSON.
+    blockdev: String,
+}
+
+impl NbdNode {
+    fn new(
+        image: &str,
+        server: &Server,
+        tls: Option<&Credentials>,
+        open_timeout: Option<u32>,
+    ) -> Result<Self, Error> {
+        let name = node_name(Pin::split(image).0);
+        let id = format!("tls-{name}");
+        let blockdev = serde_json::to_string(&Blockdev {
+            driver: "nbd",
+            node_name: &name,
+            server,
+            export: image,
+            reconnect_delay: RECONNECT_S,
+            open_timeout,
+            discard: "unmap",
+            read_only: image.contains('@'),
+            tls_creds: tls.map(|_| id.as_str()),
+        })?;
+        Ok(Self { name, credentials: tls.map(|tls| qemu_credentials(&id, tls)).transpose()?, blockdev })
+    }
+}
+
+/// Flags that make an export a disk of QEMU. Machines migrate between hosts of different releases, so the device never changes.
 pub fn qemu(image: &str, server: &Server, tls: Option<&Credentials>) -> Result<String, Error> {
-    let node_name = &node_name(Pin::split(image).0);
-    let id = format!("tls-{node_name}");
-    let object = tls.map(|tls| qemu_credentials(&id, tls)).transpose()?.unwrap_or_default();
-    let blockdev = Blockdev {
-        driver: "nbd",
-        node_name,
-        server,
-        export: image,
-        reconnect_delay: RECONNECT_S,
-        open_timeout: OPEN_S,
-        discard: "unmap",
-        read_only: image.contains('@'),
-        tls_creds: tls.map(|_| id.as_str()),
-    };
-    let json = serde_json::to_string(&blockdev)?;
-    Ok(format!("{object}-blockdev {} -device virtio-blk-pci,drive={node_name}", quoted(&json)))
+    let NbdNode { name, credentials, blockdev } = NbdNode::new(image, server, tls, Some(OPEN_S))?;
+    let object =
+        credentials.map(|object| format!("-object {} ", quoted(&object.to_string()))).unwrap_or_default();
+    Ok(format!("{object}-blockdev {} -device virtio-blk-pci,drive={name}", quoted(&blockdev)))
 }
 
-fn vhost_user_socket(image: &str, dir: &Path) -> Result<String, Error> {
+/// Adds the `key=value` pairs of a value, in which QEMU writes what is nested with dots and doubles commas.
+fn add_pairs(key: &str, value: &Value, pairs: &mut Vec<String>) {
+    match value {
+        Value::Object(fields) => {
+            let prefix = if key.is_empty() { String::new() } else { format!("{key}.") };
+            fields.iter().for_each(|(field, value)| add_pairs(&format!("{prefix}{field}"), value, pairs));
+        }
+        Value::Bool(is_on) => pairs.push(format!("{key}={}", if *is_on { "on" } else { "off" })),
+        Value::String(text) => pairs.push(format!("{key}={}", text.replace(',', ",,"))),
+        other => pairs.push(format!("{key}={other}")),
+    }
+}
+
+/// An option of QEMU as one word of a shell. Unlike JSON it needs no quotes for ordinary names, so it works in `$(…)`.
+fn options(value: &Value) -> String {
+    let mut pairs = Vec::new();
+    add_pairs("", value, &mut pairs);
+    quoted(&pairs.join(","))
+}
+
+/// Flags that make a block node a disk with an I/O thread of its own.
+fn threaded_disk(node: &str, blockdev: &Value) -> String {
+    let device = format!("virtio-blk-pci,drive={node},iothread=io-{node},num-queues={QUEUES}");
+    format!("-object iothread,id=io-{node} -blockdev {} -device {device}", options(blockdev))
+}
+
+/// Flags that make an export a disk of this QEMU, with an I/O thread and queues.
+pub(crate) fn threaded_nbd(
+    image: &str,
+    server: &Server,
+    tls: Option<&Credentials>,
+    qemu: &Qemu,
+) -> Result<String, Error> {
+    let node = NbdNode::new(image, server, tls, qemu.has_open_timeout().then_some(OPEN_S))?;
+    let object = node.credentials.map(|object| format!("-object {} ", options(&object))).unwrap_or_default();
+    Ok(object + &threaded_disk(&node.name, &serde_json::from_str(&node.blockdev)?))
+}
+
+/// Flags that make the block device of an image a disk of QEMU, with an I/O thread and queues.
+pub fn threaded_device(image: &str, device: &Path) -> Result<String, Error> {
+    let node = node_name(image);
+    let blockdev = json!({
+        "driver": "host_device", "node-name": node, "filename": absolute(device)?,
+        "cache": { "direct": true }, "aio": "native", "discard": "unmap", "read-only": image.contains('@'),
+    });
+    Ok(threaded_disk(&node, &blockdev))
+}
+
+/// Flags that give a machine its memory. A vhost-user disk needs it shared.
+pub(crate) fn memory(mebibytes: u64, is_shared: bool) -> String {
+    let size = format!("{mebibytes}M");
+    if is_shared {
+        format!(
+            "-m {size} -object memory-backend-memfd,id=memory,size={size},share=on -machine memory-backend=memory"
+        )
+    } else {
+        format!("-m {size}")
+    }
+}
+
+pub(crate) fn vhost_user_socket(image: &str, dir: &Path) -> Result<String, Error> {
     let path = absolute(&socket_of(dir, image))?;
     if path.len() > SOCKET_PATH_MAX {
         return Err(Error::refused(
@@ -194,12 +255,11 @@ fn vhost_user_socket(image: &str, dir: &Path) -> Result<String, Error> {
     Ok(path)
 }
 
-/// Flags that make an image a vhost-user disk, for this version of QEMU or else that of this host.
-pub fn vhost_user(image: &str, dir: &Path, qemu: Option<(u32, u32)>) -> Result<String, Error> {
+/// Flags that make an image a vhost-user disk of this QEMU.
+pub fn vhost_user(image: &str, dir: &Path, qemu: &Qemu) -> Result<String, Error> {
     let path = vhost_user_socket(image, dir)?;
     let id = node_name(image);
-    let is_old = qemu.or_else(installed_qemu).is_some_and(|version| version < RECONNECT_MS_SINCE);
-    let reconnect = if is_old { "reconnect=1" } else { "reconnect-ms=1000" };
+    let reconnect = if qemu.has_reconnect_ms() { "reconnect-ms=1000" } else { "reconnect=1" };
     // QEMU splits these values at commas; a doubled one is a comma.
     let chardev = format!("socket,id={id},path={},{reconnect}", path.replace(',', ",,"));
     // Without a number QEMU asks for a queue for each processor.
@@ -276,6 +336,12 @@ mod tests {
         assert!(text.contains("name='&lt;it&apos;s&gt; &amp; &quot;x&quot;'"), "{text}");
         let flags = qemu("it's", &unix(), None).unwrap();
         assert!(flags.contains(r#""export":"it'\''s""#), "{flags}");
+    }
+
+    #[test]
+    fn a_qemu_without_open_timeout_is_not_given_one() {
+        let flags = |version| threaded_nbd("vm1", &unix(), None, &Qemu::of_version(version)).unwrap();
+        assert!(!flags((6, 2)).contains("open-timeout") && flags((7, 0)).contains("open-timeout=60"));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! `drystone attach`: images for programs that speak NBD, until told to stop. `show` says how those are told of an image, `top`
-//! what they do with it, and `admit` prepares a live migration.
+//! what they do with it, `socket` which have vhost-user sockets, and `admit` prepares a live migration.
 
 mod show;
+mod socket;
 
 use super::top::{Rounds, ms, with_rates};
 use super::{Global, Table, values};
@@ -15,15 +16,16 @@ use attach_service::usage::{Line, Meter};
 use clap::{Args, Subcommand};
 use client::OpenMode;
 use show::ShowArgs;
+use socket::SocketCommand;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Serves images to QEMU, libvirt, fio and whatever else speaks NBD. The name of an export is that of the image.
+/// Serves images to virtual machines by vhost-user, and to whatever speaks NBD. The name of an export is that of the image.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "Examples:
   drystone --cluster 10.0.0.1:7700 attach
-  drystone attach show vm1 --for qemu          the flags to paste
+  drystone attach show vm1                     the best flags for QEMU
   nbdinfo \"$(drystone attach show vm1 --for nbd)\"
 
 It serves until SIGTERM or Ctrl-C. Whoever may write to the socket may read and change every image.")]
@@ -41,13 +43,16 @@ pub struct AttachArgs {
     /// Clients over TCP must use TLS with a key of this file, which has lines of USER:HEXKEY. Changes count within a second
     #[arg(long, env = "DRYSTONE_TLS_PSK", value_name = "FILE")]
     pub tls_psk: Option<PathBuf>,
-    /// Also serve virtual machines by vhost-user-blk: a socket for each image, in this folder
+    /// Make a vhost-user socket for each image, in this folder [default: on demand, see `drystone attach socket`]
     #[arg(long, env = "DRYSTONE_ATTACH_VHOST_USER", value_name = "DIR", num_args = 0..=1, default_missing_value = MACHINES, require_equals = true)]
     #[arg(conflicts_with_all = ["read_only", "shared"])]
     pub vhost_user: Option<PathBuf>,
     /// Make those sockets only for the images in this file, which has a name on each line. Changes count within a second
     #[arg(long, env = "DRYSTONE_ATTACH_VHOST_USER_IMAGES", value_name = "FILE", requires = "vhost_user")]
     pub vhost_user_images: Option<PathBuf>,
+    /// Where the images with vhost-user sockets on demand are recorded [default: a file beside the socket]
+    #[arg(long, env = "DRYSTONE_ATTACH_VHOST_USER_STATE", value_name = "PATH")]
+    pub vhost_user_state: Option<PathBuf>,
     /// Also serve metrics for Prometheus, at http://IP:PORT/metrics
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub metrics: Option<SocketAddr>,
@@ -103,8 +108,11 @@ impl ThreadArgs {
 /// What else there is to do.
 #[derive(Subcommand, Debug)]
 pub enum AttachCommand {
-    /// Print how a program is told of an image
+    /// Print how a program is told of an image: by default, the best flags for this host's QEMU
     Show(ShowArgs),
+    /// Choose the images that have vhost-user sockets on this host
+    #[command(subcommand)]
+    Socket(SocketCommand),
     /// Show what is done with the images of this host, every second
     Top(TopArgs),
     /// Let another host attach an image for a live migration: it has it with its first write
@@ -125,7 +133,8 @@ where it came from. If the migration fails before that, nothing has changed.")]
 /// Runs the command.
 pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
     match args.command {
-        Some(AttachCommand::Show(args)) => Ok(show::run(global, &args)?),
+        Some(AttachCommand::Show(args)) => show::run(global, &args),
+        Some(AttachCommand::Socket(command)) => socket::run(global, &command),
         Some(AttachCommand::Top(TopArgs { rounds, socket })) => {
             let mut meter = Meter::start(&socket)?;
             Ok(rounds.show(global, || meter.sample(), |lines| table(lines))?)
@@ -170,6 +179,7 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
                 tls_psk: args.tls_psk.clone(),
                 vhost_user: args.vhost_user.clone(),
                 vhost_user_images: args.vhost_user_images.clone(),
+                vhost_user_state: args.vhost_user_state.clone(),
                 metrics: args.metrics,
                 metrics_token_file: args.metrics_token_file.clone(),
                 mode,
@@ -183,6 +193,11 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
             service::serve(&global.contact(), &settings, global)
         }
     }
+}
+
+/// The name of an image that may be written with its pool. Only then is the cluster asked.
+fn without_pool(global: &Global, name: &str) -> Result<String, admin::Error> {
+    if name.contains('/') { global.connect()?.without_pool(name) } else { Ok(name.to_owned()) }
 }
 
 /// Where commands look for the service. As clap's `env`, the variable would conflict with `--tcp`.

@@ -142,7 +142,8 @@ fn instructions(endpoints: &Endpoints) -> String {
     }
     if let Some(NbdEndpoint { name, size_bytes, url, qemu }) = &endpoints.image {
         sections.push(format!(
-            "Virtual disk \"{name}\", {size}:\n  qemu-img info {url}\n  qemu-system-x86_64 -m 2G {qemu}",
+            "Virtual disk \"{name}\", {size}:\n  qemu-img info {url}\n  qemu-system-x86_64 -m 2G {qemu}\n  \
+             drystone attach show {name} --memory 2G    # faster flags for QEMU",
             size = ByteSize(*size_bytes),
             url = quoted(url)
         ));

@@ -164,8 +164,8 @@ class Host:
             until(lambda: Path(f"/proc/{self.pid}/comm").read_text() == "sleep\n")
         self.enter: tuple[str, ...] = ("nsenter", "--mount", "--uts", f"--target={self.pid}")
 
-    def boot(self, *, remap: bool = True) -> None:
-        attach = (*self._program, "attach", "--vhost-user")
+    def boot(self, *flags: str, remap: bool = True) -> None:
+        attach = (*self._program, "attach", *flags)
         self.service = spawn(*self.enter, "setpriv", "--regid=drystone", "--clear-groups", *attach)
         until(self._listens)
         (ROOT / "hosts" / self.name).write_text(str(self.pid))
@@ -174,10 +174,10 @@ class Host:
                 file.write_text(record)
             self.drystone("map", "watch")
 
-    def restart_service(self) -> None:
+    def restart_service(self, *flags: str) -> None:
         """The attach service crashes and comes back, while the devices stay."""
         end(self.service)
-        self.boot(remap=False)
+        self.boot(*flags, remap=False)
 
     def _listens(self) -> bool:
         with socket.socket(socket.AF_UNIX) as probe:

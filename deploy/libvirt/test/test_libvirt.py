@@ -36,12 +36,28 @@ def domain(*disks: str, name: str = "guest") -> str:
     return f"<domain type='qemu'>{machine}<devices>{''.join(disks)}</devices></domain>"
 
 
+def vhost_user(rig: Rig, image: str, name: str = "guest") -> str:
+    """A domain with this image as its disk. No host has the socket yet."""
+    disk = rig.call("attach", "show", image, "--for=libvirt-vhost-user", "--no-socket")
+    shared = "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>"
+    return domain(disk, name=name).replace("<devices>", f"{shared}<devices>")
+
+
+def sockets(host: Host) -> set[str]:
+    return {socket["image"] for socket in host.drystone("attach", "socket", "ls") if socket["listening"]}
+
+
 def address(host: Host) -> str:
     return f"qemu+unix:///system?socket={host.path('/run/libvirt/libvirt-sock')}"
 
 
 def virsh(host: Host, *words: str, stdin: str = "") -> str:
     return sh("virsh", "--connect", address(host), *words, stdin=stdin)
+
+
+def start_paused(host: Host, xml: str) -> None:
+    """The firmware's driver hangs on a vhost-user disk under emulation."""
+    virsh(host, "create", "--paused", "/dev/stdin", stdin=xml)
 
 
 def guest_writes(host: Host, byte: int, extent: str = "0 64k") -> None:
@@ -76,6 +92,15 @@ def daemons(rig: Rig, tmp_path: Path) -> Iterator[dict[Host, subprocess.Popen[by
 
 
 @pytest.mark.usefixtures("daemons")
+def test_the_manuals_block_device_starts(rig: Rig) -> None:
+    page = (Path(__file__).parents[1] / "README.md").read_text()
+    disk = page.split("```xml\n")[1].split("```")[0]
+    virsh(rig.a, "create", "/dev/stdin", stdin=domain(disk).replace("<devices>", "<iothreads>1</iothreads><devices>"))
+    assert "iothread='1'" in virsh(rig.a, "dumpxml", "guest")
+    assert rig.a.mapped() == {"vm1"}
+
+
+@pytest.mark.usefixtures("daemons")
 @pytest.mark.parametrize("by", ["device", "nbd"])
 def test_live_migration(rig: Rig, by: str, tmp_path: Path) -> None:
     disk = block(DEVICE) if by == "device" else rig.call("attach", "show", "vm1", "--for=libvirt")
@@ -95,18 +120,53 @@ def test_live_migration(rig: Rig, by: str, tmp_path: Path) -> None:
 @pytest.mark.usefixtures("daemons")
 @pytest.mark.parametrize("name", ["my disk", "long" * 25], ids=["short", "long"])
 def test_vhost_user_migrates(rig: Rig, name: str) -> None:
-    """The destination's QEMU starts only if its service may open the image."""
+    """The destination's QEMU starts only if its service has the socket, and may open the image."""
     rig.call("image", "create", name, "--pool=ssd", "--size=4M")
-    disk = rig.call("attach", "show", name, "--for=libvirt-vhost-user")
-    socket = disk.split("path='")[1].split("'")[0]
-    until(lambda: rig.a.path(socket).exists() and rig.b.path(socket).exists())
-    shared = "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>"
-    xml = domain(disk).replace("<devices>", f"{shared}<devices>")
+    start_paused(rig.a, vhost_user(rig, name))
+    assert (sockets(rig.a), sockets(rig.b)) == ({name}, set())
 
-    # The firmware's driver hangs on such a disk under emulation.
-    virsh(rig.a, "create", "--paused", "/dev/stdin", stdin=xml)
     virsh(rig.a, "migrate", "--live", "guest", address(rig.b), "tcp://127.0.0.1")
     assert "<reconnect enabled='yes'" in virsh(rig.b, "dumpxml", "guest")
+    assert (sockets(rig.a), sockets(rig.b)) == (set(), {name})
+
+    virsh(rig.b, "destroy", "guest")
+    assert not sockets(rig.b)
+
+
+@pytest.mark.usefixtures("daemons")
+def test_vhost_user_refuses_a_second_domain(rig: Rig) -> None:
+    start_paused(rig.a, vhost_user(rig, "vm1"))
+    with pytest.raises(CommandError, match="another machine on this host"):
+        start_paused(rig.a, vhost_user(rig, "vm1", name="second"))
+    with pytest.raises(CommandError, match="vhost"):
+        start_paused(rig.b, vhost_user(rig, "vm1"))
+    assert (sockets(rig.a), sockets(rig.b)) == ({"vm1"}, set())
+
+
+def test_sockets_of_names_that_are_shortened(rig: Rig) -> None:
+    image = "Büro" * 25
+    rig.call("image", "create", image, "--pool=ssd", "--size=1M")
+    rig.call("snap", "create", snapshot := f"vm1@{'long' * 25}")
+    rig.call("snap", "protect", snapshot)
+    domains = [vhost_user(rig, name) for name in (image, snapshot)]
+    for xml in domains:
+        rig.c.hook("prepare", xml)
+    assert sockets(rig.c) == {image, "vm1", snapshot}
+
+    rig.call("snap", "unprotect", snapshot)
+    rig.call("image", "rm", image)
+    with pytest.raises(CommandError, match="no image has the socket"):
+        rig.c.hook("prepare", domains[0])
+
+
+def test_sockets_of_a_service_that_has_one_for_each_image(rig: Rig) -> None:
+    rig.b.restart_service("--vhost-user")
+    try:
+        for operation in ("prepare", "release"):
+            rig.b.hook(operation, vhost_user(rig, "vm1"))
+        assert sockets(rig.b) == {"vm1"}
+    finally:
+        rig.b.restart_service()
 
 
 @pytest.mark.usefixtures("daemons")
@@ -185,6 +245,25 @@ def test_slow_migration(rig: Rig) -> None:
             rig.a.hook("started", xml)
             rig.a.verify(DEVICE, 1)
             rig.a.write(DEVICE, 2)
+
+
+def test_only_a_new_set_up_chooses_the_map_driver(rig: Rig) -> None:
+    settings = rig.a.path("/etc/drystone/attach.env")
+    cluster = f"DRYSTONE_CLUSTER={rig.addresses}"
+
+    def after_install(before: str, *, is_new: bool) -> str:
+        if is_new:
+            sh(INSTALL, "remove", "libvirt")
+            sh(INSTALL, "remove", "hypervisor")
+        settings.write_text(before)
+        sh(INSTALL, "libvirt")
+        sh(INSTALL, "renew")
+        return settings.read_text()
+
+    chosen = f"{cluster}\nDRYSTONE_MAP_DRIVER=nbd\n"
+    assert after_install(cluster, is_new=False) == cluster
+    assert after_install(chosen, is_new=True) == chosen
+    assert after_install(cluster, is_new=True) == f"{cluster}\nDRYSTONE_MAP_DRIVER=auto\n"
 
 
 def test_unplugged_disk_is_released(rig: Rig) -> None:

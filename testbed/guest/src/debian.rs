@@ -71,8 +71,15 @@ pub fn run(tools: &Tools, cache: &Path) -> Result<bool, GuestError> {
         setting.vhost_user = way != "nbd";
         let mut host = setting.host(&dir.join(way))?;
         if boot == 1 {
-            let convert =
-                ["convert", "-n", "--target-is-zero", "-O", "raw", "disk.raw", &setting.shown(&host, "nbd")?];
+            let convert = [
+                "convert",
+                "-n",
+                "--target-is-zero",
+                "-O",
+                "raw",
+                "disk.raw",
+                &setting.shown(&host, &["--for=nbd"])?,
+            ];
             program::run(Command::new("qemu-img").args(convert).current_dir(&dir))?;
         }
         output::line(&format!("debian: boot by {way}; its console is in {}", host.dir.display()))?;

@@ -59,10 +59,6 @@ pub struct Setting {
     pub vhost_user: bool,
 }
 
-fn machine_socket(dir: &Path) -> PathBuf {
-    dir.join(format!("{IMAGE}.sock"))
-}
-
 pub fn start(command: &mut Command) -> Result<Running, GuestError> {
     let name = Path::new(command.get_program()).display().to_string();
     command.stdin(Stdio::null()).spawn().map(Running).map_err(GuestError::io(format!("start {name}")))
@@ -124,11 +120,23 @@ impl Setting {
         Ok(setting)
     }
 
-    /// What `drystone attach show` prints for a program on this host.
-    pub fn shown(&self, host: &Host, program: &str) -> Result<String, GuestError> {
-        let dir = host.dir.display();
-        let (nbd, vhost_user) = (format!("--socket={dir}/nbd.sock"), format!("--vhost-user={dir}"));
-        Ok(self.command(&["attach", "show", IMAGE, "--for", program, &nbd, &vhost_user])?.trim().to_owned())
+    /// What `drystone attach show` prints on this host with these flags.
+    pub fn shown(&self, host: &Host, flags: &[&str]) -> Result<String, GuestError> {
+        let socket = format!("--socket={}/nbd.sock", host.dir.display());
+        Ok(self.command(&[&["attach", "show", IMAGE, &socket], flags].concat())?.trim().to_owned())
+    }
+
+    /// The recommended flags for a machine's memory and disk.
+    fn recipe(&self, host: &Host, memory: &str) -> Result<String, GuestError> {
+        let mut flags = vec!["--memory", memory];
+        if !self.vhost_user {
+            flags.push("--no-vhost-user");
+        }
+
+        let recipe = self.shown(host, &flags)?;
+        let is_as_meant = recipe.contains("vhost-user-blk") == self.vhost_user;
+        demand(is_as_meant, || format!("the disk is attached in another way: {recipe}"))?;
+        Ok(recipe)
     }
 
     pub fn command(&self, args: &[&str]) -> Result<String, GuestError> {
@@ -148,15 +156,9 @@ impl Setting {
         let log = log.map_err(GuestError::io("open a log"))?;
         let mut command = Command::new(&self.drystone);
         command.args(["attach", "-v", "--threads=2", "--socket"]).arg(dir.join("nbd.sock"));
-        if self.vhost_user {
-            command.arg(format!("--vhost-user={}", dir.display()));
-        }
         command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdout(Stdio::null()).stderr(log);
         let service = start(&mut command)?;
         wait_for("a service", || UnixStream::connect(dir.join("nbd.sock")).ok())?;
-        if self.vhost_user {
-            wait_for("the image's socket", || machine_socket(dir).exists().then_some(()))?;
-        }
         Ok(service)
     }
 
@@ -165,14 +167,10 @@ impl Setting {
         let [console, monitor, log] =
             ["console", "monitor", "log"].map(|file| host.dir.join(format!("{file}{time}")));
         // The disk's flags are pasted into a shell, as a person does it.
-        let disk = self.shown(host, if self.vhost_user { "vhost-user" } else { "qemu" })?;
+        let disk = self.recipe(host, memory)?;
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec \"$0\" \"$@\" {disk}"), "qemu-system-x86_64"]).args(flags);
-        command.args(["-accel", "tcg", "-m", memory, "-nodefaults", "-display", "none", "-no-reboot"]);
-        if self.vhost_user {
-            let memory = format!("memory-backend-memfd,id=memory,size={memory},share=on");
-            command.args(["-object", &memory, "-machine", "memory-backend=memory"]);
-        }
+        command.args(["-accel", "tcg", "-nodefaults", "-display", "none", "-no-reboot"]);
         command.arg("-serial").arg(format!("file:{}", console.display()));
         command.arg("-qmp").arg(format!("unix:{},server=on,wait=off", monitor.display()));
         let log = File::create_new(log).map_err(GuestError::io("make a log"))?;

@@ -22,11 +22,12 @@ const END_LIMIT: Duration = Duration::from_secs(15);
 /// This program, also after an upgrade has replaced its file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 /// Settings that are meant for the host's service, or for this process.
-const FOREIGN_VARIABLES: [&str; 6] = [
+const FOREIGN_VARIABLES: [&str; 7] = [
     "DRYSTONE_ATTACH_LISTEN",
     "DRYSTONE_ATTACH_FENCE_DIR",
     "DRYSTONE_ATTACH_VHOST_USER",
     "DRYSTONE_ATTACH_VHOST_USER_IMAGES",
+    "DRYSTONE_ATTACH_VHOST_USER_STATE",
     "DRYSTONE_TLS_PSK",
     "NOTIFY_SOCKET",
 ];

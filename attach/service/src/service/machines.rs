@@ -1,30 +1,36 @@
 //! Sockets at which virtual machines reach images by vhost-user-blk: one for each image, in a folder. QEMU names no image there, so
 //! the socket's name does. Of snapshots, which may be thousands, only the protected ones have a socket.
+//!
+//! `offered` knows which images get one, and `sockets` makes them. The same thread answers commands, in `requests`.
 
 mod offered;
+mod requests;
+mod sockets;
 
-use super::socket::Claimed;
+pub use requests::Requests;
+
 use super::tokens::TokenFiles;
+use crate::control::{Description, Request, SocketError};
 use crate::record::escaped;
 use crate::{Error, own_image};
 use attach_devices::vhost::{self, DiskOptions};
 use attach_devices::{IoThreads, OpenImage};
 use attach_nbd::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User};
-use collections::SortedMap;
-use drystone::{AdminDone, Change, Client, Hosting, NodeAddresses, OpenMode, Options};
+use drystone::{Hosting, NodeAddresses, OpenMode};
 use offered::Offered;
-use placement::layers::{self, ImageOptions, Snapshot};
-use placement::{Image, ImageState, files, key};
+use placement::layers::{self, ImageOptions};
+use requests::Reply;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde::Serialize;
+use sockets::Sockets;
 use std::net::Ipv4Addr;
-use std::os::fd::AsFd;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support_os::deadline::Deadline;
+use support_os::deadline::poll_until;
 use support_os::process::spawn_thread;
 use wire::control::{MetaReply, MetaRequest};
 
@@ -69,13 +75,13 @@ fn serial(image: &OpenImage, name: &str) -> Result<String, Error> {
     Ok(label.map_or_else(|| name.to_owned(), |label| label + snapshot))
 }
 
-/// An image's socket, and the virtual machine that uses it.
-struct ImageSocket {
-    name: String,
-    listener: UnixListener,
-    _claimed: Claimed,
-    /// One machine at a time: the next one waits until all of the last one's requests have ended.
-    machine: Option<JoinHandle<()>>,
+/// Which images get sockets.
+pub enum Selection {
+    All,
+    /// Those in the administrator's file.
+    Listed(PathBuf),
+    /// Those that commands ask for, which the service records in this file.
+    OnDemand(PathBuf),
 }
 
 /// All sockets, in a thread of their own.
@@ -95,12 +101,18 @@ pub struct Setup {
 }
 
 impl Machines {
-    /// Begins to listen, for the images that a file names or else for all.
-    pub fn start(dir: PathBuf, images: Option<PathBuf>, setup: Setup) -> Result<Self, Error> {
-        let offered = Offered::new(images)?;
+    /// Begins to answer commands, and to listen in a directory for the selected images if the service has one.
+    pub fn start(
+        requests: Option<Requests>,
+        offer: Option<(PathBuf, Selection)>,
+        setup: Setup,
+    ) -> Result<Self, Error> {
+        let offer =
+            offer.map(|(dir, selection)| Ok::<_, Error>((dir, Offered::new(selection)?))).transpose()?;
         let stop = setup.stop.clone();
         let thread = spawn_thread("machines", move || {
-            if let Err(error) = setup.listen(&dir, offered) {
+            let sockets = offer.map(|(dir, offered)| Sockets::new(dir, offered));
+            if let Err(error) = setup.listen(requests, sockets) {
                 tracing::error!("virtual machines cannot use vhost-user any more: {error}");
             }
         })?;
@@ -118,45 +130,48 @@ impl Machines {
     }
 }
 
+fn to_reply(value: impl Serialize) -> Reply {
+    serde_json::to_value(value).map_err(|error| SocketError::Failed(error.to_string()))
+}
+
 impl Setup {
-    fn listen(&self, dir: &Path, mut offered: Offered) -> Result<(), Error> {
-        let failed = |error: drystone::CoreError| Error::Admin(admin::Error::Client(error.to_string()));
-        let mut client =
-            Client::hosted(&self.addresses.current(), Options::default(), self.hosting).map_err(failed)?;
-        client.follow(&self.addresses);
-        let mut image_sockets: SortedMap<String, ImageSocket> = SortedMap::new();
-        let mut protected: SortedMap<String, Snapshot> = SortedMap::new();
-        let mut names = SortedMap::new();
+    fn listen(&self, mut requests: Option<Requests>, mut sockets: Option<Sockets>) -> Result<(), Error> {
         while !self.stop.load(Ordering::Relaxed) {
-            offered.update_watch(&mut client);
-            while client.poll(None).map_err(failed)? > 0 {}
-            while let Some(done) = client.next_admin() {
-                if let AdminDone::Watch { ticket, changes, .. } = done {
-                    let changes = offered.on_changes(ticket, changes);
-                    follow(&mut image_sockets, &mut protected, &mut names, dir, &changes);
-                }
+            if let Some(requests) = &mut requests {
+                requests.answer(|request| self.reply(request, sockets.as_mut()));
             }
-            for image_socket in image_sockets.values_mut() {
-                image_socket.admit(self);
+
+            let mut descriptors = Vec::from_iter(requests.iter().flat_map(Requests::descriptors));
+            if let Some(sockets) = &mut sockets {
+                sockets.turn(self)?;
+                descriptors.extend(sockets.descriptors()?);
             }
-            let free = image_sockets.values().filter(|image_socket| image_socket.machine.is_none());
-            let mut wanted: Vec<PollFd<'_>> = free
-                .map(|image_socket| PollFd::from_borrowed_fd(image_socket.listener.as_fd(), PollFlags::IN))
-                .collect();
-            let own = client.event_fd().map_err(|source| Error::io("wait", source))?;
-            wanted.push(PollFd::from_borrowed_fd(own, PollFlags::IN));
+
+            let mut wanted = Vec::from_iter(descriptors.iter().map(|fd| PollFd::new(fd, PollFlags::IN)));
             // A signal is as good as a connection.
             let _ = poll(&mut wanted, Some(&SLEEP));
         }
+
+        drop(requests);
         // Those whose requests nobody answers end with this program.
-        let deadline = Deadline::after(STOP_LIMIT);
-        let is_at_work = |image_socket: &ImageSocket| {
-            image_socket.machine.as_ref().is_some_and(|machine| !machine.is_finished())
-        };
-        while image_sockets.values().any(is_at_work) && !deadline.passed() {
-            std::thread::park_timeout(LOOK);
-        }
+        poll_until(STOP_LIMIT, LOOK, || !sockets.as_ref().is_some_and(Sockets::is_at_work));
         Ok(())
+    }
+
+    /// A service has `sockets` if and only if it is exclusive.
+    fn reply(&self, request: Request, sockets: Option<&mut Sockets>) -> Reply {
+        match (request, sockets) {
+            (Request::Describe, sockets) => {
+                let vhost_user = sockets.map(|sockets| sockets.dir().to_owned());
+                to_reply(Description { is_exclusive: vhost_user.is_some(), vhost_user })
+            }
+            (_, None) => Err(SocketError::NotExclusive),
+            (Request::List, Some(sockets)) => to_reply(sockets.list()),
+            (Request::Add { name }, Some(sockets)) => to_reply(sockets.add(&name)?),
+            (Request::Remove { name, dry_run }, Some(sockets)) => {
+                sockets.remove(self, &name, dry_run).and_then(to_reply)
+            }
+        }
     }
 
     /// Serves a machine until it goes.
@@ -183,85 +198,6 @@ impl Setup {
             Err(error) => {
                 let advice = if pid.is_none() && history.token().is_some() { UNFENCE_ADVICE } else { "" };
                 tracing::warn!("a virtual machine is refused: {error}{advice}");
-            }
-        }
-    }
-}
-
-/// Opens and closes doors as images and protected snapshots come and go.
-fn follow(
-    image_sockets: &mut SortedMap<String, ImageSocket>,
-    protected: &mut SortedMap<String, Snapshot>,
-    names: &mut SortedMap<String, String>,
-    dir: &Path,
-    changes: &[Change],
-) {
-    for change in changes {
-        let (key, value) = match change {
-            Change::Put(item) => (&item.key, item.value.as_str()),
-            Change::Delete { key } => (key, ""),
-        };
-        if key.starts_with(key::IMAGES) {
-            let image =
-                serde_json::from_str::<Image>(value).ok().filter(|image| !files::is_volume(&image.name));
-            // Snapshots keep their doors while a stream is imported.
-            match image.as_ref().filter(|image| image.state() == ImageState::Ready || image.importing) {
-                Some(image) => names.insert(key.clone(), image.name.clone()),
-                None => names.remove(key),
-            };
-            let image = image.filter(|image| image.state() == ImageState::Ready);
-            name_image_socket(image_sockets, dir, key, image.map(|image| image.name));
-        } else if let Ok(snapshot @ Snapshot { protected: true, .. }) = serde_json::from_str(value) {
-            protected.insert(key.clone(), snapshot);
-        } else {
-            protected.remove(key);
-            image_sockets.remove(key);
-        }
-    }
-    for (key, snapshot) in protected {
-        let name = names.get(&key::image(snapshot.image)).map(|image| format!("{image}@{}", snapshot.name));
-        name_image_socket(image_sockets, dir, key, name);
-    }
-}
-
-/// Sees to it that a record has a door of this name, or none.
-fn name_image_socket(
-    image_sockets: &mut SortedMap<String, ImageSocket>,
-    dir: &Path,
-    key: &str,
-    name: Option<String>,
-) {
-    if image_sockets.get(key).map(|image_socket| &image_socket.name) == name.as_ref() {
-        return;
-    }
-    image_sockets.remove(key);
-    let Some(name) = name else { return };
-    let opened = Claimed::new(&socket_of(dir, &name)).and_then(|(listener, claimed)| {
-        let done = listener.set_nonblocking(true);
-        done.map(|()| (listener, claimed)).map_err(|source| Error::io("listen", source))
-    });
-    match opened {
-        Ok((listener, _claimed)) => {
-            image_sockets.insert(key.to_owned(), ImageSocket { name, listener, _claimed, machine: None });
-        }
-        Err(error) => tracing::warn!(name, "virtual machines cannot use it by vhost-user: {error}"),
-    }
-}
-
-impl ImageSocket {
-    /// Lets the next machine in when the last one has gone.
-    fn admit(&mut self, setup: &Setup) {
-        if self.machine.as_ref().is_some_and(JoinHandle::is_finished) {
-            self.machine = None;
-        }
-        if self.machine.is_none()
-            && let Ok((stream, _)) = self.listener.accept()
-        {
-            let setup = setup.clone();
-            let name = self.name.clone();
-            match spawn_thread("machine", move || setup.serve(stream, &name)) {
-                Ok(machine) => self.machine = Some(machine),
-                Err(error) => tracing::warn!("{error}"),
             }
         }
     }

@@ -80,6 +80,21 @@ pub fn owner(path: &Path) -> Option<Pid> {
     Pid::from_raw(attach_devices::peer_pid(&UnixStream::connect(path).ok()?))
 }
 
+/// Whether somebody listens at a path.
+pub fn is_living(path: &Path) -> bool {
+    matches!(look(path), Ok(SocketState::Living))
+}
+
+/// Removes a socket at which nobody listens any more.
+pub fn remove_if_stale(path: &Path) {
+    if path.exists()
+        && let Ok(_lock) = lock_folder(path)
+        && matches!(look(path), Ok(SocketState::Stale))
+    {
+        let _ = std::fs::remove_file(path);
+    }
+}
+
 impl Claimed {
     /// Goes on with a former service's socket, if that is still the one at the path.
     pub fn inherit(path: &Path, listener: UnixListener) -> Option<(UnixListener, Self)> {
@@ -89,6 +104,13 @@ impl Claimed {
             && poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&Timespec::default())) == Ok(1);
         let file = identity(path).ok().filter(|_| is_there)?;
         Some((listener, Self { path: path.to_owned(), file }))
+    }
+
+    /// Listens at a path, for a caller that polls.
+    pub fn nonblocking(path: &Path) -> Result<(UnixListener, Self), Error> {
+        let (listener, claimed) = Self::new(path)?;
+        listener.set_nonblocking(true).map_err(|source| Error::io("listen", source))?;
+        Ok((listener, claimed))
     }
 
     /// Listens at a path.

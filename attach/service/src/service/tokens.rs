@@ -31,6 +31,16 @@ fn address_prefix(export: &str) -> String {
     format!("address-{:08x}-", block_crc(image.as_bytes()))
 }
 
+/// How the files of an export's users end.
+fn export_suffix(export: &str) -> String {
+    format!("-{:08x}", block_crc(export.as_bytes()))
+}
+
+/// The process whose token a file is.
+fn process_of(file: &fs::DirEntry) -> Option<Pid> {
+    Pid::from_raw(file.file_name().to_str()?.split_once('-')?.0.parse::<u32>().ok()?.try_into().ok()?)
+}
+
 /// The fencing tokens of one service.
 #[derive(Clone)]
 pub struct TokenFiles {
@@ -118,24 +128,30 @@ impl TokenFiles {
         Ok(())
     }
 
+    /// Whether a process that still runs has a token for an image: it uses the image, or waits to reconnect.
+    pub(crate) fn has_process(&self, image: &str) -> bool {
+        let suffix = export_suffix(image);
+        fs::read_dir(&self.folder).into_iter().flatten().flatten().any(|file| {
+            file.file_name().to_string_lossy().ends_with(&suffix)
+                && process_of(&file).is_some_and(|process| !is_over(process))
+        })
+    }
+
     /// An image's name may be too long for a file's.
     fn path(&self, user: &User) -> PathBuf {
         let origin = match user.origin {
             Origin::Process(pid) => pid.to_string(),
             Origin::Address(address) => format!("{}{address}", address_prefix(&user.image)),
         };
-        self.folder_of(user).join(format!("{origin}-{:08x}", block_crc(user.image.as_bytes())))
+        self.folder_of(user).join(origin + &export_suffix(&user.image))
     }
 
     /// Also removes the files of processes that have ended.
     fn write(&self, user: &User, token: FencingToken) -> io::Result<()> {
         fs::create_dir_all(&self.folder)?;
-        let pid = |file: &fs::DirEntry| {
-            Pid::from_raw(file.file_name().to_str()?.split_once('-')?.0.parse::<u32>().ok()?.try_into().ok()?)
-        };
         let mut kept = 0;
         for file in fs::read_dir(self.folder_of(user))?.flatten() {
-            if !self.is_durable(user) && pid(&file).is_some_and(is_over) {
+            if !self.is_durable(user) && process_of(&file).is_some_and(is_over) {
                 let _ = fs::remove_file(file.path());
             } else {
                 kept += 1;

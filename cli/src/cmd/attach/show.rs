@@ -1,10 +1,12 @@
 //! `drystone attach show`: what to paste so that a program uses an image.
 
 use crate::cmd::Global;
-use admin::Error;
 use admin::standalone::start_attach;
-use attach_service::service::MACHINES;
-use attach_service::snippets::{self, Credentials, Server, names, version};
+use admin::units::ByteSize;
+use attach_service::Error;
+use attach_service::recipe::{self, SocketPlace, Wish};
+use attach_service::snippets::qemu::{Qemu, Version, version};
+use attach_service::snippets::{self, Credentials, Server, names};
 use clap::{Args, ValueEnum};
 use cli_output as output;
 use std::path::PathBuf;
@@ -12,16 +14,29 @@ use std::path::PathBuf;
 /// Which image, for whom.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  drystone attach show vm1 --for qemu
-  drystone attach show vm1 --for libvirt > disk.xml && virsh attach-device guest disk.xml --persistent
-  qemu-img info \"$(drystone attach show vm1 --for nbd)\"")]
+  qemu-system-x86_64 -accel kvm $(drystone attach show vm1 --memory 4GiB)
+  drystone attach show vm1 --no-vhost-user
+  drystone attach show vm1 --for libvirt-vhost-user > disk.xml && virsh attach-device guest disk.xml --persistent
+  qemu-img info \"$(drystone attach show vm1 --for nbd)\"
+
+Without --for it prints flags for the fastest way that this host's QEMU, kernel and service allow, and says why on standard error.
+For vhost-user it asks the service for the image's socket, as `drystone attach socket add` does.")]
 pub struct ShowArgs {
     /// The image's name, or IMAGE@SNAPSHOT
     pub image: String,
     /// Who is to use it: qemu gets flags, libvirt XML, fio a command that reads, nbd the address that nbdinfo, nbdcopy and
-    /// qemu-img take, vhost-user flags for QEMU, libvirt-vhost-user XML
+    /// qemu-img take, vhost-user flags for QEMU, libvirt-vhost-user XML [default: the best flags for QEMU]
     #[arg(long = "for", value_name = "PROGRAM")]
-    pub program: Program,
+    pub program: Option<Program>,
+    /// Also print the flags for this much memory, which vhost-user needs to be shared
+    #[arg(long, value_name = "SIZE", conflicts_with = "program")]
+    pub memory: Option<ByteSize>,
+    /// Print the best way that keeps QEMU's block jobs, and needs no shared memory
+    #[arg(long, conflicts_with = "program")]
+    pub no_vhost_user: bool,
+    /// Do not ask the service for a vhost-user socket: the text is for another host
+    #[arg(long)]
+    pub no_socket: bool,
     /// The service's unix socket; DRYSTONE_NBD_SOCKET sets the default
     #[arg(long, value_name = "PATH", default_value_os_t = super::default_socket())]
     pub socket: PathBuf,
@@ -34,12 +49,12 @@ pub struct ShowArgs {
     /// Whose key in that file
     #[arg(long, value_name = "USER", default_value = "qemu", requires = "tls_psk")]
     pub tls_user: String,
-    /// The folder of the service's sockets for vhost-user
-    #[arg(long, value_name = "DIR", default_value = MACHINES)]
-    pub vhost_user: PathBuf,
-    /// The version of QEMU that gets the flags for vhost-user [default: that of this host, or else the newest]
+    /// The folder of the sockets for vhost-user [default: that of the service, or else /run/drystone/vhost-user]
+    #[arg(long, value_name = "DIR")]
+    pub vhost_user: Option<PathBuf>,
+    /// The version of QEMU that gets the flags [default: that of this host, or else the newest]
     #[arg(long, value_name = "MAJOR.MINOR", value_parser = version)]
-    pub qemu_version: Option<(u32, u32)>,
+    pub qemu_version: Option<Version>,
     /// The disk's name in the guest's XML
     #[arg(long, value_name = "DEV", default_value = "vda")]
     pub target: String,
@@ -52,23 +67,35 @@ pub struct ShowArgs {
 /// A program that uses images.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Program {
-    /// Flags for a QEMU command line
+    /// Flags for a QEMU command line, by NBD
     Qemu,
-    /// A disk for a guest's XML
+    /// A disk for a guest's XML, by NBD
     Libvirt,
     /// A command
     Fio,
     /// An address
     Nbd,
-    /// Flags for a QEMU command line, where `drystone attach --vhost-user` runs
+    /// Flags for a QEMU command line, by vhost-user
     VhostUser,
-    /// A disk for a guest's XML, where `drystone attach --vhost-user` runs
+    /// A disk for a guest's XML, by vhost-user
     LibvirtVhostUser,
 }
 
-impl Program {
-    fn uses_vhost_user(self) -> bool {
-        matches!(self, Self::VhostUser | Self::LibvirtVhostUser)
+impl ShowArgs {
+    fn names_vhost_user(&self) -> bool {
+        matches!(self.program, Some(Program::VhostUser | Program::LibvirtVhostUser))
+    }
+
+    fn qemu(&self) -> Qemu {
+        self.qemu_version.map_or_else(Qemu::installed, Qemu::of_version)
+    }
+
+    fn place(&self) -> SocketPlace<'_> {
+        SocketPlace {
+            service: self.tcp.is_none().then_some(&self.socket),
+            dir: self.vhost_user.as_deref(),
+            may_add: !self.no_socket,
+        }
     }
 }
 
@@ -80,12 +107,13 @@ fn host_and_port(text: &str) -> Result<(String, u16), String> {
 }
 
 /// The export name that is printed.
-fn export(global: &Global, args: &ShowArgs, image: &str) -> Result<String, Error> {
-    let reconnects = args.tcp.is_some() && matches!(args.program, Program::Qemu | Program::Libvirt);
+fn export(global: &Global, args: &ShowArgs, image: &str) -> Result<String, admin::Error> {
+    let reconnects =
+        args.tcp.is_some() && matches!(args.program, None | Some(Program::Qemu | Program::Libvirt));
     match args.pin {
-        Some(true) if args.program.uses_vhost_user() => {
+        Some(true) if args.names_vhost_user() => {
             let why = "vhost-user has no export names; the service recognises its machines without";
-            Err(Error::refused(format!("pin {image}"), why))
+            Err(admin::Error::refused(format!("pin {image}"), why))
         }
         Some(true) => names::pinned(&global.contact(), image),
         None if reconnects => names::pinned(&global.contact(), image).or_else(|error| {
@@ -100,13 +128,8 @@ fn export(global: &Global, args: &ShowArgs, image: &str) -> Result<String, Error
 
 /// Runs the command.
 pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
-    let image = &if args.image.contains('/') {
-        global.connect()?.without_pool(&args.image)?
-    } else {
-        args.image.clone()
-    };
-
-    names::check(&global.contact(), image, args.program.uses_vhost_user(), global)?;
+    let image = &super::without_pool(global, &args.image)?;
+    names::check(&global.contact(), image, args.names_vhost_user(), global)?;
     let server = &match &args.tcp {
         Some((host, port)) => Server::Inet { host: host.clone(), port: port.to_string() },
         None => Server::at(&args.socket)?,
@@ -114,7 +137,24 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
 
     let export = &export(global, args, image)?;
     let tls = args.tls_psk.as_deref().map(|file| Credentials::new(file, &args.tls_user)).transpose()?;
-    let text = match args.program {
+    let Some(program) = args.program else {
+        let wish = Wish {
+            image,
+            export,
+            server,
+            tls: tls.as_ref(),
+            place: args.place(),
+            allows_vhost_user: !args.no_vhost_user,
+            memory_bytes: args.memory.map(|size| size.0),
+            qemu: &args.qemu(),
+        };
+        let recipe = wish.best(&global.contact(), global)?;
+        global.either(&recipe.flags, &recipe.flags)?;
+        global.remark(&recipe.notes);
+        return Ok(());
+    };
+
+    let text = match program {
         Program::Libvirt | Program::Fio | Program::VhostUser | Program::LibvirtVhostUser if tls.is_some() => {
             return Err(Error::refused(
                 format!("show {image} with TLS"),
@@ -123,27 +163,28 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
         }
         Program::Qemu => snippets::qemu(export, server, tls.as_ref())?,
         Program::Libvirt => snippets::libvirt(export, server, &args.target),
-        Program::LibvirtVhostUser => snippets::libvirt_vhost_user(image, &args.vhost_user, &args.target)?,
+        Program::LibvirtVhostUser => {
+            snippets::libvirt_vhost_user(image, &socket_dir(global, args, image), &args.target)?
+        }
         Program::Fio => snippets::fio(export, server),
         Program::Nbd => snippets::uri(export, server, tls.as_ref()),
-        Program::VhostUser => snippets::vhost_user(image, &args.vhost_user, args.qemu_version)?,
+        Program::VhostUser => snippets::vhost_user(image, &socket_dir(global, args, image), &args.qemu())?,
     };
     global.remark(missing_service(args));
-    global.either(&text, &text)
+    Ok(global.either(&text, &text)?)
 }
 
-/// Says how to start the service, if the printed text needs one on this host that does not run.
-fn missing_service(args: &ShowArgs) -> Option<String> {
-    if args.program.uses_vhost_user() {
-        let dir = args.vhost_user.display();
-        let note = format!(
-            "note: no service has its sockets in {dir}. Set DRYSTONE_ATTACH_VHOST_USER={dir} in /etc/drystone/attach.env, \
-             and run `systemctl restart drystone-attach`"
-        );
-        return matches!(args.vhost_user.try_exists(), Ok(false)).then_some(note);
-    }
+/// The directory of the image's vhost-user socket. The text may be meant for later, so a socket that cannot be had is only noted.
+fn socket_dir(global: &Global, args: &ShowArgs, image: &str) -> PathBuf {
+    let (dir, prepared) = args.place().prepare(image);
+    global.remark(prepared.err().map(|error| format!("note: {}", recipe::explained(&error))));
+    dir
+}
 
-    let is_missing = args.tcp.is_none() && attach_service::usage::is_stopped(&args.socket);
+/// Says how to start the service, if the printed text needs NBD of one on this host that does not run.
+fn missing_service(args: &ShowArgs) -> Option<String> {
+    let is_missing =
+        args.tcp.is_none() && !args.names_vhost_user() && attach_service::usage::is_stopped(&args.socket);
     is_missing.then(|| {
         format!("note: no service listens at {}; `{}` starts it", args.socket.display(), start_attach())
     })

@@ -1,49 +1,75 @@
 //! Which images get a socket: all, or those that a file names. Of the metadata the service follows only what that takes.
+//!
+//! The file is the administrator's, or for sockets on demand the service's own. The service then adds the images that it is asked
+//! for, and forgets those that lose their names.
 
+use super::Selection;
 use crate::Error;
+use crate::control::{LAG_LIMIT, SocketError};
 use collections::{SortedMap, SortedSet};
 use drystone::{AdminTicket, Change, Client};
+use meta::txn::NAME_BYTES_MAX;
 use placement::key;
 use placement::layers::{SNAPSHOTS, key_of};
-use std::path::{Path, PathBuf};
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use support_os::deadline::Deadline;
+use support_os::paths::write_durably;
 use wire::ImageId;
 use wire::subscription::{PREFIXES_MAX, key_and_item};
 
 /// The names in a file. Each takes three prefixes of a watch.
 const NAMES_MAX: usize = PREFIXES_MAX / 4;
+const FILE_MODE: u32 = 0o640;
+
+#[derive(Default)]
+struct Entry {
+    /// The image that has the name.
+    id: Option<ImageId>,
+    /// Until then the name is not forgotten: the watch may not have reported a new image yet.
+    kept_until: Option<Deadline>,
+}
 
 /// The file with the names, and what has last been read of it.
 struct ImageList {
     path: PathBuf,
-    /// The keys of the names, each with its image's number if it has one.
-    images: SortedMap<String, Option<ImageId>>,
+    is_on_demand: bool,
+    images: SortedMap<String, Entry>,
     failure: Option<String>,
 }
 
-fn read_names(path: &Path) -> Result<SortedSet<String>, Error> {
-    let what = || format!("read the images in {}", path.display());
-    let text = std::fs::read_to_string(path).map_err(|error| Error::refused(what(), error.to_string()))?;
-
-    let names = SortedSet::from_iter(text.lines().filter(|line| !line.is_empty()).map(key::image_name));
-    if names.len() > NAMES_MAX {
-        return Err(Error::refused(what(), format!("it has more than {NAMES_MAX} names")));
-    }
-    if text.lines().any(|line| line.len() > meta::txn::NAME_BYTES_MAX) {
-        return Err(Error::refused(what(), "a line is longer than any name"));
-    }
-    Ok(names)
-}
-
 impl ImageList {
+    fn read(&self) -> Result<SortedSet<String>, Error> {
+        let refused =
+            |why: String| Error::refused(format!("read the images in {}", self.path.display()), why);
+        let text = match std::fs::read_to_string(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound && self.is_on_demand => String::new(),
+            read => read.map_err(|error| refused(error.to_string()))?,
+        };
+
+        let names = SortedSet::from_iter(text.lines().filter(|line| !line.is_empty()).map(str::to_owned));
+        if names.len() > NAMES_MAX {
+            return Err(refused(format!("it has more than {NAMES_MAX} names")));
+        }
+        if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
+            return Err(refused("a line is longer than any name".into()));
+        }
+        Ok(names)
+    }
+
+    fn adopt(&mut self, names: SortedSet<String>) {
+        self.images.retain(|name, _| names.contains(name));
+        for name in names {
+            self.images.entry(name).or_default();
+        }
+    }
+
     /// A file that cannot be read changes nothing.
     fn reload(&mut self) {
-        match read_names(&self.path) {
+        match self.read() {
             Ok(names) => {
                 self.failure = None;
-                self.images.retain(|name, _| names.contains(name));
-                for name in names {
-                    self.images.entry(name).or_default();
-                }
+                self.adopt(names);
             }
             Err(error) => {
                 let why = error.to_string();
@@ -54,9 +80,34 @@ impl ImageList {
         }
     }
 
+    /// Changes the service's own file.
+    fn edit(&mut self, change: impl FnOnce(&mut SortedSet<String>)) -> Result<(), SocketError> {
+        let mut names = self.read().map_err(|error| SocketError::Failed(error.to_string()))?;
+        change(&mut names);
+        if names.len() > NAMES_MAX {
+            return Err(SocketError::Failed(format!(
+                "this host has vhost-user sockets for {NAMES_MAX} images, which is the limit: see `drystone attach socket ls`"
+            )));
+        }
+
+        let text = String::from_iter(names.iter().flat_map(|name| [name.as_str(), "\n"]));
+        write_durably(&self.path, text.as_bytes(), FILE_MODE, |_| Ok(())).map_err(|error| {
+            SocketError::Failed(format!("the attach service cannot write {}: {error}", self.path.display()))
+        })?;
+        self.adopt(names);
+        Ok(())
+    }
+
+    fn keep_for_a_while(&mut self, name: &str) {
+        if let Some(entry) = self.images.get_mut(name) {
+            entry.kept_until = Some(Deadline::after(LAG_LIMIT));
+        }
+    }
+
     fn prefixes(&self) -> Vec<String> {
-        let records = self.images.values().flatten().flat_map(|id| [key::image(*id), key_of(SNAPSHOTS, *id)]);
-        self.images.keys().cloned().chain(records).collect()
+        let ids = self.images.values().filter_map(|entry| entry.id);
+        let records = ids.flat_map(|id| [key::image(id), key_of(SNAPSHOTS, id)]);
+        self.images.keys().map(|name| key::image_name(name)).chain(records).collect()
     }
 }
 
@@ -72,23 +123,120 @@ pub struct Offered {
 }
 
 impl Offered {
-    /// Without a file all images are offered. Fails if the file cannot be read.
-    pub fn new(file: Option<PathBuf>) -> Result<Self, Error> {
-        file.as_deref().map(read_names).transpose()?;
+    /// Fails if the administrator's file cannot be read. The service's own never keeps it from serving NBD.
+    pub fn new(selection: Selection) -> Result<Self, Error> {
+        let list =
+            |path, is_on_demand| ImageList { path, is_on_demand, images: SortedMap::new(), failure: None };
+        let list = match selection {
+            Selection::All => None,
+            Selection::Listed(path) => {
+                let list = list(path, false);
+                list.read()?;
+                Some(list)
+            }
+            Selection::OnDemand(path) => Some(list(path, true)),
+        };
 
-        let list = file.map(|path| ImageList { path, images: SortedMap::new(), failure: None });
-        Ok(Self { list, prefixes: Vec::new(), ticket: None, present: SortedSet::new(), is_new_watch: false })
+        let mut offered =
+            Self { list, prefixes: Vec::new(), ticket: None, present: SortedSet::new(), is_new_watch: false };
+        offered.reload();
+        Ok(offered)
     }
 
-    /// Reads the file again, and has the client watch what is offered now.
-    pub fn update_watch(&mut self, client: &mut Client) {
+    /// Reads the file again.
+    pub fn reload(&mut self) {
         self.list.iter_mut().for_each(ImageList::reload);
-        let prefixes = match &self.list {
+    }
+
+    pub fn is_on_demand(&self) -> bool {
+        self.list.as_ref().is_some_and(|list| list.is_on_demand)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.list.as_ref().is_some_and(|list| list.images.is_empty())
+    }
+
+    /// Whether an image of this name is offered.
+    pub fn has(&self, image: &str) -> bool {
+        self.list.as_ref().is_none_or(|list| list.images.contains_key(image))
+    }
+
+    /// Whether an image has this name of the list.
+    pub fn exists(&self, image: &str) -> bool {
+        self.present.contains(&key::image_name(image))
+    }
+
+    /// The images whose sockets were asked for.
+    pub fn requested(&self) -> impl Iterator<Item = &str> {
+        let own = self.list.iter().filter(|list| list.is_on_demand);
+        own.flat_map(|list| list.images.keys().map(String::as_str))
+    }
+
+    /// Offers an image, or fails if that is not up to the service.
+    pub fn add(&mut self, image: &str) -> Result<(), SocketError> {
+        let Some(list) = &mut self.list else { return Ok(()) };
+
+        if !list.images.contains_key(image) {
+            if !list.is_on_demand {
+                return Err(SocketError::NotListed { image: image.to_owned(), list: list.path.clone() });
+            }
+            // Such text would not be read back as one name.
+            if image.is_empty() || image.len() > NAME_BYTES_MAX || image.contains(char::is_control) {
+                return Err(SocketError::NoImage(image.to_owned()));
+            }
+            list.edit(|names| names.extend([image.to_owned()]))?;
+            // Only a new watch reports the name, also if it was removed a moment ago.
+            self.prefixes.clear();
+        }
+
+        list.keep_for_a_while(image);
+        Ok(())
+    }
+
+    /// Takes an image out of the service's own file.
+    pub fn remove(&mut self, image: &str) -> Result<(), SocketError> {
+        let list = self.list.as_mut().filter(|list| list.is_on_demand).ok_or(SocketError::NotOnDemand)?;
+        list.edit(|names| names.retain(|name| name != image))
+    }
+
+    /// Takes the names that no image has out of the service's own file. One that is in use stays: its machine goes on when the
+    /// image gets the name back.
+    pub fn forget_missing(&mut self, is_used: impl Fn(&str) -> bool) {
+        let is_missing =
+            |entry: &Entry| entry.id.is_none() && entry.kept_until.is_none_or(|time| time.passed());
+        let Some(list) = self.list.as_ref().filter(|list| list.is_on_demand) else { return };
+        let missing = list.images.iter().filter(|(name, entry)| is_missing(entry) && !is_used(name));
+        let missing = Vec::from_iter(missing.map(|(name, _)| name.clone()));
+        if missing.is_empty() || !self.is_current() {
+            return;
+        }
+
+        let Some(list) = &mut self.list else { return };
+        match list.edit(|names| names.retain(|name| !missing.contains(name))) {
+            Ok(()) => tracing::info!(?missing, "no images have these names, so they get no sockets any more"),
+            Err(error) => {
+                tracing::warn!("{error}");
+                missing.iter().for_each(|name| list.keep_for_a_while(name));
+            }
+        }
+    }
+
+    fn wanted_prefixes(&self) -> Vec<String> {
+        match &self.list {
             // A watch without prefixes would never report.
             Some(list) => [list.prefixes(), vec![key::CLUSTER.to_owned()]].concat(),
             None => vec![key::IMAGES.to_owned(), SNAPSHOTS.to_owned()],
-        };
+        }
+    }
 
+    /// Whether the cluster has reported on everything that is offered.
+    pub fn is_current(&self) -> bool {
+        !self.is_new_watch && self.prefixes == self.wanted_prefixes()
+    }
+
+    /// Has the client watch what is offered now.
+    pub fn update_watch(&mut self, client: &mut Client) {
+        let prefixes = self.wanted_prefixes();
         if prefixes != self.prefixes {
             self.ticket = Some(client.watch(&Vec::from_iter(prefixes.iter().map(String::as_str))));
             self.prefixes = prefixes;
@@ -101,9 +249,10 @@ impl Offered {
         if Some(ticket) != self.ticket {
             return Vec::new();
         }
+        let is_first = std::mem::take(&mut self.is_new_watch);
         let Some(list) = &mut self.list else { return changes };
 
-        if std::mem::take(&mut self.is_new_watch) {
+        if is_first {
             let reported = SortedSet::from_iter(changes.iter().map(|change| key_and_item(change).0));
             let missing = self.present.iter().filter(|key| !reported.contains(key.as_str()));
             changes = missing.map(|key| Change::Delete { key: key.clone() }).chain(changes.clone()).collect();
@@ -115,8 +264,9 @@ impl Offered {
             } else {
                 self.present.remove(key);
             }
-            if let Some(image) = list.images.get_mut(key) {
-                *image = item.and_then(|item| item.value.parse().ok());
+            if let Some(entry) = key.strip_prefix(key::IMAGE_NAMES).and_then(|name| list.images.get_mut(name))
+            {
+                entry.id = item.and_then(|item| item.value.parse().ok());
             }
         }
 

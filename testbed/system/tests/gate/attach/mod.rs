@@ -6,5 +6,6 @@ mod nbd;
 mod protocols;
 mod reconnecting;
 mod sharing;
+mod sockets;
 mod threads;
 mod tls;

@@ -211,6 +211,10 @@ const SCENE: &str = "
     meta voters ls:
     cluster token:
     attach show: i --for qemu
+    attach show: a --socket NBD_SOCKET
+    attach socket add: a --socket NBD_SOCKET
+    attach socket ls: --socket NBD_SOCKET
+    attach socket rm: a --socket NBD_SOCKET
     map ls:
     status:
     status --links:
@@ -261,7 +265,10 @@ fn json_exit_codes_metrics_and_routes_stay() {
         }
         let output = run(&format!(
             "--json {command} {}",
-            args.replace("DIR", dir).replace("DISK", disk).replace("HERE", &cluster.fleet.cluster_flag())
+            args.replace("DIR", dir)
+                .replace("NBD_SOCKET", attached.socket.to_str().unwrap())
+                .replace("DISK", disk)
+                .replace("HERE", &cluster.fleet.cluster_flag())
         ));
         assert!(output.status.success(), "{command}{args}: {}", said(&output));
         for value in serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>() {

@@ -1,0 +1,280 @@
+//! The sockets of the offered images and of their protected snapshots, and the virtual machines that are connected to them.
+
+use super::super::socket::{self, Claimed};
+use super::offered::Offered;
+use super::{Setup, socket_of};
+use crate::control::{Socket, SocketError};
+use crate::record::escaped;
+use crate::{Error, own_image};
+use collections::SortedMap;
+use drystone::{AdminDone, Change, Client, Options};
+use placement::layers::Snapshot;
+use placement::{Image, ImageState, files, key};
+use rustix::process::Pid;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+use support_os::process::spawn_thread;
+
+struct ImageSocket {
+    name: String,
+    listener: UnixListener,
+    _claimed: Claimed,
+}
+
+/// A connection, with its control thread.
+struct Machine {
+    name: String,
+    process: Option<Pid>,
+    thread: JoinHandle<()>,
+}
+
+impl Machine {
+    /// The thread outlives the process until its last requests have ended.
+    fn is_alive(&self) -> bool {
+        !self.thread.is_finished() && !self.process.is_some_and(own_image::is_over)
+    }
+}
+
+/// The maps have the metadata keys of images and snapshots as their keys.
+pub struct Sockets {
+    dir: PathBuf,
+    offered: Offered,
+    /// There is none until an image is offered, so a host that does not use vhost-user pays nothing for it.
+    client: Option<Client>,
+    sockets: SortedMap<String, ImageSocket>,
+    /// One machine at a time: the next one waits until all of the last one's requests have ended, also if the socket was removed
+    /// and made again meanwhile.
+    machines: SortedMap<String, Machine>,
+    protected: SortedMap<String, Snapshot>,
+    /// The names of the images whose snapshots can be served.
+    names: SortedMap<String, String>,
+}
+
+/// The image of a name that may be a snapshot's.
+fn image_of(name: &str) -> &str {
+    name.split_once('@').map_or(name, |(image, _)| image)
+}
+
+fn is_used(machines: &SortedMap<String, Machine>, setup: &Setup, image: &str) -> bool {
+    // After a restart of the service only its token shows a machine that has yet to reconnect.
+    machines.values().any(|machine| image_of(&machine.name) == image && machine.is_alive())
+        || setup.tokens.has_process(image)
+}
+
+/// Removes the sockets that a service which crashed has left of these images. They may have been removed since.
+fn remove_stale<'a>(dir: &Path, images: impl Iterator<Item = &'a str>) {
+    let files = Vec::from_iter(std::fs::read_dir(dir).into_iter().flatten().flatten());
+    for image in images {
+        let prefix = format!("{}@", escaped(image));
+        let snapshots = files.iter().filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
+        for path in snapshots.map(std::fs::DirEntry::path).chain([socket_of(dir, image)]) {
+            socket::remove_if_stale(&path);
+        }
+    }
+}
+
+impl Sockets {
+    pub fn new(dir: PathBuf, offered: Offered) -> Self {
+        remove_stale(&dir, offered.requested());
+
+        Self {
+            dir,
+            offered,
+            client: None,
+            sockets: SortedMap::new(),
+            machines: SortedMap::new(),
+            protected: SortedMap::new(),
+            names: SortedMap::new(),
+        }
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Follows the metadata, and admits machines.
+    pub fn turn(&mut self, setup: &Setup) -> Result<(), Error> {
+        self.offered.reload();
+        for changes in self.watch(setup).map_err(|error| crate::service::failed(&error))? {
+            self.follow(&changes);
+        }
+        self.offered.forget_missing(|image| is_used(&self.machines, setup, image));
+
+        self.admit(setup);
+        Ok(())
+    }
+
+    /// The changes of the offered records since the last call.
+    fn watch(&mut self, setup: &Setup) -> Result<Vec<Vec<Change>>, drystone::CoreError> {
+        if self.client.is_none() && !self.offered.is_empty() {
+            let mut client = Client::hosted(&setup.addresses.current(), Options::default(), setup.hosting)?;
+            client.follow(&setup.addresses);
+            self.client = Some(client);
+        }
+        let Some(client) = &mut self.client else { return Ok(Vec::new()) };
+
+        self.offered.update_watch(client);
+        while client.poll(None)? > 0 {}
+
+        let mut reported = Vec::new();
+        while let Some(done) = client.next_admin() {
+            if let AdminDone::Watch { ticket, changes, .. } = done {
+                reported.push(self.offered.on_changes(ticket, changes));
+            }
+        }
+        Ok(reported)
+    }
+
+    /// Opens and closes sockets as images and protected snapshots come and go.
+    fn follow(&mut self, changes: &[Change]) {
+        for change in changes {
+            let (key, value) = match change {
+                Change::Put(item) => (&item.key, item.value.as_str()),
+                Change::Delete { key } => (key, ""),
+            };
+            if key.starts_with(key::IMAGES) {
+                self.follow_image(key, value);
+            } else if let Ok(snapshot @ Snapshot { protected: true, .. }) = serde_json::from_str(value) {
+                self.protected.insert(key.clone(), snapshot);
+            } else {
+                self.protected.remove(key);
+                self.sockets.remove(key);
+            }
+        }
+
+        for (key, snapshot) in &self.protected {
+            let image = self.names.get(&key::image(snapshot.image));
+            let name = image.map(|image| format!("{image}@{}", snapshot.name));
+            name_socket(&mut self.sockets, &self.dir, key, name);
+        }
+    }
+
+    fn follow_image(&mut self, key: &str, value: &str) {
+        let image = serde_json::from_str::<Image>(value).ok();
+        // A renamed image is reported under its new name before the watch has dropped it.
+        let image = image.filter(|image| !files::is_volume(&image.name) && self.offered.has(&image.name));
+
+        // Snapshots keep their sockets while a stream is imported.
+        match image.as_ref().filter(|image| image.state() == ImageState::Ready || image.importing) {
+            Some(image) => self.names.insert(key.to_owned(), image.name.clone()),
+            None => self.names.remove(key),
+        };
+
+        let image = image.filter(|image| image.state() == ImageState::Ready);
+        name_socket(&mut self.sockets, &self.dir, key, image.map(|image| image.name));
+    }
+
+    /// Lets the next machine in at each socket whose last one has gone.
+    fn admit(&mut self, setup: &Setup) {
+        self.machines.retain(|_, machine| !machine.thread.is_finished());
+
+        for (key, socket) in &self.sockets {
+            if self.machines.contains_key(key) {
+                continue;
+            }
+            let Ok((stream, _)) = socket.listener.accept() else { continue };
+
+            let process = net_tcp::peer_process(&stream).and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
+            let setup = setup.clone();
+            let name = socket.name.clone();
+            match spawn_thread("machine", move || setup.serve(stream, &name)) {
+                Ok(thread) => {
+                    self.machines.insert(key.clone(), Machine { name: socket.name.clone(), process, thread });
+                }
+                Err(error) => tracing::warn!("{error}"),
+            }
+        }
+    }
+
+    /// What becomes readable when `turn` has work.
+    pub fn descriptors(&mut self) -> Result<Vec<BorrowedFd<'_>>, Error> {
+        let free = self.sockets.iter().filter(|(key, _)| !self.machines.contains_key(*key));
+        let mut descriptors = Vec::from_iter(free.map(|(_, socket)| socket.listener.as_fd()));
+        if let Some(client) = &mut self.client {
+            descriptors.push(client.event_fd().map_err(|source| Error::io("wait", source))?);
+        }
+        Ok(descriptors)
+    }
+
+    /// Whether a machine's control thread runs.
+    pub fn is_at_work(&self) -> bool {
+        self.machines.values().any(|machine| !machine.thread.is_finished())
+    }
+
+    /// See [`crate::control::list`].
+    pub fn list(&self) -> Vec<Socket> {
+        let line = |name: &str, listening, used| Socket {
+            image: name.to_owned(),
+            path: socket_of(&self.dir, name),
+            listening,
+            used,
+            on_demand: self.offered.is_on_demand(),
+        };
+
+        let mut lines =
+            SortedMap::from_iter(self.offered.requested().map(|name| (name, line(name, false, false))));
+        for (key, ImageSocket { name, .. }) in &self.sockets {
+            if self.offered.has(image_of(name)) {
+                lines.insert(name, line(name, true, self.machines.get(key).is_some_and(Machine::is_alive)));
+            }
+        }
+        lines.into_iter().map(|(_, line)| line).collect()
+    }
+
+    /// See [`crate::control::add`], which repeats the request until the socket listens.
+    pub fn add(&mut self, name: &str) -> Result<PathBuf, SocketError> {
+        let image = image_of(name);
+        let path = socket_of(&self.dir, name);
+        let listens = self.sockets.values().any(|socket| socket.name == name);
+
+        // Another service with `--vhost-user` may have this directory. Its sockets stay its own, also when it restarts.
+        if self.offered.is_on_demand() && !self.offered.has(image) && !listens && socket::is_living(&path) {
+            return Ok(path);
+        }
+
+        self.offered.add(image)?;
+        if !self.offered.is_current() {
+            Err(SocketError::Pending(name.to_owned()))
+        } else if listens {
+            Ok(path)
+        } else if self.offered.exists(image) || self.names.values().any(|known| known == image) {
+            Err(SocketError::NotServable(name.to_owned()))
+        } else {
+            Err(SocketError::NoImage(image.to_owned()))
+        }
+    }
+
+    /// See [`crate::control::remove`].
+    pub fn remove(&mut self, setup: &Setup, name: &str, dry_run: bool) -> Result<(), SocketError> {
+        let image = image_of(name);
+        if !self.offered.is_on_demand() {
+            return Err(SocketError::NotOnDemand);
+        }
+        if !self.offered.has(image) {
+            return Err(SocketError::NoSocket(image.to_owned()));
+        }
+        if is_used(&self.machines, setup, image) {
+            return Err(SocketError::InUse(image.to_owned()));
+        }
+
+        if dry_run { Ok(()) } else { self.offered.remove(image) }
+    }
+}
+
+/// Sees to it that a record has a socket of this name, or none.
+fn name_socket(sockets: &mut SortedMap<String, ImageSocket>, dir: &Path, key: &str, name: Option<String>) {
+    if sockets.get(key).map(|socket| &socket.name) == name.as_ref() {
+        return;
+    }
+    sockets.remove(key);
+
+    let Some(name) = name else { return };
+    match Claimed::nonblocking(&socket_of(dir, &name)) {
+        Ok((listener, _claimed)) => {
+            sockets.insert(key.to_owned(), ImageSocket { name, listener, _claimed });
+        }
+        Err(error) => tracing::warn!(name, "virtual machines cannot use it by vhost-user: {error}"),
+    }
+}

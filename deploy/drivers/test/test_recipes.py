@@ -1,0 +1,80 @@
+"""The flags of `drystone attach show` start in the installed QEMU."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+
+from rig import Qemu, Rig
+
+#: A name that needs quoting for a shell and for QEMU.
+ODD_NAME = "it's 1,2"
+DISK = "/machine/peripheral-anon/device[0]"
+#: Has `qemu-io` use the disk as the guest does.
+AS_GUEST = f"-d {DISK}/virtio-backend"
+
+
+def flags(rig: Rig, image: str, *words: str) -> list[str]:
+    """The machine stays paused, since the firmware's driver hangs on a vhost-user disk under emulation."""
+    return ["-S", *shlex.split(rig.a.drystone("attach", "show", image, "--memory=32M", *words))]
+
+
+def disk_property(qemu: Qemu, name: str) -> object:
+    return qemu.call("qom-get", path=DISK, property=name)
+
+
+def block_drivers(qemu: Qemu) -> list[str]:
+    return [node["drv"] for node in qemu.call("query-named-block-nodes")]
+
+
+def assert_threaded(qemu: Qemu) -> None:
+    (thread,) = qemu.call("query-iothreads")
+    assert disk_property(qemu, "iothread") == f"/objects/{thread['id']}"
+    assert disk_property(qemu, "num-queues") == 8
+
+
+@pytest.mark.parametrize("image", ["vm1", ODD_NAME])
+def test_vhost_user(rig: Rig, image: str) -> None:
+    rig.call("image", "create", image, "--pool=ssd", "--size=4M")
+
+    def is_used() -> bool:
+        return any(socket["used"] for socket in rig.a.drystone("attach", "socket", "ls") if socket["image"] == image)
+
+    with rig.a.qemu(*flags(rig, image)) as qemu:
+        assert disk_property(qemu, "type") == "vhost-user-blk-pci"
+        assert [memory["share"] for memory in qemu.call("query-memdev")] == [True]
+        assert is_used()
+    assert not is_used()
+
+
+@pytest.mark.parametrize("image", ["vm1", ODD_NAME])
+def test_nbd(rig: Rig, image: str) -> None:
+    rig.call("image", "create", image, "--pool=ssd", "--size=4M")
+    with rig.a.qemu(*flags(rig, image, "--no-vhost-user")) as qemu:
+        assert_threaded(qemu)
+        assert block_drivers(qemu) == ["nbd"]
+        qemu.io("write -P 7 0 64k", AS_GUEST)
+        rig.a.restart_service()
+        qemu.io("read -P 7 0 64k", AS_GUEST)
+
+    rig.call("snap", "create", snapshot := f"{image}@monday")
+    with rig.a.qemu(*flags(rig, snapshot)) as qemu:
+        qemu.io("read -P 7 0 64k", AS_GUEST)
+
+
+@pytest.mark.kernel
+def test_mapped_device(rig: Rig) -> None:
+    rig.call("image", "create", "vm1", "--pool=ssd", "--size=4M")
+    path = rig.a.drystone("map", "--on-demand", "vm1")["path"]
+    assert "vhost-user-blk-pci" in " ".join(flags(rig, "vm1"))
+
+    with rig.a.qemu(*flags(rig, "vm1", "--no-vhost-user")) as qemu:
+        assert_threaded(qemu)
+        assert block_drivers(qemu) == ["host_device"]
+        qemu.io("write -P 7 0 64k", AS_GUEST)
+    rig.a.verify(path, 7)
+
+    rig.a.unmap_all()
+    rig.a.drystone("map", "vm1")
+    assert f"filename={path}" in " ".join(flags(rig, "vm1"))
