@@ -1,6 +1,7 @@
 //! The best way for QEMU on this host to use an image, and why. From the fastest on, the ways are vhost-user, a mapped device, and
-//! QEMU's NBD client. A way is chosen only if its flags work as they are printed.
+//! QEMU's NBD client. A way is chosen only if its flags need no further command.
 
+use crate::control::SocketError;
 use crate::device;
 use crate::record::{Record, Store};
 use crate::service::MACHINES;
@@ -144,7 +145,12 @@ impl Wish<'_> {
 
         match self.place.prepare(self.image) {
             (dir, Ok(())) => Ok(Ok(dir)),
-            (_, Err(error @ Error::Socket(control::SocketError::NoImage(_)))) => Err(error),
+            // An outage does not change the way: QEMU waits for the socket.
+            (dir, Err(error @ Error::Socket(SocketError::Pending(_)))) => {
+                context.note(&format!("note: {}", explained(&error)));
+                Ok(Ok(dir))
+            }
+            (_, Err(error @ Error::Socket(SocketError::NoImage(_)))) => Err(error),
             (_, Err(error)) => Ok(Err(explained(&error))),
         }
     }

@@ -150,6 +150,7 @@ class Host:
         self.run("install", "-d", "-o", "drystone", "-g", "drystone", "/run/drystone")
         self._program = (PROGRAM, f"--cluster={addresses}")
         self._lasting: dict[Path, str] = {}
+        self._service_flags: tuple[str, ...] = ()
         self.boot()
         # One kernel can map an image only once, so only one host gets its NBD client.
         if HAS_NBD and name == "a":
@@ -164,8 +165,8 @@ class Host:
             until(lambda: Path(f"/proc/{self.pid}/comm").read_text() == "sleep\n")
         self.enter: tuple[str, ...] = ("nsenter", "--mount", "--uts", f"--target={self.pid}")
 
-    def boot(self, *flags: str, remap: bool = True) -> None:
-        attach = (*self._program, "attach", *flags)
+    def boot(self, *, remap: bool = True) -> None:
+        attach = (*self._program, "attach", *self._service_flags)
         self.service = spawn(*self.enter, "setpriv", "--regid=drystone", "--clear-groups", *attach)
         until(self._listens)
         (ROOT / "hosts" / self.name).write_text(str(self.pid))
@@ -175,9 +176,10 @@ class Host:
             self.drystone("map", "watch")
 
     def restart_service(self, *flags: str) -> None:
-        """The attach service crashes and comes back, while the devices stay."""
+        """The attach service crashes and comes back with these flags, while the devices stay."""
         end(self.service)
-        self.boot(*flags, remap=False)
+        self._service_flags = flags
+        self.boot(remap=False)
 
     def _listens(self) -> bool:
         with socket.socket(socket.AF_UNIX) as probe:

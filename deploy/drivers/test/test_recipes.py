@@ -1,12 +1,13 @@
-"""The flags of `drystone attach show` start in the installed QEMU."""
+"""The flags of `drystone attach show` start in the installed QEMU, also on the devices that `drystone map` chooses."""
 
 from __future__ import annotations
 
+import os
 import shlex
 
 import pytest
 
-from rig import Qemu, Rig
+from rig import MIB, Qemu, Rig, until
 
 #: A name that needs quoting for a shell and for QEMU.
 ODD_NAME = "it's 1,2"
@@ -78,3 +79,28 @@ def test_mapped_device(rig: Rig) -> None:
     rig.a.unmap_all()
     rig.a.drystone("map", "vm1")
     assert f"filename={path}" in " ".join(flags(rig, "vm1"))
+
+
+@pytest.mark.kernel
+def test_auto_takes_ublk_only_where_it_can_do_all_that_nbd_can(rig: Rig) -> None:
+    """The guest's kernel decides which half this tests: ublk devices grow in use from Linux 6.16 on."""
+    has_good_ublk = tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 16)
+    rig.call("image", "create", "vm1", "--pool=ssd", "--size=4M")
+    notes = rig.a.run("sh", "-c", "drystone attach show vm1 --no-vhost-user 2>&1")
+    assert ("drystone map --driver auto" in notes) == has_good_ublk
+
+    mapped = rig.a.drystone("map", "--driver=auto", "vm1")
+    assert mapped["device"].startswith("/dev/ublkb" if has_good_ublk else "/dev/nbd")
+    with rig.a.qemu(*flags(rig, "vm1")) as qemu:
+        rig.call("image", "resize", "vm1", "--size=8M")
+        until(lambda: rig.a.device("vm1")["size_bytes"] == 8 * MIB)
+        qemu.io("write -P 7 0 64k", AS_GUEST)
+    rig.a.unmap_all()
+
+    rig.a.restart_service("--shared")
+    try:
+        assert rig.a.drystone("map", "--driver=auto", "vm1")["device"].startswith("/dev/nbd")
+        rig.a.verify(mapped["path"], 7)
+    finally:
+        rig.a.unmap_all()
+        rig.a.restart_service()

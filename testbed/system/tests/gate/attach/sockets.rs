@@ -261,6 +261,10 @@ fn bad_records_and_requests_are_refused_and_stop_nothing() {
     cluster.refuses(&at(&served, "socket add i"), "failed", "1024 images");
     cluster.run(&at(&served, "socket rm vm7"));
     assert_eq!(control::list(&served.socket).unwrap().len(), 1023);
+
+    // Nor does an outage change the way that is recommended.
+    let (flags, notes) = show(&cluster, &served, "i --qemu-version 10.0");
+    assert!(flags.contains("vhost-user-blk-pci") && notes.contains("when the cluster answers"), "{notes}");
 }
 
 #[test]
