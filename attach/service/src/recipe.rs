@@ -170,7 +170,7 @@ impl Wish<'_> {
                 .to_owned(),
         ];
         if self.qemu.is_installed() && !Path::new(KVM).exists() {
-            notes.push("  This host has no KVM, so boot with -kernel: firmware hangs on such a disk under emulation.".into());
+            notes.push("  This host has no KVM, so boot with -kernel: boot loaders hang on such a disk under emulation.".into());
         }
         Ok(self.recipe(snippets::vhost_user(self.image, dir, self.qemu)?, true, notes))
     }

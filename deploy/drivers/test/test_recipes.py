@@ -17,7 +17,7 @@ AS_GUEST = f"-d {DISK}/virtio-backend"
 
 
 def flags(rig: Rig, image: str, *words: str) -> list[str]:
-    """The machine stays paused, since the firmware's driver hangs on a vhost-user disk under emulation."""
+    """The machine stays paused: there is nothing to boot."""
     return ["-S", *shlex.split(rig.a.drystone("attach", "show", image, "--memory=32M", *words))]
 
 
