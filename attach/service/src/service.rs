@@ -76,6 +76,8 @@ pub struct Settings {
     pub threading: Threading,
     /// Register the memory of virtual machines that use vhost-user for RDMA.
     pub register_memory: bool,
+    /// Offer those machines the event index.
+    pub event_index: bool,
 }
 
 pub(crate) fn failed(error: &CoreError) -> Error {
@@ -218,6 +220,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         tokens,
         hosting: Hosting { transport: choice, ..Hosting::default() }.for_event_fd(),
         threads: threads.for_devices(),
+        event_index: args.event_index,
         stop: Arc::default(),
     };
     let machines = args

@@ -75,6 +75,9 @@ pub struct AttachArgs {
     /// Register the memory of vhost-user machines for RDMA, which saves a copy and pins all of that memory
     #[arg(long, env = "DRYSTONE_ATTACH_REGISTER_MEMORY", value_parser = clap::builder::FalseyValueParser::new())]
     pub register_memory: bool,
+    /// Offer vhost-user machines virtio's event index. One that starts with it can migrate only to a host that offers it, too
+    #[arg(long, env = "DRYSTONE_ATTACH_EVENT_INDEX", value_parser = clap::builder::FalseyValueParser::new())]
+    pub event_index: bool,
     /// How it uses the CPUs.
     #[command(flatten)]
     pub threads: ThreadArgs,
@@ -177,6 +180,7 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
                 replace: args.replace,
                 threading: args.threads.threading(),
                 register_memory: args.register_memory,
+                event_index: args.event_index,
                 fence_addresses: args.fence_addresses,
                 fence_dir: args.fence_dir.clone(),
             };

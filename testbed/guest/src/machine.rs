@@ -57,6 +57,8 @@ pub struct Setting {
     fleet: Fleet,
     /// By vhost-user instead of NBD.
     pub vhost_user: bool,
+    /// Its services offer the event index.
+    pub event_index: bool,
 }
 
 fn machine_socket(dir: &Path) -> PathBuf {
@@ -118,7 +120,7 @@ impl Setting {
             log: "info".into(),
         })?;
         fleet.start_all()?;
-        let setting = Self { drystone, fleet, vhost_user };
+        let setting = Self { drystone, fleet, vhost_user, event_index: false };
         setting.command(&["pool", "create", "p", "--copies", "1"])?;
         setting.command(&["image", "create", IMAGE, "--pool", "p", "--size", size])?;
         Ok(setting)
@@ -151,6 +153,7 @@ impl Setting {
         if self.vhost_user {
             command.arg(format!("--vhost-user={}", dir.display()));
         }
+        command.args(self.event_index.then_some("--event-index"));
         command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdout(Stdio::null()).stderr(log);
         let service = start(&mut command)?;
         wait_for("a service", || UnixStream::connect(dir.join("nbd.sock")).ok())?;

@@ -23,8 +23,10 @@ const MEMORY: &str = "256M";
 const WRITER: &str = r#"#!/bin/busybox sh
 /bin/busybox mount -t devtmpfs dev /dev
 /bin/busybox mount -t proc proc /proc
+/bin/busybox mount -t sysfs sys /sys
 for module in /modules/*; do /bin/busybox insmod $module; done
 while [ ! -b /dev/vda ]; do /bin/busybox sleep 1; done
+[ "$(/bin/busybox cut -c 30 /sys/block/vda/device/features)" = 1 ] || echo "WRONG: the disk has no event index"
 /bin/busybox dd if=/dev/urandom of=/dev/noise bs=1M count=5 iflag=fullblock 2>/dev/null
 large() {
     dd="/bin/busybox taskset $1 /bin/busybox dd bs=4M count=1 status=none"
@@ -60,7 +62,8 @@ done
 /// the machine.
 pub fn run(tools: &Tools, cache: &Path, times: u32, vhost_user: bool) -> Result<bool, GuestError> {
     let dir = cache.join("migrate");
-    let setting = Setting::new(tools, &dir, "16MiB", vhost_user)?;
+    let mut setting = Setting::new(tools, &dir, "16MiB", vhost_user)?;
+    setting.event_index = true;
     let initrd = make_initrd(tools, &dir, &["virtio_blk"], WRITER)?;
     let (kernel, initrd) = (tools.kernel.to_string_lossy(), initrd.to_string_lossy());
     let flags =

@@ -65,11 +65,12 @@ impl Attached {
         Self { child: serving(&mut command), dir, socket }
     }
 
-    /// With vhost-user, too.
+    /// With vhost-user and its event index, too.
     pub fn for_machines(cluster: &TestCluster) -> Self {
         let dir = temp_dir();
         let socket = dir.path().join("nbd.sock");
-        let child = spawn(cluster, &socket, &[&format!("--vhost-user={}", dir.path().display())]);
+        let machines = format!("--vhost-user={}", dir.path().display());
+        let child = spawn(cluster, &socket, &[&machines, "--event-index"]);
         Self { dir, socket, child }
     }
 
@@ -116,7 +117,7 @@ impl Attached {
     /// Starts another service in its place, and says how this one has ended.
     pub fn replace(&mut self, cluster: &TestCluster) -> ExitStatus {
         let machines = format!("--vhost-user={}", self.dir.path().display());
-        let next = spawn(cluster, &self.socket, &["--replace", &machines]);
+        let next = spawn(cluster, &self.socket, &["--replace", &machines, "--event-index"]);
         std::mem::replace(&mut self.child, next).wait().unwrap()
     }
 

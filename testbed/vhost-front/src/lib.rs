@@ -2,6 +2,8 @@
 //!
 //! It has one queue of `DEPTH` slots. A slot is a request: a header, one block of data, and a status. The first `LARGE_DEPTH`
 //! slots can also make large requests.
+//!
+//! Kicks and interrupts are suppressed as by Linux's driver: with the event index if the back end offers it, or else by flags.
 
 use attach_devices::Mapping;
 use attach_devices::vhost::{HEADER_BYTES, header, receive};
@@ -23,7 +25,7 @@ use wire::BLOCK_BYTES;
 pub const DEPTH: u16 = 128;
 /// The same of large requests.
 pub const LARGE_DEPTH: u16 = 16;
-/// Pages of a large request.
+/// Pages of a large request at most.
 pub const LARGE_PAGES: usize = 96;
 /// Entries of the queue: each slot has four.
 pub const ENTRIES: u16 = 4 * DEPTH;
@@ -39,8 +41,12 @@ const LARGE: usize = DATA + DEPTH as usize * BLOCK_BYTES;
 const LARGE_SLOT_BYTES: usize = (1 + 2 * LARGE_PAGES) * BLOCK_BYTES;
 /// The size of the machine's memory.
 pub const MEMORY_BYTES: usize = LARGE + LARGE_DEPTH as usize * LARGE_SLOT_BYTES;
-/// Protocol features, and virtio 1.0.
-const FEATURES: u64 = 1 << 30 | 1 << 32;
+/// The event indices: the used entry for which we want an interrupt, and the available one for which the back end wants a kick.
+const USED_EVENT: usize = AVAILABLE + 4 + 2 * ENTRIES as usize;
+const AVAILABLE_EVENT: usize = USED + 4 + 8 * ENTRIES as usize;
+/// Indirect tables, protocol features, and virtio 1.0.
+const FEATURES: u64 = 1 << 28 | 1 << 30 | 1 << 32;
+const EVENT_INDEX: u64 = 1 << 29;
 /// From the virtio specification: kinds of requests, and the status of one that succeeded.
 const READ: u32 = 0;
 const WRITE: u32 = 1;
@@ -51,6 +57,8 @@ const WRITABLE: u16 = 2;
 const INDIRECT: u16 = 4;
 /// Flag of the used ring: the back end needs no kick.
 const NO_KICK: u16 = 1;
+/// Flag of the available ring: we need no interrupt.
+const NO_INTERRUPT: u16 = 1;
 /// Longest wait for the back end.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -63,6 +71,15 @@ pub enum Signal {
     Size(u64),
     /// It has gone. Requests without an answer wait for the next connection.
     Closed,
+}
+
+/// What a virtual machine would have paid an exit for.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct Notifications {
+    /// Those to the back end.
+    pub kicks: u64,
+    /// Those from the back end, even if they came too fast to be taken one by one.
+    pub interrupts: u64,
 }
 
 /// How the pages of a large request lie in the machine's memory.
@@ -94,6 +111,11 @@ pub struct Front {
     pending: Option<(Vec<u8>, OwnedFd)>,
     next_available: u16,
     next_used: u16,
+    /// Negotiated at the first connection, and kept from then on, as by QEMU.
+    features: Option<u64>,
+    wants_interrupts: bool,
+    notifications: Notifications,
+    large_pages: usize,
 }
 
 /// A connection to a back end.
@@ -128,6 +150,11 @@ impl Connection {
         let mut answer = vec![0; body.len().max(8)];
         (&self.stream).read_exact(&mut answer)?;
         Ok((answer, file))
+    }
+
+    fn ask_number(&self, request: Req) -> io::Result<u64> {
+        let (answer, _) = self.ask(request, &[])?;
+        Ok(u64::from_le_bytes(*answer.first_chunk().ok_or(ErrorKind::InvalidData)?))
     }
 
     /// Eight bytes of the disk's configuration.
@@ -170,7 +197,27 @@ impl Front {
             pending: None,
             next_available: 0,
             next_used: 0,
+            features: None,
+            wants_interrupts: true,
+            notifications: Notifications::default(),
+            large_pages: LARGE_PAGES,
         })
+    }
+
+    /// Whether it has negotiated the event index.
+    pub fn has_event_index(&self) -> bool {
+        self.features.is_some_and(|features| features & EVENT_INDEX != 0)
+    }
+
+    /// Shortens its large requests to this many pages.
+    pub fn set_large_pages(&mut self, pages: usize) {
+        self.large_pages = pages.min(LARGE_PAGES);
+    }
+
+    /// All that there have been.
+    pub fn notifications(&mut self) -> Notifications {
+        self.take_interrupts();
+        self.notifications
     }
 
     /// Gives the queue to the back end at a socket.
@@ -178,21 +225,26 @@ impl Front {
         let (channel, theirs) = UnixStream::pair()?;
         let to = Connection { stream: UnixStream::connect(socket)?, channel };
         to.stream.set_read_timeout(Some(LIMIT))?;
-        to.ask(Req::GET_FEATURES, &[])?;
-        to.tell(Req::SET_FEATURES, &FEATURES.to_le_bytes(), &[])?;
+        let offered = to.ask_number(Req::GET_FEATURES)?;
+        let features = *self.features.get_or_insert(FEATURES | offered & EVENT_INDEX);
+        to.tell(Req::SET_FEATURES, &features.to_le_bytes(), &[])?;
+
         let protocol = Protocol::CONFIG
             | Protocol::INFLIGHT_SHMFD
             | Protocol::BACKEND_REQ
             | Protocol::CONFIGURE_MEM_SLOTS;
+        let protocol = protocol & Protocol::from_bits_truncate(to.ask_number(Req::GET_PROTOCOL_FEATURES)?);
         to.tell(Req::SET_PROTOCOL_FEATURES, &protocol.bits().to_le_bytes(), &[])?;
         to.tell(Req::SET_BACKEND_REQ_FD, &[], &[theirs.as_fd()])?;
         let entries = usize::from(ENTRIES);
-        if self.pending.is_none() {
+        if self.pending.is_none() && protocol.contains(Protocol::INFLIGHT_SHMFD) {
             let (description, file) = to.ask(Req::GET_INFLIGHT_FD, &words([0, 0, 1 | entries << 16]))?;
-            self.pending = file.map(|file| (description, file));
+            self.pending = Some((description, file.ok_or(ErrorKind::InvalidData)?));
         }
-        let (description, file) = self.pending.as_ref().ok_or(ErrorKind::InvalidData)?;
-        to.tell(Req::SET_INFLIGHT_FD, description, &[file.as_fd()])?;
+        if let Some((description, file)) = &self.pending {
+            to.tell(Req::SET_INFLIGHT_FD, description, &[file.as_fd()])?;
+        }
+
         // One region, whose addresses are places in its file.
         to.tell(Req::SET_MEM_TABLE, &words([1, 0, MEMORY_BYTES, 0, 0]), &[self.file.as_fd()])?;
         to.tell(Req::SET_VRING_NUM, &words([entries << 32]), &[])?;
@@ -266,7 +318,7 @@ impl Front {
     /// Queues a large request: a write whose pages begin with the numbers from `stamp` on, or without one a read.
     pub fn submit_large(&mut self, slot: u16, offset: u64, layout: Layout, stamp: Option<u64>) {
         let (kind, way) = if stamp.is_some() { (WRITE, 0) } else { (READ, WRITABLE) };
-        for (number, page) in (0..).zip(layout.pages(slot)) {
+        for (number, page) in (0..).zip(layout.pages(slot).take(self.large_pages)) {
             self.put(page, stamp.map_or(0, |stamp| stamp.wrapping_add(number)));
         }
         let header = HEADERS + 16 * usize::from(slot);
@@ -275,11 +327,11 @@ impl Front {
         self.put(status, u8::MAX);
 
         // A guest's driver joins pages that follow each other.
-        let segments = if layout == Layout::Contiguous { 1 } else { LARGE_PAGES };
+        let segments = if layout == Layout::Contiguous { 1 } else { self.large_pages };
         let data = layout
             .pages(slot)
             .take(segments)
-            .map(|page| (page, LARGE_PAGES / segments * BLOCK_BYTES, NEXT | way));
+            .map(|page| (page, self.large_pages / segments * BLOCK_BYTES, NEXT | way));
         let table = LARGE + usize::from(slot) * LARGE_SLOT_BYTES;
         self.describe(table, 0, [(header, 16, NEXT)].into_iter().chain(data).chain([(status, 1, WRITABLE)]));
         self.describe(TABLE, 4 * slot, [(table, 16 * (segments + 2), INDIRECT)]);
@@ -288,7 +340,11 @@ impl Front {
 
     /// Whether the pages of a large slot begin with the numbers from `stamp` on.
     pub fn has_stamps(&self, slot: u16, layout: Layout, stamp: u64) -> bool {
-        layout.pages(slot).zip(stamp..).all(|(page, stamp)| self.get::<u64>(page) == stamp)
+        layout
+            .pages(slot)
+            .take(self.large_pages)
+            .zip(stamp..)
+            .all(|(page, stamp)| self.get::<u64>(page) == stamp)
     }
 
     /// Queues a request whose table of buffers lies outside the memory.
@@ -321,25 +377,65 @@ impl Front {
     }
 
     /// Shows the back end what was queued.
-    pub fn kick(&self) -> io::Result<()> {
-        if self.get::<u16>(AVAILABLE + 2) == self.next_available {
+    pub fn kick(&mut self) -> io::Result<()> {
+        let first = self.get::<u16>(AVAILABLE + 2);
+        if first == self.next_available {
             return Ok(());
         }
         fence(Ordering::Release);
         self.put(AVAILABLE + 2, self.next_available);
         fence(Ordering::SeqCst);
-        if self.get::<u16>(USED) & NO_KICK == 0 {
-            (&self.kick).write_all(&1u64.to_ne_bytes())
+
+        let is_wanted = if self.has_event_index() {
+            self.get::<u16>(AVAILABLE_EVENT).wrapping_sub(first) < self.next_available.wrapping_sub(first)
         } else {
-            Ok(())
+            self.get::<u16>(USED) & NO_KICK == 0
+        };
+        if is_wanted {
+            self.notifications.kicks += 1;
+            (&self.kick).write_all(&1u64.to_ne_bytes())?;
+        }
+        Ok(())
+    }
+
+    fn has_answer(&self) -> bool {
+        self.get::<u16>(USED + 2) != self.next_used
+    }
+
+    /// Asks for an interrupt with the next answer, unless it has already. True if one has come before the back end could know.
+    fn enable_interrupts(&mut self) -> bool {
+        if std::mem::replace(&mut self.wants_interrupts, true) {
+            return false;
+        }
+        if self.has_event_index() {
+            self.put(USED_EVENT, self.next_used);
+        } else {
+            self.put(AVAILABLE, 0u16);
+        }
+        fence(Ordering::SeqCst);
+        self.has_answer()
+    }
+
+    /// An answer has come, and so has passed the event index already.
+    fn disable_interrupts(&mut self) {
+        if std::mem::take(&mut self.wants_interrupts) && !self.has_event_index() {
+            self.put(AVAILABLE, NO_INTERRUPT);
         }
     }
 
-    /// The next answer: its slot, and how its block begins unless the request has failed.
+    fn take_interrupts(&mut self) {
+        let mut count = [0; size_of::<u64>()];
+        if (&self.call).read_exact(&mut count).is_ok() {
+            self.notifications.interrupts += u64::from_ne_bytes(count);
+        }
+    }
+
+    /// The next answer: its slot, and how its block begins unless the request has failed. Interrupts are off until there is none.
     pub fn answer(&mut self) -> Option<(u16, Option<u64>)> {
-        if self.get::<u16>(USED + 2) == self.next_used {
+        if !self.has_answer() && !self.enable_interrupts() {
             return None;
         }
+        self.disable_interrupts();
         fence(Ordering::Acquire);
         let slot = self.get::<u16>(USED + 4 + 8 * usize::from(self.next_used % ENTRIES)) / 4;
         self.next_used = self.next_used.wrapping_add(1);
@@ -348,14 +444,18 @@ impl Front {
     }
 
     /// Kicks, and waits for the back end.
-    pub fn wait(&self, to: &Connection) -> io::Result<Signal> {
+    pub fn wait(&mut self, to: &Connection) -> io::Result<Signal> {
         self.kick()?;
+        if self.enable_interrupts() {
+            return Ok(Signal::Interrupt);
+        }
+
         let mut files = [PollFd::new(&self.call, PollFlags::IN), PollFd::new(&to.channel, PollFlags::IN)];
         if poll(&mut files, LIMIT.try_into().ok().as_ref())? == 0 {
             return Err(ErrorKind::TimedOut.into());
         }
         if files[1].revents().is_empty() {
-            let _ = (&self.call).read(&mut [0; 8]);
+            self.take_interrupts();
             return Ok(Signal::Interrupt);
         }
         let size = (&to.channel).read_exact(&mut [0; HEADER_BYTES]).and_then(|()| to.size_bytes());

@@ -7,7 +7,7 @@ use super::channel::Channel;
 use super::guest::Guest;
 use super::pending::Pending;
 use super::request::*;
-use super::ring::{Addresses, Ring, Segment};
+use super::ring::{Addresses, Ring, Segment, Suppression};
 use crate::device::{Device, Port, Watched};
 use attach_nbd::problem::DenialLog;
 use attach_nbd::space_wait::{SpaceWait, Waiting};
@@ -49,6 +49,7 @@ impl Drop for Kick {
 struct Queue {
     size: u16,
     at: Addresses,
+    suppression: Suppression,
     kick: Option<Kick>,
     call: Option<File>,
     ring: Option<Ring>,
@@ -65,11 +66,14 @@ impl Queue {
         }
     }
 
-    /// Looks a working ring up again, after a change of the memory or of `at`. False when it is not there, which ends its work.
+    /// Looks a working ring up again, after a change of the memory or of its settings. False when it is not there, which ends its work.
     fn place_ring(&mut self, guest: &Guest) -> bool {
         let Some(Ring { next_available, next_used, .. }) = self.ring.take() else { return true };
-        self.ring = Ring::new(guest, self.size, self.at, next_available);
-        self.ring.as_mut().map(|ring| ring.next_used = next_used).is_some()
+        let Some(mut ring) = Ring::new(guest, self.size, self.at, self.suppression) else { return false };
+        ring.next_available = next_available;
+        ring.next_used = next_used;
+        self.ring = Some(ring);
+        true
     }
 }
 
@@ -165,7 +169,7 @@ impl Device for Disk {
     }
 
     fn arm(&mut self) -> bool {
-        !(self.can_begin() || self.can_take() && self.rings().any(|ring| ring.want_kicks(true)))
+        !(self.can_begin() || self.can_take() && self.rings().any(|ring| ring.enable_kicks(&self.guest)))
     }
 
     fn waiting(&self) -> Waiting {
@@ -214,9 +218,10 @@ impl Disk {
 
     fn take_requests(&mut self) {
         for queue in 0..QUEUES {
-            let Some(ring) = self.ring(queue).filter(|ring| ring.has_more()) else { continue };
+            let ring = self.queues[usize::from(queue)].ring.as_ref();
+            let Some(ring) = ring.filter(|ring| ring.has_more()) else { continue };
             // Kicks stay off while the queue is polled, which spares the machine an exit for each.
-            ring.want_kicks(false);
+            ring.disable_kicks(&self.guest);
 
             while self.can_take()
                 && let Some(head) = self.ring(queue).and_then(Ring::take)
@@ -244,7 +249,8 @@ impl Disk {
     /// One interrupt for each queue that has new answers.
     fn interrupt(&mut self) {
         for queue in &mut self.queues {
-            if std::mem::take(&mut queue.answered) && queue.ring.as_ref().is_some_and(Ring::wants_interrupt) {
+            if std::mem::take(&mut queue.answered) && queue.ring.as_mut().is_some_and(Ring::decide_interrupt)
+            {
                 queue.interrupt();
             }
         }

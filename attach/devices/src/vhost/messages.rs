@@ -5,7 +5,7 @@ use super::guest::{REGIONS_MAX, Region};
 use super::mappings::Mappings;
 use super::pending::Pending;
 use super::request::SECTOR_BYTES;
-use super::ring::Addresses;
+use super::ring::{Addresses, Suppression};
 use super::{VhostError, failed};
 use crate::control::Installed;
 use crate::device::Port;
@@ -28,6 +28,8 @@ const FEATURES: u64 =
     1 << 2 | 1 << 6 | 1 << 10 | 1 << 12 | 1 << 13 | 1 << 14 | 1 << 26 | 1 << 28 | 1 << 30 | 1 << 32;
 /// The bit of a disk that cannot be changed.
 const READ_ONLY: u64 = 1 << 5;
+/// The bit of the event index.
+const EVENT_INDEX: u64 = 1 << 29;
 
 fn carried(error: VhostError) -> Error {
     Error::ReqHandlerError(std::io::Error::other(error.to_string()))
@@ -49,6 +51,7 @@ pub struct Handler<'a> {
     pub socket: &'a UnixStream,
     pub mappings: &'a mut Mappings,
     pub is_read_only: bool,
+    pub offers_event_index: bool,
 }
 
 impl Handler<'_> {
@@ -123,10 +126,19 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
         Err(Error::InvalidOperation("reset"))
     }
     fn get_features(&mut self) -> Result<u64> {
-        Ok(if self.is_read_only { FEATURES | READ_ONLY } else { FEATURES })
+        let read_only = if self.is_read_only { READ_ONLY } else { 0 };
+        let event_index = if self.offers_event_index { EVENT_INDEX } else { 0 };
+        Ok(FEATURES | read_only | event_index)
     }
     fn set_features(&mut self, features: u64) -> Result<()> {
-        if features & !self.get_features()? == 0 { Ok(()) } else { Err(Error::InvalidParam) }
+        // A machine keeps what an earlier service has offered, so the event index is always accepted.
+        if features & !(self.get_features()? | EVENT_INDEX) != 0 {
+            return Err(Error::InvalidParam);
+        }
+
+        let suppression =
+            if features & EVENT_INDEX == 0 { Suppression::Flags } else { Suppression::EventIndex };
+        self.call(move |disk, _| disk.set_suppression(suppression))
     }
 
     fn set_mem_table(

@@ -6,6 +6,9 @@
 //! - Its data, status and used entry are written, and its buffers read, before the release store of the used index.
 //! - Each side stores its own word and then loads the other's, to decide on a kick or an interrupt. Only a full fence keeps a load
 //!   behind a store. Without it both could see the old word, and the queue would stall.
+//!
+//! That word is a flag at the start of a ring, or with the *event index* a number at its end: the entry of the other side's ring
+//! that is worth a signal. A flag is obeyed until its owner runs again and changes it, while an entry is passed only once.
 
 use super::guest::Guest;
 use std::ptr::NonNull;
@@ -17,7 +20,7 @@ pub const WRITABLE: u16 = 2;
 const INDIRECT: u16 = 4;
 /// A flag of the available ring: the machine wants no interrupts. One of the used ring: we want no kicks.
 const NO_INTERRUPT: u16 = 1;
-pub const NO_KICK: u16 = 1;
+const NO_KICK: u16 = 1;
 /// Bytes of an entry of the table, and of the used ring.
 const ENTRY_BYTES: u64 = 16;
 const USED_BYTES: u64 = 8;
@@ -43,6 +46,14 @@ pub struct Addresses {
     pub log: Option<u64>,
 }
 
+/// How the two sides tell each other when they want a kick or an interrupt.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub enum Suppression {
+    #[default]
+    Flags,
+    EventIndex,
+}
+
 /// A ring that is at work.
 pub struct Ring {
     size: u16,
@@ -50,6 +61,9 @@ pub struct Ring {
     available: NonNull<u8>,
     used: NonNull<u8>,
     log: Option<u64>,
+    suppression: Suppression,
+    /// The used index at the last decision on an interrupt. Without one, any entry may have gone without its interrupt.
+    decided_used: Option<u16>,
     /// The next entry of either ring.
     pub next_available: u16,
     pub next_used: u16,
@@ -60,7 +74,7 @@ unsafe impl Send for Ring {}
 
 impl Ring {
     /// A ring at these addresses; `None` when they are not in the machine's memory, or not aligned.
-    pub fn new(guest: &Guest, size: u16, at: Addresses, next: u16) -> Option<Self> {
+    pub fn new(guest: &Guest, size: u16, at: Addresses, suppression: Suppression) -> Option<Self> {
         let entries = u64::from(size);
         let aligned = at.table.is_multiple_of(ENTRY_BYTES)
             && at.available.is_multiple_of(2)
@@ -72,7 +86,9 @@ impl Ring {
             available: guest.at_user(at.available, 6 + 2 * entries)?,
             used: guest.at_user(at.used, 6 + USED_BYTES * entries)?,
             log: at.log,
-            next_available: next,
+            suppression,
+            decided_used: None,
+            next_available: 0,
             next_used: 0,
         };
         aligned.then_some(ring)
@@ -105,17 +121,43 @@ impl Ring {
         Some(Self::number(self.available, place).load(Ordering::Relaxed) % self.size)
     }
 
-    /// Wants kicks, or none. True when something has come before the machine could know.
-    pub fn want_kicks(&self, wanted: bool) -> bool {
-        Self::number(self.used, 0).store(if wanted { 0 } else { NO_KICK }, Ordering::Relaxed);
+    /// Asks for a kick with the next request. True when something has come before the machine could know.
+    pub fn enable_kicks(&self, guest: &Guest) -> bool {
+        match self.suppression {
+            Suppression::Flags => self.store_used(guest, 0, 0),
+            Suppression::EventIndex => {
+                self.store_used(guest, 4 + USED_BYTES * u64::from(self.size), self.next_available);
+            }
+        }
         fence(Ordering::SeqCst);
-        wanted && self.has_more()
+        self.has_more()
     }
 
-    /// Whether the machine wants an interrupt.
-    pub fn wants_interrupt(&self) -> bool {
+    /// Spares the machine its kicks, after a request has come. That request has passed the event index already.
+    pub fn disable_kicks(&self, guest: &Guest) {
+        if self.suppression == Suppression::Flags {
+            self.store_used(guest, 0, NO_KICK);
+        }
+    }
+
+    /// Whether the machine wants an interrupt for what was published since the last call.
+    pub fn decide_interrupt(&mut self) -> bool {
         fence(Ordering::SeqCst);
-        Self::number(self.available, 0).load(Ordering::Relaxed) & NO_INTERRUPT == 0
+        if self.suppression == Suppression::Flags {
+            return Self::number(self.available, 0).load(Ordering::Relaxed) & NO_INTERRUPT == 0;
+        }
+
+        let event = Self::number(self.available, 4 + 2 * usize::from(self.size)).load(Ordering::Relaxed);
+        let first = self.decided_used.replace(self.next_used);
+        first.is_none_or(|first| event.wrapping_sub(first) < self.next_used.wrapping_sub(first))
+    }
+
+    /// Changes a number of the used ring, behind all that was written before.
+    fn store_used(&self, guest: &Guest, place: u64, value: u16) {
+        Self::number(self.used, place as usize).store(value, Ordering::Release);
+        if let Some(log) = self.log {
+            guest.mark(log + place, 2);
+        }
     }
 
     /// Writes an answer, which the machine sees with `publish`.
@@ -132,10 +174,7 @@ impl Ring {
 
     /// Shows the machine what was answered.
     pub fn publish(&self, guest: &Guest) {
-        Self::number(self.used, 2).store(self.next_used, Ordering::Release);
-        if let Some(log) = self.log {
-            guest.mark(log + 2, 2);
-        }
+        self.store_used(guest, 2, self.next_used);
     }
 
     /// Visits the buffers of a request. `None` when the machine has written nonsense.
@@ -181,3 +220,6 @@ impl Ring {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

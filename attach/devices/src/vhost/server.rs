@@ -58,7 +58,9 @@ fn converse(
     })?;
 
     let is_read_only = image.snapshot.is_some();
-    let handler = Arc::new(Mutex::new(Handler { disk: &disk, socket, mappings, is_read_only }));
+    let offers_event_index = options.offers_event_index;
+    let handler = Handler { disk: &disk, socket, mappings, is_read_only, offers_event_index };
+    let handler = Arc::new(Mutex::new(handler));
     let stream = socket.try_clone().map_err(failed("keep the connection"))?;
     let mut messages = BackendReqHandler::from_stream(stream, handler.clone());
 

@@ -91,6 +91,7 @@ pub struct Setup {
     pub tokens: TokenFiles,
     pub hosting: Hosting,
     pub threads: IoThreads,
+    pub event_index: bool,
     pub stop: Arc<AtomicBool>,
 }
 
@@ -173,7 +174,7 @@ impl Setup {
                     self.tokens.keep(&user, token);
                 }
 
-                let options = DiskOptions { name, serial: &serial };
+                let options = DiskOptions { name, serial: &serial, offers_event_index: self.event_index };
                 if let Err(error) = vhost::serve(stream, image, options, &self.stop) {
                     tracing::warn!(name, "a virtual machine's connection has ended: {error}");
                 } else if !self.stop.load(Ordering::Relaxed) {

@@ -6,7 +6,7 @@ use crate::memory::Mapping;
 use crate::vhost::channel::Channel;
 use crate::vhost::guest::{Guest, Region};
 use crate::vhost::pending::Pending;
-use crate::vhost::ring::{Addresses, Ring};
+use crate::vhost::ring::{Addresses, Ring, Suppression};
 use crate::vhost::{VhostError, failed};
 use std::fs::File;
 use std::rc::Rc;
@@ -46,6 +46,13 @@ impl Disk {
         self.pending = Some(pending);
     }
 
+    /// For the queues that begin their work from now on. A machine cannot choose anew while one works.
+    pub fn set_suppression(&mut self, suppression: Suppression) {
+        for queue in &mut self.queues {
+            queue.suppression = suppression;
+        }
+    }
+
     pub fn set_queue_size(&mut self, number: u16, size: u16) -> Result<(), VhostError> {
         self.queue(number)?.size = size;
         Ok(())
@@ -79,7 +86,7 @@ impl Disk {
             return Ok(());
         }
 
-        let mut ring = Ring::new(&guest, queue.size, queue.at, 0).ok_or(OUTSIDE)?;
+        let mut ring = Ring::new(&guest, queue.size, queue.at, queue.suppression).ok_or(OUTSIDE)?;
         ring.next_used = ring.used_index();
         let open = self.pending.as_mut().map(|pending| pending.resume(number, &ring)).unwrap_or_default();
         ring.next_available = ring.next_used.wrapping_add(open.len() as u16);

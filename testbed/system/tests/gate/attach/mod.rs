@@ -1,6 +1,7 @@
 //! Images through `drystone attach`: NBD and vhost-user.
 
 mod coded;
+mod event_index;
 mod fencing;
 mod nbd;
 mod protocols;
