@@ -79,6 +79,8 @@ pub struct Settings {
     pub threading: Threading,
     /// Register the memory of virtual machines that use vhost-user for RDMA.
     pub register_memory: bool,
+    /// Offer those machines the event index, as sockets on demand always do.
+    pub event_index: bool,
 }
 
 pub(crate) fn failed(error: &CoreError) -> Error {
@@ -249,6 +251,8 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         tokens,
         hosting: Hosting { transport: choice, ..Hosting::default() }.for_event_fd(),
         threads: threads.for_devices(),
+        // No older release has sockets on demand, so an upgrade gives no machine a feature that keeps it from migrating.
+        event_index: args.event_index || args.vhost_user.is_none(),
         stop: Arc::default(),
     };
     let machines = Machines::start(requests, vhost_user_offer(args)?, setup)?;

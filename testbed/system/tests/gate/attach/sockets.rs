@@ -98,6 +98,7 @@ fn a_host_has_sockets_for_the_images_that_it_asks_for_and_for_as_long_as_they_ex
 
     let mut guest = machine(socket_dir(&served).join("i.sock"));
     assert!(transfer(&mut guest, Some(7)).is_some());
+    assert!(guest.0.has_event_index());
     let listed = cluster.data(&at(&served, "socket ls"));
     assert_eq!([&listed[0]["used"], &listed[1]["used"]], [true, false], "{listed}");
     cluster.refuses(&at(&served, "socket rm i"), "in_use", "uses 'i'");
