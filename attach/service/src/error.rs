@@ -1,7 +1,7 @@
 //! What can go wrong with services and devices, and what helps.
 
-use crate::control::SocketError;
 use crate::device::{Device, User};
+use crate::protocol::SocketError;
 use admin::words::shell_word;
 use admin::{Failure, Kind};
 use client::AdminError;

@@ -12,6 +12,7 @@ pub mod error;
 pub mod map;
 mod own_image;
 mod process;
+mod protocol;
 pub mod recipe;
 pub mod reconnect;
 pub mod record;

@@ -10,7 +10,7 @@ mod sockets;
 pub use requests::Requests;
 
 use super::tokens::TokenFiles;
-use crate::control::{Description, Request, SocketError};
+use crate::protocol::{Description, Request, SocketError};
 use crate::record::escaped;
 use crate::{Error, own_image};
 use attach_devices::vhost::{self, DiskOptions};

@@ -5,7 +5,7 @@
 
 use super::Selection;
 use crate::Error;
-use crate::control::{LAG_LIMIT, SocketError};
+use crate::protocol::{LAG_LIMIT, SocketError};
 use collections::{SortedMap, SortedSet};
 use drystone::{AdminTicket, Change, Client};
 use meta::txn::NAME_BYTES_MAX;

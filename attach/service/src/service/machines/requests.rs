@@ -1,8 +1,8 @@
-//! The service's end of the [control socket](crate::control). No caller can hold up the thread by sending nothing.
+//! The service's end of the [control socket](crate::protocol). No caller can hold up the thread by sending nothing.
 
 use super::super::socket::Claimed;
 use crate::Error;
-use crate::control::{Request, SocketError, control_socket};
+use crate::protocol::{Request, SocketError, control_socket};
 use serde_json::Value;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};

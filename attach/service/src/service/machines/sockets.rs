@@ -3,7 +3,7 @@
 use super::super::socket::{self, Claimed};
 use super::offered::Offered;
 use super::{Setup, socket_of};
-use crate::control::{Socket, SocketError};
+use crate::protocol::{Socket, SocketError};
 use crate::record::escaped;
 use crate::{Error, own_image};
 use collections::SortedMap;
