@@ -150,6 +150,7 @@ class Host:
         self.run("install", "-d", "-o", "drystone", "-g", "drystone", "/run/drystone")
         self._program = (PROGRAM, f"--cluster={addresses}")
         self._lasting: dict[Path, str] = {}
+        self._service_flags: tuple[str, ...] = ()
         self.boot()
         # One kernel can map an image only once, so only one host gets its NBD client.
         if HAS_NBD and name == "a":
@@ -165,7 +166,7 @@ class Host:
         self.enter: tuple[str, ...] = ("nsenter", "--mount", "--uts", f"--target={self.pid}")
 
     def boot(self, *, remap: bool = True) -> None:
-        attach = (*self._program, "attach", "--vhost-user")
+        attach = (*self._program, "attach", *self._service_flags)
         self.service = spawn(*self.enter, "setpriv", "--regid=drystone", "--clear-groups", *attach)
         until(self._listens)
         (ROOT / "hosts" / self.name).write_text(str(self.pid))
@@ -174,9 +175,10 @@ class Host:
                 file.write_text(record)
             self.drystone("map", "watch")
 
-    def restart_service(self) -> None:
-        """The attach service crashes and comes back, while the devices stay."""
+    def restart_service(self, *flags: str) -> None:
+        """The attach service crashes and comes back with these flags, while the devices stay."""
         end(self.service)
+        self._service_flags = flags
         self.boot(remap=False)
 
     def _listens(self) -> bool:

@@ -1,10 +1,12 @@
 //! Images through `drystone attach`: NBD and vhost-user.
 
 mod coded;
+mod event_index;
 mod fencing;
 mod nbd;
 mod protocols;
 mod reconnecting;
 mod sharing;
+mod sockets;
 mod threads;
 mod tls;

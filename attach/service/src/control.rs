@@ -1,0 +1,95 @@
+//! What commands ask a running attach service: how it opens images, and for the vhost-user sockets of this host's images.
+
+pub use crate::protocol::{Description, Socket, SocketError};
+
+use crate::Error;
+use crate::protocol::{LAG_LIMIT, Request, control_socket};
+use crate::service::{MACHINES, socket_of};
+use crate::usage::is_stopped;
+use serde::de::DeserializeOwned;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use support_os::deadline::{Deadline, wait_for};
+
+/// How long the service may take to reply.
+const REPLY_LIMIT: Duration = Duration::from_secs(30);
+/// How long a socket is waited for while the cluster does not answer the service.
+const CLUSTER_LIMIT: Duration = Duration::from_secs(10);
+const LOOK: Duration = Duration::from_millis(20);
+
+fn exchange(socket: &Path, request: &Request) -> io::Result<Vec<u8>> {
+    let mut stream = UnixStream::connect(control_socket(socket))?;
+    stream.set_read_timeout(Some(REPLY_LIMIT))?;
+    stream.write_all(&serde_json::to_vec(request)?)?;
+    stream.shutdown(Shutdown::Write)?;
+
+    let mut reply = Vec::new();
+    stream.read_to_end(&mut reply)?;
+    if reply.is_empty() { Err(ErrorKind::ConnectionReset.into()) } else { Ok(reply) }
+}
+
+fn ask<T: DeserializeOwned>(socket: &Path, request: &Request) -> Result<T, Error> {
+    let reply = exchange(socket, request).map_err(|error| match error.kind() {
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused if !is_stopped(socket) => {
+            SocketError::OlderService.into()
+        }
+        ErrorKind::NotFound
+        | ErrorKind::ConnectionRefused
+        | ErrorKind::ConnectionReset
+        | ErrorKind::BrokenPipe => SocketError::NoService(socket.to_owned()).into(),
+        _ => Error::io(format!("ask the attach service at {}", socket.display()), error),
+    })?;
+
+    let reply: Result<T, SocketError> = serde_json::from_slice(&reply).map_err(admin::Error::from)?;
+    Ok(reply?)
+}
+
+/// Asks the service at a socket how it serves.
+pub fn describe(socket: &Path) -> Result<Description, Error> {
+    ask(socket, &Request::Describe)
+}
+
+/// The vhost-user sockets of the service at a socket, by name.
+pub fn list(socket: &Path) -> Result<Vec<Socket>, Error> {
+    ask(socket, &Request::List)
+}
+
+/// Has the service make the vhost-user socket of an image or a protected snapshot, and returns its path when it listens.
+pub fn add(socket: &Path, name: &str) -> Result<PathBuf, Error> {
+    let request = Request::Add { name: name.to_owned() };
+    let mut lag = None;
+
+    wait_for(CLUSTER_LIMIT, LOOK, |is_late| {
+        let reply = ask(socket, &request).or_else(|error| socket_of_older_service(socket, name, error));
+        let Err(Error::Socket(error)) = &reply else { return Some(reply) };
+
+        let may_pass = match error {
+            SocketError::Pending(_) => true,
+            SocketError::OlderService
+            | SocketError::NotListed { .. }
+            | SocketError::NoImage(_)
+            | SocketError::NotServable(_) => !lag.get_or_insert_with(|| Deadline::after(LAG_LIMIT)).passed(),
+            _ => false,
+        };
+        (is_late || !may_pass).then_some(reply)
+    })
+}
+
+/// A service of an older release makes its sockets unasked if it runs with `--vhost-user`.
+fn socket_of_older_service(socket: &Path, name: &str, error: Error) -> Result<PathBuf, Error> {
+    let is_older = matches!(error, Error::Socket(SocketError::OlderService));
+    let path = socket_of(Path::new(MACHINES), name);
+    if is_older && socket == Path::new(crate::service::SOCKET) && path.exists() {
+        Ok(path)
+    } else {
+        Err(error)
+    }
+}
+
+/// Has the service remove the sockets of an image and of its snapshots, which were made on demand.
+pub fn remove(socket: &Path, name: &str, dry_run: bool) -> Result<(), Error> {
+    ask(socket, &Request::Remove { name: name.to_owned(), dry_run })
+}
