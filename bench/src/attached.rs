@@ -1,6 +1,6 @@
 //! The image through `drystone attach`: what an operation costs by NBD and by vhost-user, and how long a crash holds it up.
 
-use crate::front;
+use crate::front::{self, Requests};
 use crate::rows::{Row, Way};
 use crate::setting::{Build, IMAGE, LIMIT, Setting, io};
 use admin::Error;
@@ -33,14 +33,21 @@ pub struct Service {
 
 impl Service {
     pub fn start(setting: &Setting, threads: usize) -> Result<Self, Error> {
+        Self::of(&Build::own()?, setting, &[&format!("--threads={threads}")])
+    }
+
+    /// That of any build, with further flags.
+    pub fn of(build: &Build, setting: &Setting, flags: &[&str]) -> Result<Self, Error> {
         let nbd = setting.path("nbd.sock");
         let listener = UnixListener::bind(&nbd).map_err(io("listen for the service"))?;
         let mut command = Command::new("sh");
-        command.args(["-c", AS_SYSTEMD]).arg(Build::own()?.file("drystone")?);
+        command.args(["-c", AS_SYSTEMD]).arg(build.file("drystone")?);
         command.args(["--cluster", &setting.cluster_flag(), "attach", "--socket"]).arg(&nbd);
         command.arg(format!("--vhost-user={}", setting.path("").display()));
+        // An older build would refuse the flag, but ignores the variable.
         command
-            .arg(format!("--threads={threads}"))
+            .args(flags)
+            .env("DRYSTONE_ATTACH_EVENT_INDEX", "true")
             .env("DRYSTONE_READ_HOST", setting.read_host)
             .env("RUST_LOG", "error");
         let child = command
@@ -101,7 +108,7 @@ pub fn run(setting: &mut Setting, row: &Row, seconds: u32) -> Result<(FioResult,
         Way::NbdFront => {
             front::nbd(&service.nbd, IMAGE, writes, row.depth as u16, length).map_err(io(row.name))?
         }
-        _ => front::vhost_user(&service.vhost_user, writes, None, length).map_err(io(row.name))?,
+        _ => front::vhost_user(&service.vhost_user, Requests::small(writes), length).map_err(io(row.name))?.0,
     };
     Ok((result, service.end(setting)?))
 }
@@ -114,7 +121,8 @@ pub fn longest_pause(setting: &mut Setting, way: Way, crashes: usize) -> Result<
     let longest = std::thread::scope(|scope| {
         let load = scope.spawn(|| match way {
             Way::Nbd => qemu(&nbd, length),
-            _ => front::vhost_user(&vhost_user, true, None, length).map(|result| result.longest),
+            _ => front::vhost_user(&vhost_user, Requests::small(true), length)
+                .map(|(result, _)| result.longest),
         });
         for _ in 0..crashes {
             std::thread::park_timeout(CALM);

@@ -3,7 +3,7 @@
 use crate::report::{Measured, median};
 use crate::rows::{ROWS, Row, Way};
 use crate::setting::{Build, IMAGE, IMAGE_BYTES, Setting, Shape, cpu_of};
-use crate::{Args, cores, progress};
+use crate::{Args, cores, guest, progress};
 use admin::Error;
 use cli_output::{self as output, Table};
 use demo::fio::Target;
@@ -42,6 +42,11 @@ pub fn run(
             measured.extend(in_turn(args, shape, &rows, runs, seconds)?);
             all_rows.extend(rows);
         }
+    }
+
+    for (row, runs) in guest::in_turn(args, wanted, runs, seconds)? {
+        all_rows.push(row);
+        measured.push(runs);
     }
 
     if all_rows.is_empty() {
@@ -86,7 +91,7 @@ fn in_turn(
 }
 
 /// A cluster defragments once its clients have left, and would take that CPU time from the other one's run.
-fn wait_until_idle(servers: &[u32]) -> Result<(), Error> {
+pub fn wait_until_idle(servers: &[u32]) -> Result<(), Error> {
     for _ in 0..IDLE_LOOKS_MAX {
         let before = cpu_of(servers)?;
         std::thread::park_timeout(IDLE_LOOK);

@@ -5,13 +5,14 @@ use crate::setting::IMAGE_BYTES;
 use attach_nbd::proto::{REQUEST_MAGIC, SIMPLE_REPLY_MAGIC};
 use attach_service::map::export;
 use demo::fio::FioResult;
+use std::collections::VecDeque;
 use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
 use support_os::procfs;
-use testbed_vhost_front::{DEPTH, Front, LARGE_DEPTH, LARGE_PAGES, Layout, Signal};
+use testbed_vhost_front::{DEPTH, Front, LARGE_DEPTH, LARGE_PAGES, Layout, Notifications, Signal};
 use wire::BLOCK_BYTES;
 use wire::fields::Fields;
 
@@ -67,7 +68,7 @@ impl Load {
         Ok(now < self.length)
     }
 
-    fn end(self) -> io::Result<FioResult> {
+    fn end(self, request_bytes: usize) -> io::Result<FioResult> {
         let mut took = self.took;
         let (cpu, iops) =
             (own_cpu()? - self.cpu_before, took.len() as f64 / self.clock.elapsed().as_secs_f64());
@@ -75,9 +76,9 @@ impl Load {
         let at = |percent: usize| took[(took.len() - 1) * percent / 100];
         Ok(FioResult {
             ios: took.len() as u64,
-            bytes: (took.len() * BLOCK_BYTES) as u64,
+            bytes: (took.len() * request_bytes) as u64,
             iops,
-            bytes_per_second: iops * BLOCK_BYTES as f64,
+            bytes_per_second: iops * request_bytes as f64,
             p50_us: at(50).as_secs_f64() * 1e6,
             p99_us: at(99).as_secs_f64() * 1e6,
             longest: at(100),
@@ -87,38 +88,65 @@ impl Load {
     }
 }
 
-/// As a virtual machine. It reconnects. With a layout its requests are large.
+/// What a virtual machine keeps in flight.
+#[derive(Clone, Copy)]
+pub struct Requests {
+    pub writes: bool,
+    /// Of each request.
+    pub pages: usize,
+    /// Of requests with more than one page.
+    pub layout: Layout,
+    pub depth: u16,
+    pub image_bytes: u64,
+}
+
+impl Requests {
+    /// A full queue of single blocks.
+    pub fn small(writes: bool) -> Self {
+        Self { writes, pages: 1, layout: Layout::Scattered, depth: DEPTH, image_bytes: IMAGE_BYTES }
+    }
+
+    /// A full queue of the largest requests.
+    pub fn large(writes: bool, layout: Layout) -> Self {
+        Self { pages: LARGE_PAGES, layout, depth: LARGE_DEPTH, ..Self::small(writes) }
+    }
+}
+
+/// As a virtual machine, which shows the back end each request by itself, and takes answers as soon as they come. It reconnects.
 pub fn vhost_user(
     socket: &Path,
-    writes: bool,
-    layout: Option<Layout>,
+    requests: Requests,
     length: Duration,
-) -> io::Result<FioResult> {
+) -> io::Result<(FioResult, Notifications)> {
+    let Requests { writes, pages, layout, depth, image_bytes } = requests;
     let mut front = Front::new()?;
+    front.set_large_pages(pages);
     let mut connection = retry(|| front.connect(socket))?;
-    let submit = |front: &mut Front, load: &mut Load, slot| {
-        let stamp = writes.then_some(load.random);
-        match layout {
-            None => front.submit(slot, load.draw(BLOCK_BYTES, IMAGE_BYTES), stamp),
-            Some(layout) => {
-                front.submit_large(slot, load.draw(LARGE_PAGES * BLOCK_BYTES, IMAGE_BYTES), layout, stamp)
-            }
-        }
-    };
-    let depth = if layout.is_some() { LARGE_DEPTH } else { DEPTH };
+    // The time to open the image does not count.
+    connection.size_bytes()?;
+
     let mut load = Load::begin(depth, length)?;
-    (0..depth).for_each(|slot| submit(&mut front, &mut load, slot));
+    let mut free: VecDeque<u16> = (0..depth).collect();
     while load.in_flight > 0 {
-        if front.wait(&connection)? == Signal::Closed {
+        if let Some(slot) = free.pop_front() {
+            let stamp = writes.then_some(load.random);
+            let offset = load.draw(pages * BLOCK_BYTES, image_bytes);
+            match pages {
+                1 => front.submit(slot, offset, stamp),
+                _ => front.submit_large(slot, offset, layout, stamp),
+            }
+            front.kick()?;
+        } else if front.wait(&connection)? == Signal::Closed {
             connection = retry(|| front.connect(socket))?;
         }
+
         while let Some((slot, outcome)) = front.answer() {
             if load.answered(slot, outcome.is_some())? {
-                submit(&mut front, &mut load, slot);
+                free.push_back(slot);
             }
         }
     }
-    load.end()
+    Ok((load.end(pages * BLOCK_BYTES)?, front.notifications()))
 }
 
 /// As an NBD client that takes all replies with one system call, and sends the next requests with another.
@@ -153,5 +181,5 @@ pub fn nbd(socket: &Path, image: &str, writes: bool, depth: u16, length: Duratio
         }
         replies.read_exact(data)?;
     }
-    load.end()
+    load.end(BLOCK_BYTES)
 }

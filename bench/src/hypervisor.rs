@@ -2,7 +2,7 @@
 //! busiest thread's CPU time gives a path's ceiling.
 
 use crate::attached::Service;
-use crate::front::{self, ANSWERED};
+use crate::front::{self, ANSWERED, Requests};
 use crate::layers::Effort;
 use crate::report::Report;
 use crate::rows::Reach;
@@ -94,7 +94,11 @@ impl Run<'_> {
         let writes = self.writes;
         let Service { nbd, vhost_user, .. } = &service;
         let front = |number| match load {
-            Load::VhostUser(layout) => front::vhost_user(vhost_user, writes, layout, length),
+            Load::VhostUser(layout) => {
+                let requests =
+                    layout.map_or(Requests::small(writes), |layout| Requests::large(writes, layout));
+                front::vhost_user(vhost_user, requests, length).map(|(result, _)| result)
+            }
             Load::Nbd => front::nbd(nbd, IMAGE, writes, DEPTH, length),
             Load::ManyNbd => front::nbd(nbd, &disk_name(number), writes, DEPTH, length),
         };

@@ -7,7 +7,7 @@
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
 //! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters, `files` a file system,
-//! `hypervisor` the threads of the attach service, `polling` what a node gains by not sleeping, `fairness` two images at once,
+//! `guest` what a virtual machine gets, `hypervisor` the threads of the attach service, `polling` what a node gains by not sleeping, `fairness` two images at once,
 //! `cores` hosts of several cores, `rebuild` recovery beside clients.
 //! `compare` runs another revision, or Ceph, in turn with this one, and `s3` other stores.
 //!
@@ -22,6 +22,7 @@ mod echo;
 mod fairness;
 mod files;
 mod front;
+mod guest;
 mod hypervisor;
 mod keys;
 mod latency_log;
@@ -152,6 +153,7 @@ fn run(args: &Args) -> Result<(), Error> {
     }
     let effort = layers::Effort { runs, seconds, quick: args.quick };
     report.add_tails();
+    guest::measure(&mut report, &wanted, &args.dir, effort)?;
     hypervisor::measure(&mut report, &wanted, &args.dir, effort)?;
     if wanted("polling-") {
         polling::measure(&mut report, &args.large_dir, cpus.into_iter().find(|other| *other != cpu), effort)?;

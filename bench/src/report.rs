@@ -249,6 +249,7 @@ impl Report {
             output::line(&format!("yardstick: {} takes {us:.2} us here", yardstick.what))?;
         }
         output::line("R: plain fio; for attach-… fio with our engine. LOAD: fio, or our own front end")?;
+        output::line(crate::guest::YARDSTICKS)?;
         output::line(crate::hypervisor::YARDSTICKS)?;
         output::line(crate::polling::YARDSTICKS)?;
         output::line(crate::fairness::YARDSTICKS)?;
