@@ -63,9 +63,9 @@ impl Listener {
         let fd = unsafe { OwnedFd::from_raw_fd(result) };
         self.start_accept(io);
 
-        if self.kind == SocketKind::Tcp
-            && let Err(errno) = socket::tune(&fd)
-        {
+        if self.kind == SocketKind::Unix {
+            socket::enlarge_send_buffer(&fd);
+        } else if let Err(errno) = socket::tune(&fd) {
             // The service has not seen the connection, so it needs no `Closed`.
             tracing::debug!(errno, %from, "connection died before it was accepted");
             return None;

@@ -21,6 +21,8 @@ const CONGESTION: [&[u8]; 2] = [b"cubic", b"reno"];
 const CONGESTION_NAME_BYTES: usize = 16;
 /// How long sent bytes may stay unacknowledged before the connection is broken, in milliseconds.
 const USER_TIMEOUT_MS: i32 = 5_000;
+/// The send buffer that a unix socket asks for. The kernel doubles it, which makes room for QEMU's 16 requests at 256 KiB each.
+const UNIX_SEND_BUFFER_BYTES: i32 = 2 << 20;
 
 /// The error of a system call.
 pub(crate) type Errno = i32;
@@ -157,6 +159,13 @@ pub(crate) fn tune(fd: &OwnedFd) -> Result<(), Errno> {
     set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)?;
     set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPCNT, KEEPALIVE_PROBES)?;
     set(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
+}
+
+/// Lets a unix socket take a batch of large messages at once, as far as `net.core.wmem_max` allows. Unlike TCP's, its buffer does not
+/// grow by itself, and sender and receiver would wake each other for every 208 KiB.
+pub(crate) fn enlarge_send_buffer(socket: &impl AsRawFd) {
+    // The kernel lowers a size that is too large, and refuses none.
+    let _ = set(socket, libc::SOL_SOCKET, libc::SO_SNDBUF, UNIX_SEND_BUFFER_BYTES);
 }
 
 /// Sets how long the kernel waits for the peer.

@@ -159,3 +159,15 @@ fn a_large_frame_is_refused_even_if_it_began_before_a_proof_was_demanded() {
     let reason = core.service().closed;
     assert!(matches!(reason, Some(CloseReason::Protocol(HeaderError::Oversized { .. }))), "{reason:?}");
 }
+
+#[test]
+fn a_unix_socket_takes_a_large_reply_before_its_peer_reads() {
+    // More than the kernel's default buffer, and less than twice that, which its default limit allows.
+    const REPLY_BYTES: usize = 320 << 10;
+    let (mut core, mut peer) = connected();
+    core.with(|keeper, env| env.send_bytes(keeper.conn.unwrap(), IoBuf::heap(REPLY_BYTES).unwrap()).unwrap());
+    core.poll(Some(Duration::ZERO)).unwrap();
+
+    drop(core);
+    assert_eq!(peer.read_to_end(&mut Vec::new()).unwrap(), REPLY_BYTES);
+}
