@@ -120,6 +120,10 @@ impl Kernel {
             if device::tune(device, "io_timeout", LOOK_MS).is_err() {
                 self.change(device, backend, "time limit", |to| to.u64(TIMEOUT, REQUEST_LIMIT_S))?;
             }
+            // The cluster has no head to move, so sorting requests only costs time.
+            if let Err(error) = device::tune(device, "scheduler", "none") {
+                tracing::debug!(%device, %error, "it keeps its I/O scheduler");
+            }
             return Ok(device);
         }
         self.disconnect(device)?;
