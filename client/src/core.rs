@@ -133,6 +133,12 @@ impl ClientCore {
         self.cx.io.enable_fair_sharing();
     }
 
+    /// Promises that nobody looks at a foreign buffer while a read into it is in flight, as a guest could. Large reads into such
+    /// buffers from a node on this host are then verified once instead of twice.
+    pub fn declare_private_buffers(&mut self) {
+        self.cx.io.declare_private_buffers();
+    }
+
     /// On images that are opened with `ReadWrite` from now on, a retry never undoes another client's write. A change that cannot
     /// safely be repeated, as after a power cut of the whole cluster, fails with `IoError::OUTCOME_UNKNOWN`.
     pub fn enable_at_most_once(&mut self) {

@@ -31,6 +31,7 @@ mod route;
 mod send;
 mod stalled;
 mod step;
+mod verification;
 mod waits;
 
 use crate::bounds::{IN_FLIGHT_MAX, OPS_MAX, PARTS_MAX, PROBES_MAX};
@@ -55,6 +56,7 @@ use reactor::invariant::{OrBug, holds, impossible};
 use reactor::session::LinkStage;
 use reactor::{Backoff, Env, IoBuf, Mono};
 use std::collections::VecDeque;
+use verification::ForeignBuffers;
 use wire::{BLOCK_BYTES, ImageId, PoolId, SessionId};
 
 /// How long an operation takes at most where nothing is wrong, in milliseconds.
@@ -104,6 +106,7 @@ pub(crate) struct Io {
     contention: Option<Contention>,
     copy_pauses: CopyPauses,
     own_changes: OwnChanges,
+    foreign_buffers: ForeignBuffers,
 
     /// Parts that may be sent.
     ready: VecDeque<PartIndex>,
@@ -148,6 +151,7 @@ impl Io {
             contention: None,
             copy_pauses: CopyPauses::new(),
             own_changes: OwnChanges::new(SessionId(0)),
+            foreign_buffers: ForeignBuffers::Shared,
             ready: VecDeque::with_capacity(IN_FLIGHT_MAX),
             parked: Vec::new(),
             in_flight: 0,

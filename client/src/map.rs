@@ -256,6 +256,11 @@ impl ClusterMap {
         self.verdict.excluded.contains_key(&node)
     }
 
+    /// Whether a node is on the client's own host.
+    pub(crate) fn is_local(&self, node: NodeId) -> bool {
+        self.local.contains(&node)
+    }
+
     /// The first core of each node that has disks, is live and is not excluded.
     pub(crate) fn serving_nodes(&self) -> impl Iterator<Item = Endpoint> {
         let serves = |node: &&Node| {

@@ -201,6 +201,8 @@ pub(crate) struct Part {
     pub copy: Option<SliceId>,
     /// Whether the next try may go to a copy.
     pub may_ask_copy: bool,
+    /// Its last try has not asked the node to verify the blocks (`io::verification`).
+    pub is_unverified: bool,
     /// Its image's window has let it through.
     pub in_window: bool,
     /// What it counts for in its lane (`share`); 0 until it has started there.
@@ -247,6 +249,7 @@ impl Part {
             doubt: None,
             copy: None,
             may_ask_copy: true,
+            is_unverified: false,
             in_window: false,
             share_cost: 0,
             has_thread: false,

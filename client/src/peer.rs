@@ -49,6 +49,10 @@ pub(crate) struct Peer {
     checks_generations: bool,
     /// That process answers stripe queries.
     answers_probes: bool,
+    /// The node is on the client's own host.
+    is_local: bool,
+    /// Until then it is asked to verify all reads (`io::verification`).
+    pub verifies_until: Mono,
     /// Its failures count from the last answer to an operation.
     pub link: Link,
     /// Parts that wait for the connection, or for room in it.
@@ -78,6 +82,8 @@ impl Peer {
             session: None,
             checks_generations: false,
             answers_probes: false,
+            is_local: false,
+            verifies_until: Mono(0),
             link: Link::default(),
             waiting: Vec::new(),
             sent: List::EMPTY,
@@ -104,6 +110,11 @@ impl Peer {
         self.checks_generations
     }
 
+    #[inline]
+    pub(crate) fn is_local(&self) -> bool {
+        self.is_local
+    }
+
     pub(crate) fn answers_probes(&self) -> bool {
         self.answers_probes
     }
@@ -114,6 +125,7 @@ impl Peer {
         self.session = map.session_of(self.node);
         self.checks_generations = map.announces(self.node, Feature::GenerationFences);
         self.answers_probes = map.announces(self.node, Feature::StripeQueries);
+        self.is_local = map.is_local(self.node);
         self.last_used = env.now();
         self.link.connect(env, self.addr);
     }

@@ -4,7 +4,7 @@
 //! a late run counts only if all its objects still have their versions.
 
 use crate::layers::Layered;
-use crate::op::OpStage;
+use crate::op::{OpStage, verifier_of};
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::Key;
@@ -250,7 +250,7 @@ impl Shared {
         }
 
         for (ticket, object, block, length) in gather.runs(id) {
-            match store.read(ticket, object, block, length.into()) {
+            match store.read_for(verifier_of(&header), ticket, object, block, length.into()) {
                 Ok(()) => gather.outstanding |= 1 << block,
                 Err(error) => gather.failed = Some((object, error)),
             }

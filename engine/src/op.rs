@@ -14,13 +14,19 @@ use crate::member_set::MemberSet;
 use crate::metrics::OpClass;
 use crate::slab::{Key, Slab};
 use crate::stripe::{ALL_BLOCKS, Decoded, PackedBlocks};
-use engine_store::Presence;
+use engine_store::{Presence, Verifier};
 use reactor::invariant::{OrBug, holds, impossible};
 use reactor::{ConnId, IoBuf, Mono};
-use wire::frame::{FLAG_PART, FLAG_RESENT};
+use wire::frame::{FLAG_PART, FLAG_RESENT, FLAG_UNVERIFIED};
 use wire::resend::FLAG_INQUIRY;
 use wire::shard::{Marks, Stripe};
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, ObjectId, Version};
+
+/// Who verifies the blocks that answer a client's read.
+#[inline]
+pub(crate) fn verifier_of(read: &Header) -> Verifier {
+    if read.flags & FLAG_UNVERIFIED != 0 { Verifier::Reader } else { Verifier::Store }
+}
 
 /// What an operation does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -31,6 +31,8 @@ pub enum Bug {
     ForgetOrigins,
     /// A scrub finds what is bad and leaves it.
     ScrubRepairsNothing,
+    /// Blocks that the store has not verified are sent with the checksums of what was read.
+    UnverifiedReadResummed,
     /// Changes of an object go on while a scrub compares its copies.
     ScrubWithoutHold,
     /// What the history does not name is taken for equal, whatever the digests say.
@@ -178,6 +180,7 @@ impl Bug {
         (Self::OldIncarnationAccepted, "engine-old-incarnation-accepted"),
         (Self::ForgetOrigins, "engine-forget-origins"),
         (Self::ScrubRepairsNothing, "engine-scrub-repairs-nothing"),
+        (Self::UnverifiedReadResummed, "engine-unverified-read-resummed"),
         (Self::ScrubWithoutHold, "engine-scrub-without-hold"),
         (Self::TrustHistory, "engine-trust-history"),
         (Self::InSyncCatchesUpLater, "backfill-in-sync-catches-up-later"),

@@ -13,12 +13,13 @@ use crate::config::{CONNS_MAX, SESSIONS_MAX, SHARED_CONNS_MAX};
 use crate::hash::Table;
 use crate::metrics::OpClass;
 use crate::msg::ToControl;
-use crate::op::{OpKind, OpStage, class_of};
+use crate::op::{OpKind, OpStage, class_of, verifier_of};
 use crate::planted::Bug;
 use crate::read_quota::ConnectionReads;
 use crate::rights::RightsCache;
 use crate::shared::Shared;
 use crate::slab::Key;
+use engine_store::Verifier;
 use reactor::invariant::OrBug;
 use reactor::session::{Accepted, HandshakeEvent, Identity};
 use reactor::{ClientPriority, CloseReason, ConnId, Env, Frame, IoBuf, frames};
@@ -296,11 +297,20 @@ impl Shared {
         let mut header = op.header.reply(kind, status);
         header.version = op.version;
         header.object.image = header.object.image.base();
-        let (crcs, payload) = match data {
+        let (mut crcs, payload) = match data {
             Some((payload, crcs)) => (crcs, Some(payload)),
             None => (BlockCrcs::default(), None),
         };
         header.payload_len = payload.as_ref().map_or(0, IoBuf::len) as u32;
+
+        if let Some(payload) = &payload
+            && verifier_of(&op.header) == Verifier::Reader
+        {
+            self.metrics.client_verified_reads.add(1);
+            if self.config.planted.has(Bug::UnverifiedReadResummed) {
+                crcs = payload.block_crcs();
+            }
+        }
 
         let bytes = u64::from(op.header.blocks) * wire::BLOCK_BYTES as u64;
         let is_clients = op.header.flags & FLAG_BACKGROUND == 0;

@@ -30,6 +30,8 @@ pub enum Focus {
     Forgetting,
     /// A disk whose data decays, and scrubs that look for that.
     Decay,
+    /// A disk whose data decays under large reads that clients on its host verify alone.
+    Rot,
     /// A disk that confirms what it does not keep, and processes that restart at once.
     Lying,
     /// Disks that go back in time, alone and during a power cut of everything.
@@ -118,6 +120,12 @@ impl Options {
                 (options.copies, options.gentle) = (3, true);
                 options.scrub = ScrubPlan { light_secs: 2, deep_secs: 3 };
                 FaultWeights { kill: 2, damage: 20, write_fault: 5, ..FaultWeights::default() }
+            }
+            Focus::Rot => {
+                (options.copies, options.gentle, options.near) = (3, true, true);
+                (options.op_blocks_max, options.hot_ppm, options.read_ppm) = (32, 0, 900_000);
+                options.fault_every_ns = 100 * MS;
+                FaultWeights { damage: 20, ..FaultWeights::default() }
             }
             Focus::Lying => {
                 // Always three copies: of two, one that lies and one that restarts are too many.

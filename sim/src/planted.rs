@@ -129,6 +129,7 @@ fn focus_of(bug: Planted) -> Focus {
             Engine::SkipEpochCheck => Focus::Late,
             Engine::ReadFromStalePrimary => Focus::Isolation,
             Engine::ScrubRepairsNothing => Focus::Decay,
+            Engine::UnverifiedReadResummed => Focus::Rot,
             Engine::ScrubWithoutHold => Focus::Breaks,
             Engine::EraseReturned | Engine::OrphansByOldCount | Engine::ParentKeepsCount => Focus::Moves,
             Engine::DedupStaysWithParent => Focus::Breaks,

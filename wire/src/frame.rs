@@ -106,6 +106,8 @@ pub const FLAG_NAMES_POOLS: u8 = 16;
 pub const FLAG_DIFFERENCES: u8 = 2;
 /// `Control`: the payload is the message's length (4 bytes) and an LZ4 block. Only who has asked for that gets it.
 pub const FLAG_COMPRESSED: u8 = 1;
+/// A client's `Read`: the node may send the blocks with their stored checksums, and leave it to the client to compare them.
+pub const FLAG_UNVERIFIED: u8 = 1;
 /// In an `ActivateReply`: the member lists its objects in the order of their keys, and tells its history.
 pub const FLAG_ORDERED_LISTS: u8 = 1;
 /// `Write`, `Zero`: the client has followed a referral. A write is made only while its block is still inherited.

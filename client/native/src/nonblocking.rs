@@ -94,6 +94,7 @@ impl Client {
         let mut service = ClientCore::new(addresses.to_vec(), options);
         service.set_program(this_program());
         service.set_host(this_host());
+        service.declare_private_buffers();
         service.set_fallback_log(log_to_stderr);
         service.set_key(move |cluster| key.now(cluster));
         let plan = Plan { choice: hosting.transport, ..Plan::default() };

@@ -12,7 +12,7 @@ use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
 use wire::layers::{Referral, runs};
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, HoldNumber, Layer, OBJECT_BLOCKS, Status};
 
-static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+pub(super) static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// Makes the frame of the present leg from the one that the part would send by itself.
 pub(super) fn reframe(frame: &mut Frame, part: &Part, parent_read: &ParentRead) {

@@ -90,6 +90,11 @@ impl Io {
             NextStep::Fail(IoError::DENIED) => self.retry_denied(env, index),
             NextStep::Fail(error) => self.finish(index, Err(error)),
             NextStep::Retry => self.retry_refused(env, map, index),
+            // This does not count as a fault, so that the part has all its tries with a node that verifies.
+            step if self.is_unverified_mismatch(index, frame, step) => {
+                self.discard_unverified(index, frame);
+                self.retry(env, index, 0);
+            }
             NextStep::Fault(error) => self.retry_fault(env, index, error),
             NextStep::AwaitSpace => self.await_space(env, index),
         }

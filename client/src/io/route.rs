@@ -212,6 +212,12 @@ impl Io {
     ) {
         let reply = reply.filter(|frame| matches!(frame.header.status, Status::Ok | Status::Inherited));
         let step = reply.map(|frame| self.apply_reply(map, index, frame));
+        // The next try goes to the primary, which has the members verify the blocks.
+        if let Some((frame, step)) = reply.zip(step)
+            && self.is_unverified_mismatch(index, frame, step)
+        {
+            self.discard_unverified(index, frame);
+        }
 
         let Some(helper) = self.parts.remove(index).or_bug() else { return };
         let outcome = match (step, helper.parent_read) {

@@ -4,6 +4,7 @@ use super::probes::reframe_probe;
 use super::referrals::reframe;
 use super::resend::reframe_in_doubt;
 use super::step::Detour;
+use super::verification::may_go_unverified;
 use super::{Io, RETRY};
 use crate::bounds::IN_FLIGHT_MAX;
 use crate::error::IoError;
@@ -17,7 +18,7 @@ use crate::planted::Bug;
 use reactor::invariant::OrBug;
 use reactor::session::{Identity, LinkStage};
 use reactor::{ConnId, Env, Frame, IoBuf};
-use wire::frame::{FLAG_FULL, FLAG_LAYERS, FLAG_PART, FLAG_RESENT};
+use wire::frame::{FLAG_FULL, FLAG_LAYERS, FLAG_PART, FLAG_RESENT, FLAG_UNVERIFIED};
 use wire::{BlockCrcs, FrameKind, Header, HoldNumber};
 
 /// How often a successor's change checks whether the hold has been acquired, in milliseconds.
@@ -204,6 +205,11 @@ impl Io {
 
         if frame.header.kind == FrameKind::Read {
             frame.header.flags |= FLAG_PART;
+            part.is_unverified =
+                may_go_unverified(part, data.as_ref(), self.foreign_buffers, &self.peers, self.now);
+            if part.is_unverified {
+                frame.header.flags |= FLAG_UNVERIFIED;
+            }
         }
 
         if image.is_at_most_once && part.kind.changes() {

@@ -15,6 +15,7 @@ pub(super) enum Detour {
 }
 
 /// What becomes of a part after an answer.
+#[derive(Clone, Copy)]
 pub(super) enum NextStep {
     Done,
     Fail(IoError),

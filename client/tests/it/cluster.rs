@@ -546,9 +546,10 @@ impl FakeCluster {
         let range = ((1u64 << header.blocks) - 1) << header.block;
         if header.slice != SliceId(0) && header.generation().is_none() {
             assert_eq!((header.slice.0 - node.slice.0) % self.nodes.len() as u64, 0, "a slice of this node");
-            let shard = self.code.unwrap().shard(record.positions[&header.slice]).unwrap();
+            let held =
+                self.code.map_or(u32::MAX, |code| code.shard(record.positions[&header.slice]).unwrap().run());
             assert!(
-                header.kind == FrameKind::Read && range != 0 && range & !u64::from(shard.run()) == 0,
+                header.kind == FrameKind::Read && range != 0 && range & !u64::from(held) == 0,
                 "{header:?}"
             );
         } else if record.primary != Some(node.slice) {

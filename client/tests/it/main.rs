@@ -18,4 +18,5 @@ mod resend;
 mod rules;
 mod sharing;
 mod stalls;
+mod verification;
 mod world;

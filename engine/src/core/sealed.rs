@@ -4,7 +4,7 @@ use super::DataCore;
 use super::pg::Pg;
 use crate::gather::Gathered;
 use crate::local_member::LocalMember;
-use crate::op::{OpStage, range_mask};
+use crate::op::{OpStage, range_mask, verifier_of};
 use crate::planted::Bug;
 use crate::sealed::Seal;
 use crate::slab::Key;
@@ -167,7 +167,8 @@ impl DataCore {
 
         let begun = self.shared.slices.get_mut(at).ok_or(StoreError::NotOpen).and_then(|slice| {
             slice.metrics.reads.add(1);
-            slice.open_store()?.read(
+            slice.open_store()?.read_for(
+                verifier_of(&header),
                 key.tagged(ticket::OP),
                 header.object,
                 header.block,

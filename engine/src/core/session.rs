@@ -5,10 +5,11 @@ use crate::session::{Conn, reply_kind};
 use placement::Feature;
 use reactor::{CloseReason, ConnId, Env, Frame};
 use wire::control::Role;
+use wire::frame::FLAG_UNVERIFIED;
 use wire::{FrameKind, Header, Status};
 
 impl DataCore {
-    pub(crate) fn on_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
+    pub(crate) fn on_frame(&mut self, env: &mut dyn Env, conn: ConnId, mut frame: Frame) {
         match self.shared.conns.get(&conn) {
             // The connection was fenced or closed, and what it still delivers must not be carried out.
             None => {}
@@ -22,9 +23,11 @@ impl DataCore {
                     self.shared.answer_status(env, conn, &frame.header, Status::Invalid);
                 }
                 Some(Role::Client) => {
-                    if inbound.scope.as_ref().is_none_or(|scope| scope.covers(&frame.header))
-                        || self.authorize(env, conn, &frame.header)
-                    {
+                    let Some(scope) = &inbound.scope else { return self.on_client_frame(env, conn, frame) };
+
+                    // After a lost or misdirected write, a bad block has the data of an image that this key may not read.
+                    frame.header.flags &= !FLAG_UNVERIFIED;
+                    if scope.covers(&frame.header) || self.authorize(env, conn, &frame.header) {
                         self.on_client_frame(env, conn, frame);
                     }
                 }

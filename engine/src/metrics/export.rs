@@ -121,6 +121,11 @@ const CORE_COUNTERS: &[(&str, &str, CoreNumber)] = &[
     ("snapshot_copy_reads_total", "Reads of snapshots answered as a member.", |m| {
         m.snapshot_copy_reads.get()
     }),
+    (
+        "client_verified_reads_total",
+        "Large reads that a client on this host has asked to verify alone.",
+        |m| m.client_verified_reads.get(),
+    ),
     ("near_reads_total", "Reads of images answered as a member, for clients on this host.", |m| {
         m.near_reads.get()
     }),

@@ -297,6 +297,8 @@ pub struct CoreMetrics {
     pub compacted_bytes: Cell64,
     /// Reads of snapshots answered as a member.
     pub snapshot_copy_reads: Cell64,
+    /// Reads answered to a client that has asked to verify them alone.
+    pub client_verified_reads: Cell64,
     /// Reads of images answered as a member.
     pub near_reads: Cell64,
     /// Reads of images in coded pools answered from the own shard.

@@ -14,7 +14,7 @@ use crate::planted::Bug;
 use crate::slab::Key;
 use crate::stripe::ZEROES;
 use crate::ticket;
-use engine_store::{ReadData, StoreError};
+use engine_store::{ReadData, StoreError, Verifier};
 use reactor::invariant::OrBug;
 use wire::crc::{ZERO_BLOCK_CRC, crc_with_piece};
 use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, Status, block_crc};
@@ -45,7 +45,7 @@ impl Primary {
         op.header.object = op.object().in_layer(source);
 
         let Header { object, block, .. } = op.header;
-        match self.read_range(cx, key.tagged(ticket::OP), object, block, 1) {
+        match self.read_range(cx, Verifier::Store, key.tagged(ticket::OP), object, block, 1) {
             Ok(()) => cx.set_lock(entry_key, ObjectLock::Merge),
             Err(StoreError::Busy) => self.conclude(cx, key, Status::Busy),
             Err(_) => self.conclude(cx, key, Status::NotActive),

@@ -3,11 +3,12 @@
 //! A read that overlaps a change in flight waits for it: the change could still be lost, and a reader must
 //! never see what others may not find later. That holds for changes that begin during the read, too, when the
 //! store looked its blocks up late. Lease and PG are checked again when the data is there. A bad block is
-//! never returned: the own copy is repaired from another member, then read again.
+//! repaired from another member, and then read again. A client that has asked to verify its blocks alone may get a bad one, and then
+//! asks again without that flag.
 
 use super::order::QueuePlace;
 use super::{PgContext, Primary};
-use crate::op::{Op, OpStage};
+use crate::op::{Op, OpStage, verifier_of};
 use crate::planted::Bug;
 use crate::slab::Key;
 use crate::stripe::ALL_BLOCKS;
@@ -40,6 +41,7 @@ impl Primary {
         op.stage = OpStage::Started;
         op.entry = Key::NONE;
         let Header { object, block, blocks, flags, .. } = op.header;
+        let verifier = verifier_of(&op.header);
 
         // What is left of a removed image is zeroes, or a base layer that was overwritten long ago.
         if flags & FLAG_LAYERS != 0 && cx.shared.cluster_settings.images.was_removed(object.image) {
@@ -52,7 +54,7 @@ impl Primary {
         if let Some(slice) = cx.shared.slices.get(self.at) {
             slice.metrics.reads.add(1);
         }
-        if let Err(error) = self.read_range(cx, key.tagged(ticket::OP), object, block, blocks) {
+        if let Err(error) = self.read_range(cx, verifier, key.tagged(ticket::OP), object, block, blocks) {
             self.conclude(cx, key, failure_status(error));
         }
     }

@@ -380,7 +380,8 @@ fn planted_bugs_are_noticed() {
     // A member's read has to wait for a page while a change overtakes it, a checkpoint has to meet a bad page: the
     // simulator meets these, and those of layers, full pools and splits. Coded pools, backfills, late copies and orphans have their
     // own cases.
-    let elsewhere = [Bug::ScrubWithoutHold, Bug::StoppedStoreUnnoticed, Bug::EraseReturned];
+    let elsewhere =
+        [Bug::ScrubWithoutHold, Bug::StoppedStoreUnnoticed, Bug::EraseReturned, Bug::UnverifiedReadResummed];
     let has_scenario = |bug: &Bug| {
         ["layers-", "full-", "coded-", "split-", "backfill-", "late-"]
             .iter()

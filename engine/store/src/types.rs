@@ -292,6 +292,15 @@ pub struct ReadData {
     pub resolved: ResolvedAt,
 }
 
+/// Who compares the blocks that a read returns with their checksums.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Verifier {
+    #[default]
+    Store,
+    /// The bytes may be anything that the device returns. Blocks that are known to be lost still fail the read.
+    Reader,
+}
+
 /// When the blocks that a read returns were looked up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ResolvedAt {

@@ -28,6 +28,7 @@ const WITH_ONE_DISK: &[&str] = &[
     "images::moves",
     "images::snapshots",
     "library::near",
+    "library::verification",
     "limits",
     "lost_data",
     "monitoring::dangers",

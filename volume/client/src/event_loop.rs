@@ -117,6 +117,7 @@ fn new_client(setup: &ClientConfig) -> Result<ClientCore, Error> {
     client.set_program(Program { program: setup.program.clone(), ..drystone::this_program() });
     client.set_host(drystone::this_host());
     client.enable_fair_sharing();
+    client.declare_private_buffers();
 
     let key = setup.key.clone();
     client.set_key(move |cluster| key.now(cluster));

@@ -19,7 +19,7 @@ use crate::slab::Key;
 use crate::stripe::{BadBlock, Decoded, PackedBlocks};
 use crate::ticket;
 use engine_erasure::Verdict;
-use engine_store::{ObjectData, StoreError};
+use engine_store::{ObjectData, StoreError, Verifier};
 use reactor::Frame;
 use reactor::invariant::OrBug;
 use wire::layers::blocks;
@@ -197,6 +197,7 @@ impl Primary {
     pub(crate) fn read_range(
         &mut self,
         cx: &mut PgContext,
+        verifier: Verifier,
         ticket: u64,
         object: ObjectId,
         block: u32,
@@ -204,7 +205,7 @@ impl Primary {
     ) -> Result<(), StoreError> {
         let store = cx.store()?;
         if !self.is_coded() {
-            return store.read(ticket, object, block, count.into());
+            return store.read_for(verifier, ticket, object, block, count.into());
         }
 
         self.read_newest(cx, ticket, object, range_mask(block, count));

@@ -9,7 +9,8 @@
 //!
 //! - A read that is not idle is in exactly one place: among the fresh ones, parked, or with the device.
 //! - All fresh reads are started before the index changes.
-//! - No block is returned that does not match its checksum, or whose place was written while it was fetched.
+//! - No block is returned whose place was written while it was fetched.
+//! - No block is returned that does not match its checksum, except to a reader that has asked to verify it.
 
 mod fetch;
 mod parked;
@@ -67,6 +68,7 @@ struct Read {
     ticket: u64,
     object: ObjectId,
     kind: ReadKind,
+    verifier: Verifier,
     /// Wanted blocks.
     mask: u32,
     exactly: Option<(Shard, Version)>,
@@ -90,6 +92,7 @@ impl Read {
         self.object = object;
         self.mask = mask;
         self.kind = kind;
+        self.verifier = Verifier::Store;
         self.resolved = ResolvedAt::Start;
         self.outstanding = 0;
         self.retries = 0;
@@ -100,6 +103,12 @@ impl Read {
     /// Compares the fetched blocks with their checksums. `Corrupt` goes before `Lost`.
     #[inline]
     fn verify(&self) -> Result<(), StoreError> {
+        if self.verifier == Verifier::Reader
+            && self.found.blocks().iter().all(|place| place.crc != LOST_BLOCK_CRC)
+        {
+            return Ok(());
+        }
+
         let bytes = self.data.as_ref().map(IoBuf::as_slice).unwrap_or_default();
         let mut result = Ok(());
 
@@ -286,8 +295,22 @@ impl SliceStore {
         first_block: u32,
         blocks: u32,
     ) -> Result<(), StoreError> {
+        self.read_for(Verifier::Store, ticket, object, first_block, blocks)
+    }
+
+    /// As `read`, with a choice of who verifies the blocks.
+    pub fn read_for(
+        &mut self,
+        verifier: Verifier,
+        ticket: u64,
+        object: ObjectId,
+        first_block: u32,
+        blocks: u32,
+    ) -> Result<(), StoreError> {
         let mask = range_mask(first_block, blocks).ok_or(StoreError::Invalid)?;
-        self.begin_read(ticket, object, mask, ReadKind::Range)
+        self.state()?;
+        self.reads.begin(ticket, object, mask, ReadKind::Range)?.verifier = verifier;
+        Ok(())
     }
 
     /// Reads all written blocks of an object with its version, all durable; `StoreEvent::Object` brings them.

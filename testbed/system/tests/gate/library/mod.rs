@@ -10,5 +10,6 @@ mod first_block;
 mod holds;
 mod near;
 mod nonblocking;
+mod verification;
 
 const MIB: u64 = 1 << 20;

@@ -552,3 +552,18 @@ fn a_backup_key_exports_and_sends() {
     }
     assert_eq!(backup.connect().open("vm", OpenMode::ReadWrite).unwrap_err().kind(), Kind::Denied);
 }
+
+/// A bad block may hold the data of another image.
+#[test]
+fn a_restricted_key_gets_no_block_that_the_node_has_not_verified() {
+    let cluster = closed();
+    let unverified =
+        || admin::scrape::data_core_sum(&cluster.metrics(0), "drystone_client_verified_reads_total");
+
+    let before = unverified();
+    assert!(Holder::new(&cluster, "user", user_of("vm*")).ok("image export vm -") == pattern(1, BYTES));
+    assert_eq!(unverified(), before);
+
+    assert!(Holder::root(&cluster).ok("image export vm -") == pattern(1, BYTES));
+    assert!(unverified() > before);
+}
