@@ -73,12 +73,18 @@ pub struct Plan {
 }
 
 /// Makes a TCP transport.
-pub type MakeTcp = fn() -> Box<dyn Transport>;
+pub trait MakeTcp: FnOnce() -> Box<dyn Transport> {}
+
+impl<F: FnOnce() -> Box<dyn Transport>> MakeTcp for F {}
 
 impl Plan {
     /// The transport of one core, made on its thread. `tcp` makes one that declines offers of RDMA, `beneath` one that
     /// leaves them to whoever lies above. With `Choice::Auto` it never fails.
-    pub fn transport(&self, tcp: MakeTcp, beneath: MakeTcp) -> Result<Box<dyn Transport>, RdmaError> {
+    pub fn transport(
+        &self,
+        tcp: impl MakeTcp,
+        beneath: impl MakeTcp,
+    ) -> Result<Box<dyn Transport>, RdmaError> {
         if self.choice == Choice::Tcp {
             return Ok(tcp());
         }
@@ -119,7 +125,7 @@ impl Plan {
     }
 
     #[cfg(feature = "rdma")]
-    fn rdma(&self, beneath: MakeTcp) -> Result<Box<dyn Transport>, RdmaError> {
+    fn rdma(&self, beneath: impl MakeTcp) -> Result<Box<dyn Transport>, RdmaError> {
         Ok(Box::new(crate::RdmaTransport::over(beneath(), self.devices()?)))
     }
 
@@ -129,7 +135,7 @@ impl Plan {
     }
 
     #[cfg(not(feature = "rdma"))]
-    fn rdma(&self, _: MakeTcp) -> Result<Box<dyn Transport>, RdmaError> {
+    fn rdma(&self, _: impl MakeTcp) -> Result<Box<dyn Transport>, RdmaError> {
         Err(RdmaError::NotBuilt)
     }
 }

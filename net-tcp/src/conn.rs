@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! - At most one connect, one receive and one send are in the ring, and each completion belongs to one of them.
-//! - The connection has ended only when none of them is left, since the kernel holds pointers into it.
+//! - The connection has ended only when none of them is left, since the kernel holds pointers into it. It does not wait for the
+//!   notifications of zero-copy sends, whose memory is the transport's.
 //! - Its phase only moves forward, and the reason of the first `begin_close` is the one that is reported.
 
 use crate::info::TcpInfo;
@@ -11,6 +12,7 @@ use crate::op::SocketOp;
 use crate::recv::{OfferPolicy, ParseOutcome, Receiver};
 use crate::send::Sender;
 use crate::socket::{self, RawAddr, SharedSocket, UserTimeout};
+use crate::zero_copy::{ConnZeroCopy, PinnedSends, SendUpdate};
 use io_uring::{cqueue, opcode, types};
 use reactor::backend::open_files::ConnectionGuard;
 use reactor::backend::{SocketRef, TransportIo};
@@ -77,6 +79,7 @@ pub(crate) struct Conn {
     /// The kernel may still hold bytes for the peer.
     has_backlog: bool,
     user_timeout: UserTimeout,
+    zero_copy: ConnZeroCopy,
 }
 
 impl Conn {
@@ -106,6 +109,7 @@ impl Conn {
             partial_since: None,
             has_backlog: false,
             user_timeout: UserTimeout::DeadHost,
+            zero_copy: ConnZeroCopy::default(),
         }
     }
 
@@ -377,7 +381,7 @@ impl Conn {
     }
 
     /// Sends what is queued, unless a send is in flight.
-    pub(crate) fn flush(&mut self, io: &mut TransportIo<'_>) {
+    pub(crate) fn flush(&mut self, io: &mut TransportIo<'_>, pinned: &mut PinnedSends) {
         self.is_dirty = false;
         if self.is_sending || !self.may_send() {
             return;
@@ -387,11 +391,24 @@ impl Conn {
         self.is_sending = true;
         self.has_backlog = true;
 
+        if !send.is_short()
+            && !self.zero_copy.is_paused(io.now)
+            && let Some(bytes) = self.sender.zero_copy_bytes(&send)
+            && pinned.has_room_for(bytes)
+        {
+            let (index, memory) = pinned.insert(self.id, bytes, io.stats);
+            let entry = self.sender.prepare_zero_copy(self.raw_fd(), &send, memory);
+            self.zero_copy.pinned += 1;
+            // SAFETY: the entry points into this boxed connection's sender, which stays until the result has come. The bytes belong
+            // to `pinned` until the notification, and only a sole handle can change a payload.
+            return unsafe { io.ring.push_net_zero_copy(entry, SocketOp::ZeroCopySend.user_data(index)) };
+        }
+
         let data = SocketOp::Send.user_data(self.slot);
         // SAFETY: the entry points into this boxed connection's sender and the buffers that it holds.
         // Both stay until the operation has completed.
         unsafe {
-            if send.is_short {
+            if send.is_short() {
                 io.ring.push_net_inline(send.entry, data)
             } else {
                 io.ring.push_net(send.entry, data)
@@ -408,6 +425,18 @@ impl Conn {
             self.sender.advance(result as usize);
         } else if !is_transient(-result) {
             self.begin_close(io, close_reason(-result));
+        }
+    }
+
+    pub(crate) fn on_zero_copy_update(&mut self, io: &mut TransportIo<'_>, update: &SendUpdate) {
+        if update.pauses {
+            self.zero_copy.pause(io.now);
+        }
+        if update.is_released {
+            self.zero_copy.pinned -= 1;
+        }
+        if let Some(result) = update.result {
+            self.on_sent(io, result);
         }
     }
 
@@ -468,6 +497,10 @@ impl Conn {
 
     fn finish_drain(&mut self, now: Mono) {
         let ConnPhase::Draining(reason) = self.phase else { return };
+        // `release_pinned` would discard what the peer has not acknowledged.
+        if self.zero_copy.pinned > 0 {
+            return;
+        }
 
         // The kernel delivers the last replies when `update_user_timeout` runs no more.
         let timeout = if self.is_inbound() { UserTimeout::SlowReader } else { UserTimeout::DeadHost };
@@ -520,6 +553,14 @@ impl Conn {
                 Some(reason)
             }
             _ => None,
+        }
+    }
+
+    /// Has the kernel discard the zero-copy sends when the socket is closed. It would hold our buffers for as long as it tries to
+    /// deliver them.
+    pub(crate) fn release_pinned(&self) {
+        if self.zero_copy.pinned > 0 {
+            socket::reset_on_close(self.fd());
         }
     }
 

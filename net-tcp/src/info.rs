@@ -42,7 +42,7 @@ impl TcpInfo {
     }
 
     /// `None` before the first acknowledgement.
-    fn round_trip_us(&self) -> Option<u64> {
+    pub(crate) fn round_trip_us(&self) -> Option<u64> {
         Some(u64::from(self.get_u32(RTT))).filter(|us| *us > 0)
     }
 

@@ -9,10 +9,11 @@ pub(crate) enum SocketOp {
     Connect = 2,
     Recv = 3,
     Send = 4,
+    ZeroCopySend = 5,
 }
 
 impl SocketOp {
-    /// `owner` is the index of a listener, or the slot of a connection.
+    /// `owner` is the index of a listener or of a zero-copy send, or the slot of a connection.
     pub(crate) fn user_data(self, owner: u32) -> u64 {
         (self as u64) << OP_SHIFT | u64::from(owner)
     }
@@ -25,6 +26,7 @@ impl SocketOp {
             2 => Self::Connect,
             3 => Self::Recv,
             4 => Self::Send,
+            5 => Self::ZeroCopySend,
             _ => return None,
         };
         Some((op, user_data as u32))

@@ -7,6 +7,7 @@
 //! - The kernel never reports more bytes than were queued.
 
 use crate::records::RecordWriter;
+use crate::zero_copy::{PinnedMemory, REPORT_USAGE};
 use io_uring::{opcode, squeue, types};
 use reactor::invariant::{OrBug, holds};
 use reactor::session::Cipher;
@@ -23,6 +24,9 @@ const ITEM_PIECES: usize = 2;
 const SEND_BYTES_MAX: usize = 1 << 20;
 /// A send of at most this many bytes practically always fits a socket's buffer.
 const SHORT_BYTES: usize = 32 * 1024;
+/// The least mean size of the items of a zero-copy send. For smaller ones, pinning their pages costs more than copying them.
+const ZERO_COPY_ITEM_BYTES_MIN: usize = 16 * 1024;
+const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
 /// How long a peer may take to read all that was queued for it at one time. One that reads a little now and then keeps our memory,
 /// and acknowledges enough for the kernel to tolerate it. RDMA has the same limit. Here it does not get shorter when much is queued,
 /// as some honest networks are that slow.
@@ -53,6 +57,47 @@ fn push_piece(pieces: &mut Vec<libc::iovec>, memory: *const [u8]) {
     }
 }
 
+/// What one send takes from the front of the queue.
+#[derive(Clone, Copy, Default)]
+struct Batch {
+    items: usize,
+    /// Those of its bytes that have not left yet.
+    bytes: usize,
+}
+
+/// Sets `pieces` to as many of these items as one send takes, without the first `skip` bytes. `heads` has their heads, back to back.
+#[inline(always)]
+fn gather_pieces<'a>(
+    pieces: &mut Vec<libc::iovec>,
+    items: impl Iterator<Item = &'a QueuedItem>,
+    mut heads: &[u8],
+    mut skip: usize,
+) -> Batch {
+    pieces.clear();
+    let mut batch = Batch::default();
+    for item in items {
+        if pieces.len() + ITEM_PIECES > PIECES_MAX || batch.bytes >= SEND_BYTES_MAX {
+            break;
+        }
+
+        // An item whose head is in `later_heads` waits for the next send.
+        let Some(head) = heads.split_off(..item.head) else { break };
+        if skip < head.len() {
+            push_piece(pieces, &head[skip..]);
+        }
+        if let Some(payload) = &item.payload {
+            for segment in payload.segments(skip.saturating_sub(head.len())) {
+                push_piece(pieces, segment);
+            }
+        }
+
+        // Only the first item can have left in part.
+        batch.bytes += item.len() - std::mem::take(&mut skip);
+        batch.items += 1;
+    }
+    batch
+}
+
 /// The end of the queue at some moment. The peer has `SLOW_READER_MS` to read up to there.
 struct Watermark {
     /// Counted like `Sender::items_sent`.
@@ -69,8 +114,14 @@ struct Encryption {
 /// A send for the ring.
 pub(crate) struct PreparedSend {
     pub(crate) entry: squeue::Entry,
-    /// It is likely to complete while it is submitted.
-    pub(crate) is_short: bool,
+    batch: Batch,
+}
+
+impl PreparedSend {
+    /// Whether it is likely to complete while it is submitted.
+    pub(crate) fn is_short(&self) -> bool {
+        self.batch.bytes <= SHORT_BYTES
+    }
 }
 
 /// A connection's outgoing side.
@@ -190,9 +241,9 @@ impl Sender {
         Ok(())
     }
 
-    /// Sets `pieces` to what is next of the first `items`, and returns their bytes.
+    /// Sets `pieces` to what is next of the first `items`.
     #[inline]
-    fn gather(&mut self, items: usize) -> usize {
+    fn gather(&mut self, items: usize) -> Batch {
         if self.heads_start == self.heads.len() {
             self.heads_start = 0;
             self.heads.clear();
@@ -200,34 +251,12 @@ impl Sender {
             std::mem::swap(&mut self.heads, &mut self.later_heads);
         }
 
-        let mut heads = self.heads.get(self.heads_start..).unwrap_or(&[]);
-        self.pieces.clear();
-        let mut skip = self.front_sent;
-        let mut bytes = 0;
-        for item in self.queue.iter().take(items) {
-            if self.pieces.len() + ITEM_PIECES > PIECES_MAX || bytes >= SEND_BYTES_MAX {
-                break;
-            }
-
-            // An item whose head is in `later_heads` waits for the next send.
-            let Some(head) = heads.split_off(..item.head) else { break };
-            if skip < head.len() {
-                push_piece(&mut self.pieces, &head[skip..]);
-            }
-            if let Some(payload) = &item.payload {
-                for segment in payload.segments(skip.saturating_sub(head.len())) {
-                    push_piece(&mut self.pieces, segment);
-                }
-            }
-
-            // Only the first item can have left in part.
-            bytes += item.len() - std::mem::take(&mut skip);
-        }
-        bytes
+        let heads = self.heads.get(self.heads_start..).unwrap_or(&[]);
+        gather_pieces(&mut self.pieces, self.queue.iter().take(items), heads, self.front_sent)
     }
 
     /// Like `gather`, for an encrypted connection.
-    fn gather_records(&mut self, clear_items: u64) -> usize {
+    fn gather_records(&mut self, clear_items: u64) -> Batch {
         if self.items_sent < clear_items {
             return self.gather((clear_items - self.items_sent) as usize);
         }
@@ -240,7 +269,7 @@ impl Sender {
         if !unsent.is_empty() {
             push_piece(&mut self.pieces, unsent);
         }
-        unsent.len()
+        Batch { items: 0, bytes: unsent.len() }
     }
 
     /// Copies the next items into records. They count as sent from then on.
@@ -258,25 +287,56 @@ impl Sender {
 
     /// The next send, if anything is queued. It points into the sender, which must not move.
     pub(crate) fn prepare(&mut self, fd: RawFd) -> Option<PreparedSend> {
-        let bytes = match &self.encryption {
+        let batch = match &self.encryption {
             Some(encryption) => self.gather_records(encryption.clear_items),
             None => self.gather(usize::MAX),
         };
 
-        let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
         let entry = match self.pieces.as_slice() {
             [] => return None,
             [one] => {
                 let base = one.iov_base.cast::<u8>().cast_const();
-                opcode::Send::new(types::Fd(fd), base, one.iov_len as u32).flags(flags).build()
+                opcode::Send::new(types::Fd(fd), base, one.iov_len as u32).flags(SEND_FLAGS).build()
             }
             many => {
                 self.message.msg_iov = many.as_ptr().cast_mut();
                 self.message.msg_iovlen = many.len();
-                opcode::SendMsg::new(types::Fd(fd), &raw const self.message).flags(flags as u32).build()
+                opcode::SendMsg::new(types::Fd(fd), &raw const self.message).flags(SEND_FLAGS as u32).build()
             }
         };
-        Some(PreparedSend { entry, is_short: bytes <= SHORT_BYTES })
+        Some(PreparedSend { entry, batch })
+    }
+
+    /// The bytes that a long send would pin, if it may be a zero-copy one.
+    pub(crate) fn zero_copy_bytes(&self, send: &PreparedSend) -> Option<usize> {
+        // The buffer of encrypted records is used again at once.
+        if self.encryption.is_some() || send.batch.bytes < send.batch.items * ZERO_COPY_ITEM_BYTES_MIN {
+            return None;
+        }
+
+        let mut payloads = self.queue.iter().take(send.batch.items).flat_map(|item| &item.payload);
+        (!payloads.any(IoBuf::is_foreign)).then_some(self.front_sent + send.batch.bytes)
+    }
+
+    /// Makes a zero-copy send in place of `send`, and gives `memory` all the bytes that it points to.
+    pub(crate) fn prepare_zero_copy(
+        &mut self,
+        fd: RawFd,
+        send: &PreparedSend,
+        memory: &mut PinnedMemory,
+    ) -> squeue::Entry {
+        let items = self.queue.iter().take(send.batch.items);
+        let head_bytes: usize = items.clone().map(|item| item.head).sum();
+        memory.heads.extend_from_slice(&self.heads[self.heads_start..][..head_bytes]);
+        memory.payloads.extend(items.clone().filter_map(|item| item.payload.clone()));
+        gather_pieces(&mut self.pieces, items, &memory.heads, self.front_sent);
+
+        self.message.msg_iov = self.pieces.as_mut_ptr();
+        self.message.msg_iovlen = self.pieces.len();
+        opcode::SendMsgZc::new(types::Fd(fd), &raw const self.message)
+            .ioprio(REPORT_USAGE)
+            .flags(SEND_FLAGS as u32)
+            .build()
     }
 
     /// `bytes` have left.

@@ -1,5 +1,6 @@
 //! Sockets and their options.
 
+use crate::congestion::avoid_pacing;
 use crate::send::SLOW_READER_MS;
 use reactor::NetError;
 use std::io;
@@ -15,10 +16,6 @@ const KEEPALIVE_PROBES: i32 = 3;
 /// The same for a connection that is not tuned, whose client may be far away.
 const LISTENER_KEEPALIVE_S: i32 = 10;
 const LISTENER_KEEPALIVE_PROBES: i32 = 12;
-/// What replaces BBR, which paces every burst by a timer that costs more than the burst: the first that the kernel grants.
-const CONGESTION: [&[u8]; 2] = [b"cubic", b"reno"];
-/// Longest name of a congestion control.
-const CONGESTION_NAME_BYTES: usize = 16;
 /// How long sent bytes may stay unacknowledged before the connection is broken, in milliseconds.
 const USER_TIMEOUT_MS: i32 = 5_000;
 
@@ -127,7 +124,7 @@ pub(crate) fn stream(addr: SocketAddr) -> Result<OwnedFd, Errno> {
     if fd < 0 { Err(last_errno()) } else { Ok(unsafe { OwnedFd::from_raw_fd(fd) }) }
 }
 
-fn set_bytes(fd: &impl AsRawFd, level: i32, option: i32, value: &[u8]) -> Result<(), Errno> {
+pub(crate) fn set_bytes(fd: &impl AsRawFd, level: i32, option: i32, value: &[u8]) -> Result<(), Errno> {
     let len = value.len() as libc::socklen_t;
     // SAFETY: passes live bytes and their length.
     let done = unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, value.as_ptr().cast(), len) };
@@ -151,7 +148,7 @@ pub(crate) fn get<const N: usize>(fd: &impl AsRawFd, level: i32, option: i32) ->
 /// Options of every connection: no delay, and an end within seconds when the peer is gone.
 pub(crate) fn tune(fd: &OwnedFd) -> Result<(), Errno> {
     set(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1)?;
-    choose_congestion(fd);
+    avoid_pacing(fd);
     set(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
     set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, KEEPALIVE_IDLE_S)?;
     set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)?;
@@ -169,26 +166,11 @@ pub(crate) fn set_user_timeout(fd: &OwnedFd, timeout: UserTimeout) {
     let _ = set(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, ms);
 }
 
-fn has_congestion(fd: &OwnedFd, name: &[u8]) -> bool {
-    get::<CONGESTION_NAME_BYTES>(fd, libc::IPPROTO_TCP, libc::TCP_CONGESTION)
-        .is_ok_and(|has| has.starts_with(name))
-}
-
-fn set_congestion(fd: &OwnedFd, name: &[u8]) -> bool {
-    set_bytes(fd, libc::IPPROTO_TCP, libc::TCP_CONGESTION, name).is_ok()
-}
-
-/// Replaces BBR and leaves any other default, such as DCTCP, which all flows of a network have to share. To be called
-/// before there is a connection: a socket that has begun with pacing goes on with it whatever is chosen later.
-fn choose_congestion(fd: &OwnedFd) {
-    if has_congestion(fd, b"bbr") {
-        // A kernel that grants none of ours keeps its own.
-        for name in CONGESTION {
-            if set_congestion(fd, name) {
-                break;
-            }
-        }
-    }
+/// Makes closing the socket reset the connection, and discard all that has not been delivered.
+pub(crate) fn reset_on_close(fd: &OwnedFd) {
+    // The fields of `linger`: it is on, with no time. Every socket takes that.
+    let linger = [1, 0].map(i32::to_ne_bytes);
+    let _ = set_bytes(fd, libc::SOL_SOCKET, libc::SO_LINGER, linger.as_flattened());
 }
 
 /// Lets a socket listen on an address that the host does not have yet: it serves as soon as that is there. At boot an
@@ -224,7 +206,7 @@ pub(crate) fn listen(at: SocketAddr) -> Result<(OwnedFd, SocketAddr), NetError> 
     set(&fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, 1).map_err(error)?;
     enable_freebind(&fd, at);
     // Accepted sockets inherit this. For their own `tune` it is too late, as they are connected.
-    choose_congestion(&fd);
+    avoid_pacing(&fd);
 
     let addr = RawAddr::of(at);
     // SAFETY: the address is live and its length is its own.
@@ -280,6 +262,7 @@ pub(crate) fn shutdown(fd: &OwnedFd, how: i32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::congestion::{has_congestion, set_congestion};
     use reactor::backend::LinkSocket;
 
     #[test]

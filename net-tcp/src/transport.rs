@@ -4,7 +4,7 @@
 //!
 //! - Each connection ends with exactly one `Event::Closed`, unless it is detached. The service may still name it afterwards, and
 //!   such calls do nothing.
-//! - A slot is freed only when its connection has nothing in the ring, so every completion finds its owner.
+//! - A slot is freed only when its connection has nothing in the ring, so every completion but a notification finds its connection.
 //! - `dirty`, `starved` and `deadlines` are only hints, which may outlive their connections. A connection's own state decides.
 
 use crate::conn::{Conn, Direction};
@@ -14,6 +14,7 @@ use crate::op::SocketOp;
 use crate::recv::{OfferPolicy, ParseOutcome, Receiver};
 use crate::socket::{self, Errno, SocketKind};
 use crate::table::{ConnTable, slot_of};
+use crate::zero_copy::{PinnedSends, ZeroCopy};
 use reactor::backend::{Transport, TransportIo, open_files};
 use reactor::invariant::OrBug;
 use reactor::{
@@ -49,6 +50,7 @@ pub struct TcpTransport {
     /// When `close_slow_readers` is due.
     slow_check: Option<Mono>,
     offers: OfferPolicy,
+    pinned: PinnedSends,
 }
 
 impl TcpTransport {
@@ -64,7 +66,21 @@ impl TcpTransport {
 
     /// A transport to lie beneath one that offers another path, and that answers such offers itself.
     pub fn beneath() -> Box<dyn Transport> {
-        Box::new(Self { offers: OfferPolicy::Deliver, ..Self::default() })
+        Self::beneath_with(ZeroCopy::default())
+    }
+
+    /// As `boxed`, with zero-copy sends. The transport may then still hold a payload when the peer's answer to it has come.
+    pub fn boxed_with(zero_copy: ZeroCopy) -> Box<dyn Transport> {
+        Box::new(Self { pinned: PinnedSends::new(zero_copy), ..Self::default() })
+    }
+
+    /// As `beneath`, with zero-copy sends.
+    pub fn beneath_with(zero_copy: ZeroCopy) -> Box<dyn Transport> {
+        Box::new(Self {
+            offers: OfferPolicy::Deliver,
+            pinned: PinnedSends::new(zero_copy),
+            ..Self::default()
+        })
     }
 
     fn add_listener(
@@ -114,6 +130,7 @@ impl TcpTransport {
         if let Some(conn) = self.conns.at(slot).or_bug()
             && let Some(reason) = conn.end_reason()
         {
+            conn.release_pinned();
             conn.publish_end(io, reason);
             self.conns.remove(slot);
         }
@@ -157,6 +174,18 @@ impl TcpTransport {
             conn.mark_dirty(&mut self.dirty);
         }
         self.remove_if_ended(io, slot);
+    }
+
+    fn on_zero_copy_completion(&mut self, io: &mut TransportIo<'_>, index: u32, result: i32, flags: u32) {
+        let Some(update) = self.pinned.complete(index, result, flags, io.stats) else { return };
+        // A notification may come after the connection's end.
+        let Some(conn) = self.conns.get_mut(update.conn) else { return };
+
+        conn.on_zero_copy_update(io, &update);
+        if conn.needs_flush() {
+            conn.mark_dirty(&mut self.dirty);
+        }
+        self.remove_if_ended(io, slot_of(update.conn));
     }
 
     /// Lets a connection deliver what has come, and schedules what it then waits for.
@@ -258,7 +287,7 @@ impl TcpTransport {
     #[inline]
     fn flush(&mut self, io: &mut TransportIo<'_>, slot: u32) {
         let Some(conn) = self.conns.at_mut(slot) else { return };
-        conn.flush(io);
+        conn.flush(io, &mut self.pinned);
 
         if let Some(deadline) = conn.linger_deadline() {
             self.deadlines.push(Reverse((deadline, conn.id())));
@@ -410,6 +439,7 @@ impl Transport for TcpTransport {
             SocketOp::Connect => self.on_connected(io, owner, result),
             SocketOp::Recv => self.on_received(io, owner, result, flags),
             SocketOp::Send => self.on_sent(io, owner, result),
+            SocketOp::ZeroCopySend => self.on_zero_copy_completion(io, owner, result, flags),
         }
     }
 

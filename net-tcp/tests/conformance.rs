@@ -39,3 +39,14 @@ fn foreign_hosts() {
         !scenario.name.contains("the mesh keeps order")
     });
 }
+
+#[test]
+fn zero_copy_sends() {
+    let transport = || {
+        net_tcp::TcpTransport::boxed_with(net_tcp::ZeroCopy { pinned_bytes_max: 1 << 20, is_forced: true })
+    };
+    let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    let kind = Kind { host: Host::Launched, disks: Disks::Files("/dev/shm"), transport, address };
+    let failed = run(kind, |scenario| !is_disk(scenario));
+    assert!(failed.is_empty(), "{failed:#?}");
+}

@@ -225,6 +225,18 @@ section! {
         #[example = "50"]
         #[default = "50"]
         spin_us: u32,
+        /// Whether data cores also poll the receive queues of the network cards (NAPI), for TCP. It needs Linux 6.9. A core then polls
+        /// for `spin_us` before every sleep, even where that finds nothing, so it should have a CPU to itself
+        /// ([tuning TCP](../operate/tcp.md)).
+        #[example = "true"]
+        #[default = "false"]
+        busy_poll: bool,
+        /// Whether data cores send large payloads over TCP without copying them. `auto` does so where the kernel, the route and the
+        /// memlock limit allow it, and `never` nowhere. `always` goes on where the kernel copies after all, which is slower, and is for tests
+        /// ([tuning TCP](../operate/tcp.md)).
+        #[example = "\"never\""]
+        #[default = "auto"]
+        zero_copy: ZeroCopy,
         /// Memory for I/O buffers of each data core. Registered with the kernel where the memlock limit
         /// allows it; a log line says where it does not.
         #[example = "\"64MiB\""]
@@ -330,6 +342,19 @@ pub enum Poll {
     Never,
 }
 
+/// Where large payloads are sent without a copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ZeroCopy {
+    /// Where it saves the copy.
+    #[default]
+    Auto,
+    /// Nowhere.
+    Never,
+    /// Wherever the kernel accepts it.
+    Always,
+}
+
 /// A member of the metadata group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -400,6 +425,10 @@ pub struct NodeConfig {
     pub cpus: Option<Vec<u16>>,
     /// Polling window.
     pub spin_us: u32,
+    /// Whether data cores poll the network cards.
+    pub busy_poll: bool,
+    /// Where large payloads are sent without a copy.
+    pub zero_copy: ZeroCopy,
     /// Buffers per core.
     pub buffer_bytes: u64,
     /// Memory for index and block maps, if said.
@@ -529,6 +558,8 @@ impl ConfigFile {
             cores: node.cores,
             cpus: node.cpus,
             spin_us: node.spin_us.unwrap_or(DEFAULT_SPIN_US),
+            busy_poll: node.busy_poll.unwrap_or(false),
+            zero_copy: node.zero_copy.unwrap_or_default(),
             buffer_bytes: node.buffer_bytes.unwrap_or(DEFAULT_BUFFER_BYTES).0,
             memory: node.memory.map(|size| size.0),
             meta_bytes: node.meta_bytes.map(|size| size.0),

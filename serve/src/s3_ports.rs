@@ -166,6 +166,7 @@ impl Ports {
     fn listen(&mut self, target: PortTarget, number: u16) -> io::Result<NewListener> {
         let listener = TcpListener::bind((self.ip, number))?;
         net_tcp::prepare_for_failover(&listener);
+        net_tcp::avoid_pacing(&listener);
         rustix::net::listen(&listener, self.backlog)?;
         listener.set_nonblocking(true)?;
 

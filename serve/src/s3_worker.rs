@@ -221,6 +221,7 @@ async fn serve_connection(
     _guard: ConnectionGuard,
 ) {
     let AcceptedConnection { port, stream, slot } = connection;
+    net_tcp::pace_if_distant(&stream);
 
     // A connection that Tokio cannot register is closed, and its client tries again.
     if let Ok(stream) = tokio::net::TcpStream::from_std(stream) {

@@ -31,8 +31,8 @@ const HEAD_BYTES: usize = 400;
 pub enum Route {
     /// One thread, without checksums. A PUT is one durable write.
     Direct,
-    /// Drystone's steps: a gateway and a node, which both compute each block's checksum. A PUT is two durable writes in turn, of
-    /// the data and then of its name.
+    /// Drystone's steps: a gateway, which computes each block's checksum, and a node, which does so for small reads. A PUT is two
+    /// durable writes in turn, of the data and then of its name.
     Relayed,
 }
 
@@ -93,6 +93,7 @@ fn thread_cpu() -> Duration {
 /// The two ends of a connection.
 fn connect() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    net_tcp::avoid_pacing(&listener);
     let near = TcpStream::connect(listener.local_addr()?)?;
     let (far, _) = listener.accept()?;
     near.set_nodelay(true)?;
@@ -225,7 +226,7 @@ impl Floor {
 
             for offset in (start..start + self.bytes as u64).step_by(PIECE_BYTES) {
                 file.read_exact_at(data, offset)?;
-                if route == Route::Relayed {
+                if route == Route::Relayed && self.bytes < PIECE_BYTES {
                     compute_checksums(data);
                 }
                 client.write_all(data)?;

@@ -9,7 +9,7 @@ use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::counted;
 use node::Error;
-use node::config::{ConfigFile, NodeSection, Nvme, Poll, reference, socket_address, starter};
+use node::config::{ConfigFile, NodeSection, Nvme, Poll, ZeroCopy, reference, socket_address, starter};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::net::{IpAddr, SocketAddr};
@@ -62,6 +62,13 @@ pub struct NodeArgs {
     /// Microseconds a core polls before it sleeps [node.spin_us]
     #[arg(long, value_name = "US")]
     pub spin_us: Option<u32>,
+    /// Whether data cores poll the network cards, too [node.busy_poll]
+    #[arg(long, value_name = "BOOL")]
+    pub busy_poll: Option<bool>,
+    /// Where large payloads are sent without a copy [node.zero_copy]
+    #[arg(long, value_name = "WHEN")]
+    #[arg(value_parser = one_of::<ZeroCopy, 3>([("auto", "Where it saves the copy"), ("never", "Nowhere"), ("always", "Wherever the kernel accepts it")]))]
+    pub zero_copy: Option<ZeroCopy>,
     /// Buffers of each data core [node.buffer_bytes]
     #[arg(long, value_name = "SIZE")]
     pub buffer_bytes: Option<ByteSize>,
@@ -87,11 +94,11 @@ pub struct NodeArgs {
     #[arg(long, value_name = "TIME|none")]
     pub disk_probe: Option<OrNone<Wait>>,
     /// Whether drives are polled [node.poll]
-    #[arg(long, value_name = "WHEN", value_parser = one_of::<Poll>([("auto", "Those that have queues for it"), ("never", "None")]))]
+    #[arg(long, value_name = "WHEN", value_parser = one_of::<Poll, 2>([("auto", "Those that have queues for it"), ("never", "None")]))]
     pub poll: Option<Poll>,
     /// Without effect: drives are used through the kernel's block layer [node.nvme]
     #[arg(long, value_name = "HOW")]
-    #[arg(value_parser = one_of::<Nvme>([("block", "Through the block layer"), ("passthrough", "The same since there is no other way")]))]
+    #[arg(value_parser = one_of::<Nvme, 2>([("block", "Through the block layer"), ("passthrough", "The same since there is no other way")]))]
     pub nvme: Option<Nvme>,
     /// Whether disks are told what is free [node.discard]
     #[arg(long, value_name = "BOOL")]
@@ -133,7 +140,7 @@ fn cpu_list(text: &str) -> Result<Cpus, String> {
 }
 
 /// One of the words that the file takes for a key, each given with its help.
-fn one_of<T>(words: [(&'static str, &'static str); 2]) -> impl TypedValueParser<Value = T>
+fn one_of<T, const N: usize>(words: [(&'static str, &'static str); N]) -> impl TypedValueParser<Value = T>
 where
     T: serde::de::DeserializeOwned + Clone + Send + Sync + 'static,
 {
@@ -157,6 +164,8 @@ impl NodeArgs {
                 cores: self.cores,
                 cpus: self.cpus.clone().map(|cpus| cpus.0),
                 spin_us: self.spin_us,
+                busy_poll: self.busy_poll,
+                zero_copy: self.zero_copy,
                 buffer_bytes: self.buffer_bytes,
                 memory: self.memory,
                 scrub_rate: self.scrub_rate.map(|ByteRate(bytes)| ByteSize(bytes)),

@@ -9,7 +9,7 @@ use super::region;
 use super::startup_disks::StartupDisks;
 use crate::Error;
 use crate::check::{self, network};
-use crate::config::{NodeConfig, Poll, host_allows_locking};
+use crate::config::{NodeConfig, Poll, ZeroCopy, host_allows_locking};
 use crate::disks::{self, OwnDisk};
 use crate::layout::{CoreSettings, Drive, Layout, Processors};
 use crate::secrets::SecretFile;
@@ -97,7 +97,11 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
         true => 2,
         false => 1,
     };
-    let registered = registered_bytes(config, cores, rings);
+    let lock_limit = if procfs::locks_without_limit() { None } else { host_allows_locking() };
+    let registered = registered_bytes(config, lock_limit, cores, rings);
+    let locked = locked_besides_buffers(cores, rings) + u64::from(cores) * rings * registered as u64;
+    let lockable_per_core = lock_limit.map(|limit| limit.saturating_sub(locked) / u64::from(cores.max(1)));
+    let zero_copy = zero_copy(config.zero_copy, config.buffer_bytes, lockable_per_core);
     tracing::info!(
         node = %config.id, cores, slices, ?cpus, registered_bytes_per_core = registered, "node starts"
     );
@@ -137,6 +141,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
             registered_bytes_max: registered,
             polling,
             spin: Duration::from_micros(u64::from(config.spin_us)),
+            busy_poll: config.busy_poll,
             stats,
             ..CoreOptions::default()
         };
@@ -147,7 +152,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
             core,
             cpu,
             options,
-            transport: Box::new(move || data_transport(&network)),
+            transport: Box::new(move || data_transport(&network, zero_copy)),
             service: Box::new(move || Box::new(DataCore::new(service))),
         });
     }
@@ -250,10 +255,11 @@ fn data_config(
 }
 
 /// A data core's transport. That the device is there was checked when the node started.
-fn data_transport(plan: &Plan) -> Box<dyn Transport> {
-    plan.transport(TcpTransport::boxed, TcpTransport::beneath).unwrap_or_else(|error| {
+fn data_transport(plan: &Plan, zero_copy: net_tcp::ZeroCopy) -> Box<dyn Transport> {
+    let tcp = || TcpTransport::boxed_with(zero_copy);
+    plan.transport(tcp, || TcpTransport::beneath_with(zero_copy)).unwrap_or_else(|error| {
         tracing::error!(%error, "RDMA cannot be used; this core uses TCP");
-        TcpTransport::boxed()
+        tcp()
     })
 }
 
@@ -427,9 +433,8 @@ const REGISTERED_BYTES_MAX: u64 = 16 << 20;
 /// taken what this one counts on.
 ///
 /// A core that polls has two rings, and the kernel counts what is registered for each.
-fn registered_bytes(config: &NodeConfig, cores: u16, rings: u64) -> usize {
+fn registered_bytes(config: &NodeConfig, limit: Option<u64>, cores: u16, rings: u64) -> usize {
     let wanted = config.buffer_bytes.min(REGISTERED_BYTES_MAX);
-    let limit = if procfs::locks_without_limit() { None } else { host_allows_locking() };
     let Some(limit) = limit else { return wanted as usize };
     let share =
         limit.saturating_sub(locked_besides_buffers(cores, rings)) / (u64::from(cores.max(1)) * rings);
@@ -445,9 +450,35 @@ fn registered_bytes(config: &NodeConfig, cores: u16, rings: u64) -> usize {
     if fits { wanted as usize } else { 0 }
 }
 
+/// Zero-copy sends may hold one in so many of a data core's buffers.
+const ZERO_COPY_BUFFER_PARTS: u64 = 8;
+
+/// What zero-copy sends hold counts as locked memory. So, as with registered buffers, a low limit is left to others.
+fn zero_copy(setting: ZeroCopy, buffer_bytes: u64, lockable_bytes: Option<u64>) -> net_tcp::ZeroCopy {
+    let wanted = buffer_bytes / ZERO_COPY_BUFFER_PARTS;
+    let is_used = match setting {
+        ZeroCopy::Auto => lockable_bytes.is_none_or(|lockable| lockable >= wanted),
+        ZeroCopy::Never => false,
+        ZeroCopy::Always => true,
+    };
+    net_tcp::ZeroCopy {
+        pinned_bytes_max: if is_used { wanted as usize } else { 0 },
+        is_forced: setting == ZeroCopy::Always,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn zero_copy_sends_leave_a_low_limit_on_locked_memory_to_others() {
+        let pinned = |setting, lockable| zero_copy(setting, 64 << 20, lockable).pinned_bytes_max;
+        assert_eq!(pinned(ZeroCopy::Auto, None), 8 << 20);
+        assert_eq!(pinned(ZeroCopy::Auto, Some(8 << 20)), 8 << 20);
+        assert_eq!(pinned(ZeroCopy::Auto, Some(6 << 20)), 0);
+        assert_eq!(pinned(ZeroCopy::Never, None), 0);
+    }
 
     #[test]
     fn a_region_is_small_only_where_room_is_scarce() {

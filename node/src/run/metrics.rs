@@ -87,6 +87,25 @@ const FAMILIES: &[Family] = &[
         "Connections that this node had made and that have ended; `drystone status --links` says why.",
         |s| &s.links.lost,
     ),
+    counter("drystone_tcp_zero_copy_sends_total", "Zero-copy sends that the kernel has taken.", |s| {
+        &s.zero_copy_sends
+    }),
+    counter("drystone_tcp_zero_copy_copied_total", "Those that the kernel has copied after all.", |s| {
+        &s.zero_copy_copied
+    }),
+    counter("drystone_tcp_zero_copy_refusals_total", "Zero-copy sends that the kernel has refused.", |s| {
+        &s.zero_copy_refusals
+    }),
+    gauge("drystone_tcp_zero_copy_pinned_bytes", "Buffers that zero-copy sends hold.", |s| {
+        &s.zero_copy_pinned_bytes
+    }),
+    Family {
+        name: "drystone_tcp_busy_poll_seconds",
+        help: "For how long the kernel polls the network cards before each sleep.",
+        value: |s| &s.busy_poll_us,
+        scale: 1e-6,
+        grows: false,
+    },
     gauge("drystone_rdma_connections", "Connections that use RDMA, or are about to.", |s| {
         &s.rdma_connections
     }),

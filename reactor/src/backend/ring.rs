@@ -7,14 +7,15 @@
 //! # Invariants
 //!
 //! - A submission is never dropped or overtaken: once one has not fitted the queue, later ones follow it into the backlog.
-//! - `outstanding` counts the submissions whose last completion has not been reaped. At zero the kernel uses none of their memory.
+//! - `outstanding` counts the submissions whose last completion has not been reaped. At zero the kernel uses none of their memory,
+//!   except that it may still read that of zero-copy sends.
 
 #![allow(clippy::disallowed_types, reason = "the production backend owns the ring")]
 
 use super::error::CoreError;
 use super::stats::CoreStats;
 use crate::buf::Arena;
-use io_uring::types::{SubmitArgs, Timespec};
+use io_uring::types::{Napi, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, cqueue, squeue};
 use std::collections::VecDeque;
 use std::io;
@@ -49,6 +50,8 @@ pub(crate) enum Class {
     Net = 2,
     /// The mesh's eventfd.
     Wake = 3,
+    /// The transport's zero-copy sends.
+    ZeroCopy = 4,
 }
 
 impl Class {
@@ -63,6 +66,7 @@ impl Class {
             1 => Self::Disk,
             2 => Self::Net,
             3 => Self::Wake,
+            4 => Self::ZeroCopy,
             _ => Self::None,
         }
     }
@@ -187,6 +191,13 @@ impl Ring {
         }
     }
 
+    /// Has each wait begin by polling, for at most `window`, the receive queues of the network cards that its sockets use.
+    pub(crate) fn register_busy_poll(&mut self, window: Duration) -> io::Result<()> {
+        let micros = u32::try_from(window.as_micros()).unwrap_or(u32::MAX);
+        let mut napi = Napi::new().set_busy_poll_timeout(micros).set_prefer_busy_poll(true);
+        self.io.submitter().register_napi(&mut napi)
+    }
+
     /// Whether files are named by their index in what was registered.
     pub(crate) fn knows_files(&self) -> bool {
         self.knows_files
@@ -229,6 +240,15 @@ impl Ring {
         self.inline += 1;
         // SAFETY: passed on to the caller.
         unsafe { self.push(entry, Class::Net, data) }
+    }
+
+    /// As `push_net`, for a zero-copy send. The ring does not wait for its notification when it is closed, as that depends on the peer.
+    ///
+    /// # Safety
+    /// As `push_net`. The bytes to send must also stay unchanged until the notification has come, even if the ring has gone by then.
+    pub unsafe fn push_net_zero_copy(&mut self, entry: squeue::Entry, data: u64) {
+        // SAFETY: passed on to the caller.
+        unsafe { self.push(entry, Class::ZeroCopy, data) }
     }
 
     /// Says that a receive is queued for bytes that are in its socket already: they can join the present batch.
@@ -342,11 +362,16 @@ impl Ring {
     /// Moves up to `max` completions into `out`.
     pub(crate) fn reap(&mut self, out: &mut Vec<Completion>, max: usize) {
         for entry in self.io.completion().take(max) {
-            if !cqueue::more(entry.flags()) {
+            let class = Class::from_user_data(entry.user_data());
+            let has_ended = match class {
+                Class::ZeroCopy => !cqueue::notif(entry.flags()),
+                _ => !cqueue::more(entry.flags()),
+            };
+            if has_ended {
                 self.outstanding = self.outstanding.saturating_sub(1);
             }
             out.push(Completion {
-                class: Class::from_user_data(entry.user_data()),
+                class,
                 data: entry.user_data() & DATA_MASK,
                 result: entry.result(),
                 flags: entry.flags(),

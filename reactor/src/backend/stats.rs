@@ -72,6 +72,16 @@ pub struct CoreStats {
     pub send_queue_max: Counter,
     /// Frames refused because their connection's send queue was full.
     pub send_refusals: Counter,
+    /// Zero-copy sends that the kernel has taken.
+    pub zero_copy_sends: Counter,
+    /// Those of them that the kernel has copied after all.
+    pub zero_copy_copied: Counter,
+    /// Zero-copy sends that the kernel has refused, and that were repeated as ordinary ones.
+    pub zero_copy_refusals: Counter,
+    /// Bytes that zero-copy sends keep from being reused (gauge).
+    pub zero_copy_pinned_bytes: Counter,
+    /// For how long the kernel polls the network cards before each sleep, in microseconds (gauge).
+    pub busy_poll_us: Counter,
     /// Connections that use RDMA (gauge).
     pub rdma_connections: Counter,
     /// Connections that have switched to RDMA.

@@ -15,5 +15,6 @@ mod rig;
 mod settings;
 mod single_node;
 mod stalls;
+mod tcp;
 mod three_nodes;
 mod voters;
