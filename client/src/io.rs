@@ -56,7 +56,6 @@ use reactor::invariant::{OrBug, holds, impossible};
 use reactor::session::LinkStage;
 use reactor::{Backoff, Env, IoBuf, Mono};
 use std::collections::VecDeque;
-use verification::ForeignBuffers;
 use wire::{BLOCK_BYTES, ImageId, PoolId, SessionId};
 
 /// How long an operation takes at most where nothing is wrong, in milliseconds.
@@ -84,6 +83,13 @@ pub struct Counters {
 pub(crate) struct Announced {
     pub handle: ImageHandle,
     pub result: Result<(), IoError>,
+}
+
+/// Who can see a foreign buffer while a read into it is in flight.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ForeignBuffers {
+    Shared,
+    Private,
 }
 
 pub(crate) struct Io {

@@ -6,9 +6,9 @@
 //! A bad block may hold the data of another image. So it never lands in memory that somebody else can watch, such as a guest's, and it
 //! does not stay in the caller's buffer.
 
-use super::Io;
 use super::referrals::ZEROES;
 use super::step::NextStep;
+use super::{ForeignBuffers, Io};
 use crate::error::IoError;
 use crate::index::PartIndex;
 use crate::part::{IoKind, Part};
@@ -21,13 +21,6 @@ use wire::BLOCK_BYTES;
 const UNVERIFIED_BLOCKS_MIN: u8 = 8;
 /// For how long a node verifies all reads after a mismatch. Otherwise it would never count a drive that errs only now and then.
 const NODE_VERIFIES_MS: u64 = 600_000;
-
-/// Who can see a foreign buffer while a read into it is in flight.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum ForeignBuffers {
-    Shared,
-    Private,
-}
 
 /// Whether a part's next try, which reads `into` this memory, leaves it to the client alone to verify its blocks.
 #[inline(always)]

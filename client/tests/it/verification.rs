@@ -18,8 +18,8 @@ fn with_copies(primary: SliceId, members: &[SliceId]) -> (World, ImageHandle) {
     world.client.set_host(Host::named("host0"));
     (0..PGS).for_each(|pg| world.cluster.set_primary(pg, Some(primary)));
     world.cluster.change_records(|record| {
-        record.acting = members.iter().copied().collect();
-        record.in_sync = members.iter().copied().collect();
+        record.acting = members.to_vec();
+        record.in_sync = members.to_vec();
     });
 
     let ticket = world.client.open(&mut world.env, "disk", OpenMode::ReadWrite);
