@@ -31,6 +31,7 @@ mod route;
 mod send;
 mod stalled;
 mod step;
+mod verification;
 mod waits;
 
 use crate::bounds::{IN_FLIGHT_MAX, OPS_MAX, PARTS_MAX, PROBES_MAX};
@@ -84,6 +85,13 @@ pub(crate) struct Announced {
     pub result: Result<(), IoError>,
 }
 
+/// Who can see a foreign buffer while a read into it is in flight.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ForeignBuffers {
+    Shared,
+    Private,
+}
+
 pub(crate) struct Io {
     /// It stands before `ops`, since dropping it waits until no worker uses their buffers.
     offload: Option<Box<Offload>>,
@@ -104,6 +112,7 @@ pub(crate) struct Io {
     contention: Option<Contention>,
     copy_pauses: CopyPauses,
     own_changes: OwnChanges,
+    foreign_buffers: ForeignBuffers,
 
     /// Parts that may be sent.
     ready: VecDeque<PartIndex>,
@@ -148,6 +157,7 @@ impl Io {
             contention: None,
             copy_pauses: CopyPauses::new(),
             own_changes: OwnChanges::new(SessionId(0)),
+            foreign_buffers: ForeignBuffers::Shared,
             ready: VecDeque::with_capacity(IN_FLIGHT_MAX),
             parked: Vec::new(),
             in_flight: 0,

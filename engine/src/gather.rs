@@ -7,7 +7,7 @@
 //! objects still have their versions.
 
 use crate::layers::Layered;
-use crate::op::{OpStage, range_mask};
+use crate::op::{OpStage, range_mask, verifier_of};
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::Key;
@@ -288,7 +288,7 @@ impl Shared {
             return Ok(Some(Gathered::Coded(id)));
         }
 
-        let verifier = Verifier::Store;
+        let verifier = verifier_of(&header);
         if is_read_at_once {
             match store.read_layers(verifier, id.tagged(ticket::STACK), stack, sent, gather.plan.parts()) {
                 Ok(()) => return Ok(None),
