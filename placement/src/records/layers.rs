@@ -257,6 +257,27 @@ pub struct ImageOptions {
     pub fs: super::files::FsOptions,
 }
 
+/// The settings that an image's copies take along.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageSettings {
+    /// See `ImageOptions::labels`.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub labels: SortedMap<String, String>,
+    /// See `ImageOptions::schedule`. These are pairs, because a flattened struct cannot read numbers that are keys.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub schedule: Vec<(u64, u32)>,
+    /// See `ImageOptions::at_s`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub at_s: Option<u32>,
+    /// See `Image::limits`.
+    #[serde(skip_serializing_if = "super::map::Limits::is_none")]
+    pub limits: super::map::Limits,
+    /// Those of a file system or a store. Whether it is stopped is no setting.
+    #[serde(skip_serializing_if = "super::files::FsOptions::is_none")]
+    pub fs: super::files::FsOptions,
+}
+
 /// What the staging image of a move is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Staging {

@@ -5,6 +5,7 @@ use crate::Error;
 use crate::error::StreamError;
 use meta::txn::IMAGE_BYTES_MAX;
 use placement::files::Kind;
+use placement::layers::ImageSettings;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Write};
 use wire::fields::Fields;
@@ -14,6 +15,8 @@ const MAGIC: &[u8; 16] = b"\x89DRYSTONESTREAM\n";
 /// A source with at most this many wrong bytes in the magic is refused as a damaged stream, instead of imported as a raw disk.
 const MAGIC_FLAWS_MAX: usize = 4;
 const VERSION: u64 = 1;
+/// The version of a stream whose header has something that an older reader must not ignore: a parent, or a policy dialect.
+const STRICT_VERSION: u64 = 2;
 /// A record's head has its kind (u32), length (u32), offset (u64), payload checksum (u32) and chained checksum (u32), big-endian.
 const HEAD_BYTES: usize = 24;
 /// The longest record.
@@ -56,9 +59,25 @@ pub struct Header {
     /// Whether that volume is a store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub store: bool,
+    /// The stream creates its image as a clone of `base`, which is a snapshot of the target's image of this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
+    /// The settings of the source's image. Streams of older releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<ImageSettings>,
 }
 
 impl Header {
+    fn version(&self) -> u64 {
+        let has_dialect = self.settings.as_ref().is_some_and(|settings| settings.fs.policy_dialect.is_some());
+        if has_dialect || self.parent.is_some() { STRICT_VERSION } else { VERSION }
+    }
+
+    /// Whether the stream needs no earlier one of its image.
+    pub fn is_first(&self) -> bool {
+        self.base.is_none() || self.parent.is_some()
+    }
+
     /// The kind of the volume, or `None` for a disk.
     pub fn kind(&self) -> Option<Kind> {
         if !self.file_system {
@@ -158,7 +177,7 @@ impl<W: Write> Writer<W> {
 
         let json = serde_json::to_vec(header)?;
         let mut writer = Self { out, chain: 0 };
-        writer.write_record(BEGIN, VERSION, json.len(), &json)?;
+        writer.write_record(BEGIN, header.version(), json.len(), &json)?;
         Ok(writer)
     }
 
@@ -239,12 +258,14 @@ impl<'a> Reader<'a> {
         if kind != BEGIN {
             return Err(invalid());
         }
-        if record.offset != VERSION {
+        if !(VERSION..=STRICT_VERSION).contains(&record.offset) {
             return Err(StreamError::Version(record.offset).into());
         }
 
         let header: Header = serde_json::from_slice(&record.data).map_err(|_| invalid())?;
-        if header.disk_bytes > IMAGE_BYTES_MAX || header.snapshot.id.len() > IDENTITY_BYTES_MAX {
+        let lacks_base = header.parent.is_some() && header.base.is_none();
+        if header.disk_bytes > IMAGE_BYTES_MAX || header.snapshot.id.len() > IDENTITY_BYTES_MAX || lacks_base
+        {
             return Err(invalid());
         }
         Ok(header)
@@ -410,6 +431,24 @@ mod tests {
                 prop_assert!(error.is_some() && records.starts_with(&got), "damage {}", how);
             }
         }
+    }
+
+    #[test]
+    fn only_a_stream_that_an_older_reader_would_misread_has_the_new_version() {
+        let version_of = |header: &Header| {
+            let bytes = Writer::new(Vec::new(), header).unwrap().out;
+            assert_eq!(Reader::new(&mut &bytes[..], &mut || Ok(())).unwrap().header, *header);
+            u64::from_be_bytes(bytes[MAGIC.len() + 8..][..8].try_into().unwrap())
+        };
+
+        let mut settings = ImageSettings { schedule: vec![(3600, 2)], ..ImageSettings::default() };
+        assert_eq!(version_of(&Header { settings: Some(settings.clone()), ..Header::default() }), 1);
+
+        settings.fs.policy_dialect = Some(placement::files::PolicyDialect::Minio);
+        assert_eq!(version_of(&Header { settings: Some(settings), ..Header::default() }), 2);
+
+        let base = Some(SnapshotRef::default());
+        assert_eq!(version_of(&Header { base, parent: Some("gold".into()), ..Header::default() }), 2);
     }
 
     #[test]

@@ -119,6 +119,8 @@ impl<'a> OutgoingStream<'a> {
             from: from - from % BLOCK_BYTES as u64,
             file_system: kind.is_some(),
             store: kind == Some(placement::files::Kind::Store),
+            parent: None,
+            settings: None,
         };
         Ok(Self { header, source, base, first_window: ChangedBlocks::default(), retried: Vec::new() })
     }
