@@ -132,6 +132,7 @@ impl Contact {
             tracking: None,
             scan_count: 0,
             window_objects: WINDOW_OBJECTS,
+            ignores_limits: false,
         })
     }
 }
@@ -142,6 +143,8 @@ pub struct Cluster {
     pub contact: Contact,
     /// How many objects a transfer lists at a time. Fewer take less memory, and more scans.
     pub window_objects: usize,
+    /// The images that are opened from now on are exempt from their I/O limits.
+    pub(crate) ignores_limits: bool,
     client: Client,
     /// Whether `wait_for_change` has set up its watch.
     watching: bool,

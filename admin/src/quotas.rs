@@ -70,7 +70,7 @@ pub(crate) fn owners(cluster: &mut Cluster, view: &View, image: ImageId) -> Resu
     owners_by_name(cluster, pool, name)
 }
 
-fn owners_by_name(cluster: &mut Cluster, pool: &str, image: &str) -> Result<Vec<String>, Error> {
+pub(crate) fn owners_by_name(cluster: &mut Cluster, pool: &str, image: &str) -> Result<Vec<String>, Error> {
     let keys = cluster.keys(&[owners_of(image)])?;
     let owners = access::records(&keys).filter(|key| tenants::owns(&keys, key, pool, image));
     Ok(owners.map(|key| key.name).collect())

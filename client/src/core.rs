@@ -264,6 +264,14 @@ impl ClientCore {
         (image.is_held_volume() && !image.is_stale()).then_some(image.held_until)
     }
 
+    /// Exempts a handle from its image's I/O limits, for the provider's backups.
+    #[doc(hidden)]
+    pub fn ignore_limits(&mut self, handle: ImageHandle) {
+        if let Some(image) = self.cx.io.images.by_handle_mut(handle) {
+            image.throttle.lift();
+        }
+    }
+
     /// Lets a volume that is open for reading be written under its holder's number, until it has another holder. An import borrows the
     /// number of its claim in the same way.
     #[doc(hidden)]

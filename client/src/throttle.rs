@@ -12,6 +12,8 @@ pub(crate) struct Throttle {
     limits: Limits,
     operations: Mono,
     bytes: Mono,
+    /// The image's limits do not apply to this handle.
+    is_lifted: bool,
 }
 
 /// Reserves the next `cost_ns` of a limit that is used up until `used`. Returns when the reservation begins.
@@ -24,11 +26,16 @@ fn reserve(used: &mut Mono, earliest: Mono, cost_ns: u128) -> Mono {
 impl Throttle {
     /// Sets the limits. Returns whether they have changed, which forgives what was done under the former ones.
     pub(crate) fn set(&mut self, limits: Limits) -> bool {
-        let changed = self.limits != limits;
+        let changed = self.limits != limits && !self.is_lifted;
         if changed {
             *self = Self { limits, ..Self::default() };
         }
         changed
+    }
+
+    /// Removes the limits, and ignores later ones.
+    pub(crate) fn lift(&mut self) {
+        *self = Self { is_lifted: true, ..Self::default() };
     }
 
     /// When an operation of this many bytes may start.

@@ -42,9 +42,30 @@ pub(crate) struct Layered {
     pub(crate) is_head_too_low: bool,
     /// The image under which `LayerTable::clones` lists it.
     indexed_parent: Option<ImageId>,
+    /// Set while some of its snapshots count for no quota.
+    pub(crate) exemptions: Option<Box<Exemptions>>,
+}
+
+/// The snapshots of an image that count for no quota: see `primary::exempt`.
+#[derive(Debug, Default)]
+pub(crate) struct Exemptions {
+    snapshots: SortedSet<Layer>,
+    /// All other views, which the image's owner is charged for.
+    pub(crate) charged: Tree,
+    /// Differs whenever `charged` may.
+    pub(crate) generation: u64,
 }
 
 impl Layered {
+    fn set_exempt(&mut self, snapshot: Layer, is_exempt: bool) {
+        if is_exempt {
+            self.exemptions.get_or_insert_default().snapshots.insert(snapshot);
+        } else if let Some(exemptions) = &mut self.exemptions {
+            exemptions.snapshots.remove(&snapshot);
+        }
+        self.exemptions.take_if(|exemptions| exemptions.snapshots.is_empty());
+    }
+
     /// Its record, if all of its records can be relied on.
     pub(crate) fn record(&self) -> Option<&Layers> {
         self.record.as_ref().filter(|_| self.damaged.is_empty() && !self.is_head_too_low)
@@ -121,6 +142,10 @@ pub(crate) struct LayerTable {
     unusable: SortedSet<ImageId>,
     /// The images whose heads have at least `GAPS_KEPT` gaps.
     with_many_gaps: SortedSet<ImageId>,
+    /// The images that have exemptions.
+    with_exemptions: SortedSet<ImageId>,
+    /// The last `Exemptions::generation` that was given out.
+    last_generation: u64,
     pub(crate) seen: Revision,
     /// When `seen` arrived.
     pub(crate) seen_at: Mono,
@@ -163,7 +188,7 @@ impl LayerTable {
 
             let snapshot = match change {
                 LayerChange::Head(_) => None,
-                LayerChange::Snapshot(layer, _) => Some(*layer),
+                LayerChange::Snapshot(layer, _) | LayerChange::Exemption(layer, _) => Some(*layer),
             };
             self.removals.remove(&(*image, snapshot));
             if layered.damaged.remove(&snapshot) {
@@ -177,6 +202,7 @@ impl LayerTable {
                     }
                 }
                 LayerChange::Snapshot(_, Record::Is(lineage)) => layered.tree.insert(lineage),
+                LayerChange::Exemption(layer, is_exempt) => layered.set_exempt(layer, is_exempt),
                 LayerChange::Head(Record::Damaged) | LayerChange::Snapshot(_, Record::Damaged) => {
                     layered.damaged.insert(snapshot);
                 }
@@ -201,6 +227,7 @@ impl LayerTable {
             if is_settled && let Some(layered) = self.images.get_mut(image) {
                 if let Some(snapshot) = snapshot {
                     layered.tree.remove(*snapshot);
+                    layered.set_exempt(*snapshot, false);
                 } else {
                     layered.remove_head();
                     layered.record = None;
@@ -231,6 +258,8 @@ impl LayerTable {
             self.clones.extend(parent.map(|parent| (parent, image)));
         }
 
+        self.reindex_exemptions(image);
+
         let record = self.of(image).and_then(Layered::record);
         if record.is_some_and(|record| record.head.gaps.len() >= GAPS_KEPT) {
             self.with_many_gaps.insert(image);
@@ -246,6 +275,29 @@ impl LayerTable {
                 self.unusable.remove(&image);
             }
         }
+    }
+
+    fn reindex_exemptions(&mut self, image: ImageId) {
+        let Some(Layered { tree, exemptions: Some(exemptions), .. }) = self.images.get_mut(&image) else {
+            self.with_exemptions.remove(&image);
+            return;
+        };
+
+        exemptions.charged = tree.clone();
+        for snapshot in &exemptions.snapshots {
+            exemptions.charged.remove(*snapshot);
+        }
+        self.last_generation += 1;
+        exemptions.generation = self.last_generation;
+        self.with_exemptions.insert(image);
+    }
+
+    pub(crate) fn has_exemptions(&self) -> bool {
+        !self.with_exemptions.is_empty()
+    }
+
+    pub(crate) fn exemptions_of(&self, image: ImageId) -> Option<&Exemptions> {
+        self.of(image)?.exemptions.as_deref()
     }
 
     /// See `Seen::unusable`.

@@ -136,6 +136,8 @@ pub enum LayerChange {
     Head(Record<(Layers, Revision)>),
     /// A change of a snapshot's record.
     Snapshot(Layer, Record<Lineage>),
+    /// Whether the blocks that only this snapshot holds count for no quota. It follows the change of the snapshot's record.
+    Exemption(Layer, bool),
 }
 
 /// What the control core sends to a data core.

@@ -41,6 +41,8 @@ pub(crate) struct Rounds {
     pub(crate) stable_pending: Vec<usize>,
     /// The slice that had the last turn to move blocks.
     pub(crate) moving: usize,
+    /// PGs that have to count what exempt snapshots hold.
+    pub(crate) counting: VecDeque<Key>,
     /// PGs with a report due.
     pub(crate) reports: Vec<Key>,
     /// The state of some PG may have changed, so `reports` is checked at the end of this batch.

@@ -9,6 +9,9 @@ pub const CLUSTER_NAME: &str = "/name";
 /// Key of a count that rises whenever a person gives data up. Snapshots may have changed then, so no difference may build on them.
 pub const LOSSES: &str = "/losses";
 
+/// Key of the `txn::pool_losses::PoolLosses`. Whoever reads [`LOSSES`] as a prefix gets it, too.
+pub const POOL_LOSSES: &str = "/losses/pools";
+
 /// Prefix of the keys that say who sends an image where. Each is bound to that command's lease.
 pub const SENDING: &str = "/sending/";
 

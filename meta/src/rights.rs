@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::key::{CLOCK, CLUSTER_NAME, LOSSES, NOTES, SEND_HISTORY, SENDING};
+use crate::key::{CLOCK, CLUSTER_NAME, LOSSES, NOTES, POOL_LOSSES, SEND_HISTORY, SENDING};
 use crate::s3_endpoint::S3_ENDPOINT;
 use crate::s3_traffic::S3_TRAFFIC;
 use crate::view::View;
@@ -25,13 +25,14 @@ pub const CLIENT_DENIED: &str =
 /// What a monitor does not see.
 const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
 /// The keys that every user sees.
-const COMMON_KEYS: [&str; 12] = [
+const COMMON_KEYS: [&str; 13] = [
     key::CLUSTER,
     S3_ENDPOINT,
     CLUSTER_NAME,
     key::SETTINGS,
     CLOCK,
     LOSSES,
+    POOL_LOSSES,
     placement::losses::VOLUME_LOSSES,
     placement::losses::LOSS_INDEX,
     placement::connectivity::NETWORK_VERDICT,

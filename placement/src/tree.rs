@@ -9,7 +9,7 @@ use wire::layers::{Level, blocks};
 use wire::{Layer, OBJECT_BLOCKS};
 
 /// The views of one image, by their top layers.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Tree {
     views: SortedMap<Layer, Lineage>,
     /// The first layer of each branch, the layer that it grows from, and how many views have it.

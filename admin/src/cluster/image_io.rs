@@ -105,6 +105,10 @@ impl Cluster {
             AdminError::NotFound => Error::not_found("image", name),
             source => Error::Admin { what: format!("open image {name}"), source },
         })?;
+        if self.ignores_limits {
+            self.client.ignore_limits(handle);
+        }
+
         let size_bytes = self.client.info(handle).map_or(0, |info| info.size_bytes);
         Ok(OpenImage { handle, size_bytes })
     }

@@ -3,17 +3,21 @@
 //! | | |
 //! |---|---|
 //! | export | `source` holds one instant, `changes` finds the blocks, `send` reads them, `format` has the bytes. `diff` only lists the blocks |
-//! | import | `receive` applies them, and `claim` keeps the target closed while it is not whole |
-//! | `image send` | `replicate` decides what to send and `retention` what to prune. `remote` calls the `receiver` over a `channel`. `verify` finds lost blocks there, and `lease` serialises and records the runs |
+//! | import | `receive` applies them, and `claim` keeps the target closed while it is not whole. `settings` has what a copy takes along. `rbd` applies Ceph's differences in the same way |
+//! | `image send` | `replicate` decides what to send, `parents` what a clone can share, `exposure` what a loss has outdated, and `retention` what to prune. `remote` calls the `receiver` over a `channel`, within a `bandwidth`; `local` runs that as a thread. `verify` finds lost blocks there, and `lease` serialises and records the runs |
 //! | `image move` | `relocate` streams each snapshot into a staging image, through a `pipe` |
 
+pub mod bandwidth;
 pub mod changes;
 mod channel;
 mod claim;
 pub mod diff;
+pub mod exposure;
 pub mod format;
 mod lease;
+pub mod local;
 pub mod lost;
+pub mod parents;
 mod pipe;
 pub mod receive;
 pub mod receiver;
@@ -22,6 +26,7 @@ pub mod remote;
 pub mod replicate;
 pub mod retention;
 pub mod send;
+pub mod settings;
 pub mod source;
 mod verify;
 

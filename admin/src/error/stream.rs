@@ -7,7 +7,7 @@ use thiserror::Error;
 
 /// A target that is written or open may be the live image, which no hint should lead anybody to close or roll back.
 const FAILOVER_ADVICE: &str = "if this image has taken over after a failover, leave it as it is: stop sending to it, \
-                               and send it in the other direction";
+                               and send it in the other direction, with --restore if the other side has been written too";
 
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StreamError {
@@ -47,6 +47,16 @@ pub enum StreamError {
         /// The snapshot that the image should be equal to.
         snapshot: String,
     },
+
+    /// Source and target were both written since the snapshot that they have in common.
+    #[error("on the target: image {image} has changed since snapshot {snapshot:?}, and so has the source")]
+    Split { image: String, snapshot: String },
+
+    /// A snapshot was sent to an image that has it already, and has changed since.
+    #[error(
+        "the target has snapshot {snapshot:?} already, but its image {image} has changed since, and stays as it is"
+    )]
+    NotRestored { image: String, snapshot: String },
 
     #[error("a full stream makes a new image, and {0:?} exists")]
     Exists(String),
@@ -118,6 +128,21 @@ impl StreamError {
                     "{FAILOVER_ADVICE}. Only if it is to remain a backup: `drystone snap create {kept}` keeps the changes, \
                      `drystone snap rollback {base}` undoes them, and the command can be repeated"
                 )
+            }
+            Self::Split { image, snapshot } => {
+                let new_name = dated_name("changed", support_os::deadline::wall_ms(), []);
+                let kept = meta::txn::last_word(&format!("{image}@{new_name}"));
+                let base = meta::txn::last_word(&format!("{image}@{snapshot}"));
+                format!(
+                    "each side has writes that the other lacks. Decide which one is to go on, and send from there with \
+                     --restore, which keeps the other's contents in a snapshot. If the target is only a backup, \
+                     `drystone snap create {kept}` and `drystone snap rollback {base}` there do the same"
+                )
+            }
+            Self::NotRestored { .. } => {
+                "--restore makes the image equal to the snapshot, and keeps its present \
+                 contents in another one. With --as it is restored under a new name"
+                    .into()
             }
             Self::Exists(_) => "choose another name for the new image".into(),
             Self::NoPool => "`drystone pool ls` shows what there is".into(),

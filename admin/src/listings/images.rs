@@ -2,6 +2,7 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
+use crate::data::stream::settings;
 use crate::error::SilentNode;
 use crate::family::{CloneDepth, CloneGraph, ImageDetails, SnapshotDetails};
 use crate::units::Seconds;
@@ -12,7 +13,7 @@ use meta::image_order::{FoundImages, ImageSearch, has_label};
 use meta::selection::ImageSet;
 use meta::txn::last_word;
 use placement::files::Kind;
-use placement::layers::{self, Snapshot};
+use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, ImageUser, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -82,6 +83,8 @@ pub struct ImageFilter {
     pub label: Vec<String>,
     /// Include the images in the trash.
     pub all: bool,
+    /// Include the images of file systems and stores.
+    pub volumes: bool,
     /// Do not ask the nodes who has the images open.
     pub no_users: bool,
 }
@@ -98,7 +101,7 @@ pub struct ImageListing {
     pub silent: Vec<SilentNode>,
 }
 
-/// Lists the images that are disks. File systems and stores are only counted.
+/// Lists the images that are disks. File systems and stores are only counted, unless the filter asks for them.
 pub fn list(cluster: &mut Cluster, filter: &ImageFilter) -> Result<ImageListing, Error> {
     list_page(cluster, filter, None)
 }
@@ -141,7 +144,8 @@ impl ImageFilter {
 
     /// Whether an image that matches is listed, and not only counted.
     fn lists(&self, image: &Image) -> bool {
-        Kind::of(&image.name).is_none() && (self.all || image.state() != ImageState::Trashed)
+        (self.volumes || Kind::of(&image.name).is_none())
+            && (self.all || image.state() != ImageState::Trashed)
     }
 }
 
@@ -190,7 +194,7 @@ pub fn list_page(
     images.retain(|details| is_in_pool(&details.image) && filter.has_name_and_labels(details));
 
     let mut volumes = Vec::new();
-    for &kind in Kind::ALL.iter() {
+    for &kind in Kind::ALL.iter().filter(|_| !filter.volumes) {
         let count = images.extract_if(.., |details| Kind::of(&details.image.name) == Some(kind)).count();
         if count > 0 {
             volumes.push((kind, count));
@@ -213,7 +217,7 @@ pub fn search(
     filter: &ImageFilter,
     search: ImageSearch,
 ) -> Result<Option<(Vec<ListedImage>, FoundImages)>, Error> {
-    if filter.prefix.is_some() {
+    if filter.prefix.is_some() || filter.volumes {
         return Ok(None);
     }
 
@@ -231,6 +235,10 @@ pub fn search(
 pub struct ImageInfo {
     #[serde(flatten)]
     pub listed: ListedImage,
+    /// What the image is a copy of. Null unless `image send` has written it.
+    pub copy_of: Option<CopySource>,
+    /// The kinds of settings that it has from its source, and that `image apply-settings` would put into effect.
+    pub dormant_settings: Vec<&'static str>,
     /// The space that the image and its snapshots take. Null if it was not counted.
     pub space: Option<ImageSpace>,
     /// Why the space could not be counted. Null unless that was tried and failed.
@@ -242,6 +250,33 @@ pub struct ImageInfo {
     /// The record of the snapshot that the request named.
     #[serde(skip)]
     pub snapshot_record: Option<Snapshot>,
+}
+
+/// The image that `image send` has brought a copy from.
+#[derive(Serialize, JsonSchema)]
+pub struct CopySource {
+    /// The ID of the source's cluster.
+    pub cluster: String,
+    /// The source's name at the last run. Null if that was a run of an older release.
+    pub image: Option<String>,
+    /// The snapshot that arrived last. Null if it was removed.
+    pub snapshot: Option<String>,
+    /// Whether the copy has been attached for writing or served since.
+    pub was_used: bool,
+}
+
+impl CopySource {
+    fn read(cluster: &mut Cluster, options: &ImageOptions) -> Result<Option<Self>, Error> {
+        let Some(copy) = &options.copy_of else { return Ok(None) };
+        let last = cluster.snapshot_at(options.image, copy.layer)?.filter(|snapshot| !snapshot.hidden);
+
+        Ok(Some(Self {
+            cluster: copy.source.split(':').next().unwrap_or_default().to_owned(),
+            image: copy.source_name.clone(),
+            snapshot: last.map(|snapshot| snapshot.name),
+            was_used: !settings::is_unused_copy(cluster, options)?,
+        }))
+    }
 }
 
 impl ImageInfo {
@@ -269,8 +304,11 @@ impl ImageInfo {
 
         let mut snapshots = add_snapshot_space(cluster, snapshot_details, space.as_ref())?;
         let snapshot = if named_snapshot.is_some() { snapshots.pop() } else { None };
+        let options = cluster.options(image.id)?;
         Ok(Self {
             listed: ListedImage::new(details, &report),
+            copy_of: CopySource::read(cluster, &options)?,
+            dormant_settings: options.dormant.as_deref().map(settings::names_in).unwrap_or_default(),
             space,
             space_error,
             snapshot,

@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::cluster::names::new_image;
 use crate::context::{Bar, Context, ProgressEvent};
 use crate::data::stream::format::{self, Reader, StreamSummary, is_stream};
-use crate::data::stream::receive::{self, StreamTarget};
+use crate::data::stream::receive::{self, StreamTarget, Takeover};
 use crate::data::transfer::{
     self, DEFAULT_DEPTH, ImportSource, InterruptibleReader, OnOverflow, TransferOptions, TransferStats,
     read_full,
@@ -221,6 +221,10 @@ pub struct Abort {
     /// The image.
     #[arg(long = "abort")]
     pub name: String,
+    /// Also while the import is still connected, as when its sender has died. It is fenced.
+    #[arg(long)]
+    #[serde(default)]
+    pub force: bool,
 }
 
 impl Operation for Abort {
@@ -241,7 +245,13 @@ impl Operation for Abort {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
-        receive::abort(cluster, &self.name)?;
+        let takeover = if self.force { Takeover::Force } else { Takeover::IfIdle };
+        receive::abort(cluster, &self.name, takeover).map_err(|mut error| {
+            if let Error::InUse { why, .. } = &mut error {
+                why.may_force = !self.force;
+            }
+            error
+        })?;
         done(format!("import into image {} given up", self.name))
     }
 }
@@ -478,7 +488,7 @@ fn remove_leftover(
     stop: &Stop,
 ) -> Result<(), Error> {
     if receive::unfinished(cluster, name)?.is_some() {
-        return receive::abort(cluster, name);
+        return receive::abort(cluster, name, Takeover::IfIdle);
     }
 
     let image = match cluster.image(name) {

@@ -4,13 +4,17 @@ use super::fields::{self, DEPTH_MAX, SecretText};
 use super::snapshot::Retention;
 use super::{
     ApplyResult, Definition, Done, Fields, Operation, Outcome, PlanResult, Planned, RequiredRole, done,
+    require,
 };
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Context, ProgressEvent};
+use crate::data::stream::bandwidth::Bandwidth;
+use crate::data::stream::parents::ancestors_to_send;
 use crate::data::stream::remote::Route;
 use crate::data::stream::replicate::{SendJob, SendReport, Transfer, replicate};
 use crate::data::stream::retention::RetentionPolicy;
+use crate::data::stream::settings;
 use crate::data::transfer::{DEFAULT_DEPTH, TransferOptions};
 use crate::error::doing;
 use crate::plan::Plan;
@@ -19,6 +23,8 @@ use clap::builder::Resettable;
 use clap::{ArgGroup, Args};
 use meta::txn::edit::Edit;
 use meta::txn::some_of;
+use placement::layers::ImageSettings;
+use placement::{Image, ImageState};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::io::Write;
@@ -31,10 +37,8 @@ use wire::access::Key;
 pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<SendImage>("image/send").connecting_out().substituting(key_file_flag),
     Definition::of::<ForgetSends>("image/forget-sends").command("image send --forget"),
+    Definition::of::<ApplySettings>("image/apply-settings").command("image apply-settings"),
 ];
-
-/// How long a send waits for data to move, unless the request says it.
-const DEFAULT_TIMEOUT: Seconds = Seconds(15 * 60);
 
 /// Brings an image's copy on another cluster up to date. Over HTTP it takes an administrator's key.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -83,6 +87,25 @@ pub struct SendImage {
     #[arg(long)]
     #[serde(default)]
     pub verify: bool,
+    /// Make the target's image equal to what is sent, and keep its present contents in a snapshot. A new image gets its settings.
+    #[arg(long)]
+    #[serde(default)]
+    pub restore: bool,
+    /// First send the snapshots that the image was cloned from, so that the copies share their blocks.
+    #[arg(long, conflicts_with = "flatten")]
+    #[serde(default)]
+    pub parents: bool,
+    /// Give the first copy of a clone all its data, even if the target has its parent.
+    #[arg(long)]
+    #[serde(default)]
+    pub flatten: bool,
+    /// Send at most this many bytes per second.
+    #[arg(long, value_name = "SIZE")]
+    pub bandwidth: Option<ByteSize>,
+    /// Exempt the run from the image's I/O limits. This takes an administrator's key.
+    #[arg(long)]
+    #[serde(default)]
+    pub ignore_limits: bool,
     /// Requests of 1 MiB in flight.
     #[arg(long, default_value_t = DEFAULT_DEPTH, value_parser = clap::value_parser!(u16).range(1..=DEPTH_MAX))]
     #[serde(skip, default = "fields::default_depth")]
@@ -112,8 +135,9 @@ fn write_key_file(text: &SecretText) -> Result<NamedTempFile, Error> {
 }
 
 pub struct PlannedSend {
-    job: SendJob,
-    /// The job's route names this file, which is removed when it is dropped.
+    /// The runs for the image's ancestors, and last the one for the image.
+    jobs: Vec<SendJob>,
+    /// The jobs' route names this file, which is removed when it is dropped.
     _key_file: Option<NamedTempFile>,
 }
 
@@ -145,18 +169,34 @@ impl Operation for SendImage {
             crate::cluster::addresses(fields::given(&self.to, "to")?)?;
         }
 
+        if self.ignore_limits {
+            RequiredRole::Administrator.check(cluster)?;
+        }
+        require(
+            self.bandwidth.is_none_or(|rate| rate.0 > 0),
+            "send with a bandwidth of 0",
+            "leave it out for no limit",
+        )?;
+        require(
+            !(self.parents && self.flatten),
+            "send the parents of a flattened copy",
+            "leave one of the two out",
+        )?;
+
         let key_file = self.to_key.as_ref().map(write_key_file).transpose()?;
         let mut job = SendJob {
-            spec: self.image.clone(),
-            route: self.route(key_file.as_ref())?,
-            name: None,
             pool: self.pool.clone(),
             names_pool: self.names_pool.clone(),
             keep: self.retention_policy()?,
-            timeout: Duration::from_secs(self.timeout.unwrap_or(DEFAULT_TIMEOUT).0),
+            timeout: self.timeout.map_or(SendJob::DEFAULT_TIMEOUT, |timeout| Duration::from_secs(timeout.0)),
             verify: self.verify,
             dry_run: context.is_dry_run(),
             depth: self.depth,
+            restore: self.restore,
+            flatten: self.flatten,
+            bandwidth: self.bandwidth.map(|rate| Bandwidth::new(rate.0)),
+            ignore_limits: self.ignore_limits,
+            ..SendJob::new(&self.image, self.route(key_file.as_ref())?)
         };
 
         if let Some(name) = &self.name {
@@ -167,35 +207,62 @@ impl Operation for SendImage {
         }
 
         let what = format!("send {}", self.image);
-        if job.dry_run {
+        let mut jobs = if self.parents { jobs_of_ancestors(cluster, &job)? } else { Vec::new() };
+        jobs.push(job);
+
+        if context.is_dry_run() {
             // Only the target knows what it lacks, so the job itself makes the forecast.
-            let forecast = run_job(cluster, context, &job)?;
+            let forecast = run_jobs(cluster, context, &jobs)?;
             let plan = Plan::with(what, forecast.text.lines());
             return Ok(Planned::Finished(forecast, plan));
         }
 
-        let plan = Plan::with(what, ["the target gets what it lacks"]);
-        Ok(Planned::Proceed(PlannedSend { job, _key_file: key_file }, plan))
+        let send = PlannedSend { jobs, _key_file: key_file };
+        if self.restore {
+            let effect = "an image of that name on the target is overwritten, after its contents are kept in a snapshot";
+            return Ok(Planned::Confirm(send, Plan::with(what, [effect])));
+        }
+        Ok(Planned::Proceed(send, Plan::with(what, ["the target gets what it lacks"])))
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, send: PlannedSend) -> ApplyResult<Self> {
-        run_job(cluster, context, &send.job)
+        run_jobs(cluster, context, &send.jobs)
     }
 }
 
-fn run_job(
+/// The runs that bring the target the snapshots which a job's image inherits from. They keep their names, and prune nothing.
+fn jobs_of_ancestors(cluster: &mut Cluster, job: &SendJob) -> Result<Vec<SendJob>, Error> {
+    let (image, _) = cluster.resolve(&job.spec)?;
+    let jobs = ancestors_to_send(cluster, &image)?.into_iter().map(|(ancestor, snapshot)| SendJob {
+        spec: format!("{}@{}", ancestor.name, snapshot.name),
+        name: None,
+        keep: RetentionPolicy::default(),
+        restore: false,
+        ..job.clone()
+    });
+    Ok(jobs.collect())
+}
+
+/// Runs the jobs in order. The report is that of the last one, with the transfers and warnings of all.
+fn run_jobs(
     cluster: &mut Cluster,
     context: &dyn Context,
-    job: &SendJob,
+    jobs: &[SendJob],
 ) -> Result<Outcome<SendReport>, Error> {
     let stop = context.stop()?;
-    let bar = context.bar("sending", Some(0));
-    let options = TransferOptions { depth: job.depth.into(), ..TransferOptions::new(&bar, &stop) };
+    let mut report = SendReport::default();
 
-    let report = replicate(cluster, job, options);
-    bar.report(ProgressEvent::End);
+    for job in jobs {
+        let bar = context.bar("sending", Some(0));
+        let options = TransferOptions { depth: job.depth.into(), ..TransferOptions::new(&bar, &stop) };
+        let result = replicate(cluster, job, options);
+        bar.report(ProgressEvent::End);
 
-    let report = report?;
+        let earlier = std::mem::replace(&mut report, result?);
+        report.transfers.splice(..0, earlier.transfers);
+        report.warnings.splice(..0, earlier.warnings);
+    }
+
     for warning in &report.warnings {
         context.note(&format!("warning: {warning}"));
     }
@@ -229,26 +296,76 @@ impl Operation for ForgetSends {
     }
 }
 
+/// Puts the settings that a copy has brought from its source into effect: labels, schedule, limits, quota, exports, port and domains.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ApplySettings {
+    /// The image, as fs/NAME or s3/NAME for a file system or a store.
+    pub name: String,
+}
+
+impl Operation for ApplySettings {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = Image;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let image = cluster.image_to_change(&self.name)?;
+        let what = format!("apply the settings of image {}", image.name);
+        require(image.state() == ImageState::Ready, &what, &format!("it is {}", image.state()))?;
+
+        let dormant = cluster.options(image.id)?.dormant.map(|dormant| describe_settings(&dormant));
+        let effect = match dormant {
+            Some(settings) => format!("it gets its source's {settings}, unless it has its own"),
+            None => "it has no dormant settings".to_owned(),
+        };
+        Ok(Planned::Proceed(image, Plan::new(what, effect)))
+    }
+
+    fn check(&self, cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
+        let edit = Edit::ApplySettings { image: image.id, name: image.name.clone() };
+        cluster.dry_run::<Vec<String>>(edit).map(drop)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, image: Image) -> ApplyResult<Self> {
+        let Some(dormant) = cluster.options(image.id)?.dormant else {
+            return done(format!("image {} has no dormant settings", image.name));
+        };
+
+        for warning in settings::apply(cluster, &image)? {
+            context.note(&format!("warning: {warning}"));
+        }
+        done(format!("image {} has its source's {}", image.name, describe_settings(&dormant)))
+    }
+}
+
+fn describe_settings(dormant: &ImageSettings) -> String {
+    settings::names_in(dormant).join(", ")
+}
+
 fn describe_report(report: &SendReport) -> String {
     let send = if report.dry_run { "would send" } else { "sent" };
     let at_most = if report.dry_run { "at most " } else { "" };
     let remove = if report.dry_run { "would remove" } else { "removed" };
     let mut lines = Vec::new();
 
-    for Transfer { snapshot, base, resumed_bytes, data_bytes } in &report.transfers {
+    for Transfer { image, snapshot, base, resumed_bytes, data_bytes } in &report.transfers {
         let rest = if *resumed_bytes > 0 { "the rest of " } else { "" };
         let since = match base {
             Some(base) => format!("since {base}"),
             None => "in full".to_owned(),
         };
         let size = ByteSize(*data_bytes);
-        lines.push(format!("{send} {rest}{}@{snapshot} {since}: {at_most}{size}", report.image));
+        lines.push(format!("{send} {rest}{image}@{snapshot} {since}: {at_most}{size}"));
     }
 
     if lines.is_empty() {
         lines.push("the target has that snapshot already".to_owned());
     }
 
+    if let Some(name) = &report.kept_as {
+        lines.push(format!("the target's former contents are kept as {}@{name}", report.target));
+    }
     for (side, names) in [("source", &report.pruned_source), ("target", &report.pruned_target)] {
         if !names.is_empty() {
             lines.push(format!("{remove} from the {side}: {}", some_of(names)));

@@ -9,7 +9,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::export::Export;
 use admin::operations::resize::Resize;
-use admin::operations::{clone, image, relocate};
+use admin::operations::{clone, image, relocate, send};
 use clap::Subcommand;
 use transfer::{ImportArgs, SendArgs};
 
@@ -25,7 +25,8 @@ pub enum ImageCommand {
     #[command(alias = "list")]
     #[command(after_help = "Examples:
   drystone image ls
-  drystone image ls --pool ssd --label owner=anna")]
+  drystone image ls --pool ssd --label owner=anna
+  drystone image ls --volumes --json")]
     Ls(show::ListArgs),
     /// Show an image or snapshot, the space that it takes, and who has it open
     #[command(after_help = "Examples:
@@ -146,6 +147,14 @@ only when all of it is there.")]
     },
     /// Keep a copy of an image on another cluster
     Send(Box<SendArgs>),
+    /// Put the settings that a copy has brought from its source into effect, when it takes over
+    #[command(after_help = "Examples:
+  drystone image apply-settings vm1
+  drystone image apply-settings fs/home
+
+They are its labels, schedule and limits, and of a file system or store also its quota, exports, port and domains.
+What has been set on the copy itself stays.")]
+    ApplySettings(WithConsent<send::ApplySettings>),
     /// The other end of `image send`, which starts it
     Receive,
 }
@@ -175,6 +184,7 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
         ImageCommand::Move { change, abort: true } => {
             global.asking(change.consent).perform(cluster, relocate::AbortMove { name: change.request.name })
         }
+        ImageCommand::ApplySettings(change) => global.change(cluster, change),
         ImageCommand::Clone(change) => global.change(cluster, change),
         ImageCommand::Copy(change) => global.change(cluster, change),
         ImageCommand::Rename(change) => global.change(cluster, change),

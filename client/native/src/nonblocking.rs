@@ -195,6 +195,12 @@ impl Client {
         self.core.with(|client, env| client.reopen(env, name, mode, token))
     }
 
+    /// See `ClientCore::ignore_limits`.
+    #[doc(hidden)]
+    pub fn ignore_limits(&mut self, image: ImageHandle) {
+        self.core.service_mut().ignore_limits(image);
+    }
+
     /// See `ClientCore::borrow_hold`.
     #[doc(hidden)]
     pub fn borrow_hold(&mut self, image: ImageHandle, number: wire::HoldNumber) {

@@ -277,6 +277,7 @@ impl DataCore {
         self.pump_divergences(env);
         self.pump_splits(env);
         self.pump_recovery(env);
+        self.pump_counts(env);
         self.pump_purges(env);
         self.pump_scrubs(env);
         self.pump_orphans(env);

@@ -92,6 +92,21 @@ impl DataCore {
         self.shared.wake_in(env, 0);
     }
 
+    /// Gives one PG a turn to count the blocks for quotas, within the background's share.
+    pub(crate) fn pump_counts(&mut self, env: &mut dyn Env) {
+        if self.shared.rounds.counting.is_empty() {
+            return;
+        }
+        if let BackgroundTurn::Wait(until) = self.shared.background_turn(env) {
+            return self.shared.wake_at(env, until);
+        }
+
+        if let Some(key) = self.shared.rounds.counting.pop_front() {
+            self.step(env, key, PgEvent::Turn(PgJob::Count));
+        }
+        self.shared.wake_in(env, 0);
+    }
+
     /// Begins to resolve divergences up to the bound, whether or not somebody waits for their objects.
     pub(crate) fn pump_divergences(&mut self, env: &mut dyn Env) {
         if self.shared.rounds.divergent.is_empty() {

@@ -75,6 +75,7 @@ impl Primary {
 
         if makes_whiteouts {
             Self::compact_if_empty(cx, object);
+            self.charges.note_discard(object.image.base());
         }
         self.schedule_quota_report(cx);
 

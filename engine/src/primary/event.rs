@@ -90,6 +90,8 @@ pub(crate) enum PgJob {
     Purge,
     Scrub,
     Report,
+    /// Of the blocks that count for quotas.
+    Count,
 }
 
 impl Primary {
@@ -149,6 +151,7 @@ impl Primary {
             PgEvent::Turn(PgJob::Purge) => self.on_purge_turn(cx),
             PgEvent::Turn(PgJob::Scrub) => self.on_scrub_turn(cx),
             PgEvent::Turn(PgJob::Report) => self.on_report_turn(cx),
+            PgEvent::Turn(PgJob::Count) => self.on_count_turn(cx),
         }
     }
 

@@ -7,7 +7,7 @@
 //! | subject | modules, in the order of reading |
 //! |---|---|
 //! | the data path | `objects`, `order`, `append`, `commit`, `read`, `merge`, `dedup`, `stripe_query` |
-//! | snapshots and clones | `layered`, `seal`, `compact` |
+//! | snapshots and clones | `layered`, `seal`, `compact`, `exempt` |
 //! | from a record to serving | `epoch`, `activate`, `peering`, `listing`, `compat`, `reach`, `report` |
 //! | copies that differ or are bad | `newest`, `late`, `late_verdict`, `decision`, `fetch`, `damage`, `former` |
 //! | the background | `backfill`, `recovery`, `push`, `priority`, `purge`, `scrub` |
@@ -43,6 +43,7 @@ mod decision;
 mod dedup;
 mod epoch;
 mod event;
+mod exempt;
 pub(crate) mod fetch;
 mod former;
 mod in_flight;
@@ -82,6 +83,7 @@ use coded::RowRead;
 use engine_store::Group;
 use fetch::Fetch;
 use reactor::invariant::{OrBug, holds};
+use state::charges::Charges;
 use state::damage::DamageList;
 use state::divergences::Divergences;
 use state::late::LateFindings;
@@ -144,6 +146,7 @@ pub(crate) struct Primary {
     purging: Purging,
     scrubs: Scrubs,
     reports: Reports,
+    charges: Charges,
 }
 
 impl Primary {

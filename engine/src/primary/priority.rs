@@ -86,7 +86,10 @@ impl Primary {
     #[inline]
     pub(super) fn lacks_space_for(&self, cx: &PgContext, kind: OpKind, object: ObjectId, mask: u32) -> bool {
         let is_over_quota = cx.shared.cluster_settings.images.is_over_quota(object.image);
-        self.is_full_for(cx, kind, object, mask) || (is_over_quota && takes_space(cx, kind, object, mask))
+        let exceeds_quota = is_over_quota
+            && takes_space(cx, kind, object, mask)
+            && !super::exempt::replaces_own_blocks(cx, kind, object, mask);
+        exceeds_quota || self.is_full_for(cx, kind, object, mask)
     }
 
     /// Whether a change shrinks an object for which these members have no room. Waiting for them would keep a full pool full.

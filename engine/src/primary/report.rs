@@ -61,7 +61,7 @@ impl Primary {
             objects: group.map_or(0, |group| group.objects),
             bytes: group.map_or(0, |group| group.blocks * BLOCK_BYTES as u64),
             missing: self.members.missing_copies(),
-            images_digest: group.map(|group| group.images_digest),
+            images_digest: group.map(|group| group.images_digest.wrapping_add(self.charges.version())),
         }
     }
 
@@ -94,6 +94,8 @@ impl Primary {
     }
 
     pub(super) fn on_report_turn(&mut self, cx: &mut PgContext) {
+        self.review_charges(cx);
+
         let condition = PgCondition { state: self.state_of(cx), flags: self.flags_of(cx), epoch: self.epoch };
         let counts = self.counts(cx);
 
@@ -114,7 +116,7 @@ impl Primary {
     }
 
     fn publish_report(&self, cx: &mut PgContext, condition: PgCondition) {
-        let images = self.local_group(cx).map(|group| group.images.clone());
+        let images = self.local_group(cx).and_then(|group| self.charges.charge(&group.images));
         cx.send_control(ToControl::PgReport(PgReport { images, ..self.report_with_state(condition.name()) }));
     }
 

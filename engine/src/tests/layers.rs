@@ -320,3 +320,62 @@ fn empty_objects_that_an_earlier_release_left_are_deleted() {
     (1..40).filter(|index| *index != 7).for_each(|index| await_nothing(&mut c, object(index)));
     assert_eq!(c.get(conn, 7, 0), 1);
 }
+
+/// The blocks that a node has last reported for the image.
+fn charged(c: &Cluster, node: usize) -> Option<u64> {
+    let told = c.told();
+    let report = told.iter().rev().find_map(|(from, msg)| match msg {
+        crate::msg::ToControl::PgReport(report) if *from == node => Some(report),
+        _ => None,
+    });
+    Some(report?.images.as_ref()?.first()?.1)
+}
+
+/// An image of four blocks, with an exempt snapshot.
+fn backed_up() -> (Cluster, ConnId) {
+    let (mut c, conn) = written();
+    tell_layers(&mut c, 20, &[snapshot().to_vec(), vec![LayerChange::Exemption(Layer::BASE, true)]].concat());
+    settle(&mut c, 20);
+    (c, conn)
+}
+
+#[test]
+fn blocks_that_only_an_exempt_snapshot_holds_are_not_charged_by_any_primary() {
+    let (mut c, conn) = backed_up();
+    // More objects than one turn examines.
+    for index in 1..=300 {
+        c.put(conn, index, 0, 1);
+    }
+    for block in [0, 1, 4] {
+        c.put(conn, 0, block, 2);
+    }
+    c.pass(5_000);
+    assert_eq!(charged(&c, 0), Some(305));
+
+    let discard = c.zero(conn, 0, 2, 1);
+    assert_eq!(c.status(discard), Status::Ok);
+    c.pass(5_000);
+    assert_eq!(charged(&c, 0), Some(304));
+
+    c.decide(1, &[0, 1, 2], &[0, 1, 2]);
+    c.wait("the successor's count", |c| charged(c, 1).is_some());
+    assert_eq!(charged(&c, 1), Some(304));
+
+    tell_layers(&mut c, 21, &[LayerChange::Exemption(Layer::BASE, false)]);
+    c.pass(3_000);
+    assert_eq!(charged(&c, 1), Some(307));
+}
+
+#[test]
+fn at_a_quota_only_blocks_that_are_shared_with_exempt_snapshots_can_be_replaced() {
+    let (mut c, conn) = backed_up();
+    tell_all(&mut c, || ToData::OverQuota(Some(std::sync::Arc::new([IMAGE].into()))));
+    let write = |c: &mut Cluster, block| {
+        let request = c.write(conn, 0, block, 2);
+        c.status(request)
+    };
+    assert_eq!([0, 4].map(|block| write(&mut c, block)), [Status::Ok, Status::NoSpace]);
+
+    tell_layers(&mut c, 21, &[LayerChange::Exemption(Layer::BASE, false)]);
+    assert_eq!([0, 1].map(|block| write(&mut c, block)), [Status::Ok, Status::NoSpace]);
+}

@@ -96,6 +96,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         if self.events.len() > first {
             self.claim(key::GUARD);
             if self.claim(LOSSES) {
+                self.claim(crate::key::POOL_LOSSES);
                 self.events[first].details.insert("loss_accepted".into(), true.into());
             }
         }

@@ -1,13 +1,15 @@
 //! Making and flattening clones. A parent is always older than its clone, so there are no cycles.
 
 use super::files::{check_same_kind, kind_of};
+use super::images::options_of;
 use super::snapshots::{self, LayerError};
 use super::{
     AdminError, InitialState, Keys, TxnBuilder, image_of, layers_of, names_pools, new_image,
     reads_create_image, require_ready,
 };
 use crate::selection::ImageSet;
-use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
+use placement::files::FsOptions;
+use placement::layers::{self, ANCESTORS_MAX, ImageOptions, Layers, Lineage, Parent, key_of};
 use placement::trouble::Job;
 use placement::{Image, key, restored};
 use serde::{Deserialize, Serialize};
@@ -59,6 +61,15 @@ pub fn reads_create(new: &NewClone) -> Vec<String> {
 }
 
 pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRequest), AdminError> {
+    create_in(keys, new, now_ms, InitialState::Ready)
+}
+
+pub(super) fn create_in(
+    keys: &Keys,
+    new: &NewClone,
+    now_ms: u64,
+    state: InitialState,
+) -> Result<(Image, MetaRequest), AdminError> {
     let source = image_of(keys, new.image)?;
     let snapshot = snapshots::find(keys, new.image, new.layer)?;
 
@@ -79,7 +90,7 @@ pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRe
     }
     check_same_kind(kind_of(keys, &source)?, &new.name)?;
 
-    let created = new_image(keys, &new.pool, &new.name, size_bytes, now_ms, InitialState::Ready)?;
+    let created = new_image(keys, &new.pool, &new.name, size_bytes, now_ms, state)?;
     let (image, creation) = names_pools::assign(keys, created, new.names_pool.as_deref(), source.names_pool)?;
     let parent = Some(Parent {
         pool: source.pool,
@@ -95,6 +106,17 @@ pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRe
     if placement::files::is_volume(&new.name) {
         txn.include(super::losses::inherit(keys, source.id, image.id)?);
     }
+
+    // The clone has its parent's policies, which would allow more in another dialect.
+    let policy_dialect = options_of(keys, source.id)?.fs.policy_dialect;
+    if policy_dialect.is_some() {
+        let fs = FsOptions { policy_dialect, ..FsOptions::default() };
+        txn.put(
+            key_of(layers::OPTIONS, image.id),
+            &ImageOptions { image: image.id, fs, ..ImageOptions::default() },
+        )?;
+    }
+
     txn.require_unchanged(key::image(source.id));
     txn.require_unchanged(snapshot.key());
     txn.put_layers(&Layers {

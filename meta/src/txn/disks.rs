@@ -1,5 +1,6 @@
 //! Transactions that give up disks, or what they have lost.
 
+use super::pool_losses::count_loss_in;
 use super::{AdminError, Keys, losses, put};
 use crate::view::View;
 use collections::SortedSet;
@@ -15,7 +16,7 @@ const PGS_COMPARED_MAX: usize = 900;
 
 pub use crate::key::LOSSES;
 
-/// The write that raises the count at [`LOSSES`].
+/// The write that raises the count at [`LOSSES`], for a loss that may have hit any pool.
 pub fn count_loss(keys: &Keys) -> Result<Write, AdminError> {
     let losses: u64 = keys.get(LOSSES)?.unwrap_or(0);
     put(LOSSES.to_owned(), &(losses + 1))
@@ -115,15 +116,23 @@ pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaReques
 
     let slices: SortedSet<SliceId> = slices_of(&view, disk).collect();
     let mut alone = Vec::new();
+    let mut pools = SortedSet::new();
     for (pg, entry) in view.pgs() {
-        if !view.scheme(pg.pool).suffice(&entry.record, |slice| !slices.contains(&slice)) {
+        let is_alone = !view.scheme(pg.pool).suffice(&entry.record, |slice| !slices.contains(&slice));
+        if is_alone {
             alone.push(*pg);
+        }
+
+        let PgRecord { acting, in_sync, lapsed, merging, .. } = &entry.record;
+        let mut members = [acting, in_sync, lapsed, merging].into_iter().flatten();
+        if is_alone || members.any(|slice| slices.contains(slice)) {
+            pools.insert(pg.pool);
         }
     }
 
-    let mut writes =
-        vec![put(key::disk(disk), &DiskRecord { may_be_old: true, ..record.clone() })?, count_loss(keys)?];
-    let mut compares = vec![keys.unchanged(key::disk(disk))];
+    let mut writes = vec![put(key::disk(disk), &DiskRecord { may_be_old: true, ..record.clone() })?];
+    writes.extend(count_loss_in(keys, &pools)?);
+    let mut compares = vec![keys.unchanged(key::disk(disk)), keys.unchanged(LOSSES.to_owned())];
     let of_volumes = losses::give_up(keys, &view, &alone)?;
     if !of_volumes.is_empty() {
         compares.push(keys.unchanged(VOLUME_LOSSES.to_owned()));
@@ -147,9 +156,9 @@ pub fn accept_pg(keys: &Keys, pg: PgId) -> Result<MetaRequest, AdminError> {
     }
 
     let epoch = Epoch(record.epoch.0 + 2);
-    let writes =
-        vec![put(key::pg(pg), &PgRecord { epoch, accepted_at: Some(epoch), ..record })?, count_loss(keys)?];
-    Ok(keys.guarded(vec![keys.unchanged(key::pg(pg))], writes))
+    let mut writes = vec![put(key::pg(pg), &PgRecord { epoch, accepted_at: Some(epoch), ..record })?];
+    writes.extend(count_loss_in(keys, &[pg.pool].into())?);
+    Ok(keys.guarded(vec![keys.unchanged(key::pg(pg)), keys.unchanged(LOSSES.to_owned())], writes))
 }
 
 fn unknown(disk: DiskUuid) -> AdminError {
@@ -234,7 +243,8 @@ pub(super) fn retire(
 
     let lost: Vec<PgId> = lost.into_iter().collect();
     if !lost.is_empty() {
-        writes.push(count_loss(keys)?);
+        risk.compares.push(keys.unchanged(LOSSES.to_owned()));
+        writes.extend(count_loss_in(keys, &lost.iter().map(|pg| pg.pool).collect())?);
         let of_volumes = losses::give_up(keys, view, &lost)?;
         if !of_volumes.is_empty() {
             risk.compares.push(keys.unchanged(VOLUME_LOSSES.to_owned()));

@@ -19,12 +19,12 @@ use super::store_addresses;
 use super::{
     AdminError, InitialState, Keys, TxnBuilder, backups, clones, create_image, finish_shrink, image_of,
     images, import, limit_image, moves, names_pools, new_image, put, reads_create_image, reads_image_id,
-    resize_image, send_history, unconditional,
+    resize_image, send_history, settings, unconditional,
 };
 use crate::flushes::{FlushProgress, FlushRequester};
-use claim::{ImportStep, IncomingSnapshot};
+use claim::{ImportStep, IncomingSnapshot, NewImage};
 use placement::files::{Kind, VOLUME_BYTES, leader_key};
-use placement::layers::{ImageOptions, Snapshot, Stage, key_of};
+use placement::layers::{ImageOptions, ImageSettings, Snapshot, Stage, key_of};
 use placement::losses::{VOLUME_LOSSES, VolumeVerdict};
 use placement::{Image, ImageState, Limits, Successor, key};
 use serde::{Deserialize, Serialize};
@@ -69,6 +69,9 @@ pub enum SnapshotPurpose {
         target: String,
         /// See `Snapshot::undated`.
         undated: bool,
+        /// See `Snapshot::exempt`.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        exempt: bool,
     },
 }
 
@@ -157,7 +160,7 @@ pub enum Edit {
     },
     /// Takes the next step of `moves::finish`, and returns whether it is the last. The owners are those of the two claims.
     FinishMove { image: ImageId, name: String, owner: u64, staging: ImageId, staging_owner: u64 },
-    /// Creates and claims the image of a full stream. Returns `Claimed`.
+    /// Creates and claims the image of a first stream, as a clone of `parent` if that is given. Returns `Claimed`.
     CreateClaimed {
         pool: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -165,6 +168,8 @@ pub enum Edit {
         name: String,
         owner: u64,
         arrival: IncomingSnapshot,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        parent: Option<(ImageId, Layer)>,
     },
     /// Claims an image that exists. Returns `Claimed`.
     Claim { image: ImageId, name: String, owner: u64 },
@@ -184,6 +189,10 @@ pub enum Edit {
     },
     /// Changes the options of a file system or a store. Returns the `FsOptions`.
     FileSystem { image: ImageId, change: FsChange },
+    /// Replaces the dormant settings of a copy.
+    StoreSettings { image: ImageId, settings: Box<ImageSettings> },
+    /// Puts them into effect. Returns what `settings::apply` does.
+    ApplySettings { image: ImageId, name: String },
     /// Asks a file system's leader to flush, if it takes such requests. Returns that leader's lease as an `Option`.
     RequestFlush { image: ImageId },
     /// Creates a store with its quota and its port. The name is the image's. Returns the `Image`.
@@ -304,8 +313,12 @@ impl Edit {
             Self::FindDamage { image } | Self::FindUndecided { image } => backups::reads_damaged(*image),
             Self::BeginMove { image, name, .. } => moves::reads_begin(*image, name),
             Self::FinishMove { image, staging, .. } => moves::reads_finish(*image, *staging),
-            Self::CreateClaimed { name, .. } => {
-                [reads_create_image(name), snapshots::reads_create(&[])].concat()
+            Self::CreateClaimed { pool, names_pool, name, parent, .. } => {
+                NewImage { pool, names_pool: names_pool.as_deref(), name, parent: *parent }.reads()
+            }
+            Self::StoreSettings { image, .. } => images::reads_options(*image),
+            Self::ApplySettings { image, name } => {
+                settings::reads_apply(*image, Kind::of(name) == Some(Kind::Store))
             }
             Self::Claim { image, name, .. } => {
                 [images::reads_options(*image), reads_image_id(name), vec![key::hold(*image)]].concat()
@@ -443,8 +456,15 @@ impl Edit {
                 claim::require_owner(keys, *staging, name, *staging_owner)?;
                 with_result(moves::finish(keys, *image, *staging)?)
             }
-            Self::CreateClaimed { pool, names_pool, name, owner, arrival } => {
-                with_result(claim::create(keys, pool, names_pool.as_deref(), name, *owner, arrival, now_ms)?)
+            Self::CreateClaimed { pool, names_pool, name, owner, arrival, parent } => {
+                let new = NewImage { pool, names_pool: names_pool.as_deref(), name, parent: *parent };
+                with_result(claim::create(keys, &new, *owner, arrival, now_ms)?)
+            }
+            Self::StoreSettings { image, settings } => no_result(settings::store(keys, *image, settings)?),
+            Self::ApplySettings { image, name } => {
+                // The name has decided whether the other stores were read.
+                files::check_same_kind(files::kind_of(keys, &image_of(keys, *image)?)?, name)?;
+                with_result(settings::apply(keys, *image)?)
             }
             Self::Claim { image, owner, .. } => with_result(claim::take(keys, *image, *owner, now_ms)?),
             Self::Receive { image, name, owner, step, .. } => {
@@ -475,7 +495,8 @@ impl SnapshotPurpose {
                 snapshot.repair = true;
                 snapshot.protected = true;
             }
-            Self::Send { target, undated } => {
+            Self::Send { target, undated, exempt } => {
+                snapshot.exempt = *exempt;
                 snapshot.sent_to = Some(target.clone());
                 snapshot.undated = *undated;
             }

@@ -248,7 +248,7 @@ impl FsChange {
     }
 
     /// Refuses a change that is out of bounds, or is meant for another kind of volume.
-    fn check(&self, kind: Kind, image_name: &str) -> Result<(), FilesRefusal> {
+    pub(super) fn check(&self, kind: Kind, image_name: &str) -> Result<(), FilesRefusal> {
         match self {
             Self::Export(_) | Self::ExportDirectory(_) if kind != Kind::FileSystem => {
                 Err(FilesRefusal::IsOtherKind(Kind::FileSystem, image_name.to_owned()))

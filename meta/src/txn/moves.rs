@@ -234,6 +234,10 @@ fn renumbered(record: CopyOf, hold: HoldNumber, staging_hold: HoldNumber, pairs:
     };
     CopyOf {
         layer: pairs.iter().find(is_last).map_or(Layer::MAX, |pair| pair.copy.lineage.layer),
+        // Layers have other numbers in the copy, so only the snapshots that arrive from now on are known to be trusted.
+        trusted_from: record
+            .trusted_from
+            .and(pairs.iter().map(|pair| Layer(pair.copy.lineage.layer.0 + 1)).max()),
         hold: if record.hold == hold { staging_hold } else { HoldNumber(u64::MAX) },
         ..record
     }

@@ -275,6 +275,7 @@ pub fn rename(
         temporary: false,
         sent_to: None,
         sent_from: None,
+        exempt: false,
         ..snapshot
     };
     txn.put(snapshot.key(), &snapshot)?;

@@ -33,6 +33,8 @@ pub enum LayerChange {
     Head(Option<Option<(Layers, Revision)>>),
     /// The record of the snapshot in this layer has changed.
     Snapshot(Layer, Option<Option<Lineage>>),
+    /// Whether the blocks that only this snapshot holds count for no quota.
+    Exemption(Layer, bool),
 }
 
 impl LayerMap {
@@ -96,6 +98,13 @@ impl LayerMap {
         self.changes.push((image, LayerChange::Snapshot(layer, Some(lineage))));
 
         if let Some(snapshot) = &snapshot {
+            let was_marked = self.snapshot((image, layer)).is_some_and(|old| old.exempt);
+            if snapshot.exempt || was_marked {
+                // What the image's owner keeps beyond the backup's need is the owner's.
+                let is_kept = snapshot.protected || (snapshot.hidden && self.has_clones(image, layer));
+                self.changes.push((image, LayerChange::Exemption(layer, snapshot.exempt && !is_kept)));
+            }
+
             set_member(&mut self.hidden, (image, layer), snapshot.hidden);
             set_member(&mut self.temporary, (image, layer), snapshot.temporary && !snapshot.hidden);
         }

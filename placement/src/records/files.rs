@@ -135,7 +135,7 @@ pub fn service_key(session: SessionId) -> String {
     format!("{SERVICES}{session}")
 }
 
-/// What administrators have set for a file system or a store. Clones and copies begin without.
+/// What administrators have set for a file system or a store. Clones and copies begin with the policy dialect alone.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FsOptions {

@@ -29,6 +29,8 @@ pub const FLATTENING: &str = "/flattening/";
 pub const SEEN: &str = "/seen/";
 /// An image in the trash has this and its number as its name. No other name has a slash.
 pub const TRASH: &str = "trash/";
+/// How the `Snapshot::sent_to` of a backup job's snapshots begins. Tenants cannot change those.
+pub const JOB_TARGET: &str = "job:";
 
 /// Snapshots of one image: hourly ones for five years.
 pub const SNAPSHOTS_MAX: u32 = 50_000;
@@ -209,9 +211,17 @@ pub struct Snapshot {
     /// It is the source of a volume's repair that nobody has accepted yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub repair: bool,
+    /// The provider took it for a backup, so the blocks that it alone holds count for no quota.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exempt: bool,
 }
 
 impl Snapshot {
+    /// Whether it belongs to a backup job, and not to the image's owner.
+    pub fn is_of_job(&self) -> bool {
+        self.sent_to.as_ref().is_some_and(|target| target.starts_with(JOB_TARGET))
+    }
+
     /// Its size in whole blocks.
     pub fn size_bytes(&self) -> u64 {
         self.disk_bytes.checked_next_multiple_of(wire::BLOCK_BYTES as u64).unwrap_or(0)
@@ -255,6 +265,9 @@ pub struct ImageOptions {
     /// Of a file system.
     #[serde(default, skip_serializing_if = "super::files::FsOptions::is_none")]
     pub fs: super::files::FsOptions,
+    /// The settings of the image that it is a copy of. They have no effect until they are applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dormant: Option<Box<ImageSettings>>,
 }
 
 /// The settings that an image's copies take along.
@@ -288,7 +301,7 @@ pub struct Staging {
 }
 
 /// How `image send` left an image.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CopyOf {
     /// The image that it is a copy of: see `Snapshot::sent_from`.
     pub source: String,
@@ -299,6 +312,18 @@ pub struct CopyOf {
     /// How often the source's cluster and this one had given data up when that run began.
     #[serde(default)]
     pub losses: [u64; 2],
+    /// Checksums of which images the source and the copy read from then: a move or a flattening changes that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scopes: Option<[u32; 2]>,
+    /// The snapshots below this layer are from before a loss of data, and may differ from their originals.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trusted_from: Option<Layer>,
+    /// The source's name at that run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_name: Option<String>,
+    /// The source began as a copy of this image, so that run was a failback.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_original: bool,
 }
 
 /// How far the import of a stream has come.
@@ -315,6 +340,9 @@ pub struct Receiving {
     pub reached_bytes: u64,
     /// Where that is.
     pub stage: Stage,
+    /// The image that `image send` brings the stream from: see `Snapshot::sent_from`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sender: Option<String>,
 }
 
 /// Where the received part of a stream is. The snapshots named here have no name key, so nobody can open them.

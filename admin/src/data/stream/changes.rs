@@ -88,10 +88,36 @@ impl ChangedBlocks {
         from: u64,
         stop: &Stop,
     ) -> Result<Self, Error> {
+        let inherited =
+            if since.is_none() { scans_of_ancestors(cluster, view.image.id)? } else { Vec::new() };
+        Self::scan(cluster, view, inherited, since, from, stop)
+    }
+
+    /// Lists the window of the blocks that may differ from the snapshot of `ancestor` that the image inherits from.
+    pub(super) fn above_ancestor(
+        cluster: &mut Cluster,
+        view: ImageView<'_>,
+        ancestor: ImageId,
+        from: u64,
+        stop: &Stop,
+    ) -> Result<Self, Error> {
+        let mut between = scans_of_ancestors(cluster, view.image.id)?;
+        // A clone has a higher number than its parent.
+        between.retain(|scan| scan.image > ancestor);
+        Self::scan(cluster, view, between, None, from, stop)
+    }
+
+    /// Lays the image's own blocks over those that `scans` find.
+    fn scan(
+        cluster: &mut Cluster,
+        view: ImageView<'_>,
+        mut scans: Vec<ImageScan>,
+        since: Option<Layer>,
+        from: u64,
+        stop: &Stop,
+    ) -> Result<Self, Error> {
         let ImageView { image, snapshot, open } = view;
         let window = ScanWindow::new(from / OBJECT_BYTES as u64, cluster.window_objects);
-
-        let mut scans = if since.is_none() { scans_of_ancestors(cluster, image.id)? } else { Vec::new() };
         scans.push(ImageScan {
             pool: image.pool,
             image: image.id,

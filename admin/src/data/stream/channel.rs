@@ -1,5 +1,6 @@
 //! The two pipes between `image send` and its receiver. Messages are lines of JSON; a stream follows its message as it is.
 
+use super::bandwidth::Bandwidth;
 use crate::Error;
 use crate::data::transfer::{InterruptibleReader, STOP_POLL};
 use crate::error::StreamError;
@@ -42,6 +43,8 @@ pub(super) struct Channel {
     stop: Stop,
     activity: Arc<Activity>,
     watchdog: Option<Watchdog>,
+    /// The limit on what this end writes.
+    pub bandwidth: Option<Bandwidth>,
 }
 
 impl Channel {
@@ -53,6 +56,7 @@ impl Channel {
             stop: stop.clone(),
             activity: Arc::default(),
             watchdog: None,
+            bandwidth: None,
         }
     }
 
@@ -94,6 +98,15 @@ impl Channel {
             return Error::timed_out("the transfer to make progress", watchdog.timeout);
         }
         if is_stopped { Error::Interrupted } else { error }
+    }
+
+    /// Pauses as long as the bandwidth demands after a write, or until a stop.
+    fn pace(&self, written_bytes: usize) {
+        let Some(bandwidth) = &self.bandwidth else { return };
+        let deadline = Deadline::after(bandwidth.charge(written_bytes));
+        while !deadline.passed() && !self.stop.is_requested() {
+            std::thread::park_timeout(deadline.remaining().min(WATCH_EVERY));
+        }
     }
 
     pub fn send_message(&mut self, message: &impl Serialize) -> io::Result<()> {
@@ -155,10 +168,14 @@ impl Read for Channel {
 
 impl Write for Channel {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece_bytes = self.bandwidth.as_ref().map_or(usize::MAX, Bandwidth::piece_bytes);
+        let bytes = &bytes[..bytes.len().min(piece_bytes)];
+
         loop {
             match self.output.write(bytes) {
                 Ok(count) => {
                     self.activity.has_progress.store(true, Relaxed);
+                    self.pace(count);
                     return Ok(count);
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}

@@ -1,17 +1,19 @@
 //! The claim of a command on the target of a stream. `meta::txn::edit::claim` has its transactions.
 
+use super::exposure::scope_of;
 use super::format::Header;
-use super::receive::{Preparation, SendInfo};
+use super::receive::{Preparation, SendInfo, StreamTarget, Takeover};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::users::check_importable;
 use meta::txn::edit::Edit;
-use meta::txn::edit::claim::{self, ClaimedImage, ImportStep, IncomingSnapshot};
-use placement::Image;
+use meta::txn::edit::claim::{ClaimedImage, ImportStep, IncomingSnapshot};
 use placement::layers::{self, Layers, Receiving, Stage, key_of};
+use placement::{Image, ImageState};
 use support_os::random_u128;
+use wire::{ImageId, Layer};
 
-fn arrival(header: &Header) -> IncomingSnapshot {
+fn arrival(header: &Header, sent: Option<SendInfo<'_>>) -> IncomingSnapshot {
     IncomingSnapshot {
         stream: header.key(),
         name: header.snapshot.name.clone(),
@@ -19,7 +21,7 @@ fn arrival(header: &Header) -> IncomingSnapshot {
         disk_bytes: header.disk_bytes,
         created_ms: header.created_ms,
         namesake: None,
-        sent: None,
+        sent: sent.map(|sent| sent.record.clone()),
     }
 }
 
@@ -35,33 +37,66 @@ impl Claim {
         Ok(Self { image, record })
     }
 
-    /// Creates the image of a full stream.
+    /// The edit that creates the image of a first stream, as a clone of `parent` if that is given.
+    pub fn creation(
+        target: StreamTarget<'_>,
+        pool: &str,
+        parent: Option<(ImageId, Layer)>,
+        header: &Header,
+    ) -> Result<Edit, Error> {
+        Ok(Edit::CreateClaimed {
+            pool: pool.to_owned(),
+            names_pool: target.names_pool.map(str::to_owned),
+            name: target.name.to_owned(),
+            owner: random_u128()? as u64,
+            arrival: arrival(header, target.sent),
+            parent,
+        })
+    }
+
+    /// Creates the image of a first stream.
     pub fn create(
         cluster: &mut Cluster,
-        name: &str,
+        target: StreamTarget<'_>,
         pool: &str,
-        names_pool: Option<&str>,
+        parent: Option<(ImageId, Layer)>,
         header: &Header,
     ) -> Result<Self, Error> {
-        let create = Edit::CreateClaimed {
-            pool: pool.to_owned(),
-            names_pool: names_pool.map(str::to_owned),
-            name: name.to_owned(),
-            owner: random_u128()? as u64,
-            arrival: arrival(header),
-        };
-        Self::commit(cluster, create)
+        let claim = Self::commit(cluster, Self::creation(target, pool, parent, header)?)?;
+        if parent.is_some() {
+            claim.settle(cluster)?;
+        }
+        Ok(claim)
     }
 
     /// Claims an image that nobody has open, taking over from a killed command if need be. A half-applied incremental stream is
     /// rolled back, so only an image that is still new can be incomplete afterwards.
     pub fn take(cluster: &mut Cluster, image: &Image) -> Result<Self, Error> {
+        Self::take_over(cluster, image, Takeover::IfIdle)
+    }
+
+    /// Like `take`, but may fence an import that is still connected.
+    pub fn take_over(cluster: &mut Cluster, image: &Image, takeover: Takeover<'_>) -> Result<Self, Error> {
+        // Only imports can have an importing image open, and a new claim fences those.
+        let is_forced = image.state() == ImageState::Importing && takeover.fences(cluster, image)?;
+        let check = |cluster: &mut Cluster| if is_forced { Ok(()) } else { check_importable(cluster, image) };
+
         let take = Edit::Claim { image: image.id, name: image.name.clone(), owner: random_u128()? as u64 };
-        check_importable(cluster, image)?;
-        let mut claim = Self::commit(cluster, take)?;
+        check(cluster)?;
+        let mut claim: Self = {
+            // The import may have ended meanwhile, and somebody may have opened the image.
+            let is_still_importing = |cluster: &mut Cluster| {
+                if is_forced && cluster.image_by_id(image.id)?.state() != ImageState::Importing {
+                    return check_importable(cluster, image);
+                }
+                Ok(())
+            };
+            let (image, record): ClaimedImage = cluster.edit_if(take, is_still_importing)?;
+            Self { image, record }
+        };
 
         // Somebody may have opened the image between the check and the claim.
-        if let Err(error) = check_importable(cluster, image) {
+        if let Err(error) = check(cluster) {
             claim.release(cluster)?;
             return Err(error);
         }
@@ -99,16 +134,14 @@ impl Claim {
         sent: Option<SendInfo<'_>>,
     ) -> Result<IncomingSnapshot, Error> {
         let namesake = cluster.snapshot_named(self.image.id, &header.snapshot.name)?;
-        let sent = sent.map(|info| claim::SendInfo {
-            source: info.source.to_owned(),
-            undated: info.undated,
-            losses: info.losses,
-        });
-        Ok(IncomingSnapshot {
-            namesake: namesake.map(|snapshot| snapshot.lineage.layer),
-            sent,
-            ..arrival(header)
-        })
+        let mut arrival = arrival(header, sent);
+        arrival.namesake = namesake.map(|snapshot| snapshot.lineage.layer);
+
+        if let Some(sent) = &mut arrival.sent {
+            let [source_scope, _] = sent.scopes;
+            sent.scopes = [source_scope, scope_of(self.image.id, &cluster.ancestors(self.image.id)?)];
+        }
+        Ok(arrival)
     }
 
     /// Waits until all nodes act on the image's last snapshot or rollback.

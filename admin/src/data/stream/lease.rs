@@ -22,8 +22,9 @@ impl SendLease {
     /// Prepares the lease of a run that sends `image` by `route`, to the image `name` on the target.
     pub fn new(image: ImageId, route: &Route, name: &str) -> Self {
         let (way, description) = match route {
-            Route::To(addresses, _) => (addresses, format!("{name} at {addresses}")),
-            Route::Via(command) => (command, format!("{name} through --via")),
+            Route::Local(_) => ("", format!("{name} through a service")),
+            Route::To(addresses, _) => (addresses.as_str(), format!("{name} at {addresses}")),
+            Route::Via(command) => (command.as_str(), format!("{name} through --via")),
         };
         let route = wire::block_crc(format!("{name}@{way}").as_bytes());
         Self { image, route, description: printable(&description), lock: None }

@@ -84,6 +84,8 @@ impl LocalStream {
 
         let written = OutgoingStream::find(cluster, &source, base, self.from, stop).and_then(|mut stream| {
             stream.header.snapshot.name = temporary_name("move")?;
+            // The end of the move brings all options along.
+            stream.header.settings = None;
             stream.write(cluster, &mut output, &mut OnLost::Fail, TransferOptions::new(&Bar::hidden(), stop))
         });
         source.finish(&Unattended, cluster, written)?;

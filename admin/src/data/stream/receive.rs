@@ -7,7 +7,7 @@ use super::claim::Claim;
 use super::format::{Header, Reader, SnapshotRef};
 use super::lost::{request_check, volume_losses};
 use super::source::hold_number;
-use super::{identity, is_same_image};
+use super::{identity, is_same_image, parents, settings};
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::Context;
@@ -15,6 +15,7 @@ use crate::data::transfer::{TransferOptions, TransferStats};
 use crate::error::StreamError;
 use crate::words::dated_name;
 use client::OpenMode;
+use meta::txn::edit::claim;
 use meta::txn::files::FilesRefusal;
 use meta::txn::quoted;
 use placement::layers::{CopyOf, Receiving, Snapshot, Stage};
@@ -22,7 +23,7 @@ use placement::{Image, ImageState, Pool, key};
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::wall_ms;
-use wire::{ClusterId, Layer};
+use wire::{ClusterId, ImageId, Layer};
 
 /// How long a stream waits for a full pool to get back the space of the one that it replaces.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,14 +31,73 @@ const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// What `image send` tells the target about a stream.
 #[derive(Clone, Copy)]
 pub struct SendInfo<'a> {
-    /// The identity of the source image, which is stored as `Snapshot::sent_from`.
-    pub source: &'a str,
-    /// Whether the snapshot's time cannot be trusted.
-    pub undated: bool,
-    /// How often the source's cluster and the target's have given data up, in that order.
-    pub losses: [u64; 2],
+    /// What the copy's records are to say.
+    pub record: &'a claim::SendInfo,
+    /// The stream may replace whatever the image holds, once that is kept in a snapshot.
+    pub is_restore: bool,
     /// The stream takes the place of an unfinished one, whose data is discarded.
     pub frees_space: bool,
+}
+
+/// The prefix of the snapshots that keep what a stream would have destroyed.
+const KEPT: &str = "kept";
+
+/// Whether a claim is taken from an import that is still connected to the cluster.
+#[derive(Clone, Copy)]
+pub enum Takeover<'a> {
+    IfIdle,
+    /// If that import is one of `image send` from this source. Runs exclude each other there, so its sender is gone.
+    OfSender(&'a str),
+    Force,
+}
+
+impl Takeover<'_> {
+    pub(super) fn fences(self, cluster: &mut Cluster, image: &Image) -> Result<bool, Error> {
+        if let Self::IfIdle = self {
+            return Ok(false);
+        }
+
+        let Some(record) = cluster.options(image.id)?.receiving else { return Ok(false) };
+        Ok(match self {
+            Self::OfSender(source) => record.sender.as_deref() == Some(source),
+            Self::IfIdle | Self::Force => true,
+        })
+    }
+}
+
+/// The changes that make a snapshot of its base: the records of a stream, or those of another program's format.
+pub trait Changes {
+    fn header(&self) -> &Header;
+
+    /// Writes all changes. From byte `stale_from` on, whatever the image holds and they do not write is erased.
+    fn write(
+        &mut self,
+        target: ClaimedTarget<'_>,
+        stale_from: u64,
+        pace: TransferOptions<'_>,
+    ) -> Result<TransferStats, Error>;
+}
+
+/// An image that is claimed and open.
+pub struct ClaimedTarget<'a> {
+    pub(super) cluster: &'a mut Cluster,
+    pub(super) claim: &'a mut Claim,
+    pub(super) open: OpenImage,
+}
+
+impl Changes for Reader<'_> {
+    fn header(&self) -> &Header {
+        &self.header
+    }
+
+    fn write(
+        &mut self,
+        target: ClaimedTarget<'_>,
+        stale_from: u64,
+        pace: TransferOptions<'_>,
+    ) -> Result<TransferStats, Error> {
+        writer::write_records(target.cluster, target.claim, target.open, self, stale_from, pace)
+    }
 }
 
 /// Where a stream goes.
@@ -107,7 +167,7 @@ pub fn resume_point(cluster: &mut Cluster, spec: &str) -> Result<u64, Error> {
 }
 
 /// Gives up an import that was cut off.
-pub fn abort(cluster: &mut Cluster, name: &str) -> Result<(), Error> {
+pub fn abort(cluster: &mut Cluster, name: &str, takeover: Takeover<'_>) -> Result<(), Error> {
     let image = cluster.image(name)?;
     if unfinished(cluster, name)?.is_none() {
         return Err(StreamError::NotReceiving(name.to_owned()).into());
@@ -118,23 +178,35 @@ pub fn abort(cluster: &mut Cluster, name: &str) -> Result<(), Error> {
         return Ok(());
     }
 
-    let mut claim = Claim::take(cluster, &image)?;
+    let mut claim = Claim::take_over(cluster, &image, takeover)?;
     claim.abandon(cluster)?;
     claim.release(cluster)
 }
 
-/// Claims the stream's image. A full stream creates it, also in place of what is left of an earlier one of the same source.
+/// The snapshot that a stream's image is to be a clone of.
+fn find_parent(cluster: &mut Cluster, header: &Header) -> Result<Option<(ImageId, Layer)>, Error> {
+    let Some((name, base)) = header.parent.as_ref().zip(header.base.as_ref()) else { return Ok(None) };
+    match parents::find_snapshot(cluster, name, &base.id)? {
+        Some((image, snapshot)) => Ok(Some((image.id, snapshot.lineage.layer))),
+        None => Err(StreamError::NoBase(base.name.clone()).into()),
+    }
+}
+
+/// Claims the stream's image. A first stream creates it, also in place of what is left of an earlier one of the same source.
 fn claim_target(cluster: &mut Cluster, header: &Header, target: StreamTarget<'_>) -> Result<Claim, Error> {
     let mut pool = target.pool.map(str::to_owned);
+    let parent = find_parent(cluster, header)?;
+
     if let Some(image) = find_image(cluster, target.name)? {
         super::relocate::check_not_staging(cluster, &image, "import into")?;
-        let mut claim = Claim::take(cluster, &image)?;
+        let takeover = target.sent.map_or(Takeover::IfIdle, |sent| Takeover::OfSender(&sent.record.source));
+        let mut claim = Claim::take_over(cluster, &image, takeover)?;
 
         let Receiving { stage, stream, .. } = &claim.record;
-        let is_outdated = *stage == Stage::Filling
-            && header.base.is_none()
-            && *stream != header.key()
-            && is_same_image(stream, &header.key());
+        let is_of_same_source =
+            stream.split_once("..").is_some_and(|(_, snapshot)| is_same_image(snapshot, &header.snapshot.id));
+        let is_outdated =
+            *stage == Stage::Filling && header.is_first() && *stream != header.key() && is_of_same_source;
         if !is_outdated {
             return Ok(claim);
         }
@@ -142,29 +214,29 @@ fn claim_target(cluster: &mut Cluster, header: &Header, target: StreamTarget<'_>
         let former_pool = cluster.value::<Pool>(&key::pool(image.pool))?;
         pool = pool.or(former_pool.map(|pool| pool.name));
         claim.abandon(cluster)?;
-    } else if let Some(base) = &header.base {
+    } else if let Some(base) = header.base.as_ref().filter(|_| !header.is_first()) {
         return Err(StreamError::NoBase(base.name.clone()).into());
     }
 
     let pool = pool.ok_or(StreamError::NoPool)?;
-    Claim::create(cluster, target.name, &pool, target.names_pool, header)
+    Claim::create(cluster, target, &pool, parent, header)
 }
 
 /// Applies a stream to its target.
 pub fn receive(
     context: &dyn Context,
     cluster: &mut Cluster,
-    reader: &mut Reader<'_>,
+    changes: &mut dyn Changes,
     target: StreamTarget<'_>,
     pace: TransferOptions<'_>,
 ) -> Result<ReceiveOutcome, Error> {
-    let header = &reader.header.clone();
+    let header = &changes.header().clone();
     let name = target.name;
     check_kind(header, name)?;
 
     let mut claim = claim_target(cluster, header, target)?;
     let applied = cluster.open_exactly(&claim.image, OpenMode::Import).and_then(|mut open| {
-        let received = apply(cluster, &mut claim, &mut open, reader, target.sent, pace);
+        let received = apply(cluster, &mut claim, &mut open, changes, target.sent, pace);
         cluster.close(open);
         received
     });
@@ -198,11 +270,11 @@ pub(super) fn apply(
     cluster: &mut Cluster,
     claim: &mut Claim,
     open: &mut OpenImage,
-    reader: &mut Reader<'_>,
+    changes: &mut dyn Changes,
     sent: Option<SendInfo<'_>>,
     pace: TransferOptions<'_>,
 ) -> Result<ReceiveOutcome, Error> {
-    let header = &reader.header.clone();
+    let header = &changes.header().clone();
     let preparation = check_applicable(cluster, claim, *open, header, sent, pace.stop)?;
 
     // The next step proves that the claim is still this command's, and so that the number is no successor's.
@@ -229,7 +301,13 @@ pub(super) fn apply(
 
     // What a full stream leaves out must read as zeroes. No data may stay past the end either: it would show if the image grew.
     let stale_from = if header.base.is_none() && !is_new { 0 } else { header.size_bytes() };
-    let moved = writer::write_records(cluster, claim, *open, reader, stale_from, pace)?;
+    let moved = changes.write(ClaimedTarget { cluster, claim, open: *open }, stale_from, pace)?;
+
+    // The dialect has to be in force before the policies that it restricts can be served.
+    if let Some(settings) = &header.settings {
+        let has_own = !is_new && sent.is_some_and(|sent| sent.is_restore || sent.record.is_original);
+        settings::adopt(cluster, &claim.image, settings, has_own)?;
+    }
 
     // The receiver of `image send` checks its copy at once, and a move brings no damage that its source lacks.
     if header.file_system && sent.is_none() {
@@ -279,7 +357,7 @@ pub fn dry_run(
             cluster.close(open);
             planned?;
         }
-    } else if let Some(base) = &header.base {
+    } else if let Some(base) = header.base.as_ref().filter(|_| !header.is_first()) {
         return Err(StreamError::NoBase(base.name.clone()).into());
     } else if target.pool.is_none() {
         return Err(StreamError::NoPool.into());
@@ -337,8 +415,10 @@ fn check_applicable(
     let resumes_new_image = claim.record.stage == Stage::Filling && claim.record.stream == header.key();
     let preparation = if resumes_new_image {
         Preparation::default()
+    } else if sent.is_some_and(|sent| sent.is_restore) {
+        plan_restore(cluster, image, open, header.base.as_ref(), stop)?
     } else {
-        let source = sent.map(|sent| sent.source);
+        let source = sent.map(|sent| sent.record.source.as_str());
         plan_preparation(cluster, image, open, header.base.as_ref(), source, stop)?
     };
 
@@ -409,7 +489,7 @@ pub(super) fn plan_preparation(
 
     // An unchanged hold number shows that nobody has attached the copy for writing since its last backup.
     if last.is_none() && hold_number(cluster, image.id)? == copy.hold {
-        let name = dated_name("kept", wall_ms(), snapshots.iter().map(|snapshot| &snapshot.name));
+        let name = dated_name(KEPT, wall_ms(), snapshots.iter().map(|snapshot| &snapshot.name));
         return Ok(Preparation { back_to, keep_as: Some(name) });
     }
 
@@ -417,6 +497,34 @@ pub(super) fn plan_preparation(
         Some(since) => Err(diverged(image, since)),
         None => Err(StreamError::Unrelated(image.name.clone()).into()),
     }
+}
+
+/// Like [`plan_preparation`], for a stream that replaces whatever the image holds.
+fn plan_restore(
+    cluster: &mut Cluster,
+    image: &Image,
+    open: OpenImage,
+    base: Option<&SnapshotRef>,
+    stop: &Stop,
+) -> Result<Preparation, Error> {
+    let cluster_id = cluster.id()?;
+    let mut snapshots = cluster.snapshots(image.id)?;
+    snapshots.retain(|snapshot| !snapshot.hidden);
+
+    let base = base.map(|base| find_base(cluster_id, &snapshots, base)).transpose()?;
+    let back_to = base.map(|base| base.lineage.layer);
+
+    // An earlier attempt may have kept the contents already.
+    let last_kept = snapshots.iter().rfind(|snapshot| snapshot.name.starts_with(KEPT));
+    for snapshot in base.into_iter().chain(last_kept) {
+        if (ImageView { image, snapshot: None, open }).is_equal_to(cluster, snapshot, stop)? {
+            let is_base = Some(snapshot.lineage.layer) == back_to;
+            return Ok(Preparation { back_to: back_to.filter(|_| !is_base), keep_as: None });
+        }
+    }
+
+    let name = dated_name(KEPT, wall_ms(), snapshots.iter().map(|snapshot| &snapshot.name));
+    Ok(Preparation { back_to, keep_as: Some(name) })
 }
 
 fn find_base<'a>(

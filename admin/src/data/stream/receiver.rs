@@ -3,12 +3,17 @@
 //! Names come in the requests and never as arguments, so no shell sees them. The receiver decides what may be changed or
 //! removed on its side, whatever the sender asks for.
 
+mod kinship;
+
 use super::channel::Channel;
+use super::exposure::{LossExposure, read_losses};
 use super::format::{Reader, SnapshotRef};
-use super::identity;
 use super::lost::{request_check, stored_ledger, volume_losses};
-use super::receive::{self, SendInfo, StreamTarget};
+use super::parents::ParentQuery;
+use super::receive::{self, SendInfo, StreamTarget, Takeover};
+use super::replicate::source_identity;
 use super::verify::{self, VerifyScope};
+use super::{identity, settings};
 use crate::cluster::{Cluster, Contact};
 use crate::context::{Bar, Unattended};
 use crate::data::transfer::{LostRange, TransferOptions};
@@ -16,7 +21,9 @@ use crate::error::StreamError;
 use crate::{Error, Failure as _, Kind, users};
 use client::OpenMode;
 use collections::SortedSet;
+use kinship::Relation;
 use meta::txn::edit::Edit;
+use meta::txn::pool_losses::PoolLosses;
 use placement::layers::{self, Receiving, Snapshot, Stage, key_of};
 use placement::losses::VolumeVerdict;
 use placement::{Image, ImageState};
@@ -34,6 +41,8 @@ use support_os::process::spawn_thread;
 pub(super) const VERSION: u32 = 1;
 /// The version of a sender that asks for a names pool, which an older receiver would ignore.
 pub(super) const NAMES_POOL_VERSION: u32 = 2;
+/// The version of a sender that restores, and of a receiver that knows all requests after `Request::Prune`.
+pub(super) const RESTORE_VERSION: u32 = 3;
 /// How often the sender hears of a receiver that checks a volume.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -58,6 +67,29 @@ pub(super) struct Hello {
     pub losses: u64,
     pub timeout_s: u64,
     pub depth: usize,
+    /// Which of those losses concern the source.
+    #[serde(default)]
+    pub exposure: Option<LossExposure>,
+    /// The source's cluster and name, as the target's `Snapshot::sent_to` would have them.
+    #[serde(default)]
+    pub sender: Option<String>,
+    /// See `SendJob::restore`.
+    #[serde(default)]
+    pub restore: bool,
+    /// See `SendJob::ignore_limits`.
+    #[serde(default)]
+    pub ignore_limits: bool,
+}
+
+impl Hello {
+    fn exposure(&self) -> LossExposure {
+        self.exposure.unwrap_or(LossExposure::to_all(self.losses))
+    }
+
+    /// Whether the target has taken this snapshot in order to send it to the source.
+    fn is_base_of_way_back(&self, snapshot: &Snapshot) -> bool {
+        self.sender.is_some() && snapshot.sent_to == self.sender
+    }
 }
 
 /// The sender's messages after [`Hello`].
@@ -77,6 +109,24 @@ pub(super) enum Request {
     Abort,
     /// Removes the backups with these identities, and returns the names of those that were removed.
     Prune { ids: SortedSet<String> },
+    /// Returns the index of the first of these ancestors whose copy can be cloned, and the name of the image that has it.
+    FindParent { ancestors: Vec<ParentQuery> },
+    /// The source has been sent to the images of these names. If one of them had the source's name then, and there is no image of the
+    /// present name, that copy is renamed. Returns a [`Renaming`].
+    FollowRename { names: Vec<String>, dry_run: bool },
+    /// Returns whether the image is equal to its snapshot with this identity.
+    Compare { id: String },
+    /// Puts the dormant settings into effect, and returns warnings.
+    ApplySettings,
+}
+
+/// The reply to `Request::FollowRename`.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Renaming {
+    /// The name that the copy has had until now.
+    pub former: Option<String>,
+    /// The names that no image has any more.
+    pub gone: Vec<String>,
 }
 
 /// How much of a backup is read in order to verify it.
@@ -98,6 +148,9 @@ pub(super) struct RemoteError {
     /// The target does not take the stream, so there is nothing to resume. Older receivers do not say.
     #[serde(default)]
     pub is_refusal: bool,
+    /// The reason is that the target's image has changed since its last backup.
+    #[serde(default)]
+    pub has_diverged: bool,
 }
 
 /// Tells a stream that is not taken from one that has broken off.
@@ -148,6 +201,15 @@ pub(super) struct TargetState {
     /// The last check of the copy has found lost data or names.
     #[serde(default)]
     pub is_damaged: bool,
+    /// The receiver's version of the protocol, from `RESTORE_VERSION` on.
+    #[serde(default)]
+    pub version: u32,
+    /// The identity that the image has as a source, unless it has yet to be created or filled.
+    #[serde(default)]
+    pub identity: Option<String>,
+    /// See `CopyOf::is_original`.
+    #[serde(default)]
+    pub is_original: bool,
 }
 
 /// A snapshot on the target.
@@ -157,14 +219,9 @@ pub(super) struct Backup {
     pub snapshot: SnapshotRef,
     /// When the snapshot was taken, if that time can be trusted.
     pub time_ms: Option<u64>,
-    /// Whether the snapshot came from this source by `image send`, and is not protected.
+    /// Whether the snapshot came from this source by `image send` or was taken for it, and is not protected.
     #[serde(rename = "may_go")]
     pub is_prunable: bool,
-}
-
-/// How often a cluster has given data up.
-pub(super) fn loss_count(cluster: &mut Cluster) -> Result<u64, Error> {
-    Ok(cluster.value(meta::txn::disks::LOSSES)?.unwrap_or(0))
 }
 
 /// Serves one sender, and reports any failure to it.
@@ -175,15 +232,29 @@ pub fn serve(
     checker: VolumeChecker,
     stop: &Stop,
 ) -> Result<(), Error> {
-    let mut channel = Channel::new(input, output, stop);
-    let Err(error) = run_session(contact, &mut channel, checker, stop) else { return Ok(()) };
+    serve_with(|| contact.connect(), input, output, checker, stop).map(drop)
+}
 
-    let error = channel.root_cause(error);
+/// Like [`serve`]. Returns the client for a further session, if it has asked for one.
+pub(super) fn serve_with(
+    connect: impl FnOnce() -> Result<Cluster, Error>,
+    input: File,
+    output: File,
+    checker: VolumeChecker,
+    stop: &Stop,
+) -> Result<Option<Cluster>, Error> {
+    let mut channel = Channel::new(input, output, stop);
+    let error = match run_session(connect, &mut channel, checker, stop) {
+        Ok(cluster) => return Ok(cluster),
+        Err(error) => channel.root_cause(error),
+    };
+
     let failure = RemoteError {
         kind: error.kind(),
         message: error.to_string(),
         hint: error.hint(),
         is_refusal: is_refusal(&error),
+        has_diverged: matches!(error, Error::Stream(StreamError::Diverged { .. })),
     };
     // If this fails, the sender is gone, and there is nobody left to report to.
     let _ = channel.send_message(&Reply::<()>::Err(failure));
@@ -191,23 +262,24 @@ pub fn serve(
 }
 
 fn run_session(
-    contact: &Contact,
+    connect: impl FnOnce() -> Result<Cluster, Error>,
     channel: &mut Channel,
     checker: VolumeChecker,
     stop: &Stop,
-) -> Result<(), Error> {
-    let Some(hello) = channel.receive_message::<Hello>()? else { return Ok(()) };
-    if !(VERSION..=NAMES_POOL_VERSION).contains(&hello.version) {
+) -> Result<Option<Cluster>, Error> {
+    let Some(hello) = channel.receive_message::<Hello>()? else { return Ok(None) };
+    if !(VERSION..=RESTORE_VERSION).contains(&hello.version) {
         let why = format!(
-            "the sender speaks version {}, this program {NAMES_POOL_VERSION}: update the older one",
+            "the sender speaks version {}, this program {RESTORE_VERSION}: update the older one",
             hello.version
         );
         return Err(Error::refused("receive", why));
     }
 
     channel.start_watchdog(Duration::from_secs(hello.timeout_s))?;
-    let mut cluster = contact.connect()?;
-    let losses = [hello.losses, loss_count(&mut cluster)?];
+    let mut cluster = connect()?;
+    cluster.ignores_limits = hello.ignore_limits && !cluster.rights()?.role.is_tenant();
+    let losses = read_losses(&mut cluster)?;
     let mut receiver = Receiver { cluster, hello, losses, checker, stop };
 
     let mut reply = json!(receiver.cluster.id()?.to_string());
@@ -215,7 +287,7 @@ fn run_session(
         channel
             .send_message(&Reply::Ok(reply))
             .map_err(|error| StreamError::Channel(format!("has failed: {error}")))?;
-        let Some(request) = channel.receive_message()? else { return Ok(()) };
+        let Some(request) = channel.receive_message()? else { return Ok(Some(receiver.cluster)) };
         reply = receiver.handle(request, channel)?;
     }
 }
@@ -251,8 +323,8 @@ fn has_loss_since_checkpoint(cluster: &mut Cluster, image: &Image) -> Result<boo
 struct Receiver<'a> {
     cluster: Cluster,
     hello: Hello,
-    /// How often the source's cluster and this one have given data up, in that order.
-    losses: [u64; 2],
+    /// This cluster's losses when the session began.
+    losses: PoolLosses,
     checker: VolumeChecker,
     stop: &'a Stop,
 }
@@ -267,8 +339,18 @@ impl Receiver<'_> {
                 let mode = if all { VerifyMode::Full } else { VerifyMode::Partial };
                 json!(self.verify(channel, &id, &going, mode)?)
             }
-            Request::Abort => json!(receive::abort(&mut self.cluster, &self.hello.name)?),
+            Request::Abort => {
+                let takeover = Takeover::OfSender(&self.hello.source);
+                json!(receive::abort(&mut self.cluster, &self.hello.name, takeover)?)
+            }
             Request::Prune { ids } => json!(self.prune(&ids)?),
+            Request::FindParent { ancestors } => json!(self.find_parent(&ancestors)?),
+            Request::FollowRename { names, dry_run } => json!(self.follow_rename(names, dry_run)?),
+            Request::Compare { id } => json!(self.is_equal_to(&id)?),
+            Request::ApplySettings => {
+                let image = self.cluster.image(&self.hello.name)?;
+                json!(settings::apply(&mut self.cluster, &image)?)
+            }
         })
     }
 
@@ -291,8 +373,7 @@ impl Receiver<'_> {
     fn backup_before_loss(&mut self) -> Result<Option<Snapshot>, Error> {
         let Some(image) = receive::find_image(&mut self.cluster, &self.hello.name)? else { return Ok(None) };
         let Some(copy) = self.cluster.options(image.id)?.copy_of else { return Ok(None) };
-        let [losses_of_source, _] = copy.losses;
-        if copy.source != self.hello.source || losses_of_source == self.hello.losses {
+        if copy.source != self.hello.source || self.hello.exposure().is_intact_source_of(&copy) {
             return Ok(None);
         }
 
@@ -310,19 +391,19 @@ impl Receiver<'_> {
                 now_ms,
                 can_repair: true,
                 skipped: Some(Vec::new()),
+                version: RESTORE_VERSION,
                 ..TargetState::default()
             });
         };
 
         let before_loss = self.backup_before_loss()?.map(|backup| backup.name);
+        let Relation { is_copy, needs_all, is_original, .. } = self.relation_to(&image)?;
         let cluster = &mut self.cluster;
         let source = &self.hello.source;
         let cluster_id = cluster.id()?;
         let unfinished = receive::unfinished(cluster, &image.name)?;
 
-        let copy = cluster.options(image.id)?.copy_of;
-        let is_copy = copy.as_ref().is_some_and(|copy| copy.source == *source);
-        let needs_all = is_copy && copy.is_some_and(|copy| copy.losses != self.losses);
+        let own_identity = source_identity(cluster_id, &image, &cluster.options(image.id)?);
         let is_new = unfinished.as_ref().is_some_and(|record| record.stage == Stage::Filling);
 
         // The snapshot of an unfinished import is no backup, and cannot be opened.
@@ -334,9 +415,11 @@ impl Receiver<'_> {
         let mut snapshots = Vec::new();
         for snapshot in backups {
             let is_protected = snapshot.protected || before_loss.as_ref() == Some(&snapshot.name);
+            let is_backup =
+                snapshot.sent_from.as_ref() == Some(source) || self.hello.is_base_of_way_back(&snapshot);
             snapshots.push(Backup {
                 time_ms: if snapshot.undated { None } else { Some(snapshot.created_ms) },
-                is_prunable: snapshot.sent_from.as_ref() == Some(source) && !is_protected,
+                is_prunable: is_backup && !is_protected,
                 snapshot: SnapshotRef { id: identity(cluster_id, &snapshot), name: snapshot.name },
             });
         }
@@ -366,6 +449,9 @@ impl Receiver<'_> {
             can_repair: true,
             skipped: Some(skipped),
             is_damaged,
+            version: RESTORE_VERSION,
+            identity: (!is_new).then_some(own_identity),
+            is_original,
         })
     }
 
@@ -450,9 +536,11 @@ impl Receiver<'_> {
     fn check(&mut self, base: Option<&SnapshotRef>) -> Result<(), Error> {
         let cluster = &mut self.cluster;
         let Some(image) = receive::find_image(cluster, &self.hello.name)? else { return Ok(()) };
-        users::check_importable(cluster, &image)?;
+        if !Takeover::OfSender(&self.hello.source).fences(cluster, &image)? {
+            users::check_importable(cluster, &image)?;
+        }
 
-        if image.state() == ImageState::Ready {
+        if image.state() == ImageState::Ready && !self.hello.restore {
             let open = cluster.open_exactly(&image, OpenMode::Maintenance)?;
             receive::plan_preparation(cluster, &image, open, base, Some(&self.hello.source), self.stop)?;
             cluster.close(open);
@@ -472,8 +560,9 @@ impl Receiver<'_> {
             })?;
         }
 
-        let is_new = receive::find_image(&mut self.cluster, &self.hello.name)?.is_none();
-        let pool = if is_new { Some(self.pool()?) } else { self.hello.pool.clone() };
+        let existing = receive::find_image(&mut self.cluster, &self.hello.name)?;
+        let pool = if existing.is_none() { Some(self.pool()?) } else { self.hello.pool.clone() };
+        let record = self.record_of_run(existing.as_ref(), undated)?;
 
         let stop = self.stop;
         let bar = Bar::hidden();
@@ -482,7 +571,7 @@ impl Receiver<'_> {
         let frees_space =
             unfinished.is_some_and(|record| record.reached_bytes > 0 && record.stream != reader.header.key());
 
-        let sent = Some(SendInfo { source: &self.hello.source, undated, losses: self.losses, frees_space });
+        let sent = Some(SendInfo { record: &record, is_restore: self.hello.restore, frees_space });
         let target = StreamTarget {
             name: &self.hello.name,
             pool: pool.as_deref(),
@@ -514,6 +603,13 @@ impl Receiver<'_> {
         let cluster = &mut self.cluster;
         let mut removed = Vec::new();
         for snapshot in users::without_readers(cluster, going)? {
+            // After a failback, what this side took for it is a backup like the others.
+            if self.hello.is_base_of_way_back(&snapshot) && !snapshot.protected {
+                cluster.remove_snapshot(&snapshot)?;
+                removed.push(snapshot.name);
+                continue;
+            }
+
             let source = self.hello.source.clone();
             let prune = Edit::Prune { image: snapshot.image, layer: snapshot.lineage.layer, source };
             if cluster.edit(prune)? {

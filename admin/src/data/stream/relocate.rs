@@ -6,9 +6,10 @@
 
 use super::changes::ImageView;
 use super::claim::Claim;
+use super::exposure::read_losses;
 use super::identity;
 use super::pipe::LocalStream;
-use super::receiver::{VisibleSnapshots, loss_count};
+use super::receiver::VisibleSnapshots;
 use super::source::{take_snapshot_for, temporary_name};
 use super::verify::{self, VerifyScope};
 use crate::cluster::Cluster;
@@ -143,7 +144,8 @@ impl ImageMove<'_> {
         self.copy_snapshots()?;
 
         for _ in 0..ROUNDS_MAX {
-            let purpose = SnapshotPurpose::Send { target: moves::TARGET.to_owned(), undated: false };
+            let purpose =
+                SnapshotPurpose::Send { target: moves::TARGET.to_owned(), undated: false, exempt: false };
             let now_ms = self.cluster.clock()?.date_ms;
             take_snapshot_for(self.cluster, self.source, temporary_name("move")?, now_ms, purpose)?;
             self.copy_snapshots()?;
@@ -235,7 +237,7 @@ impl ImageMove<'_> {
     /// Fails if data was given up since the move began. Such data may read as an older state, which no checksum reveals.
     fn check_losses(&mut self) -> Result<(), Error> {
         let at_start = self.cluster.options(self.staging.image.id)?.staging.map(|staging| staging.losses);
-        if at_start != Some(loss_count(self.cluster)?) {
+        if at_start != Some(read_losses(self.cluster)?.count) {
             return Err(StreamError::StagingDamaged(self.source()?.name).into());
         }
         Ok(())

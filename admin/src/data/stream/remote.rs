@@ -1,7 +1,9 @@
-//! The sender's view of its receiver. That is always a child process, so both routes take the same path.
+//! The sender's view of its receiver. That is a child process or a thread, behind the same pair of pipes.
 
 use super::channel::Channel;
+use super::local::{LocalReceiver, LocalSession};
 use super::receiver::{RemoteError, Reply, Request};
+use super::replicate::SendJob;
 use crate::Error;
 use crate::cluster::Contact;
 use crate::error::StreamError;
@@ -29,11 +31,18 @@ pub enum Route {
     To(String, Option<std::path::PathBuf>),
     /// Through a shell command, to which the receiver's command is appended.
     Via(String),
+    /// Through a thread of this process.
+    Local(LocalReceiver),
 }
 
 impl Route {
-    fn command(&self, contact: &Contact) -> Command {
-        match self {
+    /// Starts the receiver. Returns the sender's input and output.
+    fn open(&self, contact: &Contact) -> std::io::Result<(OwnedFd, OwnedFd, Peer)> {
+        let mut command = match self {
+            Self::Local(receiver) => {
+                let (input, output, session) = receiver.open()?;
+                return Ok((input, output, Peer::Thread(session)));
+            }
             Self::To(addresses, key_file) => {
                 let mut command = Command::new(crate::THIS_PROGRAM);
                 command.arg0("drystone").args(["image", "receive"]).env("DRYSTONE_CLUSTER", addresses);
@@ -54,33 +63,58 @@ impl Route {
                     .env_remove("DRYSTONE_KEY");
                 command
             }
+        };
+
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let input = child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe)?;
+        let output = child.stdin.take().ok_or(std::io::ErrorKind::BrokenPipe)?;
+        Ok((input.into(), output.into(), Peer::Process(child)))
+    }
+}
+
+enum Peer {
+    Process(Child),
+    Thread(LocalSession),
+}
+
+/// Dropping it waits for the receiver to end, and kills it if that takes too long.
+struct PeerGuard {
+    peer: Peer,
+    exit_timeout: Duration,
+}
+
+impl PeerGuard {
+    /// Describes how a process has ended, if it has.
+    fn status(&mut self) -> String {
+        let Peer::Process(child) = &mut self.peer else { return String::new() };
+        match wait_for_exit(child, Deadline::after(STATUS_TIMEOUT)) {
+            Ok(Some(status)) => format!(" ({status})"),
+            Ok(None) | Err(_) => String::new(),
         }
     }
 }
 
-/// A child process. Dropping it waits for its exit, and kills it if that takes too long.
-struct ChildGuard {
-    child: Child,
-    exit_timeout: Duration,
-}
-
-impl Drop for ChildGuard {
+impl Drop for PeerGuard {
     fn drop(&mut self) {
-        if let Ok(Some(_)) = wait_for_exit(&mut self.child, Deadline::after(self.exit_timeout)) {
+        let child = match &mut self.peer {
+            Peer::Process(child) => child,
+            Peer::Thread(session) => return session.end_within(self.exit_timeout),
+        };
+        if let Ok(Some(_)) = wait_for_exit(child, Deadline::after(self.exit_timeout)) {
             return;
         }
 
         // Nothing more can be done about a child that cannot be killed or reaped.
-        if self.child.kill().is_ok() {
-            let _ = self.child.wait();
+        if child.kill().is_ok() {
+            let _ = child.wait();
         }
     }
 }
 
-/// A running receiver. The order of the fields matters: the channel is dropped first, which makes the process exit.
+/// A running receiver. The order of the fields matters: the channel is dropped first, which makes the receiver end.
 pub(super) struct RemoteReceiver {
     channel: Channel,
-    process: ChildGuard,
+    peer: PeerGuard,
     state: ReceiverState,
 }
 
@@ -91,30 +125,26 @@ enum ReceiverState {
     /// A reply is due, or the last one was a failure.
     Awaited,
     Refused,
+    /// It has refused a stream because its image was written.
+    Diverged,
 }
 
 impl RemoteReceiver {
-    pub fn start(contact: &Contact, route: &Route, timeout: Duration, stop: &Stop) -> Result<Self, Error> {
-        let mut remote =
-            Self::spawn(contact, route, stop).map_err(|source| Error::io("start the receiver", source))?;
-        remote.channel.start_watchdog(timeout)?;
+    pub fn start(contact: &Contact, job: &SendJob, stop: &Stop) -> Result<Self, Error> {
+        let mut remote = Self::spawn(contact, &job.route, stop)
+            .map_err(|source| Error::io("start the receiver", source))?;
+        remote.channel.bandwidth = job.bandwidth.clone();
+        remote.channel.start_watchdog(job.timeout)?;
         Ok(remote)
     }
 
     fn spawn(contact: &Contact, route: &Route, stop: &Stop) -> std::io::Result<Self> {
-        let mut child = route.command(contact).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let stdout = child.stdout.take();
-        let stdin = child.stdin.take();
-        let process = ChildGuard { child, exit_timeout: EXIT_TIMEOUT };
+        let (input, output, peer) = route.open(contact)?;
+        let peer = PeerGuard { peer, exit_timeout: EXIT_TIMEOUT };
 
-        let input = OwnedFd::from(stdout.ok_or(std::io::ErrorKind::BrokenPipe)?);
-        let output = OwnedFd::from(stdin.ok_or(std::io::ErrorKind::BrokenPipe)?);
         rustix::io::ioctl_fionbio(&output, true)?;
-        Ok(Self {
-            channel: Channel::new(File::from(input), File::from(output), stop),
-            process,
-            state: ReceiverState::Awaited,
-        })
+        let channel = Channel::new(File::from(input), File::from(output), stop);
+        Ok(Self { channel, peer, state: ReceiverState::Awaited })
     }
 
     /// Sends a message and waits for its reply.
@@ -154,32 +184,32 @@ impl RemoteReceiver {
                 self.state = ReceiverState::Answered;
                 Ok(value)
             }
-            Some(Err(RemoteError { kind, message, hint, is_refusal })) => {
-                if is_refusal {
+            Some(Err(RemoteError { kind, message, hint, is_refusal, has_diverged })) => {
+                if has_diverged {
+                    self.state = ReceiverState::Diverged;
+                } else if is_refusal {
                     self.state = ReceiverState::Refused;
                 }
                 Err(StreamError::Target { kind, message, hint }.into())
             }
-            None => {
-                // The exit status only adds detail to the message.
-                let status = match wait_for_exit(&mut self.process.child, Deadline::after(STATUS_TIMEOUT)) {
-                    Ok(Some(status)) => format!(" ({status})"),
-                    Ok(None) | Err(_) => String::new(),
-                };
-                Err(StreamError::Channel(format!("was closed{status}")).into())
-            }
+            None => Err(StreamError::Channel(format!("was closed{}", self.peer.status())).into()),
         }
     }
 
     /// Whether the receiver has ended by refusing a request.
     pub fn has_refused(&self) -> bool {
-        self.state == ReceiverState::Refused
+        matches!(self.state, ReceiverState::Refused | ReceiverState::Diverged)
+    }
+
+    /// Whether the reason was that its image has changed.
+    pub fn has_diverged(&self) -> bool {
+        self.state == ReceiverState::Diverged
     }
 
     /// Ends the receiver after a failure, and returns the failure's root cause.
     pub fn fail(mut self, error: Error) -> Error {
         if self.channel.has_timed_out() {
-            self.process.exit_timeout = STATUS_TIMEOUT;
+            self.peer.exit_timeout = STATUS_TIMEOUT;
         }
 
         match self.channel.root_cause(error) {

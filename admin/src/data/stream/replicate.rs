@@ -7,13 +7,21 @@
 //! Backups share blocks, so a new one inherits what the target has lost. A run therefore has its backup verified, and sends
 //! such blocks again. Invariant: nothing is pruned on the target unless its newest backup has just passed that check.
 
+mod job;
+mod kinship;
+mod prune;
+
+pub use job::{SendJob, SendReport, Transfer};
+
+use super::exposure::{LossExposure, read_losses};
 use super::format::SnapshotRef;
 use super::identity;
 use super::lease::SendLease;
-use super::receiver::{Backup, Hello, NAMES_POOL_VERSION, Request, TargetState, VERSION, VerifyMode};
-use super::remote::{RemoteReceiver, Route};
-use super::retention::RetentionPolicy;
-use super::send::OutgoingStream;
+use super::receiver::{
+    Backup, Hello, NAMES_POOL_VERSION, RESTORE_VERSION, Request, TargetState, VERSION, VerifyMode,
+};
+use super::remote::RemoteReceiver;
+use super::send::{OutgoingStream, unique_identity};
 use super::source::{ExportSource, take_snapshot_for};
 use crate::cluster::Cluster;
 use crate::context::Unattended;
@@ -21,111 +29,65 @@ use crate::data::transfer::{LostRange, OnLost, TransferOptions};
 use crate::error::StreamError;
 use crate::units::ByteSize;
 use crate::words::dated_name;
-use crate::{Error, Kind, users};
+use crate::{Error, Kind, quotas};
 use client::OpenMode;
 use collections::{SortedMap, SortedSet};
+use kinship::InheritedBase;
 use meta::txn::AdminError;
 use meta::txn::edit::SnapshotPurpose;
 use placement::Image;
-use placement::layers::Snapshot;
-use schemars::JsonSchema;
-use serde::Serialize;
-use std::time::Duration;
+use placement::layers::{ImageOptions, Snapshot};
 use wire::ClusterId;
 
+/// How the names of the snapshots that runs take begin.
+const SNAPSHOT_PREFIX: &str = "send";
 /// By how much the clocks of the two clusters may differ before a snapshot's time is not trusted, in milliseconds.
 const CLOCK_SKEW_MAX_MS: u64 = 15 * 60_000;
 
-/// The parameters of a run.
-#[derive(Clone, Debug)]
-pub struct SendJob {
-    /// The image, or the snapshot to send in place of a new one.
-    pub spec: String,
-    pub route: Route,
-    /// The image's name on the target, if it differs.
-    pub name: Option<String>,
-    /// The pool in which the target creates the image.
-    pub pool: Option<String>,
-    /// The pool for its names.
-    pub names_pool: Option<String>,
-    /// Which backups the target keeps.
-    pub keep: RetentionPolicy,
-    /// How long the transfer may go without progress.
-    pub timeout: Duration,
-    /// Have the target read all of the new backup.
-    pub verify: bool,
-    /// Change nothing, and report what would be done.
-    pub dry_run: bool,
-    /// Requests in flight.
-    pub depth: u16,
-}
-
-/// One stream of a run.
-#[derive(Debug, Serialize, JsonSchema)]
-pub struct Transfer {
-    /// The name of the snapshot that was sent.
-    pub snapshot: String,
-    /// The snapshot that the stream builds on. A full stream has none.
-    pub base: Option<String>,
-    /// The offset in the image at which an interrupted transfer was resumed, or 0.
-    pub resumed_bytes: u64,
-    /// The data that was sent; in a dry run, an upper bound.
-    pub data_bytes: u64,
-}
-
-/// The result of sending an image to another cluster.
-#[derive(Debug, Default, Serialize, JsonSchema)]
-#[schemars(rename = "Sent")]
-pub struct SendReport {
-    /// The image's name on the source.
-    pub image: String,
-    /// The image's name on the target.
-    pub target: String,
-    /// Whether this was a dry run, which changes nothing.
-    pub dry_run: bool,
-    /// The streams, in the order in which they were sent.
-    pub transfers: Vec<Transfer>,
-    /// The ranges of the backup that the target had lost, and that were sent again.
-    pub repaired: Vec<LostRange>,
-    /// Snapshots that were removed from the source.
-    pub pruned_source: Vec<String>,
-    /// Snapshots that were removed from the target.
-    pub pruned_target: Vec<String>,
-    /// Conditions that need an administrator's attention.
-    pub warnings: Vec<String>,
+/// The identity by which an image's copies know it, as `CopyOf::source`. It outlasts renames and moves.
+pub fn source_identity(cluster: ClusterId, image: &Image, options: &ImageOptions) -> String {
+    format!("{cluster}:{}:{}", options.original_id.unwrap_or(image.id), image.created_ms)
 }
 
 /// Brings the target up to date.
-pub(crate) fn replicate(
+pub fn replicate(
     cluster: &mut Cluster,
     job: &SendJob,
     pace: TransferOptions<'_>,
 ) -> Result<SendReport, Error> {
     let (image, named) = cluster.resolve(&job.spec)?;
-    if named.is_none() && cluster.is_restricted()? {
-        // Check that the key may read the image before a snapshot is taken for it.
-        let open = cluster.open_exactly(&image, OpenMode::ReadOnly)?;
-        cluster.close(open);
+    if job.backup_job.is_some() && named.is_none() {
+        return Err(Error::refused(
+            format!("back up image {}", image.name),
+            "a job has to name its snapshot",
+        ));
     }
 
     let target = job.name.as_ref().unwrap_or(&image.name).clone();
-    let mut lease = SendLease::new(image.id, &job.route, &target);
+    let is_recorded = !job.dry_run && job.backup_job.is_none();
+    let mut lease = is_recorded.then(|| SendLease::new(image.id, &job.route, &target));
     let mut report =
         SendReport { image: image.name.clone(), target, dry_run: job.dry_run, ..SendReport::default() };
 
+    cluster.ignores_limits = ignores_limits(job) && !cluster.rights()?.role.is_tenant();
     // The loop ends, because each restart has removed the one snapshot that could be resumed.
     let result = loop {
-        match run_session(cluster, job, &image, named.as_ref(), &mut lease, pace, &mut report) {
+        match run_session(cluster, job, &image, named.as_ref(), lease.as_mut(), pace, &mut report) {
             Ok(SessionOutcome::Restart) => {}
             ended => break ended,
         }
     };
+    cluster.ignores_limits = false;
 
-    if !job.dry_run {
+    if let Some(lease) = lease {
         lease.finish(cluster, result.as_ref().err());
     }
     result?;
     Ok(report)
+}
+
+fn ignores_limits(job: &SendJob) -> bool {
+    job.ignore_limits || job.backup_job.is_some()
 }
 
 /// Starts a receiver and works with it. `named` is the snapshot that the user wants sent instead of a new one.
@@ -134,12 +96,17 @@ fn run_session(
     job: &SendJob,
     image: &Image,
     named: Option<&Snapshot>,
-    lease: &mut SendLease,
+    lease: Option<&mut SendLease>,
     pace: TransferOptions<'_>,
     report: &mut SendReport,
 ) -> Result<SessionOutcome, Error> {
-    let mut remote = RemoteReceiver::start(&cluster.contact, &job.route, job.timeout, pace.stop)?;
+    if named.is_none() && cluster.is_restricted()? {
+        // Check that the key may read the image before a snapshot is taken for it.
+        let open = cluster.open_exactly(image, OpenMode::ReadOnly)?;
+        cluster.close(open);
+    }
 
+    let mut remote = RemoteReceiver::start(&cluster.contact, job, pace.stop)?;
     let result = SendSession::begin(cluster, &mut remote, job, image.clone(), pace, report)
         .and_then(|session| session.run(lease, named));
     result.map_err(|error| remote.fail(error))
@@ -168,6 +135,14 @@ struct SendSession<'a> {
     cluster_id: ClusterId,
     /// The identity of the target image, which is stored as `Snapshot::sent_to`.
     target: String,
+    /// The identity of the target's cluster.
+    target_cluster: String,
+    /// The identities that the target image had under former names.
+    former_targets: SortedSet<String>,
+    /// The ancestor's snapshot that the target has, if it has none of the image's own.
+    inherited_base: Option<InheritedBase>,
+    /// The identity and the name under which a restore sends a snapshot that the target has already.
+    alias: Option<SnapshotRef>,
     /// The source's snapshots, by identity.
     source_snapshots: SortedMap<String, Snapshot>,
     target_state: TargetState,
@@ -187,18 +162,31 @@ impl<'a> SendSession<'a> {
     ) -> Result<Self, Error> {
         let cluster_id = cluster.id()?;
         let name = report.target.clone();
-        let original_id = cluster.options(image.id)?.original_id.unwrap_or(image.id);
+        let losses = read_losses(cluster)?;
+        let exposure = LossExposure::new(&losses, image.id, image.pools(), &cluster.ancestors(image.id)?);
 
+        // The lowest version that will do, so that older receivers take what they can.
+        let version = if job.restore {
+            RESTORE_VERSION
+        } else if job.names_pool.is_some() {
+            NAMES_POOL_VERSION
+        } else {
+            VERSION
+        };
         let target_cluster: String = remote.call(&Hello {
-            version: if job.names_pool.is_some() { NAMES_POOL_VERSION } else { VERSION },
+            version,
             name: name.clone(),
-            source: format!("{cluster_id}:{original_id}:{}", image.created_ms),
+            source: source_identity(cluster_id, &image, &cluster.options(image.id)?),
             pool: job.pool.clone(),
             names_pool: job.names_pool.clone(),
             source_pool: cluster.pool_of(&image)?.name,
-            losses: super::receiver::loss_count(cluster)?,
+            losses: losses.count,
             timeout_s: job.timeout.as_secs(),
             depth: pace.depth,
+            exposure: Some(exposure),
+            sender: Some(format!("{cluster_id}:{}", image.name)),
+            restore: job.restore,
+            ignore_limits: ignores_limits(job),
         })?;
         if target_cluster == cluster_id.to_string() && name == image.name {
             let why = "the target is this very image: name another cluster, or another image with --as";
@@ -213,6 +201,10 @@ impl<'a> SendSession<'a> {
             image,
             cluster_id,
             target: format!("{target_cluster}:{name}"),
+            target_cluster,
+            former_targets: SortedSet::new(),
+            inherited_base: None,
+            alias: None,
             source_snapshots: SortedMap::new(),
             target_state: TargetState::default(),
             now_ms: 0,
@@ -220,12 +212,19 @@ impl<'a> SendSession<'a> {
         })
     }
 
-    fn run(mut self, lease: &mut SendLease, named: Option<&Snapshot>) -> Result<SessionOutcome, Error> {
-        if !self.job.dry_run {
+    fn run(
+        mut self,
+        mut lease: Option<&mut SendLease>,
+        named: Option<&Snapshot>,
+    ) -> Result<SessionOutcome, Error> {
+        if let Some(lease) = &mut lease {
             lease.acquire(self.cluster, &self.target)?;
         }
 
         self.refresh()?;
+        self.follow_rename()?;
+        self.find_inherited_base()?;
+        let creates_image = self.target_state.identity.is_none();
         self.check_target()?;
         if self.target_state.is_unfinished_stale {
             self.abort_unfinished()?;
@@ -253,11 +252,19 @@ impl<'a> SendSession<'a> {
             Some(snapshot) => snapshot.clone(),
             None => self.take_snapshot()?,
         };
-        if self.common().any(|common| common.key() == snapshot.key()) {
+        let has_arrived = self.common().any(|common| common.key() == snapshot.key());
+        let has_just_arrived = has_arrived && !self.report.transfers.is_empty();
+        if has_arrived && (!self.job.restore || has_just_arrived) {
             self.abort_unfinished()?;
+            self.check_restored(&snapshot)?;
         } else {
-            let base = self.bases().first().copied().cloned();
-            let sent = self.transfer(&PlannedStream { snapshot: snapshot.clone(), base, from: 0 });
+            if self.job.restore && (has_arrived || self.target_has_name(&snapshot.name)) {
+                self.alias = Some(self.new_alias()?);
+            }
+
+            let base = self.base_for(&snapshot);
+            let planned = PlannedStream { snapshot: snapshot.clone(), base, from: 0 };
+            let sent = self.transfer(&planned).map_err(|error| self.explain_refusal(&planned, error));
             // A failed cleanup is only logged: the caller needs the refusal, and the next run prunes the snapshot.
             if named.is_none()
                 && self.remote.has_refused()
@@ -269,9 +276,37 @@ impl<'a> SendSession<'a> {
         }
 
         // The cleanup is left to a run that has taken over during the transfer.
-        lease.check(self.cluster)?;
+        if let Some(lease) = lease {
+            lease.check(self.cluster)?;
+        }
         self.finish(&snapshot)?;
+
+        if self.job.restore && creates_image && !self.job.dry_run {
+            let warnings: Vec<String> = self.remote.call(&Request::ApplySettings)?;
+            self.report.warnings.extend(warnings);
+        }
         Ok(SessionOutcome::Done)
+    }
+
+    /// The snapshot that a new stream builds on. A restore of one that the target has needs no data.
+    fn base_for(&self, snapshot: &Snapshot) -> Option<Snapshot> {
+        let bases = self.bases();
+        let itself = bases.iter().find(|base| base.key() == snapshot.key());
+        itself.or(bases.first()).copied().cloned()
+    }
+
+    fn new_alias(&mut self) -> Result<SnapshotRef, Error> {
+        let taken = self.target_state.snapshots.iter().map(|backup| &backup.snapshot.name);
+        let name = dated_name("restored", self.now_ms, taken);
+        Ok(SnapshotRef { id: unique_identity(self.cluster, &self.image)?, name })
+    }
+
+    /// Opens a snapshot for a stream.
+    fn open(&mut self, snapshot: &Snapshot, base: Option<&Snapshot>) -> Result<ExportSource, Error> {
+        if self.job.backup_job.is_some() {
+            return ExportSource::of_kept_snapshot(self.cluster, &self.image, snapshot);
+        }
+        ExportSource::of_snapshot(self.cluster, &self.image, snapshot, base)
     }
 
     /// Whether a new snapshot may succeed where the resumed one has failed with this error.
@@ -283,7 +318,7 @@ impl<'a> SendSession<'a> {
 
         // Unless data was discarded since, a new snapshot does not fit either, and what has arrived is worth keeping.
         let base = resumed.base.as_ref();
-        let snapshot = ExportSource::of_snapshot(self.cluster, &self.image, &resumed.snapshot, base)?;
+        let snapshot = self.open(&resumed.snapshot, base)?;
         let snapshot_bytes = self.data_bytes(snapshot, base)?;
         let head = ExportSource::unguarded(self.cluster, &self.image)?;
         Ok(self.data_bytes(head, base)? < snapshot_bytes)
@@ -306,14 +341,14 @@ impl<'a> SendSession<'a> {
     /// Refuses a target that cannot take the backup, and warns of what is unusual about it.
     fn check_target(&mut self) -> Result<(), Error> {
         let base = self.bases().first().map(|base| self.reference(base));
-        if self.target_state.is_foreign && base.is_none() {
+        if self.target_state.is_foreign && base.is_none() && !(self.job.restore && self.is_related()?) {
             return Err(StreamError::Unrelated(self.report.target.clone()).into());
         }
         if self.job.verify && !self.target_state.can_repair {
             return Err(Error::refused("verify the backup", "the receiver is too old for that: update it"));
         }
 
-        if self.target_state.is_foreign {
+        if self.target_state.is_foreign && !self.job.restore {
             self.warn(
                 "the target's earlier snapshots were not sent from this image, so no run will prune them",
             );
@@ -348,10 +383,10 @@ impl<'a> SendSession<'a> {
 
     /// Makes sure that the backup of this snapshot is whole, and prunes behind it.
     fn finish(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
-        let backup = self.reference(snapshot);
+        let backup = self.alias.clone().unwrap_or_else(|| self.reference(snapshot));
         // A repair would make an older backup the newest, and would pass for the full stream that `needs_all` asks for.
         let is_newest = self.newest().is_some_and(|newest| newest.id == backup.id);
-        let going = if is_newest { self.surplus(None) } else { Vec::new() };
+        let going = if is_newest { self.surplus(None)? } else { Vec::new() };
 
         let mode = if self.job.verify { VerifyMode::Full } else { VerifyMode::Partial };
         let mut lost = self.verify(&backup, &going, mode)?;
@@ -398,9 +433,14 @@ impl<'a> SendSession<'a> {
 
     /// Has the target replace its copy of a snapshot by one in which these ranges are written again.
     fn repair(&mut self, snapshot: &Snapshot, lost: Vec<LostRange>) -> Result<(), Error> {
-        let source = ExportSource::of_snapshot(self.cluster, &self.image, snapshot, None)?;
-        let sent = OutgoingStream::repair(self.cluster, &source, &lost)
-            .and_then(|stream| self.send(&stream, snapshot));
+        let source = self.open(snapshot, None)?;
+        let sent = OutgoingStream::repair(self.cluster, &source, &lost).and_then(|mut stream| {
+            if let Some(alias) = &self.alias {
+                stream.header.base = Some(alias.clone());
+                stream.header.snapshot = alias.clone();
+            }
+            self.send(&stream, snapshot)
+        });
         source.finish(&Unattended, self.cluster, sent)?;
 
         self.warn(format!(
@@ -437,17 +477,24 @@ impl<'a> SendSession<'a> {
             .filter_map(|backup| self.source_snapshots.get(&backup.snapshot.id))
     }
 
-    /// The common snapshots that an incremental stream may build on. After a loss of data there are none.
+    /// The snapshots that an incremental stream may build on, the best first. After a loss of data there are none.
     fn bases(&self) -> Vec<&Snapshot> {
         if self.target_state.needs_all {
             return Vec::new();
         }
-        self.common().collect()
+        self.common().chain(self.inherited_base.iter().map(|inherited| &inherited.snapshot)).collect()
     }
 
     /// Whether a run has taken this snapshot for this target.
     fn is_own(&self, snapshot: &Snapshot) -> bool {
-        snapshot.sent_to.as_ref() == Some(&self.target)
+        let Some(target) = &snapshot.sent_to else { return false };
+        // A former name may also have been that of another copy, which has been renamed since.
+        *target == self.target || (self.former_targets.contains(target) && self.target_has(snapshot))
+    }
+
+    fn target_has(&self, snapshot: &Snapshot) -> bool {
+        let id = identity(self.cluster_id, snapshot);
+        self.target_state.snapshots.iter().any(|backup| backup.snapshot.id == id)
     }
 
     fn target_has_name(&self, name: &str) -> bool {
@@ -493,6 +540,10 @@ impl<'a> SendSession<'a> {
             ));
         }
 
+        // Only a key that is no tenant's sees the owners.
+        let pool = self.cluster.pool_of(&self.image)?;
+        let exempt = !quotas::owners_by_name(self.cluster, &pool.name, &self.image.name)?.is_empty();
+
         let image = self.image.id;
         let now_ms = self.now_ms;
         let mut taken: SortedSet<String> =
@@ -500,7 +551,7 @@ impl<'a> SendSession<'a> {
         taken.extend(self.target_state.snapshots.iter().map(|backup| backup.snapshot.name.clone()));
 
         loop {
-            let name = dated_name("send", now_ms, &taken);
+            let name = dated_name(SNAPSHOT_PREFIX, now_ms, &taken);
             if self.job.dry_run {
                 let lineage = placement::layers::Lineage { layer: wire::Layer::MAX, gaps: Vec::new() };
                 return Ok(Snapshot {
@@ -514,7 +565,7 @@ impl<'a> SendSession<'a> {
                 });
             }
 
-            let purpose = SnapshotPurpose::Send { target: self.target.clone(), undated };
+            let purpose = SnapshotPurpose::Send { target: self.target.clone(), undated, exempt };
             match take_snapshot_for(self.cluster, image, name.clone(), now_ms, purpose) {
                 // A run for another target has begun in the same second.
                 Err(Error::Plan(AdminError::Exists { .. })) => taken.insert(name),
@@ -555,9 +606,12 @@ impl<'a> SendSession<'a> {
         }
 
         if let Some(name) = kept_as {
-            self.warn(format!(
-                "the last backup had been removed from the target: what the image held there is kept as snapshot {name}"
-            ));
+            if !self.job.restore {
+                self.warn(format!(
+                    "the last backup had been removed from the target: what the image held there is kept as snapshot {name}"
+                ));
+            }
+            self.report.kept_as = Some(name);
         }
         Ok(moved.data_bytes)
     }
@@ -565,22 +619,30 @@ impl<'a> SendSession<'a> {
     fn transfer(&mut self, planned: &PlannedStream) -> Result<(), Error> {
         let snapshot = &planned.snapshot;
         let base = planned.base.as_ref();
+        let inherited = self.inherited_base.clone().filter(|inherited| base == Some(&inherited.snapshot));
         let is_placeholder =
             self.job.dry_run && !self.source_snapshots.contains_key(&identity(self.cluster_id, snapshot));
         let source = if is_placeholder {
             ExportSource::unguarded(self.cluster, &self.image)?
         } else {
-            ExportSource::of_snapshot(self.cluster, &self.image, snapshot, base)?
+            self.open(snapshot, base)?
         };
 
         let sent = OutgoingStream::find(self.cluster, &source, base, planned.from, self.pace.stop)
             .map(|stream| stream.retrying(self.target_state.skipped.as_deref().unwrap_or_default()))
-            .and_then(|stream| self.send(&stream, snapshot));
+            .and_then(|mut stream| {
+                stream.header.parent = inherited.as_ref().and_then(|inherited| inherited.parent_copy.clone());
+                if let Some(alias) = &self.alias {
+                    stream.header.snapshot = alias.clone();
+                }
+                self.send(&stream, snapshot)
+            });
         let data_bytes = source.finish(&Unattended, self.cluster, sent)?.value;
 
         self.report.transfers.push(Transfer {
+            image: self.image.name.clone(),
             snapshot: snapshot.name.clone(),
-            base: base.map(|base| base.name.clone()),
+            base: inherited.map(|inherited| inherited.spec).or(base.map(|base| base.name.clone())),
             resumed_bytes: planned.from,
             data_bytes,
         });
@@ -600,77 +662,5 @@ impl<'a> SendSession<'a> {
         self.target_state.needs_all = false;
         self.source_snapshots.insert(reference.id.clone(), snapshot.clone());
         self.target_state.snapshots.push(Backup { snapshot: reference, time_ms, is_prunable: true });
-    }
-
-    /// The identities of the snapshots that the next stream or a later run builds on.
-    fn needed(&self, next: Option<&PlannedStream>) -> SortedSet<String> {
-        let mut needed = Vec::new();
-        needed.extend(self.common().next());
-        // A user may remove a base that a user took, so the newest one that a run took is kept too.
-        needed.extend(self.common().find(|common| self.is_own(common)));
-        if let Some(planned) = next {
-            needed.extend(planned.base.as_ref());
-            needed.push(&planned.snapshot);
-        }
-
-        needed.into_iter().map(|snapshot| identity(self.cluster_id, snapshot)).collect()
-    }
-
-    /// Removes the snapshots that runs have taken and nobody needs. Those that are being read are left to the next run.
-    fn prune_source(&mut self, next: Option<&PlannedStream>) -> Result<(), Error> {
-        let needed = self.needed(next);
-        let mut unneeded = Vec::new();
-        for (id, snapshot) in &self.source_snapshots {
-            if self.is_own(snapshot) && !snapshot.protected && !needed.contains(id) {
-                unneeded.push(snapshot.clone());
-            }
-        }
-
-        for snapshot in users::without_readers(self.cluster, unneeded)? {
-            if !self.job.dry_run {
-                match self.cluster.remove_snapshot(&snapshot) {
-                    Ok(()) | Err(Error::Plan(AdminError::NotFound { .. })) => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            self.source_snapshots.remove(&identity(self.cluster_id, &snapshot));
-            self.report.pruned_source.push(snapshot.name);
-        }
-        Ok(())
-    }
-
-    /// The backups that no rule keeps, and nothing builds on.
-    fn surplus(&self, next: Option<&PlannedStream>) -> Vec<SnapshotRef> {
-        let needed = self.needed(next);
-        let backups: Vec<&Backup> =
-            self.target_state.snapshots.iter().filter(|backup| backup.is_prunable).collect();
-        let times: Vec<Option<u64>> = backups.iter().map(|backup| backup.time_ms).collect();
-
-        let surplus = self.job.keep.surplus(&times).into_iter().map(|index| &backups[index].snapshot);
-        surplus.filter(|snapshot| !needed.contains(&snapshot.id)).cloned().collect()
-    }
-
-    fn prune_target_if_intact(&mut self, next: Option<&PlannedStream>) -> Result<(), Error> {
-        let surplus = self.surplus(next);
-        if let Some(newest) = self.newest()
-            && !surplus.is_empty()
-            && self.verify(&newest, &surplus, VerifyMode::Partial)?.is_empty()
-        {
-            self.prune_target(surplus)?;
-        }
-        Ok(())
-    }
-
-    fn prune_target(&mut self, surplus: Vec<SnapshotRef>) -> Result<(), Error> {
-        let removed: Vec<String> = if self.job.dry_run || surplus.is_empty() {
-            surplus.into_iter().map(|snapshot| snapshot.name).collect()
-        } else {
-            let ids = surplus.into_iter().map(|snapshot| snapshot.id).collect();
-            self.remote.call(&Request::Prune { ids })?
-        };
-
-        self.target_state.snapshots.retain(|backup| !removed.contains(&backup.snapshot.name));
-        self.report.pruned_target.extend(removed);
-        Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use super::changes::{ChangedBlocks, Extent};
 use super::format::{Header, RECORD_BYTES_MAX, SKIPPED_BLOCK, SnapshotRef, Writer, length_of};
 use super::source::{ExportSource, temporary_name};
-use super::{identity, lost};
+use super::{identity, lost, settings};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Bar, ProgressEvent};
@@ -34,7 +34,7 @@ pub fn base_of(cluster: &mut Cluster, image: &Image, since: &str) -> Result<Snap
 }
 
 /// An identity that no snapshot has, so that no later stream builds on it.
-fn unique_identity(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
+pub(super) fn unique_identity(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
     Ok(format!("{}:{}:live:{}", cluster.id()?, image.id, random_u128()? as u64))
 }
 
@@ -51,6 +51,7 @@ pub struct Estimate {
 pub struct OutgoingStream<'a> {
     pub header: Header,
     source: &'a ExportSource,
+    /// A snapshot of the source's image, or one that it inherits from.
     base: Option<&'a Snapshot>,
     /// The first window of the stream's blocks.
     first_window: ChangedBlocks,
@@ -120,7 +121,7 @@ impl<'a> OutgoingStream<'a> {
             file_system: kind.is_some(),
             store: kind == Some(placement::files::Kind::Store),
             parent: None,
-            settings: None,
+            settings: Some(settings::outgoing(cluster, image, source.snapshot.as_ref())?),
         };
         Ok(Self { header, source, base, first_window: ChangedBlocks::default(), retried: Vec::new() })
     }
@@ -141,8 +142,15 @@ impl<'a> OutgoingStream<'a> {
     }
 
     fn window(&self, cluster: &mut Cluster, from: u64, stop: &Stop) -> Result<ChangedBlocks, Error> {
-        let since = self.base.map(|base| base.lineage.layer);
-        let mut changes = ChangedBlocks::with_inherited(cluster, self.source.view(), since, from, stop)?;
+        let view = self.source.view();
+        let mut changes = match self.base {
+            Some(base) if base.image != view.image.id => {
+                ChangedBlocks::above_ancestor(cluster, view, base.image, from, stop)?
+            }
+            base => {
+                ChangedBlocks::with_inherited(cluster, view, base.map(|base| base.lineage.layer), from, stop)?
+            }
+        };
         changes.include(self.retried.iter().cloned(), from);
         self.check_names(cluster)?;
         Ok(changes)
@@ -151,7 +159,15 @@ impl<'a> OutgoingStream<'a> {
     /// Checks that each snapshot still has its name. This shows that the right one is open, and that no layer was merged during a scan.
     fn check_names(&self, cluster: &mut Cluster) -> Result<(), Error> {
         for expected in self.base.into_iter().chain(&self.source.snapshot) {
-            if base_of(cluster, &self.source.image, &expected.name)?.key() != expected.key() {
+            let image = &self.source.image;
+            let is_there = if expected.image == image.id {
+                base_of(cluster, image, &expected.name)?.key() == expected.key()
+            } else {
+                // A flattened clone drops its records of what it has discarded of its parent's data.
+                cluster.ancestors(image.id)?.iter().any(|parent| parent.image == expected.image)
+            };
+
+            if !is_there {
                 return Err(Error::Changed { what: format!("snapshot {}", expected.name) });
             }
         }

@@ -237,16 +237,27 @@ impl ExportSource {
         base: Option<&Snapshot>,
     ) -> Result<Self, Error> {
         let spec = |snapshot: &Snapshot| format!("{}@{}", image.name, snapshot.name);
-        let specs = base.into_iter().chain([snapshot]).map(spec).collect();
+        // An ancestor stays for as long as its clone needs it.
+        let own_base = base.filter(|base| base.image == image.id);
+        let specs = own_base.into_iter().chain([snapshot]).map(spec).collect();
         let holder = hold_open(cluster.contact.clone(), specs)?;
 
-        let open = cluster.open(&spec(snapshot), OpenMode::Maintenance)?;
+        Ok(Self { background: Some(holder), ..Self::of_kept_snapshot(cluster, image, snapshot)? })
+    }
+
+    /// Opens a snapshot that its owner keeps from being removed.
+    pub fn of_kept_snapshot(
+        cluster: &mut Cluster,
+        image: &Image,
+        snapshot: &Snapshot,
+    ) -> Result<Self, Error> {
+        let open = cluster.open(&format!("{}@{}", image.name, snapshot.name), OpenMode::Maintenance)?;
         Ok(Self {
             image: image.clone(),
             snapshot: Some(snapshot.clone()),
             open,
             owns_snapshot: false,
-            background: Some(holder),
+            background: None,
             _expiry_lock: defer_expiry(cluster, image)?,
             watch: None,
         })

@@ -5,7 +5,7 @@ use admin::cluster::Cluster;
 use admin::error::{DisplayUser, NoReplyReason, SilentNode};
 use admin::family::{CloneDepth, ImageDetails, ScheduleRule};
 use admin::listings::images::{
-    self, CountedSnapshot, ImageFilter, ImageInfo, ImageListing, ImagePage, ListedImage,
+    self, CopySource, CountedSnapshot, ImageFilter, ImageInfo, ImageListing, ImagePage, ListedImage,
 };
 use admin::operations::image::describe_limits;
 use admin::units::{ByteSize, Seconds, disk_size};
@@ -42,6 +42,9 @@ pub struct ListArgs {
     /// Also those in the trash
     #[arg(short, long)]
     all: bool,
+    /// Also file systems and stores, as fs/NAME and s3/NAME
+    #[arg(long)]
+    volumes: bool,
     /// Do not ask the nodes who has images open, or what space they take
     #[arg(long)]
     no_users: bool,
@@ -82,6 +85,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
         prefix: args.prefix.clone(),
         label: args.label.clone(),
         all: args.all,
+        volumes: args.volumes,
         no_users: args.no_users,
     };
     let page =
@@ -133,6 +137,13 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str, args: &As
     Ok(())
 }
 
+fn describe_source(source: &CopySource) -> String {
+    let image = source.image.as_deref().unwrap_or("an image");
+    let last = source.snapshot.as_ref().map(|name| format!(", as of {name}")).unwrap_or_default();
+    let used = if source.was_used { "; in use here since" } else { "" };
+    format!("{image} in cluster {}{last}{used}", source.cluster)
+}
+
 fn text(info: &ImageInfo, name: &str) -> String {
     let named = info.snapshot_record.as_ref();
     let ImageDetails { image, pool_name, labels, schedule, parent, flattening, trashed, .. } =
@@ -152,6 +163,10 @@ fn text(info: &ImageInfo, name: &str) -> String {
     lines.extend([format!("state    {}", image.state()), format!("created  {}", date(created_ms))]);
     lines.extend(trashed.iter().map(|trashed| format!("was      {}", trashed.name)));
     lines.extend(parent.iter().map(|parent| format!("parent   {parent}")));
+    lines.extend(info.copy_of.iter().map(|source| format!("copy of  {}", describe_source(source))));
+    if !info.dormant_settings.is_empty() {
+        lines.push(format!("dormant  {}", info.dormant_settings.join(", ")));
+    }
     lines.extend(flattening.map(|progress| format!("flatten  {progress}")));
     if !image.limits.is_none() {
         lines.push(format!("limits   {}", describe_limits(&image.limits)));

@@ -27,12 +27,17 @@ pub struct ImportArgs {
     /// Only give up a stream into this image that was cut off: the image is as it was before
     #[arg(long = "cancel", alias = "abort", value_name = "IMAGE", group = "cut", conflicts_with = "source")]
     pub abort: Option<String>,
+    /// With --cancel: also while the import is still connected, as when its sender has died
+    #[arg(long, requires = "abort", conflicts_with_all = ["source", "resume_point"])]
+    pub force: bool,
 }
 
 pub(super) fn import(global: &Global, cluster: &mut Cluster, args: ImportArgs) -> Result<(), Error> {
     match (args.resume_point, args.abort) {
         (Some(name), _) => output::json(&receive::resume_point(cluster, &name)?),
-        (None, Some(name)) => global.asking(args.change.consent).perform(cluster, Abort { name }),
+        (None, Some(name)) => {
+            global.asking(args.change.consent).perform(cluster, Abort { name, force: args.force })
+        }
         (None, None) => global.change(cluster, args.change),
     }
 }
@@ -84,6 +89,7 @@ pub(super) fn export(
 #[command(after_help = "Examples:
   drystone image send vm1 --to 10.1.0.1 --daily 7 --weekly 4 --monthly 12
   drystone image send vm1 --via 'ssh backup' --keep 14
+  drystone image send vm1@send-20310405-020000 --to 10.0.0.1 --restore
 
 Takes a snapshot and sends what the target lacks. After a failure, run it again: it continues where it stopped.
 The numbers to keep are those of the target. Without any, all backups stay there.")]

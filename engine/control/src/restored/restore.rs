@@ -25,7 +25,8 @@ const REVISIONS_GAP: u64 = 1 << 20;
 /// Former groups that a group remembers as its own: as many as it was restored times.
 const SUCCEEDS_MAX: usize = 64;
 /// Keys that no backup supplies: they follow from the disks, or belong to the group that has them.
-pub(super) const NOT_TAKEN: [&str; 13] = [
+pub(super) const NOT_TAKEN: [&str; 14] = [
+    meta::txn::pool_losses::POOL_LOSSES,
     consensus::LEAPS,
     placement::split::SPLITS,
     key::PGS,

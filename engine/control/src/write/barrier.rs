@@ -147,5 +147,6 @@ fn message(change: LayerChange) -> msg::LayerChange {
     match change {
         LayerChange::Head(head) => msg::LayerChange::Head(record(head)),
         LayerChange::Snapshot(layer, lineage) => msg::LayerChange::Snapshot(layer, record(lineage)),
+        LayerChange::Exemption(layer, is_exempt) => msg::LayerChange::Exemption(layer, is_exempt),
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod assembly;
 pub(crate) mod backfill;
+pub(crate) mod charges;
 pub(crate) mod damage;
 pub(crate) mod divergences;
 pub(crate) mod late;

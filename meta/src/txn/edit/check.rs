@@ -13,11 +13,12 @@ use crate::txn::store_addresses::{self, RELEASED_PORTS};
 use crate::txn::{AdminError, Keys, Source, image_of, listed};
 use crate::view::View;
 use collections::SortedSet;
-use placement::files::FsOptions;
+use placement::files::{FsOptions, Kind};
 use placement::key;
 use placement::layers::{self, Snapshot, key_of};
 use placement::losses::KnownLosses;
 use placement::tenants::{SEPARATOR, patterns, tenant_in};
+use std::num::NonZeroU16;
 use wire::access::{KeyRole, Right, Rights};
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer};
@@ -151,6 +152,14 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         name: &str,
         purpose: &SnapshotPurpose,
     ) -> Result<(), AdminError> {
+        if let SnapshotPurpose::Send { target, exempt, .. } = purpose
+            && (*exempt || target.starts_with(layers::JOB_TARGET))
+            && self.rights.role.is_tenant()
+        {
+            self.names(image)?;
+            return denied("take a snapshot in the provider's name");
+        }
+
         let Err(write_denied) = self.require(image, Right::Write) else { return Ok(()) };
         self.require(image, Right::Read)?;
 
@@ -181,7 +190,19 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         Ok(())
     }
 
+    /// The next backup builds on a job's snapshot, so the image's owner cannot change it.
+    fn require_not_of_job(&self, image: ImageId, layer: Layer) -> Result<(), AdminError> {
+        self.names(image)?;
+        match self.view.layers.snapshot((image, layer)) {
+            Some(snapshot) if snapshot.is_of_job() && self.rights.role.is_tenant() => {
+                denied(format!("change snapshot {:?}: it belongs to a backup job", snapshot.name))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn require_remove_snapshot(&mut self, image: ImageId, layer: Layer) -> Result<(), AdminError> {
+        self.require_not_of_job(image, layer)?;
         let Err(write_denied) = self.require(image, Right::Write) else { return Ok(()) };
         self.require(image, Right::Read)?;
 
@@ -210,6 +231,16 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         }
     }
 
+    /// Refuses to apply a dormant port that the key could not have set.
+    fn check_dormant_port(&self, image: ImageId) -> Result<(), AdminError> {
+        let Some(options) = self.view.layers.options.get(&image) else { return Ok(()) };
+        let dormant_port = options.dormant.as_ref().and_then(|dormant| dormant.fs.port);
+        let port = options.fs.port.or(dormant_port).and_then(NonZeroU16::new).map(Port::Number);
+
+        let change = FsChange::Store { port, domains: None, keep_deleted_s: None };
+        self.check_volume_change(&change, Some(&options.fs))
+    }
+
     /// Refuses the ports and domains that take an administrator. Only the plan tells which port `auto` stands for.
     pub(super) fn check_store_addresses(
         &self,
@@ -220,6 +251,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
     ) -> Result<(), AdminError> {
         let sets_address = match edit {
             Edit::CreateStore { .. } => true,
+            Edit::ApplySettings { name, .. } => Kind::of(name) == Some(Kind::Store),
             Edit::FileSystem { change, .. } => change.changes_address(),
             _ => false,
         };
@@ -310,6 +342,19 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         }
 
         match edit {
+            Edit::CreateClaimed { pool, name, parent: Some((parent, _)), .. } => {
+                self.require(*parent, Right::Read)?;
+                self.require_ancestors(*parent)?;
+                self.require_name(pool, name)
+            }
+            Edit::ApplySettings { image, .. } => {
+                self.require(*image, Right::Write)?;
+                self.check_dormant_port(*image)
+            }
+            Edit::RenameSnapshot { image, layer, .. } | Edit::Protect { image, layer, .. } => {
+                self.require(*image, Right::Write)?;
+                self.require_not_of_job(*image, *layer)
+            }
             Edit::Create { pool, name, .. }
             | Edit::BeginImport { pool, name, .. }
             | Edit::CreateFileSystem { pool, name, .. }
@@ -399,8 +444,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             | Edit::Admit { image, .. }
             | Edit::Trash { image, .. }
             | Edit::Remove { image, .. }
-            | Edit::RenameSnapshot { image, .. }
-            | Edit::Protect { image, .. }
+            | Edit::StoreSettings { image, .. }
             | Edit::RollBack { image, .. }
             | Edit::Prune { image, .. }
             | Edit::ForgetSends { image }
@@ -429,7 +473,12 @@ impl<'a, S: Source> RightsChecker<'a, S> {
 
         let MetaRequest::Txn { compares, writes } = txn else { return Err(foreign_write()) };
         for (image, right) in touched {
-            if !self.has_right_throughout(&after, image, right) {
+            // A run that fails because its tenant is suspended has to show in `status`.
+            let is_history = writes
+                .iter()
+                .all(|write| matches!(write, Write::Put { key, .. } if *key == key_of(SEND_HISTORY, image)));
+            let records_run = is_history && self.view.granted_right(self.rights, image) >= right;
+            if !records_run && !self.has_right_throughout(&after, image, right) {
                 return Err(foreign_write());
             }
 

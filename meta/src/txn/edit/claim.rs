@@ -4,10 +4,11 @@
 //! The command writes under the number of the image's free hold. Taking its claim over raises that number, so primaries refuse what
 //! it still has queued.
 
+use crate::txn::clones::NewClone;
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::txn::{
-    AdminError, Keys, TxnBuilder, backups, generations, image_of, images, import, names_pools, put,
-    resize_image, unconditional,
+    AdminError, InitialState, Keys, TxnBuilder, backups, clones, generations, image_of, images, import,
+    names_pools, put, reads_create_image, resize_image, unconditional,
 };
 use collections::SortedMap;
 use placement::files::is_volume;
@@ -24,7 +25,8 @@ pub(in crate::txn) const NOUN: &str = "claim of this import on image";
 pub type ClaimedImage = (Image, Receiving);
 
 /// What `image send` says of a stream.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SendInfo {
     /// See `Snapshot::sent_from`.
     pub source: String,
@@ -32,6 +34,14 @@ pub struct SendInfo {
     pub undated: bool,
     /// See `CopyOf::losses`.
     pub losses: [u64; 2],
+    /// See `CopyOf::scopes`.
+    pub scopes: [u32; 2],
+    /// The copy's earlier snapshots may differ from their originals: see `CopyOf::trusted_from`.
+    pub follows_loss: bool,
+    /// See `CopyOf::source_name`.
+    pub source_name: Option<String>,
+    /// See `CopyOf::is_original`.
+    pub is_original: bool,
 }
 
 /// The snapshot that a stream brings.
@@ -60,6 +70,7 @@ impl IncomingSnapshot {
             snapshot: Some(self.name.clone()),
             reached_bytes,
             stage,
+            sender: self.sent.as_ref().map(|sent| sent.source.clone()),
         }
     }
 }
@@ -229,7 +240,18 @@ impl TxnChain {
         hold: HoldNumber,
     ) -> Result<(), AdminError> {
         let Some(sent) = &arrival.sent else { return Ok(()) };
-        let copy = CopyOf { losses: sent.losses, source: sent.source.clone(), layer, hold };
+        let former = images::options_of(&self.keys, self.id)?.copy_of.unwrap_or_default();
+
+        let copy = CopyOf {
+            source: sent.source.clone(),
+            layer,
+            hold,
+            losses: sent.losses,
+            scopes: Some(sent.scopes),
+            trusted_from: if sent.follows_loss { Some(layer) } else { former.trusted_from },
+            source_name: sent.source_name.clone(),
+            is_original: sent.is_original,
+        };
         self.change_options(|options| options.copy_of = Some(copy.clone()))
     }
 
@@ -267,7 +289,13 @@ impl TxnChain {
                 self.open(None)?;
                 if let Some(name) = keep_as {
                     let kept = self.take_snapshot(name, self.now_ms)?;
-                    self.note_copy(arrival, kept.lineage.layer, hold)?;
+                    // The marks of losses stay until the stream is complete.
+                    self.change_options(|options| {
+                        if let Some(copy) = &mut options.copy_of {
+                            copy.layer = kept.lineage.layer;
+                            copy.hold = hold;
+                        }
+                    })?;
                 }
 
                 let start = match record.stage {
@@ -341,18 +369,55 @@ impl TxnChain {
     }
 }
 
-/// Creates the image of a full stream.
+/// The image that a first stream creates.
+pub(super) struct NewImage<'a> {
+    pub pool: &'a str,
+    pub names_pool: Option<&'a str>,
+    pub name: &'a str,
+    /// The snapshot that it is to be a clone of.
+    pub parent: Option<(ImageId, Layer)>,
+}
+
+impl NewImage<'_> {
+    fn as_clone(&self) -> Option<NewClone> {
+        let (image, layer) = self.parent?;
+        Some(NewClone {
+            image,
+            layer,
+            name: self.name.to_owned(),
+            pool: self.pool.to_owned(),
+            // The names lie with the data unless a pool is given, wherever the parent has its own.
+            names_pool: self.names_pool.or(is_volume(self.name).then_some(self.pool)).map(str::to_owned),
+            size_bytes: None,
+        })
+    }
+
+    /// The prefixes that `create` reads.
+    pub fn reads(&self) -> Vec<String> {
+        let own = match self.as_clone() {
+            Some(clone) => clones::reads_create(&clone),
+            None => reads_create_image(self.name),
+        };
+        [own, snapshots::reads_create(&[])].concat()
+    }
+}
+
+/// Creates the image of a first stream.
 pub(super) fn create(
     keys: &Keys,
-    pool: &str,
-    names_pool: Option<&str>,
-    name: &str,
+    new: &NewImage<'_>,
     owner: u64,
     arrival: &IncomingSnapshot,
     now_ms: u64,
 ) -> Result<(ClaimedImage, MetaRequest), AdminError> {
-    let created = import::begin_import(keys, pool, name, arrival.disk_bytes, now_ms)?;
-    let (image, request) = names_pools::assign(keys, created, names_pool, None)?;
+    let (image, request) = match new.as_clone() {
+        Some(clone) => clones::create_in(keys, &clone, now_ms, InitialState::Importing)?,
+        None => {
+            let created = import::begin_import(keys, new.pool, new.name, arrival.disk_bytes, now_ms)?;
+            names_pools::assign(keys, created, new.names_pool, None)?
+        }
+    };
+
     let mut chain = TxnChain::new(keys, image.id, now_ms);
     chain.push(request);
 

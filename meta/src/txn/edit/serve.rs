@@ -181,6 +181,7 @@ fn may_be_long(edit: &Edit) -> bool {
             | Edit::CreateFileSystem { .. }
             | Edit::CreateStore { .. }
             | Edit::FileSystem { .. }
+            | Edit::StoreSettings { .. }
     )
 }
 

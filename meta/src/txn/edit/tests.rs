@@ -54,7 +54,7 @@ fn snapshot_for(image: ImageId, name: &str, purpose: SnapshotPurpose) -> Edit {
 }
 
 fn send() -> SnapshotPurpose {
-    SnapshotPurpose::Send { target: "there".into(), undated: false }
+    SnapshotPurpose::Send { target: "there".into(), undated: false, exempt: false }
 }
 
 pub(crate) fn txn(writes: Vec<Write>) -> MetaRequest {

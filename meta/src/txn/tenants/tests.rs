@@ -233,6 +233,7 @@ impl World {
             name: name.clone(),
             owner,
             arrival: arrival.clone(),
+            parent: None,
         });
         let image: ImageId = serde_json::from_value(claimed[0]["id"].clone()).unwrap();
         for step in [ImportStep::Complete(arrival), ImportStep::Release] {

@@ -304,6 +304,7 @@ fn every_operation_takes_the_right_key() {
             name: "vm-cut".into(),
             owner: 1,
             arrival,
+            parent: None,
         })
         .unwrap();
 

@@ -1,0 +1,94 @@
+//! The settings that travel with a stream. `meta::txn::settings` has their transactions.
+
+use super::source::hold_number;
+use crate::Error;
+use crate::cluster::Cluster;
+use meta::txn::edit::Edit;
+use meta::txn::files::FsChange;
+use meta::txn::{AdminError, settings};
+use placement::Image;
+use placement::layers::{ImageOptions, ImageSettings, Snapshot};
+
+/// Whether an image is a copy that nobody has attached or served since its last backup arrived.
+pub fn is_unused_copy(cluster: &mut Cluster, options: &ImageOptions) -> Result<bool, Error> {
+    let Some(copy) = &options.copy_of else { return Ok(false) };
+    Ok(copy.hold == hold_number(cluster, options.image)?)
+}
+
+/// The settings for a stream of this image or snapshot. A backup passes on those of its source.
+pub fn outgoing(
+    cluster: &mut Cluster,
+    image: &Image,
+    snapshot: Option<&Snapshot>,
+) -> Result<ImageSettings, Error> {
+    let options = cluster.options(image.id)?;
+    let Some(dormant) = &options.dormant else { return Ok(settings::of(image, &options)) };
+
+    let has_arrived = snapshot.is_some_and(|snapshot| snapshot.origin.is_some());
+    if !has_arrived && !is_unused_copy(cluster, &options)? {
+        return Ok(settings::of(image, &options));
+    }
+
+    let mut passed_on = ImageSettings::clone(dormant);
+    passed_on.fs.policy_dialect = options.fs.policy_dialect;
+    Ok(passed_on)
+}
+
+/// Gives an image its source's policy dialect at once, and keeps the other settings dormant. An image that `has_own` settings, because
+/// it gets its own data back, takes nothing but a stricter dialect.
+pub(super) fn adopt(
+    cluster: &mut Cluster,
+    image: &Image,
+    settings: &ImageSettings,
+    has_own: bool,
+) -> Result<(), Error> {
+    let options = cluster.options(image.id)?;
+    let former = options.dormant.map(|dormant| *dormant).unwrap_or_default();
+
+    // A dialect that an administrator has set on the copy stays.
+    let dialect = settings.fs.policy_dialect;
+    let may_change = dialect.is_some() || (former.fs.policy_dialect.is_some() && !has_own);
+    if may_change && dialect != options.fs.policy_dialect {
+        let change = FsChange::PolicyDialect(dialect.unwrap_or_default());
+        cluster.edit::<placement::files::FsOptions>(Edit::FileSystem { image: image.id, change })?;
+    }
+
+    if has_own || former == *settings {
+        return Ok(());
+    }
+    match cluster.edit(Edit::StoreSettings { image: image.id, settings: Box::new(settings.clone()) }) {
+        // An older node cannot make this edit for a restricted key. The next stream tries again.
+        Err(Error::Plan(refusal @ AdminError::Unreadable(_))) => {
+            tracing::warn!("the settings of image {} are not kept: {refusal}", image.name);
+            Ok(())
+        }
+        stored => stored,
+    }
+}
+
+/// Puts an image's dormant settings into effect. Returns a warning for each that had to be left out.
+pub fn apply(cluster: &mut Cluster, image: &Image) -> Result<Vec<String>, Error> {
+    let left_out: Vec<String> =
+        cluster.edit(Edit::ApplySettings { image: image.id, name: image.name.clone() })?;
+    Ok(left_out
+        .iter()
+        .map(|address| format!("{address} is taken, so {} goes without it", image.name))
+        .collect())
+}
+
+/// Says which kinds of settings are set.
+pub fn names_in(settings: &ImageSettings) -> Vec<&'static str> {
+    let fs = &settings.fs;
+    let kinds = [
+        ("labels", !settings.labels.is_empty()),
+        ("schedule", !settings.schedule.is_empty()),
+        ("limits", !settings.limits.is_none()),
+        ("quota", fs.quota_bytes.or(fs.quota_files).is_some()),
+        ("exports", fs.is_exported()),
+        ("port", fs.port.is_some()),
+        ("domains", !fs.domains.is_empty()),
+        ("retention", fs.keep_deleted_s.or(fs.keep_expired_s).is_some()),
+        ("dialect", fs.policy_dialect.is_some()),
+    ];
+    kinds.into_iter().filter_map(|(name, is_set)| is_set.then_some(name)).collect()
+}
