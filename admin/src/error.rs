@@ -165,6 +165,10 @@ pub enum Error {
     #[error(transparent)]
     Plan(#[from] meta::txn::AdminError),
 
+    /// Some of the work has failed, for reasons that are not the request's.
+    #[error("cannot {what}: {why}")]
+    Incomplete { what: String, why: String },
+
     /// A compare-and-swap lost too often, or the given revision is not the present one.
     #[error("{what} was changed by somebody else meanwhile")]
     Changed { what: String },

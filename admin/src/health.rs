@@ -272,6 +272,8 @@ pub struct ClusterStatus {
     pub images: usize,
     /// File systems, S3 stores and the services that serve them.
     pub files: FilesStatus,
+    /// This cluster's backup jobs, and those that pull from it.
+    pub backups: Vec<meta::backup::BackupSummary>,
 }
 
 impl ClusterStatus {
@@ -378,6 +380,7 @@ impl ClusterStatus {
             recovery,
             images: totals.count,
             files: FilesStatus::new(&state.view),
+            backups: assessment.backups,
         }
     }
 

@@ -184,6 +184,7 @@ impl RequiredRole {
             (_, KeyRole::Admin) | (Self::Anyone, _) => None,
             (Self::Administrator, _) => Some("it takes an administrator's key"),
             (_, KeyRole::Monitor) => Some("it is a monitor's"),
+            (_, KeyRole::Backup) => Some("it is a backup job's"),
             (Self::Reader | Self::ClientReader, KeyRole::User) | (Self::ClientReader, KeyRole::Client) => {
                 None
             }

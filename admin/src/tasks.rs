@@ -193,6 +193,7 @@ impl TaskCollector<'_> {
         for image in &self.state.images {
             match image.state() {
                 ImageState::Ready => self.add_shrink(image),
+                ImageState::Importing if image.standby => {}
                 ImageState::Importing => self.add_import(cluster, image)?,
                 ImageState::Removing => self.add_removal(image),
                 ImageState::Trashed | ImageState::Damaged => {}

@@ -41,7 +41,7 @@ pub(crate) fn without_force(mut error: Error) -> Error {
 }
 
 /// Like `check_unused`, but only the users for which `conflicts` holds count.
-pub(crate) fn check_users(
+pub fn check_users(
     cluster: &mut Cluster,
     image: &Image,
     action: &str,

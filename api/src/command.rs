@@ -115,7 +115,7 @@ mod tests {
     /// The fields of all routes for whose argument something holds, sorted.
     fn fields_where(holds: fn(Option<&Arg>) -> bool) -> Vec<String> {
         let mut found = Vec::new();
-        for operation in admin_volumes::all_operations() {
+        for operation in admin_backup::all_operations() {
             let command = (operation.augment_args)(Command::new("drystone"));
             let schema = request_schema(operation.request_schema);
 
@@ -133,6 +133,8 @@ mod tests {
     #[test]
     fn only_known_fields_lack_an_argument() {
         let known = [
+            "backup/create from_key",
+            "backup/restore to_key",
             "cluster/admit control",
             "cluster/admit token",
             "disk/add disk",
@@ -160,7 +162,7 @@ mod tests {
 
     #[test]
     fn every_operation_refuses_unknown_fields() {
-        for operation in admin_volumes::all_operations() {
+        for operation in admin_backup::all_operations() {
             let schema = request_schema(operation.request_schema);
             assert_eq!(schema["additionalProperties"], false, "{}", operation.route);
         }

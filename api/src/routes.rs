@@ -106,13 +106,13 @@ pub(crate) fn all() -> Vec<Route> {
         ),
     ];
 
-    let changes = admin_volumes::all_operations().map(Route::change).collect();
+    let changes = admin_backup::all_operations().map(Route::change).collect();
     [own, reads::routes(), crate::rates::routes(), changes].into_iter().flatten().collect()
 }
 
 /// The command line that does what a request to this route does, if that is an operation's.
 pub fn command_of(path: &str, fields: &serde_json::Map<String, serde_json::Value>) -> Option<String> {
-    let operation = admin_volumes::all_operations().find(|operation| operation.route == path)?;
+    let operation = admin_backup::all_operations().find(|operation| operation.route == path)?;
     Some(crate::command::line(operation, fields))
 }
 

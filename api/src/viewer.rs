@@ -248,7 +248,7 @@ fn allowed_operations(key: Option<Key>, rights: &Rights) -> Vec<&'static str> {
         };
         role.allows(rights)
     };
-    admin_volumes::all_operations().filter(is_allowed).map(|operation| operation.route).collect()
+    admin_backup::all_operations().filter(is_allowed).map(|operation| operation.route).collect()
 }
 
 /// Nodes let a caller without a key do nearly anything until a cluster is closed. The API requires a key as soon as the
@@ -330,6 +330,7 @@ fn read_only_reason(key: Option<Key>, rights: &Rights) -> Option<&'static str> {
     match rights.role {
         KeyRole::User | KeyRole::Client if rights.read_only => Some("this key is read-only"),
         KeyRole::Admin | KeyRole::User | KeyRole::Client => None,
-        _ => Some("this key is a monitor's"),
+        KeyRole::Monitor => Some("this key is a monitor's"),
+        KeyRole::Backup => Some("this key is a backup job's"),
     }
 }

@@ -204,7 +204,7 @@ fn a_private_crate_is_named_after_its_path() {
 #[test]
 fn administration_and_services_do_not_link_the_engine() {
     let graph = crate_graph();
-    for folder in ["admin/volumes", "serve", "attach/service"] {
+    for folder in ["admin/volumes", "admin/backup", "serve", "attach/service"] {
         let linked = reachable(&graph, folder);
         assert!(linked.contains("meta"));
         assert!(!linked.iter().any(|other| other.starts_with("engine")), "{folder} links {linked:?}");

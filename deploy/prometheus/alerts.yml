@@ -9,7 +9,8 @@ groups:
         expr: |
           max by (kind, subject) (drystone_problem{
             severity="error",
-            kind!~"no_quorum|pgs_not_serving|pgs_unfound|slices_full|unreadable|lost_blocks|damaged_names|lost_data|writes_in_conflict"
+            kind!~"no_quorum|pgs_not_serving|pgs_unfound|slices_full|unreadable|lost_blocks|damaged_names|lost_data|writes_in_conflict",
+            kind!="backup_split"
           })
         for: 15s
         labels: {severity: critical}
@@ -24,7 +25,7 @@ groups:
             kind!~"node_drained|disk_drained|pgs_moving|pool_splitting|voter_leaving",
             kind!~"domain_down|voter_down|voters_missing|flag_set|scrub_overdue|ssd_share_full",
             kind!~"pgs_degraded|pgs_inconsistent|recovery_too_full|pool_unplaceable|too_few_pgs",
-            kind!~"parent_unavailable|schedule_overdue|backup_failing|(flatten|shrink|import|removal)_stalled",
+            kind!~"parent_unavailable|schedule_overdue|backup_(failing|late)|(flatten|shrink|import|removal)_stalled",
             kind!~"(fs|s3)_(unserved|stopped|near_quota)|fs_address_unheld|s3_unanswered"
           })
           unless on (kind) label_replace(ALERTS{alertname="DrystoneNodeDown"}, "kind", "node_down", "", "")
@@ -172,6 +173,22 @@ groups:
           summary: "The backups of Drystone image {{ $labels.image }} keep failing"
           description: "Two or more runs in a row have failed. `drystone status` names the target and the last error."
           runbook: "docs/operate/troubleshooting.md#backup_failing"
+      - alert: DrystoneBackupLate
+        expr: max by (subject) (drystone_problem{kind="backup_late"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone backup job {{ $labels.subject }} is late"
+          description: "Some image has had no backup for two periods. `drystone backup ls` in the cluster that pulls says why."
+          runbook: "docs/operate/troubleshooting.md#backup_late"
+      - alert: DrystoneBackupSplit
+        expr: max by (subject) (drystone_problem{kind="backup_split"})
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "Both sites of Drystone backup job {{ $labels.subject }} take writes"
+          description: "The writes of one site will have to be given up. `drystone status` names the images."
+          runbook: "docs/operate/troubleshooting.md#backup_split"
       - alert: DrystoneWorkStalled
         expr: max by (image, kind) (drystone_image_problem{kind=~".*_stalled"})
         for: 15m

@@ -186,6 +186,10 @@ tests:
         values: '1x29 stale'
       - series: 'drystone_image_problem{instance="b", image="vm2", kind="backup_failing", health="warning"}'
         values: '1x29 stale'
+      - series: 'drystone_problem{instance="b", subject="main", kind="backup_late", severity="warning"}'
+        values: '1x29 stale'
+      - series: 'drystone_problem{instance="b", subject="main", kind="backup_split", severity="error"}'
+        values: '1x29 stale'
       - series: 'drystone_image_problem{instance="b", image="vm3", kind="flatten_stalled", health="warning"}'
         values: '1x29 stale'
       - series: 'drystone_image_problem{instance="b", image="vm4", kind="shrink_stalled", health="warning"}'
@@ -216,6 +220,22 @@ tests:
               description: "Two or more runs in a row have failed. `drystone status` names the target and the last error."
               runbook: "docs/operate/troubleshooting.md#backup_failing"
       - {alertname: DrystoneBackupFailing, eval_time: 32m, exp_alerts: []}
+      - alertname: DrystoneBackupLate
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, subject: main}
+            exp_annotations:
+              summary: "Drystone backup job main is late"
+              description: "Some image has had no backup for two periods. `drystone backup ls` in the cluster that pulls says why."
+              runbook: "docs/operate/troubleshooting.md#backup_late"
+      - alertname: DrystoneBackupSplit
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, subject: main}
+            exp_annotations:
+              summary: "Both sites of Drystone backup job main take writes"
+              description: "The writes of one site will have to be given up. `drystone status` names the images."
+              runbook: "docs/operate/troubleshooting.md#backup_split"
       - {alertname: DrystoneWorkStalled, eval_time: 9m, exp_alerts: []}
       - alertname: DrystoneWorkStalled
         eval_time: 20m

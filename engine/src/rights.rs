@@ -101,7 +101,8 @@ impl Shared {
                     (Some(known), _) => *known,
                     (None, Some(named)) => {
                         let granted = key.rights.to_image(&named.pool_name, &named.name);
-                        let right = if named.is_suspended { granted.min(Right::See) } else { granted };
+                        let is_closed = named.is_suspended && !key.rights.role.ignores_suspensions();
+                        let right = if is_closed { granted.min(Right::See) } else { granted };
                         Grant { pool: named.pool, right }
                     }
                     (None, None) if settings.images.was_removed(image) => return Err(Status::NotFound),

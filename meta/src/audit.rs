@@ -4,6 +4,7 @@
 //! What was done follows from the writes and the keys before them (`classifier`, `images`, `cluster`). Whatever is not recognised is
 //! recorded by the names of its keys. The leader keeps the log within its bound (`trim`).
 
+mod backups;
 mod classifier;
 mod cluster;
 mod images;
@@ -154,6 +155,7 @@ fn classify(source: &impl Source, writes: &[Write]) -> Vec<AuditEvent> {
     let mut classifier = Classifier::new(source, writes);
     classifier.classify_images();
     classifier.classify_cluster();
+    classifier.classify_backups();
     classifier.claim_each_below(crate::key::API_REQUESTS);
     classifier.finish()
 }

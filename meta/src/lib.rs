@@ -8,6 +8,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod audit;
+pub mod backup;
 pub mod client_misses;
 pub mod client_stalls;
 pub mod clock;

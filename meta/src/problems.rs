@@ -5,6 +5,7 @@
 //! demand a case that provokes it, and a row in the manual.
 
 mod access;
+mod backup_jobs;
 mod backups;
 mod clients;
 mod clocks;
@@ -78,6 +79,7 @@ pub fn reads_images() -> Vec<String> {
 /// The prefixes that the checks need beside `txn::reads_map`.
 pub fn reads() -> Vec<String> {
     let others = [
+        crate::backup::BACKUPS,
         key::SCRUBS,
         key::HOLDS,
         placement::files::SERVICES,

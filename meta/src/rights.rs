@@ -4,6 +4,7 @@
 #[cfg(test)]
 mod tests;
 
+use crate::backup::{BACKUP_SECRETS, REPLICAS};
 use crate::key::{CLOCK, CLUSTER_NAME, LOSSES, NOTES, POOL_LOSSES, SEND_HISTORY, SENDING};
 use crate::s3_endpoint::S3_ENDPOINT;
 use crate::s3_traffic::S3_TRAFFIC;
@@ -23,7 +24,7 @@ pub const CLIENT_DENIED: &str =
     "the role client only uses disks, file systems and stores, and cannot manage them";
 
 /// What a monitor does not see.
-const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
+const SECRET: [&str; 5] = [BACKUP_SECRETS, access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
 /// The keys that every user sees.
 const COMMON_KEYS: [&str; 13] = [
     key::CLUSTER,
@@ -44,7 +45,7 @@ const COMMON_KEYS: [&str; 13] = [
 const COMMON_PREFIXES: [&str; 6] =
     [key::NODES, key::LIVE, placement::layout::DISKS, layers::SEEN, files::SERVICES, files::ADDRESS];
 /// The prefixes after which an image's number stands.
-const IMAGE_PREFIXES: [&str; 13] = [
+const IMAGE_PREFIXES: [&str; 14] = [
     key::IMAGES,
     key::HOLDS,
     layers::LAYERS,
@@ -56,6 +57,7 @@ const IMAGE_PREFIXES: [&str; 13] = [
     SENDING,
     SEND_HISTORY,
     NOTES,
+    REPLICAS,
     // How long an image stays in the trash: see `control::expiry`.
     "/countdowns/image-options/",
     USERS,
@@ -87,6 +89,10 @@ pub fn sees(view: &View, rights: &Rights, key: &str) -> bool {
     match rights.role {
         KeyRole::Admin => return !key.starts_with(access::SECRETS),
         KeyRole::Monitor => return !is_below(&SECRET),
+        KeyRole::Backup => {
+            let Some(name) = key.strip_prefix(access::KEYS) else { return !is_below(&SECRET) };
+            return view.access.rights_of(name).is_some_and(|rights| rights.role.is_copied());
+        }
         _ => {}
     }
 

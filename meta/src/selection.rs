@@ -5,6 +5,7 @@
 //! can leave one behind. The answer has the real keys with their revisions. Where a node gives none, because it is older or the
 //! selection is large, the caller reads the whole tables. So whoever reads a selection must be right with more keys, too.
 
+use crate::backup::REPLICAS;
 use crate::key::SEND_HISTORY;
 use crate::view::View;
 use collections::SortedSet;
@@ -27,7 +28,8 @@ pub const NUMBERS_MAX: usize = 20;
 /// Stands for all of [`IMAGE_TABLES`].
 pub const ALL_TABLES: &str = "/";
 /// The tables in whose keys an image's number follows the prefix, sorted.
-pub const IMAGE_TABLES: [&str; 7] = [FLATTENING, HOLDS, OPTIONS, IMAGES, LAYERS, SEND_HISTORY, SNAPSHOTS];
+pub const IMAGE_TABLES: [&str; 8] =
+    [FLATTENING, HOLDS, OPTIONS, IMAGES, LAYERS, REPLICAS, SEND_HISTORY, SNAPSHOTS];
 
 /// In a query for a further page, this stands before the last key of the page before. No name has it.
 const AFTER: char = '@';

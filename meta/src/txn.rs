@@ -7,6 +7,7 @@
 //! `Keys`, call the function, submit its transaction.
 
 pub mod access;
+pub mod backup;
 pub mod backups;
 mod builder;
 pub mod change;

@@ -2,6 +2,7 @@
 
 mod access;
 mod apply;
+mod backups;
 mod connectivity;
 mod demand;
 mod features;
@@ -15,6 +16,7 @@ mod splits;
 mod troubles;
 
 pub use access::AccessMap;
+pub use backups::BackupMap;
 pub use connectivity::Connectivity;
 pub use file_map::FileMap;
 pub use holdings::Holdings;
@@ -160,6 +162,8 @@ pub struct View {
     pub access: AccessMap,
     /// Leaders of file systems, and services.
     pub files: FileMap,
+    /// Backup jobs.
+    pub backups: BackupMap,
     /// Faulty links, and excluded nodes.
     pub connectivity: Connectivity,
     /// Racks, classes and weights.

@@ -7,6 +7,7 @@
 
 mod access_log;
 mod address;
+mod backups;
 mod front;
 mod lead;
 mod leader_thread;

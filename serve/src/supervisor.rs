@@ -1,6 +1,7 @@
 //! The thread that follows the metadata. It tells the state machine of `serve_election` what happens, and carries out its decisions.
 
 use crate::address::ServiceAddress;
+use crate::backups::BackupJobs;
 use crate::front::Admission;
 use crate::leader_thread::{LeaderOptions, LeaderThread, SharedState};
 use crate::metrics::{MetricsSnapshot, VolumeStats};
@@ -58,8 +59,9 @@ const HTTP_NOT_FOUND: u16 = 404;
 const HTTP_INTERNAL_SERVER_ERROR: u16 = 500;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const WATCHED_PREFIXES: [&str; 23] = [
+const WATCHED_PREFIXES: [&str; 24] = [
     wire::subscription::ASK_NO_DISKS,
+    meta::backup::BACKUPS,
     meta::mounts::MOUNTS,
     meta::wanted::WANTED,
     placement::connectivity::NETWORK_VERDICT,
@@ -109,6 +111,7 @@ struct Supervisor {
     parts: Parts,
     leaders: SortedMap<ImageId, LeaderThread>,
     rechecks: Rechecks,
+    backups: BackupJobs,
     meter: Meter,
     cache_budget_bytes: u64,
     address: ServiceAddress,
@@ -157,6 +160,7 @@ pub(crate) fn run(
         parts,
         leaders: SortedMap::new(),
         rechecks: Rechecks::new(contact),
+        backups: BackupJobs::new(contact),
         cache_budget_bytes: memory_bytes / CACHE_DIVISOR,
         address: ServiceAddress::default(),
         renewals: SortedSet::new(),
@@ -264,6 +268,9 @@ impl Supervisor {
             .iter()
             .filter_map(|(image, leader)| Some((*image, locked(&leader.shared).stats?.commits)));
         self.rechecks.step(&self.view, led, now);
+        if let Some(date_ms) = date_ms.filter(|_| !self.event_loop.client().is_restricted()) {
+            self.backups.step(&self.view, date_ms, now);
+        }
         Ok(())
     }
 
@@ -698,6 +705,7 @@ impl Supervisor {
     fn leave(mut self, election: &mut Election) -> Result<(), Error> {
         self.parts.close_api();
         self.rechecks.cancel();
+        self.backups.cancel();
 
         // This needs the leaders and the address.
         let deadline = self.event_loop.mono().plus_ms(NFS_DRAIN_MS);

@@ -59,6 +59,7 @@ fn pattern_includes(outer: &str, inner: &str) -> bool {
 fn grants(rights: &Rights) -> Vec<Grant<'_>> {
     let level = match rights.role {
         KeyRole::Monitor => return Vec::new(),
+        KeyRole::Backup => Level::Read,
         _ if rights.read_only => Level::Read,
         KeyRole::Client => Level::Write,
         KeyRole::User | KeyRole::Admin => Level::Manage,
@@ -91,7 +92,10 @@ fn grants(rights: &Rights) -> Vec<Grant<'_>> {
 /// What `new` allows and `old` does not, each as the words after "it can". Suspension is not considered.
 pub fn gains(old: &Rights, new: &Rights) -> Vec<String> {
     match (old.role, new.role) {
-        (KeyRole::Admin, _) | (KeyRole::Monitor, KeyRole::Monitor) => Vec::new(),
+        (KeyRole::Admin, _)
+        | (KeyRole::Monitor | KeyRole::Backup, KeyRole::Monitor)
+        | (KeyRole::Backup, KeyRole::Backup) => Vec::new(),
+        (_, KeyRole::Backup) => vec!["read all images, and see the cluster's state".to_owned()],
         (_, KeyRole::Admin) => vec!["do everything".to_owned()],
         (_, KeyRole::Monitor) => vec!["see the cluster's state and the names of all images".to_owned()],
         (_, KeyRole::User | KeyRole::Client) => {

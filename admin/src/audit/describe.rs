@@ -71,6 +71,7 @@ fn describe_object(kind: &str, name: &str) -> String {
         "restore" => "the restored metadata".into(),
         "service_address" => "the service address".into(),
         "image" => crate::files::display_name(name),
+        "backup_job" => format!("backup job {name}"),
         "token" => "a join token".into(),
         "pg" => format!("placement group {name}"),
         _ => format!("{kind} {name}"),

@@ -71,7 +71,7 @@ impl Cluster {
     }
 
     /// Flushes ahead of a snapshot, and logs what that may lack.
-    pub(crate) fn flush_or_warn(&mut self, images: impl IntoIterator<Item = ImageId>) -> Result<(), Error> {
+    pub fn flush_or_warn(&mut self, images: impl IntoIterator<Item = ImageId>) -> Result<(), Error> {
         for failed in self.flush_file_systems(images)? {
             tracing::warn!("{}", failed.snapshot_warning());
         }

@@ -30,6 +30,8 @@ pub mod settings;
 pub mod source;
 mod verify;
 
+pub use pipe::is_backfillfull;
+
 use meta::txn::backups::identity;
 
 /// Whether two snapshot identities belong to the same image. An identity begins with `CLUSTER:IMAGE:`.

@@ -33,6 +33,8 @@ pub enum VolumeState {
     Stopped,
     /// A backup stream is being imported into it, or such an import was interrupted.
     Importing,
+    /// It is the copy of a volume at another site, and is served only once it is promoted.
+    Standby,
     /// A restore of the metadata could not bring it back.
     Damaged,
 }
@@ -44,6 +46,7 @@ impl fmt::Display for VolumeState {
             Self::Unserved => "unserved",
             Self::Stopped => "stopped",
             Self::Importing => "importing",
+            Self::Standby => "standby",
             Self::Damaged => "damaged",
         })
     }
@@ -72,6 +75,7 @@ impl VolumeStatus {
     fn new(view: &View, image: &Image, pool_name: String, options: &FsOptions) -> Self {
         let leader = view.files.leaders.get(&image.id).map(|leader| leader.host.clone());
         let state = match image.state() {
+            _ if image.standby => VolumeState::Standby,
             ImageState::Importing => VolumeState::Importing,
             ImageState::Damaged => VolumeState::Damaged,
             _ if options.stopped => VolumeState::Stopped,

@@ -58,6 +58,7 @@ impl ListedImage {
         match self.details.image.state() {
             ImageState::Ready | ImageState::Trashed => None,
             ImageState::Damaged => Some(format!("{name} is damaged: see `drystone status`")),
+            ImageState::Importing if self.details.image.standby => None,
             ImageState::Importing if self.details.receiving => Some(format!(
                 "the import of {name} was cut off: repeat the import, send or move, or undo it with \
                  `drystone image import --cancel {argument}`"

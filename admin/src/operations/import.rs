@@ -496,6 +496,9 @@ fn remove_leftover(
         Ok(_) | Err(Error::NotFound { .. }) => return Ok(()),
         Err(error) => return Err(error),
     };
+    if image.standby {
+        return Err(Error::Plan(meta::txn::snapshots::LayerError::Standby(image.name).into()));
+    }
     if image.state() == ImageState::Importing {
         users::check_importable(cluster, &image)?;
     }

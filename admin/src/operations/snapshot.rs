@@ -168,6 +168,11 @@ impl SnapshotRemoval {
         // An import that is in progress needs them to continue, or to be undone.
         let mut images = self.snapshots.iter().filter_map(|snapshot| graph.images.get(&snapshot.image));
         if let Some(image) = images.find(|image| image.state() == placement::ImageState::Importing) {
+            if image.standby {
+                return Err(Error::Plan(
+                    meta::txn::snapshots::LayerError::Standby(image.name.clone()).into(),
+                ));
+            }
             return Err(AdminError::Importing { name: image.name.clone() }.into());
         }
         if let Some(protected) = self.snapshots.iter().find(|snapshot| snapshot.protected) {

@@ -38,6 +38,7 @@ const ROLES = [
   ["user", "User: manages its storage"],
   ["client", "Client: only uses it"],
   ["monitor", "Monitor: sees the state"],
+  ["backup", "Backup: another cluster pulls all images"],
   ["admin", "Administrator: does all"],
 ];
 

@@ -196,6 +196,15 @@ function capacity(now) {
   ];
 }
 
+/** @param {Status} now */
+function backups(now) {
+  return now.backups.map(({ job, side, images, uncovered, age_s: age }) => {
+    const state = uncovered ? `${uncovered} without a backup yet` : `the oldest backup is ${duration(age * 1000)} old`;
+    const place = side === "target" ? "kept here" : "kept at another site";
+    return h("p", {}, h("b", {}, job), ` ${counted(images, "image")}, ${place}: ${state}.`);
+  });
+}
+
 /** @param {Answer<"rates/images">} answer */
 export function busiest({ items }) {
   if (items.length === 0) return empty("No image is being read or written");
@@ -232,6 +241,7 @@ export function overview() {
       card("Capacity", more("pools", "All pools"), loaded(now, capacity)),
       card("Busiest images", more("images", "All images"), loaded(live("rates/images", { limit: 8 }), busiest)),
     ),
+    Boolean(now.data?.backups.length) && card("Backups", null, loaded(now, backups)),
     Boolean(tasks.data?.total) &&
       card(
         "Tasks",

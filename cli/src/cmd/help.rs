@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ContextValue};
 /// The headings of `drystone --help` with their commands. Whatever is not named here is listed last.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Get started", &["start", "demo", "cluster", "console"]),
-    ("Store data", &["pool", "image", "fs", "s3", "snap", "trash"]),
+    ("Store data", &["pool", "image", "fs", "s3", "snap", "trash", "backup"]),
     ("Serve it to clients", &["serve", "attach", "map", "unmap", "key"]),
     (
         "Monitor and diagnose",

@@ -1,6 +1,7 @@
 //! The command line: global flags, the list of commands, and who runs each.
 
 pub mod attach;
+mod backup;
 mod bench;
 pub mod cluster;
 mod deferred;
@@ -144,6 +145,9 @@ hidden directory .snapshots of its root. That of a store has all its buckets, ke
     /// Move images, file systems and stores to the trash, restore them, remove them for good
     #[command(subcommand)]
     Trash(Deferred<trash::TrashCommand>),
+    /// Back up another cluster, restore from the backups, take over from a lost site
+    #[command(subcommand)]
+    Backup(Deferred<backup::BackupCommand>),
     /// Create, export, mount and check file systems; their quotas and locks
     #[command(subcommand)]
     #[command(
@@ -284,6 +288,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Image(Deferred(command)) => image::run(&global, command)?,
         Command::Snap(Deferred(command)) => snap::run(&global, command)?,
         Command::Trash(Deferred(command)) => trash::run(&global, command)?,
+        Command::Backup(Deferred(command)) => backup::run(&global, command)?,
         Command::Fs(Deferred(command)) => fs::run(&global, command)?,
         Command::S3(Deferred(command)) => s3::run(&global, command)?,
         Command::Serve(args) => serve::run(&global, *args)?,

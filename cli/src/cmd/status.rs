@@ -121,7 +121,16 @@ fn text(status: &ClusterStatus) -> String {
     lines.extend(status.pgs.by_state.iter().map(|(state, count)| format!("  {count} {state}")));
     lines.extend(status.recovery.iter().map(|recovery| format!("  recovery: {recovery}")));
     lines.extend(status.files.summary().map(|line| format!("\n{line}")));
+    lines.extend(status.backups.iter().map(|job| format!("\n{}", backup_line(job))));
     lines.join("\n")
+}
+
+fn backup_line(job: &meta::backup::BackupSummary) -> String {
+    let state = match job.uncovered {
+        0 => format!("the oldest backup is {} old", meta::txn::format_seconds(job.age_s)),
+        count => format!("{count} without a backup yet"),
+    };
+    format!("backup job {}: {}, {state}", job.job, meta::txn::counted(job.images, "image", "images"))
 }
 
 /// A consequence stands under its cause, without a remedy of its own.

@@ -142,6 +142,7 @@ impl FakeCluster {
             size_bytes,
             removing: false,
             importing: false,
+            standby: false,
             created_ms: 0,
             limits: Default::default(),
             shrinking_from: None,

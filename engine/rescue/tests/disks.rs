@@ -108,6 +108,7 @@ impl Cluster {
             size_bytes,
             removing: false,
             importing: false,
+            standby: false,
             created_ms: 0,
             limits: Default::default(),
             shrinking_from: None,

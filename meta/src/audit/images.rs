@@ -208,6 +208,18 @@ impl<S: Source> Classifier<'_, S> {
     fn classify_update(&mut self, id: ImageId, old: &Image, new: &Image, origin: TxnOrigin) {
         let size = new.disk_bytes();
         let transition = match (old.state(), new.state()) {
+            (ImageState::Ready, ImageState::Importing) if new.standby => {
+                Some(self.role_change(id, "demoted"))
+            }
+            (ImageState::Importing, ImageState::Ready) if old.standby => {
+                Some(self.role_change(id, "promoted"))
+            }
+            (ImageState::Trashed, ImageState::Importing) if new.standby => {
+                Some(self.role_change(id, "restored"))
+            }
+            (ImageState::Importing, ImageState::Trashed) if old.standby => {
+                Some(self.role_change(id, "trashed"))
+            }
             (ImageState::Ready, ImageState::Trashed) => {
                 let options = self.new_value::<ImageOptions>(&key_of(layers::OPTIONS, id));
                 let expires_ms = options.and_then(|options| options.trashed?.expires_ms);
@@ -255,6 +267,13 @@ impl<S: Source> Classifier<'_, S> {
         if keeps_fixed_fields {
             self.claim(&key::image(id));
         }
+    }
+
+    /// An image becomes a standby or ceases to be one, which fences its users.
+    fn role_change(&mut self, id: ImageId, action: &str) -> AuditEvent {
+        self.claim(&key::generation(id));
+        self.claim_below(&key::hold(id));
+        image_event(action)
     }
 
     fn classify_creation(&mut self, id: ImageId, image: &Image) {
@@ -369,7 +388,12 @@ impl<S: Source> Classifier<'_, S> {
         let old = self.old_value::<Snapshot>(key);
         let name = &old.as_ref().unwrap_or(&new).name;
 
-        let is_routine = is_temporary(&new) && old.as_ref().is_none_or(is_temporary);
+        // A backup job marks what has arrived, and takes over the other site's snapshots.
+        let is_marked = old.as_ref().is_some_and(|old| {
+            let is_taken_over = old.is_of_job() && !new.is_of_job();
+            (old.backup != new.backup || is_taken_over) && old.name == new.name && old.lineage == new.lineage
+        });
+        let is_routine = is_marked || (is_temporary(&new) && old.as_ref().is_none_or(is_temporary));
         if !is_routine {
             let snapshot_event = |action| AuditEvent::new(action, "snapshot", format!("@{name}"));
             let event = match &old {

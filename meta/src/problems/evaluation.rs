@@ -3,9 +3,10 @@
 use super::folding::fold;
 use super::healing::{Withheld, beyond_safe_level};
 use super::{
-    Facts, Problem, access, backups, clients, clocks, damage, disks, files, late, layout, limits, metadata,
-    misses, network, nodes, pgs, pools, quotas, restore, services, work,
+    Facts, Problem, access, backup_jobs, backups, clients, clocks, damage, disks, files, late, layout,
+    limits, metadata, misses, network, nodes, pgs, pools, quotas, restore, services, work,
 };
+use crate::backup::BackupSummary;
 use crate::healing::{Ledger, Occupancy, SafeFill, SafeLevel};
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;
@@ -45,6 +46,7 @@ const CHECKS: &[Check] = &[
     access::check,
     clients::check,
     misses::check,
+    backup_jobs::check,
 ];
 
 const IMAGE_CHECKS: &[ImageCheck] = &[
@@ -56,6 +58,7 @@ const IMAGE_CHECKS: &[ImageCheck] = &[
     |view, _| damage::unavailable_parents(view),
     work::overdue_schedules,
     |view, _| backups::failing(view).collect(),
+    |view, _| backup_jobs::unsent(view),
     |view, _| work::stalled(view),
     |view, _| files::all(view),
 ];
@@ -76,6 +79,9 @@ pub struct Assessment {
     /// What the pools may hold of which some loss can be healed. Older voters do not say.
     #[serde(default)]
     pub safe_levels: SortedMap<PoolId, SafeLevel>,
+    /// How well each backup job protects its images. Older voters do not say.
+    #[serde(default)]
+    pub backups: Vec<BackupSummary>,
 }
 
 impl Assessment {
@@ -88,6 +94,7 @@ impl Assessment {
             spaces: self.spaces.clone(),
             lacking_pgs: self.lacking_pgs.clone(),
             safe_levels: self.safe_levels.clone(),
+            backups: self.backups.clone(),
         }
     }
 }
@@ -153,7 +160,8 @@ impl Evaluation {
         let view = facts.view;
         let Some(step) = self.steps.pop_front() else {
             let found = std::mem::take(&mut self.found);
-            return Some(Assessment { problems: fold(found.problems), ..found });
+            let backups = view.backups.summaries(facts.date_ms);
+            return Some(Assessment { problems: fold(found.problems), backups, ..found });
         };
 
         match step {

@@ -135,6 +135,9 @@ impl VolumeCheck<'_> {
 
     /// The first reason for which clients cannot reach a volume that is offered to them.
     fn unreachable(&self) -> Option<Problem> {
+        if self.view.image_records().get(&self.image).is_some_and(|image| image.standby) {
+            return None;
+        }
         if self.view.is_suspended(self.image) {
             return self.suspended();
         }

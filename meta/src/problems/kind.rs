@@ -178,6 +178,14 @@ kinds! {
     ScheduleOverdue = "schedule_overdue", Warning;
     /// The last runs of `image send` to some target have failed.
     BackupFailing = "backup_failing", Warning;
+    /// A backup job has not copied some image for two of its periods.
+    BackupLate = "backup_late", Warning;
+    /// An image is writable at both sites of a backup job.
+    BackupSplit = "backup_split", Error;
+    /// A snapshot keeps writes that never reached the other site.
+    BackupUnsent = "backup_unsent", Warning;
+    /// The services lack a master key of a backup job's source.
+    BackupLacksKey = "backup_lacks_key", Warning;
     /// The flattening of a clone waits.
     FlattenStalled = "flatten_stalled", Warning;
     /// What lies past an image's end is not being erased.

@@ -2,7 +2,7 @@
 //!
 //! A check that looks at further images has to add them here. The tests of `engine/control` compare both lists for every kind.
 
-use super::{backups, work};
+use super::{backup_jobs, backups, work};
 use crate::view::View;
 use collections::SortedSet;
 use placement::ImagePools;
@@ -29,6 +29,7 @@ pub fn notable_images(view: &View, date_ms: u64) -> Option<SortedSet<ImageId>> {
         .chain(named_by_records(view))
         .chain(work::unfinished_images(view))
         .chain(work::overdue_images(view, date_ms))
+        .chain(backup_jobs::unsent_images(view))
         .chain(backups::failing_images(view));
 
     let mut images = SortedSet::new();

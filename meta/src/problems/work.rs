@@ -30,6 +30,8 @@ fn due_jobs(view: &View) -> impl Iterator<Item = (&Image, Job)> {
     let is_due = |(image, job): &(&Image, Job)| match job {
         Job::Flatten => view.troubles().flattening.contains(&image.id),
         Job::Shrink => image.shrinking_from.is_some(),
+        // A standby's streams are its job's affair.
+        Job::Import if image.standby => false,
         Job::Import => image.state() == ImageState::Importing || is_receiving(view, image.id),
     };
     let candidates = view.irregular_images().union(&view.troubles().flattening);
@@ -264,13 +266,13 @@ enum Overdue {
     First,
 }
 
-/// In the trash a schedule pauses.
+/// In the trash and on a standby a schedule pauses.
 fn all_overdue(view: &View, now_ms: u64) -> impl Iterator<Item = (&Image, Overdue)> {
     let active = view.layers().options.values().filter(|options| options.trashed.is_none());
     active.filter_map(move |options| {
         let mut periods = options.schedule.keys();
         let overdue = periods.find_map(|period_s| overdue(view, options.image, *period_s, now_ms))?;
-        Some((view.image_records().get(&options.image)?, overdue))
+        Some((view.image_records().get(&options.image).filter(|image| !image.standby)?, overdue))
     })
 }
 

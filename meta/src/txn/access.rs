@@ -133,6 +133,9 @@ fn check_rights(keys: &Keys, rights: &Rights, former: &Rights) -> Result<(), Adm
     if *role == KeyRole::Client && former.role != KeyRole::Client {
         keys.require(Feature::Tenants)?;
     }
+    if *role == KeyRole::Backup && former.role != KeyRole::Backup {
+        keys.require(Feature::BackupJobs)?;
+    }
 
     for pattern in images {
         check_pattern(pattern)?;
@@ -152,7 +155,7 @@ fn check_rights(keys: &Keys, rights: &Rights, former: &Rights) -> Result<(), Adm
     Ok(())
 }
 
-fn check_pattern(pattern: &str) -> Result<(), AccessRefusal> {
+pub(super) fn check_pattern(pattern: &str) -> Result<(), AccessRefusal> {
     let without_prefix = super::files::split_volume_name(pattern).map_or(pattern, |(_, name)| name);
     check_name(without_prefix).map_err(|_| AccessRefusal::Pattern(pattern.to_owned()))
 }

@@ -1,6 +1,7 @@
 //! The snapshots that imports and `image send` recognise, make room for, verify and remove.
 
 use super::{AdminError, Keys, TxnBuilder, image_of, images, layers_of, snapshots};
+use crate::backup::PROMOTION;
 use collections::SortedSet;
 use placement::key;
 use placement::layers::{self, Snapshot, key_of};
@@ -74,7 +75,7 @@ pub fn make_room(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest,
 
 /// The prefixes that `prune` reads.
 pub fn reads_prune(image: ImageId, layer: Layer) -> Vec<String> {
-    [snapshots::reads(image, layer), images::reads_options(image)].concat()
+    [snapshots::reads(image, layer), images::reads_options(image), vec![PROMOTION.to_owned()]].concat()
 }
 
 /// Removes a backup that came from this source. Any other snapshot stays, and so do protected ones and the one that came
@@ -90,7 +91,17 @@ pub fn prune(
         Some(Snapshot { sent_from: Some(from), hidden: false, protected: false, .. })
             if from == source && !is_last =>
         {
-            Ok((true, snapshots::remove(keys, image, layer)?))
+            let mut txn = TxnBuilder::new(keys);
+            if image_of(keys, image)?.standby {
+                // A promotion may have chosen this point.
+                if keys.contains(PROMOTION) {
+                    return Err(super::backup::BackupRefusal::Promoting.into());
+                }
+                txn.require_unchanged(PROMOTION.to_owned());
+            }
+
+            txn.include(snapshots::remove(keys, image, layer)?);
+            Ok((true, txn.finish()))
         }
         _ => Ok((false, TxnBuilder::new(keys).finish())),
     }

@@ -11,6 +11,8 @@ pub(crate) mod tests;
 pub use compat::EditRefusal;
 pub use serve::{EditPlan, EditRequest, EditResponse, PlanSeal, Purpose, answer};
 
+use super::backup::pull::PullEdit;
+use super::backup::standby::{self, Upstream};
 use super::clones::NewClone;
 use super::files::{self, FsChange};
 use super::generations::{self, LiveHolder};
@@ -173,6 +175,10 @@ pub enum Edit {
     },
     /// Claims an image that exists. Returns `Claimed`.
     Claim { image: ImageId, name: String, owner: u64 },
+    /// Like `Claim`, but only while the image is the standby of `upstream`.
+    ClaimStandby { image: ImageId, owner: u64, upstream: Upstream },
+    /// What a backup job does at its source.
+    Pull(PullEdit),
     /// Takes one step of an import from this stage. Returns `Claimed`.
     Receive { image: ImageId, name: String, owner: u64, stage: Stage, step: ImportStep },
     /// Removes the image of a full stream, for the owner of its claim.
@@ -323,6 +329,8 @@ impl Edit {
             Self::Claim { image, name, .. } => {
                 [images::reads_options(*image), reads_image_id(name), vec![key::hold(*image)]].concat()
             }
+            Self::ClaimStandby { image, .. } => standby::reads(&[*image]),
+            Self::Pull(edit) => edit.reads(),
             Self::Receive { image, stage, step, .. } => step.reads(*image, *stage),
         }
     }
@@ -467,6 +475,14 @@ impl Edit {
                 with_result(settings::apply(keys, *image)?)
             }
             Self::Claim { image, owner, .. } => with_result(claim::take(keys, *image, *owner, now_ms)?),
+            Self::ClaimStandby { image, owner, upstream } => {
+                let (claimed, request) = claim::take(keys, *image, *owner, now_ms)?;
+                let mut txn = TxnBuilder::new(keys);
+                txn.include(standby::admit_stream(keys, *image, Some(upstream))?);
+                txn.include(request);
+                with_result((claimed, txn.finish()))
+            }
+            Self::Pull(edit) => edit.plan(keys, now_ms),
             Self::Receive { image, name, owner, step, .. } => {
                 let record = claim::require_owner(keys, *image, name, *owner)?;
                 with_result(claim::step(keys, *image, record, step, now_ms)?)
@@ -637,7 +653,8 @@ pub(crate) fn plan_protect(
     protected: bool,
 ) -> Result<MetaRequest, AdminError> {
     let snapshot = snapshots::find(keys, image, layer)?;
-    let record = super::image_record::require_ready(image_of(keys, image)?)?;
+    let record = image_of(keys, image)?;
+    let record = if record.standby { record } else { super::image_record::require_ready(record)? };
 
     let mut txn = TxnBuilder::new(keys);
     // The image's record is written back unchanged, so that a removal that was planned meanwhile fails.

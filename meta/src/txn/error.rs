@@ -1,8 +1,8 @@
 //! Why a transaction is refused.
 
 use super::{
-    COPIES_MAX, NAME_BYTES_MAX, access, codes, counted, edit, files, join, layout, listed, plural, snapshots,
-    some_of, split,
+    COPIES_MAX, NAME_BYTES_MAX, access, backup, codes, counted, edit, files, join, layout, listed, plural,
+    snapshots, some_of, split,
 };
 use placement::{PlacementError, Unsupported};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -124,6 +124,10 @@ pub enum AdminError {
     /// A snapshot or clone stands in the way, or cannot be made.
     #[error(transparent)]
     Layers(#[from] snapshots::LayerError),
+    /// A backup job or a standby does not allow it.
+    #[error(transparent)]
+    #[serde(skip)]
+    Backup(#[from] backup::BackupRefusal),
     /// A file system does not allow it.
     #[error(transparent)]
     Files(#[from] files::FilesRefusal),

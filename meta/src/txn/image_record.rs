@@ -88,6 +88,7 @@ pub(super) fn new_image(
         size_bytes,
         removing: importing,
         importing,
+        standby: false,
         created_ms: now_ms,
         limits: io_limits::of_new_image(keys, &pool, name)?,
         shrinking_from: None,
@@ -141,6 +142,7 @@ pub(super) fn image_of(keys: &Keys, id: ImageId) -> Result<Image, AdminError> {
 pub(super) fn require_ready(image: Image) -> Result<Image, AdminError> {
     match image.state() {
         ImageState::Ready => Ok(image),
+        ImageState::Importing if image.standby => Err(snapshots::LayerError::Standby(image.name).into()),
         ImageState::Importing => Err(AdminError::Importing { name: image.name }),
         ImageState::Removing => Err(AdminError::Removing { kind: "image", name: image.name }),
         ImageState::Trashed => Err(snapshots::LayerError::Trashed(image.name).into()),

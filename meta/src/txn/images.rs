@@ -6,6 +6,7 @@ use super::{
     AdminError, Keys, TxnBuilder, finish_remove_image, image_of, layers_of, name_taken, require_ready,
     store_addresses,
 };
+use crate::backup::{REPLICAS, replica_key};
 use crate::date::months;
 use crate::key::SEND_HISTORY;
 use placement::layers::{self, ImageOptions, Layers, SNAPSHOTS_MAX, Snapshot, Trashed, key_of};
@@ -126,7 +127,7 @@ pub fn restore(keys: &Keys, id: ImageId, name: &str) -> Result<MetaRequest, Admi
 
 /// The prefixes that `trash` and `remove` read. The image comes first: its revision vouches for which snapshots are protected.
 pub fn reads_remove(image: ImageId) -> Vec<String> {
-    [key::IMAGES, layers::OPTIONS, layers::LAYERS, layers::SNAPSHOTS, SEND_HISTORY]
+    [key::IMAGES, layers::OPTIONS, layers::LAYERS, layers::SNAPSHOTS, SEND_HISTORY, REPLICAS]
         .map(|prefix| key_of(prefix, image))
         .to_vec()
 }
@@ -175,8 +176,10 @@ pub(super) fn remove_records(keys: &Keys, image: Image) -> Result<MetaRequest, A
 
     txn.delete(key_of(layers::OPTIONS, id));
     txn.delete(key_of(layers::FLATTENING, id));
-    if keys.contains(&key_of(SEND_HISTORY, id)) {
-        txn.delete(key_of(SEND_HISTORY, id));
+    for key in [key_of(SEND_HISTORY, id), replica_key(id)] {
+        if keys.contains(&key) {
+            txn.delete(key);
+        }
     }
 
     if let Some(record) = layers_of(keys, id)? {

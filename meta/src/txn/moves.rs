@@ -8,6 +8,7 @@ use super::{
     AdminError, Keys, TxnBuilder, image_of, images, import, names_pools, put, reads_create_image,
     require_ready,
 };
+use crate::backup::{Replica, replica_key};
 use crate::key::{LOSSES, SEND_HISTORY};
 use collections::SortedMap;
 use placement::files::is_volume;
@@ -195,6 +196,9 @@ fn switch_over(
 
     if let Some(history) = keys.get::<Value>(&key_of(SEND_HISTORY, source.id))? {
         txn.put(key_of(SEND_HISTORY, staging.id), &history)?;
+    }
+    if let Some(replica) = keys.get::<Replica>(&replica_key(source.id))? {
+        txn.put(replica_key(staging.id), &Replica { image: staging.id, ..replica })?;
     }
 
     // All that is not named here moves along, so that a later field is not forgotten.

@@ -31,6 +31,8 @@ pub enum LayerError {
     Name(String),
     #[error("a group snapshot names 1 to {GROUP_MAX} images, each once")]
     Group,
+    #[error("image {0:?} is a standby: clone one of its snapshots, or see `drystone backup promote --help`")]
+    Standby(String),
     #[error("image {0:?} has {SNAPSHOTS_MAX} snapshots, and that is the most: remove some")]
     TooManySnapshots(String),
     /// This image has no layer numbers or gaps left.
@@ -276,6 +278,7 @@ pub fn rename(
         sent_to: None,
         sent_from: None,
         exempt: false,
+        backup: None,
         ..snapshot
     };
     txn.put(snapshot.key(), &snapshot)?;

@@ -174,15 +174,18 @@ impl View {
         self.layers.clones_of(image).filter(|(_, clone)| is_needed(*clone)).map(|(layer, _)| layer).collect()
     }
 
-    /// What a key may do with an image. Of a suspended tenant's, only an administrator may do more than see it.
+    /// What a key may do with an image. Of a suspended tenant's, only an administrator or a backup job may do more than see it.
     pub fn right(&self, rights: &Rights, image: ImageId) -> Right {
         let granted = self.granted_right(rights, image);
-        let is_closed = granted > Right::See && rights.role != KeyRole::Admin && self.is_suspended(image);
+        let is_closed =
+            granted > Right::See && !rights.role.ignores_suspensions() && self.is_suspended(image);
         if is_closed { Right::See } else { granted }
     }
 
-    /// What a key may do with an image whose tenant is not suspended.
+    /// What a key may do with an image whose tenant is not suspended. A standby is not its owner's to change.
     pub(crate) fn granted_right(&self, rights: &Rights, image: ImageId) -> Right {
-        self.names_of(image).map_or(Right::None, |(_, pool, name)| rights.to_image(pool, name))
+        let granted = self.names_of(image).map_or(Right::None, |(_, pool, name)| rights.to_image(pool, name));
+        let is_standby = self.image_records.get(&image).is_some_and(|record| record.standby);
+        if is_standby && rights.role != KeyRole::Admin { granted.min(Right::Read) } else { granted }
     }
 }

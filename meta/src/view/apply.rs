@@ -108,6 +108,8 @@ impl View {
             touched
         } else if let Some(touched) = self.files.apply(name, item) {
             touched
+        } else if let Some(touched) = self.backups.apply(name, item) {
+            touched
         } else {
             let touched = self.layers.apply(name, item);
             if let Some(image) = id_after(name, layers::LAYERS) {

@@ -85,7 +85,7 @@ impl View {
 
         let is_irregular = match self.image_records.get(&image) {
             Some(record) => {
-                record.state() != ImageState::Ready
+                (record.state() != ImageState::Ready && !record.standby)
                     || record.damaged.is_some()
                     || record.shrinking_from.is_some()
                     || has_irregular_options

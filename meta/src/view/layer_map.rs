@@ -3,7 +3,7 @@
 use super::{ViewChange, id_after, parse, set, set_member};
 use collections::{SortedMap, SortedSet};
 use placement::key;
-use placement::layers::{self, ANCESTORS_MAX, ImageOptions, Layers, Lineage, Seen, Snapshot};
+use placement::layers::{self, ANCESTORS_MAX, BackupMark, ImageOptions, Layers, Lineage, Seen, Snapshot};
 use wire::control::KeyValue;
 use wire::{ImageId, Layer, NodeId, Revision};
 
@@ -24,6 +24,7 @@ pub struct LayerMap {
     damaged: SortedSet<ImageId>,
     hidden: SortedSet<(ImageId, Layer)>,
     temporary: SortedSet<(ImageId, Layer)>,
+    unsent: SortedSet<(ImageId, Layer)>,
 }
 
 /// A change of an image's layers. Its record is `None` when it was deleted, and `Some(None)` when it cannot be read.
@@ -85,6 +86,7 @@ impl LayerMap {
     fn apply_snapshot(&mut self, image: ImageId, layer: Layer, item: Option<&KeyValue>) {
         self.hidden.remove(&(image, layer));
         self.temporary.remove(&(image, layer));
+        self.unsent.remove(&(image, layer));
 
         let Some(item) = item else {
             self.changes.push((image, LayerChange::Snapshot(layer, None)));
@@ -107,6 +109,8 @@ impl LayerMap {
 
             set_member(&mut self.hidden, (image, layer), snapshot.hidden);
             set_member(&mut self.temporary, (image, layer), snapshot.temporary && !snapshot.hidden);
+            let is_unsent = snapshot.backup == Some(BackupMark::Unsent) && snapshot.protected;
+            set_member(&mut self.unsent, (image, layer), is_unsent && !snapshot.hidden);
         }
         set(&mut self.snapshots, (image, layer), snapshot.map(Box::new));
     }
@@ -134,6 +138,11 @@ impl LayerMap {
     /// The visible snapshots that commands have taken for their own use.
     pub fn temporary(&self) -> &SortedSet<(ImageId, Layer)> {
         &self.temporary
+    }
+
+    /// The protected snapshots with writes that the other site has never got.
+    pub fn unsent(&self) -> &SortedSet<(ImageId, Layer)> {
+        &self.unsent
     }
 
     /// Whether a snapshot is the parent of some clone.

@@ -86,6 +86,8 @@ features! {
     Suspensions = Row::announced("suspensions", "suspensions of tenants", Release(0, 12), WhenDown::AsRegistered),
     /// An older primary has to be asked for each object whether it is empty.
     StripeQueries = Row::announced("stripe_queries", "queries for empty stripes", Release(0, 13), WhenDown::Ignored),
+    /// An older node refuses the role `backup`, and takes a standby for an unfinished import.
+    BackupJobs = Row::announced("backup_jobs", "backup jobs", Release(0, 14), WhenDown::Ignored),
 }
 
 /// The major and minor number of a version.

@@ -214,9 +214,29 @@ pub struct Snapshot {
     /// The provider took it for a backup, so the blocks that it alone holds count for no quota.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exempt: bool,
+    /// What it is to a standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupMark>,
+}
+
+/// What a snapshot is to a standby, or to an image that has been one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BackupMark {
+    /// It has arrived, and so have those of its whole group.
+    Point,
+    /// A demotion has taken it, and it is not known yet whether the other site has got it.
+    Handover,
+    /// It has writes that the other site has never got.
+    Unsent,
 }
 
 impl Snapshot {
+    /// Whether a promotion or a restore may choose it.
+    pub fn is_point(&self) -> bool {
+        matches!(self.backup, Some(BackupMark::Point | BackupMark::Handover))
+    }
+
     /// Whether it belongs to a backup job, and not to the image's owner.
     pub fn is_of_job(&self) -> bool {
         self.sent_to.as_ref().is_some_and(|target| target.starts_with(JOB_TARGET))

@@ -188,6 +188,9 @@ pub struct Image {
     /// Its data is still to come. Always together with `removing`, which is all that older clients know.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub importing: bool,
+    /// It is the copy of an image at another site, and stays `importing` until it is promoted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
     /// Creation time, milliseconds since 1970.
     #[serde(default)]
     pub created_ms: u64,

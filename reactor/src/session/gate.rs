@@ -257,7 +257,10 @@ impl Gate {
     }
 
     fn should_encrypt(&self, peer: &Accepted) -> bool {
-        peer.secret.is_some() && (peer.needs_encryption || self.keyring.policy.encrypt)
+        // A backup job's connection leaves the site.
+        let is_of_backup =
+            matches!(&peer.caller, Caller::Key(key) if key.rights.role == wire::access::KeyRole::Backup);
+        peer.secret.is_some() && (peer.needs_encryption || self.keyring.policy.encrypt || is_of_backup)
     }
 
     /// Answers a hello. Returns whether the caller is let in; if not, the owner closes the connection after what is queued.

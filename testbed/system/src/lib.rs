@@ -28,6 +28,7 @@ pub mod restoring;
 pub mod s3;
 pub mod sending;
 mod settling;
+pub mod sites;
 pub mod stalled;
 mod test_dir;
 pub mod trees;

@@ -17,12 +17,24 @@ pub enum KeyRole {
     Monitor,
     /// Uses some images, but cannot create, remove or configure any.
     Client,
+    /// Lets another cluster's backup job read all images. It changes nothing but that job's own snapshots.
+    Backup,
 }
 
 impl KeyRole {
     /// Whether the key is confined to its pools and patterns.
     pub fn is_tenant(self) -> bool {
         matches!(self, Self::User | Self::Client)
+    }
+
+    /// Whether the key may use the images of a suspended tenant, which still need their backups.
+    pub fn ignores_suspensions(self) -> bool {
+        matches!(self, Self::Admin | Self::Backup)
+    }
+
+    /// Whether a backup job copies such a key. Any other would give the source power over the cluster that keeps its backups.
+    pub fn is_copied(self) -> bool {
+        matches!(self, Self::User | Self::Client | Self::Monitor)
     }
 }
 
@@ -73,6 +85,7 @@ impl fmt::Display for Rights {
         let verb = match self.role {
             KeyRole::Admin => return f.write_str("everything"),
             KeyRole::Monitor => return f.write_str("sees the cluster's state"),
+            KeyRole::Backup => return f.write_str("reads all images for a backup job"),
             KeyRole::User if self.read_only => "reads",
             KeyRole::User => "reads and changes",
             KeyRole::Client if self.read_only => "as a client, reads",
@@ -152,6 +165,7 @@ impl Rights {
         match self.role {
             KeyRole::Admin => Right::Write,
             KeyRole::Monitor => Right::See,
+            KeyRole::Backup => Right::Read,
             KeyRole::User | KeyRole::Client if is_own && !self.read_only => Right::Write,
             KeyRole::User | KeyRole::Client if is_own || self.also_read_in(pool).any(fit) => Right::Read,
             KeyRole::User | KeyRole::Client => Right::None,

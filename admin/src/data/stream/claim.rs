@@ -6,6 +6,7 @@ use super::receive::{Preparation, SendInfo, StreamTarget, Takeover};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::users::check_importable;
+use meta::txn::backup::standby::Upstream;
 use meta::txn::edit::Edit;
 use meta::txn::edit::claim::{ClaimedImage, ImportStep, IncomingSnapshot};
 use placement::layers::{self, Layers, Receiving, Stage, key_of};
@@ -77,11 +78,25 @@ impl Claim {
 
     /// Like `take`, but may fence an import that is still connected.
     pub fn take_over(cluster: &mut Cluster, image: &Image, takeover: Takeover<'_>) -> Result<Self, Error> {
+        Self::take_for(cluster, image, takeover, None)
+    }
+
+    /// Like `take_over`. With `upstream`, the image must be its standby.
+    pub fn take_for(
+        cluster: &mut Cluster,
+        image: &Image,
+        takeover: Takeover<'_>,
+        upstream: Option<&Upstream>,
+    ) -> Result<Self, Error> {
         // Only imports can have an importing image open, and a new claim fences those.
         let is_forced = image.state() == ImageState::Importing && takeover.fences(cluster, image)?;
         let check = |cluster: &mut Cluster| if is_forced { Ok(()) } else { check_importable(cluster, image) };
 
-        let take = Edit::Claim { image: image.id, name: image.name.clone(), owner: random_u128()? as u64 };
+        let owner = random_u128()? as u64;
+        let take = match upstream {
+            Some(upstream) => Edit::ClaimStandby { image: image.id, owner, upstream: upstream.clone() },
+            None => Edit::Claim { image: image.id, name: image.name.clone(), owner },
+        };
         check(cluster)?;
         let mut claim: Self = {
             // The import may have ended meanwhile, and somebody may have opened the image.

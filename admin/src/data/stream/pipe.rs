@@ -133,7 +133,7 @@ fn watch_room(contact: Contact, pools: ImagePools, stop: Stop) -> Result<Periodi
     PeriodicThread::start("room", ROOM_CHECK_EVERY, || Ok(None), step)
 }
 
-fn is_backfillfull(cluster: &mut Cluster, pools: ImagePools) -> Result<bool, Error> {
+pub fn is_backfillfull(cluster: &mut Cluster, pools: ImagePools) -> Result<bool, Error> {
     let keys = cluster.keys(&crate::state::without_images(reads_map()))?;
     let view = &keys.view()?;
     let reports = NodeReports::of(&keys)?;

@@ -200,7 +200,11 @@ fn claim_target(cluster: &mut Cluster, header: &Header, target: StreamTarget<'_>
     if let Some(image) = find_image(cluster, target.name)? {
         super::relocate::check_not_staging(cluster, &image, "import into")?;
         let takeover = target.sent.map_or(Takeover::IfIdle, |sent| Takeover::OfSender(&sent.record.source));
-        let mut claim = Claim::take_over(cluster, &image, takeover)?;
+        let upstream = target.sent.and_then(|sent| sent.record.upstream.as_deref());
+        if image.standby && upstream.is_none() {
+            return Err(Error::Plan(meta::txn::snapshots::LayerError::Standby(image.name).into()));
+        }
+        let mut claim = Claim::take_for(cluster, &image, takeover, upstream)?;
 
         let Receiving { stage, stream, .. } = &claim.record;
         let is_of_same_source =
@@ -455,6 +459,10 @@ pub(super) fn plan_preparation(
         Some(base) => Some(find_base(cluster_id, &snapshots, base)?),
         None => None,
     };
+    // All that a standby must keep is in its snapshots.
+    if image.standby && base.is_some() {
+        return Ok(Preparation { back_to: base.map(|base| base.lineage.layer), keep_as: None });
+    }
     if let Some(base) = base
         && view.is_equal_to(cluster, base, stop)?
     {
@@ -464,7 +472,7 @@ pub(super) fn plan_preparation(
     let options = cluster.options(image.id)?;
     let back_to = base.map(|base| base.lineage.layer);
     // A staging image holds nothing but what its move has copied.
-    if options.staging.is_some() {
+    if options.staging.is_some() || image.standby {
         return Ok(Preparation { back_to, keep_as: None });
     }
 

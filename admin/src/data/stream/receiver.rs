@@ -76,6 +76,9 @@ pub(super) struct Hello {
     /// See `SendJob::restore`.
     #[serde(default)]
     pub restore: bool,
+    /// See `SendJob::upstream`.
+    #[serde(default)]
+    pub upstream: Option<Box<meta::txn::backup::standby::Upstream>>,
     /// See `SendJob::ignore_limits`.
     #[serde(default)]
     pub ignore_limits: bool,

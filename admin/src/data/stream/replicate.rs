@@ -176,7 +176,10 @@ impl<'a> SendSession<'a> {
         let target_cluster: String = remote.call(&Hello {
             version,
             name: name.clone(),
-            source: source_identity(cluster_id, &image, &cluster.options(image.id)?),
+            source: match &job.upstream {
+                Some(upstream) => upstream.identity.clone(),
+                None => source_identity(cluster_id, &image, &cluster.options(image.id)?),
+            },
             pool: job.pool.clone(),
             names_pool: job.names_pool.clone(),
             source_pool: cluster.pool_of(&image)?.name,
@@ -187,6 +190,7 @@ impl<'a> SendSession<'a> {
             sender: Some(format!("{cluster_id}:{}", image.name)),
             restore: job.restore,
             ignore_limits: ignores_limits(job),
+            upstream: job.upstream.clone().map(Box::new),
         })?;
         if target_cluster == cluster_id.to_string() && name == image.name {
             let why = "the target is this very image: name another cluster, or another image with --as";
@@ -456,6 +460,11 @@ impl<'a> SendSession<'a> {
     /// Reads the snapshots and the clocks of both sides again.
     fn refresh(&mut self) -> Result<(), Error> {
         self.target_state = self.remote.call(&Request::Inspect)?;
+        if self.job.upstream.is_some() {
+            // A standby's identity says whose copy it is.
+            self.target_state.is_foreign = false;
+            self.target_state.needs_all |= self.job.resends_all && self.report.transfers.is_empty();
+        }
         self.now_ms = self.cluster.clock()?.date_ms;
 
         let visible = self.cluster.snapshots(self.image.id)?.into_iter().filter(|snapshot| !snapshot.hidden);

@@ -25,7 +25,7 @@ pub fn outgoing(
     let Some(dormant) = &options.dormant else { return Ok(settings::of(image, &options)) };
 
     let has_arrived = snapshot.is_some_and(|snapshot| snapshot.origin.is_some());
-    if !has_arrived && !is_unused_copy(cluster, &options)? {
+    if !has_arrived && !image.standby && !is_unused_copy(cluster, &options)? {
         return Ok(settings::of(image, &options));
     }
 

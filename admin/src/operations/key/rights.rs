@@ -32,6 +32,7 @@ pub(super) fn role_parser() -> impl TypedValueParser<Value = KeyRole> {
         PossibleValue::new("client").help("Uses its images, but cannot create, remove or configure any"),
         PossibleValue::new("admin").help("Everything"),
         PossibleValue::new("monitor").help("Sees the cluster's state but no contents, and changes nothing"),
+        PossibleValue::new("backup").help("Lets another cluster's backup job read all images"),
     ];
     PossibleValuesParser::new(roles).try_map(|name| serde_json::from_value::<KeyRole>(name.into()))
 }

@@ -107,7 +107,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
         .with("POOL", |line| &line.details.pool_name)
         .with(">SIZE", |line| or_dash(line.details.size()))
         .with("OPEN BY", users_in_short)
-        .with("STATE", |line| line.details.image.state())
+        .with("STATE", |line| state_of(&line.details.image))
         .with(">USED", |line| or_unknown(used.get(&line.details.image.id)))
         .with("PARENT", |line| or_dash(line.details.parent.as_ref()));
     output::line(&table.text())?;
@@ -160,7 +160,7 @@ fn text(info: &ImageInfo, name: &str) -> String {
         lines.push(format!("objects  {} at most", bytes.div_ceil(wire::OBJECT_BYTES as u64)));
     }
 
-    lines.extend([format!("state    {}", image.state()), format!("created  {}", date(created_ms))]);
+    lines.extend([format!("state    {}", state_of(image)), format!("created  {}", date(created_ms))]);
     lines.extend(trashed.iter().map(|trashed| format!("was      {}", trashed.name)));
     lines.extend(parent.iter().map(|parent| format!("parent   {parent}")));
     lines.extend(info.copy_of.iter().map(|source| format!("copy of  {}", describe_source(source))));
@@ -217,7 +217,7 @@ pub(super) fn children(global: &Global, cluster: &mut Cluster, args: &ChildrenAr
     let table = Table::of(&shown)
         .with("NAME", |child| &child.image.name)
         .with("POOL", |child| &child.pool_name)
-        .with("STATE", |child| child.image.state())
+        .with("STATE", |child| state_of(&child.image))
         .with("PARENT", |child| or_dash(child.parent.as_ref()));
     global.either(&shown, &table.text())
 }
@@ -262,4 +262,8 @@ pub(super) fn du(global: &Global, cluster: &mut Cluster, args: &DuArgs) -> Resul
     all.iter().for_each(|used| add(&used.name, &used.pool_name, std::slice::from_ref(used), used.note()));
     add("(total)", "", &all, None);
     global.either(&all, &table.text())
+}
+
+fn state_of(image: &placement::Image) -> String {
+    if image.standby { "standby".to_owned() } else { image.state().to_string() }
 }

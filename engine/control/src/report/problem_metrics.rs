@@ -1,6 +1,7 @@
 //! The list of problems for Prometheus. Every node shows all of it.
 
 use collections::{SortedMap, SortedSet};
+use meta::backup::BackupSummary;
 use meta::problems::{Assessment, ClusterProblem, ImageProblem, Problem, ProblemKind, Scope, Severity};
 use prometheus::proto::{Metric, MetricFamily, MetricType};
 use support_metrics::family::{family, gauge, label};
@@ -108,11 +109,32 @@ pub(crate) fn families(assessment: &Assessment, is_leader: bool) -> Vec<MetricFa
     let mut families = vec![gauges("health", help, vec![gauge(Vec::new(), health)])];
 
     families.extend(PAIRS.iter().flat_map(|pair| pair.families(&summaries)));
+    families.extend(backup_jobs(&assessment.backups));
     if is_leader {
         families.extend(unseen_by_primaries(assessment));
     }
     families.retain(|family| !family.get_metric().is_empty());
     families
+}
+
+fn backup_jobs(jobs: &[BackupSummary]) -> [MetricFamily; 2] {
+    let of_each = |value: fn(&BackupSummary) -> u64| {
+        let labels =
+            |job: &BackupSummary| vec![label("backup_job", &job.job), label("side", job.side.name())];
+        jobs.iter().map(|job| gauge(labels(job), value(job) as f64)).collect()
+    };
+    [
+        gauges(
+            "backup_age_seconds",
+            "The age of the oldest of the last backups of a job's images.",
+            of_each(|job| job.age_s),
+        ),
+        gauges(
+            "backup_late_images",
+            "Images that have had no backup for two of their job's periods.",
+            of_each(|job| job.late),
+        ),
+    ]
 }
 
 /// Completes two gauges of the data cores, so that their sums over all nodes are the figures of `status`.

@@ -143,7 +143,14 @@ fn pack_less(mut part: Backup, bytes_max: usize) -> Vec<u8> {
 
 /// The image that a key is about.
 fn image_of(name: &str) -> Option<ImageId> {
-    let prefixes = [key::IMAGES, layers::LAYERS, layers::SNAPSHOTS, layers::FLATTENING, LEFT_OUT];
+    let prefixes = [
+        key::IMAGES,
+        layers::LAYERS,
+        layers::SNAPSHOTS,
+        layers::FLATTENING,
+        LEFT_OUT,
+        meta::backup::REPLICAS,
+    ];
     prefixes.iter().find_map(|prefix| name.strip_prefix(prefix))?.split('/').next()?.parse().ok()
 }
 

@@ -227,6 +227,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Settlement<F> {
 
         let has_base = with_base.contains(&id);
         let image = Image {
+            standby: false,
             id,
             name: name.clone(),
             pool: pools.data,

@@ -11,7 +11,8 @@ use wire::control::{Change, Role, Write};
 use wire::query::QUERIES;
 
 /// What a caller without a key does not see once the cluster has a secret.
-const NOT_WITHOUT_KEY: [&str; 4] = [KEYS, KEY_USES, JOIN_TOKENS, placement::quotas::KEY_QUOTAS];
+const NOT_WITHOUT_KEY: [&str; 5] =
+    [KEYS, KEY_USES, JOIN_TOKENS, meta::backup::BACKUP_SECRETS, placement::quotas::KEY_QUOTAS];
 /// What such a caller sees, and may not write.
 const READ_ONLY_WITHOUT_KEY: [&str; 5] = [ACCESS, SECRET_CHANGE, SECRETS_KEPT, TENANTS, SUSPENDED];
 

@@ -131,6 +131,7 @@ fn what_only_objects_know_gets_a_record() {
             size_bytes: 1 << 20,
             removing: false,
             importing: false,
+            standby: false,
             created_ms: 1,
             limits: Default::default(),
             shrinking_from: None,

@@ -2,6 +2,7 @@
 //! the keys that its transaction writes, whatever the edit is.
 
 use super::{Edit, REPAIR_TARGET, SENDING, SnapshotPurpose, sending_key};
+use crate::backup::PULLERS;
 use crate::flushes::FlushRequester;
 use crate::key::SEND_HISTORY;
 use crate::rights::{CLIENT_DENIED, image_of_key, reads_ancestors};
@@ -71,6 +72,11 @@ impl<'a, S: Source> RightsChecker<'a, S> {
     fn require(&self, image: ImageId, right: Right) -> Result<(), AdminError> {
         let ImageNames { pool, name } = self.names(image)?;
         self.require_not_suspended(name)?;
+        let is_standby = self.view.image_records().get(&image).is_some_and(|record| record.standby);
+        if is_standby && right == Right::Write && self.rights.role != KeyRole::Admin {
+            return denied(format!("change image {name:?}: it is a standby"));
+        }
+
         match self.rights.to_image(pool, name) {
             granted if granted >= right => Ok(()),
             Right::Read => denied(format!("change image {name:?}: it may only read it")),
@@ -79,7 +85,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
     }
 
     fn require_not_suspended(&self, name: &str) -> Result<(), AdminError> {
-        if self.rights.role != KeyRole::Admin && self.view.access.suspended.owns(name) {
+        if !self.rights.role.ignores_suspensions() && self.view.access.suspended.owns(name) {
             return denied(format!("use image {name:?}: its tenant is suspended or removed"));
         }
         Ok(())
@@ -328,6 +334,17 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         }
     }
 
+    /// A backup job's key makes only the edits that pulling involves. Any edit that is not listed here is denied.
+    fn check_backup_edit(&self, edit: &Edit) -> Result<(), AdminError> {
+        match edit {
+            Edit::Pull(edit) => edit.check(),
+            Edit::FindDamage { image } | Edit::FindUndecided { image } | Edit::RequestFlush { image } => {
+                self.require(*image, Right::Read)
+            }
+            _ => denied("do that: the role backup only pulls snapshots"),
+        }
+    }
+
     /// The first check: the key has the rights that the edit declares.
     pub(super) fn check_edit(&mut self, edit: &Edit) -> Result<(), AdminError> {
         if self.rights.role == KeyRole::Monitor {
@@ -336,12 +353,22 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         if self.rights.role == KeyRole::Client {
             return self.check_client_edit(edit);
         }
+        if self.rights.role == KeyRole::Backup {
+            return self.check_backup_edit(edit);
+        }
 
         if let Some((name, pool)) = edit.names_pool() {
             self.require_name(pool, name)?;
         }
 
         match edit {
+            Edit::Pull(edit) if self.rights.role == KeyRole::Admin => edit.check(),
+            Edit::Pull(_) => denied("act as a backup job"),
+            Edit::CreateClaimed { arrival, .. }
+                if arrival.upstream().is_some() && self.rights.role != KeyRole::Admin =>
+            {
+                denied("make a standby: that takes an administrator's key")
+            }
             Edit::CreateClaimed { pool, name, parent: Some((parent, _)), .. } => {
                 self.require(*parent, Right::Read)?;
                 self.require_ancestors(*parent)?;
@@ -452,6 +479,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             | Edit::ReportLosses { image, .. }
             | Edit::CancelFlatten { image }
             | Edit::Claim { image, .. }
+            | Edit::ClaimStandby { image, .. }
             | Edit::Receive { image, .. }
             | Edit::RemoveClaimed { image, .. } => self.require(*image, Right::Write),
         }
@@ -498,6 +526,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 write;
             let image = match write {
                 Write::Put { .. } if key == key::NEXT_ID || key == RELEASED_PORTS => continue,
+                _ if key.starts_with(PULLERS) && !self.rights.role.is_tenant() => continue,
                 // Edits change only the entries of their own image in these.
                 Write::Put { .. } if KnownLosses::KEYS.contains(&key.as_str()) => continue,
                 Write::Put { value, .. } if key.starts_with(key::IMAGE_NAMES) => {
@@ -512,7 +541,8 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             };
             let image = image.ok_or_else(foreign_write)?;
 
-            let is_open_to_readers = self.read_only_image == Some(image)
+            let is_open_to_readers = (self.read_only_image == Some(image)
+                || self.rights.role == KeyRole::Backup)
                 && READERS_KEYS.iter().any(|prefix| key.starts_with(prefix));
             let is_flush_request = *key == FlushRequester::Command.key(image);
             let right = if is_open_to_readers || is_flush_request { Right::Read } else { Right::Write };

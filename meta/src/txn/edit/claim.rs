@@ -4,6 +4,8 @@
 //! The command writes under the number of the image's free hold. Taking its claim over raises that number, so primaries refuse what
 //! it still has queued.
 
+use crate::backup::{PROMOTION, replica_key};
+use crate::txn::backup::standby::{self, Upstream};
 use crate::txn::clones::NewClone;
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::txn::{
@@ -42,6 +44,9 @@ pub struct SendInfo {
     pub source_name: Option<String>,
     /// See `CopyOf::is_original`.
     pub is_original: bool,
+    /// Set if a backup job pulls the stream into a standby.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upstream: Option<Box<Upstream>>,
 }
 
 /// The snapshot that a stream brings.
@@ -63,6 +68,10 @@ pub struct IncomingSnapshot {
 }
 
 impl IncomingSnapshot {
+    pub(super) fn upstream(&self) -> Option<&Upstream> {
+        self.sent.as_ref()?.upstream.as_deref()
+    }
+
     fn record(&self, owner: u64, reached_bytes: u64, stage: Stage) -> Receiving {
         Receiving {
             owner,
@@ -113,6 +122,7 @@ impl ImportStep {
         if let Self::Begin { arrival, .. } | Self::Complete(arrival) = self {
             reads.extend(arrival.namesake.map(|layer| layers::snapshot_key(id, layer)));
             reads.push(layers::snapshot_name_key(id, &arrival.name));
+            reads.extend([replica_key(id), PROMOTION.to_owned()]);
         }
         if let Self::Begin { back_to, keep_as, .. } = self {
             reads.extend(back_to.map(|base| layers::snapshot_key(id, base)));
@@ -206,15 +216,22 @@ impl TxnChain {
 
     /// Gives the image the stream's size and snapshot. Returns the snapshot's layer.
     fn complete(&mut self, arrival: &IncomingSnapshot) -> Result<Layer, AdminError> {
+        // A point that is pulled again, to repair it, stays one.
+        let namesake = arrival.namesake.and_then(|layer| snapshots::find(&self.keys, self.id, layer).ok());
+        let point =
+            namesake.filter(|former| former.is_point() && former.origin.as_ref() == Some(&arrival.origin));
+        let backup = point.as_ref().map(|_| layers::BackupMark::Point);
+        let created_ms = point.map_or(arrival.created_ms, |point| point.created_ms);
+
         self.open(Some(arrival.disk_bytes))?;
         self.push(backups::make_room(&self.keys, self.id, &arrival.name)?);
 
-        let snapshot = self.take_snapshot(&arrival.name, arrival.created_ms)?;
+        let snapshot = self.take_snapshot(&arrival.name, created_ms)?;
         let layer = snapshot.lineage.layer;
         let origin = Some(arrival.origin.clone());
         let sent_from = arrival.sent.as_ref().map(|sent| sent.source.clone());
         let undated = arrival.sent.as_ref().is_some_and(|sent| sent.undated);
-        self.amend(snapshot.key(), &Snapshot { origin, sent_from, undated, ..snapshot })?;
+        self.amend(snapshot.key(), &Snapshot { origin, sent_from, undated, backup, ..snapshot })?;
 
         self.close()?;
         Ok(layer)
@@ -282,6 +299,9 @@ impl TxnChain {
 
     fn apply(&mut self, step: &ImportStep, record: &mut Receiving) -> Result<(), AdminError> {
         let hold = self.keys.get::<Hold>(&key::hold(self.id))?.map_or(HoldNumber(0), |hold| hold.number);
+        if let ImportStep::Begin { arrival, .. } | ImportStep::Complete(arrival) = step {
+            self.push(standby::admit_stream(&self.keys, self.id, arrival.upstream())?);
+        }
 
         match step {
             ImportStep::Begin { arrival, reached_bytes, back_to, keep_as } => {
@@ -354,6 +374,12 @@ impl TxnChain {
     fn finish(mut self, record: Receiving) -> Result<(ClaimedImage, MetaRequest), AdminError> {
         let image = self.image()?;
         let keeps_record = image.importing || record.stage != Stage::Whole;
+        if image.standby && !image.importing {
+            let mut txn = TxnBuilder::new(&self.keys);
+            standby::close(&mut txn, image.clone())?;
+            self.push(txn.finish());
+        }
+
         // A leader writes as soon as it has a volume. Then the next stream would not fit.
         let stops_volume =
             is_volume(&image.name) && matches!(record.stage, Stage::Filling | Stage::Changing(_));
@@ -365,7 +391,7 @@ impl TxnChain {
 
         let request =
             MetaRequest::Txn { compares: self.compares, writes: self.writes.into_values().collect() };
-        Ok(((image, record), request))
+        Ok(((image_of(&self.keys, self.id)?, record), request))
     }
 }
 
@@ -398,7 +424,7 @@ impl NewImage<'_> {
             Some(clone) => clones::reads_create(&clone),
             None => reads_create_image(self.name),
         };
-        [own, snapshots::reads_create(&[])].concat()
+        [own, snapshots::reads_create(&[]), vec![PROMOTION.to_owned()]].concat()
     }
 }
 
@@ -420,6 +446,11 @@ pub(super) fn create(
 
     let mut chain = TxnChain::new(keys, image.id, now_ms);
     chain.push(request);
+    if let Some(upstream) = arrival.upstream() {
+        chain.amend(key::image(image.id), &Image { standby: true, ..chain.image()? })?;
+        chain.amend(replica_key(image.id), &standby::new_replica(image.id, upstream))?;
+        chain.push(standby::admit_stream(&chain.keys, image.id, Some(upstream))?);
+    }
 
     chain.check_can_complete(arrival)?;
     chain.raise_hold()?;
@@ -437,7 +468,9 @@ pub(super) fn take(
     let mut chain = TxnChain::new(keys, id, now_ms);
     let image = chain.image()?;
 
-    if former.is_none() || image.state() != ImageState::Importing {
+    if image.standby {
+        chain.compares.push(keys.unchanged(key::image(id)));
+    } else if former.is_none() || image.state() != ImageState::Importing {
         // A resize to the same size changes nothing, and holds only while the image is ready and as it was read.
         let (_, guard) = resize_image(keys, &image.name, image.disk_bytes(), false)?;
         chain.push(guard);

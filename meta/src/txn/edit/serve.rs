@@ -8,6 +8,7 @@ use super::compat::EditRefusal;
 use super::{Edit, unreadable};
 use crate::date::OFF_MAX_MS;
 use crate::rights::sees;
+use crate::txn::backup::pull::PullEdit;
 use crate::txn::files::FsChange;
 use crate::txn::store_addresses::RELEASED_PORTS;
 use crate::txn::{AdminError, Keys, Source};
@@ -97,12 +98,14 @@ impl Purpose {
             Edit::Remove { .. }
             | Edit::RemoveSnapshot { .. }
             | Edit::RemoveClaimed { .. }
+            | Edit::Pull(PullEdit::RemoveSnapshots { .. })
             | Edit::Prune { .. } => Self::Removal,
             Edit::Trash { .. }
             | Edit::Resize { .. }
             | Edit::RollBack { .. }
             | Edit::Admit { .. }
             | Edit::SnapshotFor { .. }
+            | Edit::Pull(_)
             | Edit::RequestFlush { .. }
             | Edit::TakeTurn { .. }
             | Edit::RecordSend { .. }
@@ -182,6 +185,7 @@ fn may_be_long(edit: &Edit) -> bool {
             | Edit::CreateStore { .. }
             | Edit::FileSystem { .. }
             | Edit::StoreSettings { .. }
+            | Edit::Pull(_)
     )
 }
 

@@ -141,6 +141,7 @@ fn a_user_changes_its_own_images_and_finds_no_others() {
         make(&mut cluster(), &user(), edit.clone()).unwrap_or_else(|error| panic!("{edit:?}: {error}"));
         assert!(is_denied(&read_only(), edit.clone()), "{edit:?}");
         assert!(is_denied(&Rights::of(KeyRole::Monitor), edit.clone()), "{edit:?}");
+        assert!(is_denied(&Rights::of(KeyRole::Backup), edit.clone()), "{edit:?}");
     }
 
     for image in [DB, BASE, ImageId(99)] {

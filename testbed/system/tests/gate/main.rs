@@ -6,6 +6,7 @@
 
 mod api;
 mod attach;
+mod backups;
 mod cluster;
 mod command_line;
 mod disks;

@@ -3,11 +3,11 @@
 use std::process::Command;
 use testbed_system::api::ApiRig;
 
-/// This would have the service connect to a made-up address.
-const OUTWARD: &str = "image/send";
+/// These would have the service connect to a made-up address.
+const OUTWARD: &str = "image/send|backup/(create|restore)";
 /// These could end the cluster or the run's key, have a node open a made-up path, take an address or a port, or answer a petabyte.
 /// They go to a cluster without keys, where the service plans them and changes nothing.
-const ONLY_PLANNED: &str = "(meta|node|disk|cluster|pool|settings)/.*|key/(rm|set|edit|finish)|fs/address|s3/(create|set)|image/export";
+const ONLY_PLANNED: &str = "(meta|node|disk|cluster|pool|settings)/.*|key/(rm|set|edit|finish)|fs/address|s3/(create|set)|image/export|backup/demote";
 
 fn schemathesis(rig: &ApiRig, flags: &[&str]) {
     for line in [

@@ -92,6 +92,19 @@ def move_data(api, target):
     api.call("s3/object-share", OBJECT | {"endpoint": "https://s3.example"}, wait=60)
 
 
+def back_up(api, source):
+    address = source.call("nodes").items[0].control
+    key = source.call("key/create", {"name": "offsite", "role": "backup"}, wait=60).key
+    source.call("image/create", {"name": "pulled", "pool": "p", "size": "1M"}, wait=60)
+    api.call("backup/create", {"name": "j", "from": address, "from_key": key, "images": ["pulled"], "pool": "p"}, wait=60)
+    api.call("backup/run", {"name": "j"}, wait=60)
+    api.call("backup/drill", {"job": "j", "prefix": "drill-"}, wait=60)
+    api.call("backup/restore", {"job": "j", "as": "returned", "to": address, "to_key": source.key}, wait=60)
+    source.call("backup/demote", {"images": ["pulled"]}, wait=60)
+    api.call("backup/promote", {"job": "j"}, wait=60)
+    api.call("backup/rm", {"name": "j"}, wait=60)
+
+
 def use_session(api):
     session = Api(api.url, api.call("session/login", {"key": api.key}).session)
     task = session.call("trash/move", {"name": "b"}, 202, wait=0)
@@ -122,6 +135,7 @@ large = Api(*sys.argv[3:5])
 small.take_steps("everyday.steps")
 large.take_steps("others.steps")
 move_data(large, small)
+back_up(large, small)
 use_session(large)
 read_everything(large)
 large.call("s3/object-rm", OBJECT, wait=60)

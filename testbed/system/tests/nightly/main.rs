@@ -28,6 +28,7 @@ mod s3;
 mod s3_clients;
 mod sending;
 mod shares;
+mod sites;
 mod snapshots;
 mod stalls;
 mod year;

@@ -71,7 +71,8 @@ impl Receiver<'_> {
             scopes: [self.hello.exposure().scope, 0],
             follows_loss: relation.needs_all || (!relation.has_known_history && losses != [0, 0]),
             source_name: source_name.map(|(_, name)| name.to_owned()),
-            is_original: relation.is_original,
+            is_original: relation.is_original && self.hello.upstream.is_none(),
+            upstream: self.hello.upstream.clone(),
         })
     }
 

@@ -5,6 +5,7 @@ use crate::data::stream::remote::Route;
 use crate::data::stream::retention::RetentionPolicy;
 use crate::data::transfer::{DEFAULT_DEPTH, LostRange};
 use collections::{SortedMap, SortedSet};
+use meta::txn::backup::standby::Upstream;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
@@ -48,6 +49,10 @@ pub struct SendJob {
     pub backup_job: Option<String>,
     /// The identities of backups to prune besides those that `keep` does not keep.
     pub expired: SortedSet<String>,
+    /// The target's image is, or becomes, the standby of this one.
+    pub upstream: Option<Upstream>,
+    /// No snapshot that the target has is a base, since a loss of data may have changed it.
+    pub resends_all: bool,
 }
 
 impl SendJob {
@@ -74,6 +79,8 @@ impl SendJob {
             ignore_limits: false,
             backup_job: None,
             expired: SortedSet::new(),
+            upstream: None,
+            resends_all: false,
         }
     }
 }

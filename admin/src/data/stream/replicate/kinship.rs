@@ -10,6 +10,7 @@ use crate::data::stream::parents::{Ancestor, ParentQuery, ancestors};
 use crate::data::stream::receiver::{RESTORE_VERSION, Renaming, Request};
 use crate::error::StreamError;
 use collections::SortedSet;
+use meta::backup::{Replica, replica_key};
 use placement::layers::Snapshot;
 
 /// A snapshot that the source inherits from, and that the target has.
@@ -103,7 +104,12 @@ impl SendSession<'_> {
         for (index, (ancestor, parent)) in ancestors.iter().zip(&chain).enumerate() {
             let mut source = None;
             if let Some(image) = &ancestor.image {
-                source = Some(source_identity(self.cluster_id, image, &self.cluster.options(image.id)?));
+                let replica = match self.job.upstream {
+                    Some(_) => self.cluster.value::<Replica>(&replica_key(image.id))?,
+                    None => None,
+                };
+                let own = source_identity(self.cluster_id, image, &self.cluster.options(image.id)?);
+                source = Some(replica.map_or(own, |replica| replica.identity));
             }
             queries.push(ParentQuery {
                 id: identity(self.cluster_id, &ancestor.snapshot),

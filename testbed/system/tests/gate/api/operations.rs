@@ -95,7 +95,19 @@ fn every_operation_is_planned_and_carried_out() {
     );
     assert_eq!(
         left,
-        ["image/import", "image/send", "s3/object-get", "s3/object-put"],
+        [
+            "backup/create",
+            "backup/demote",
+            "backup/drill",
+            "backup/promote",
+            "backup/restore",
+            "backup/rm",
+            "backup/run",
+            "image/import",
+            "image/send",
+            "s3/object-get",
+            "s3/object-put"
+        ],
         "these have tests of their own"
     );
     let rig = ApiRig::closed(3);
@@ -191,4 +203,27 @@ fn only_an_administrator_has_the_service_send_an_image() {
     assert_eq!(target.json("image ls")[0]["name"], "b");
     // The target's refusal is not that of the caller's key.
     api.post("image/send", json!({"image": "a", "to": to})).refuses(403, "denied", "key");
+}
+
+#[test]
+fn a_backup_job_is_managed_through_the_service() {
+    let [rig, source] = [(); 2].map(|()| ApiRig::closed(1));
+    let api = rig.admin();
+    source.ok("image create a --pool p --size 1M");
+    let address = source.cluster.fleet.cluster_flag();
+
+    let job =
+        json!({"name": "j", "from": address, "from_key": source.ok("key create offsite --role backup")});
+    let plan = api.post("backup/create?dry_run=true", job.clone()).ok();
+    assert!(plan["command"].as_str().unwrap().contains("--from-key-file FILE"), "{plan}");
+
+    let restore = json!({"job": "j", "as": "b", "to": address, "to_key": source.admin().key});
+    api.post("backup/create", job).ok();
+    api.post("backup/run", json!({"name": "j"})).ok();
+    api.post("backup/drill", json!({"job": "j", "prefix": "drill-"})).ok();
+    api.post("backup/restore", restore).ok();
+    source.admin().post("backup/demote", json!({"images": ["a"]})).ok();
+    api.post("backup/promote", json!({"job": "j"})).ok();
+    api.post("backup/rm", json!({"name": "j"})).ok();
+    rig.ok("image resize a --size 2M");
 }

@@ -189,6 +189,13 @@ key/set {"name": "other", "pools": ["p"], "images": ["*"]}
 key/edit {"name": "other", "read_only": true}
 key/rm {"name": "other"}
 trash/move-tenant {"name": "other"}
+backup/create {"name": "", "from": ""}
+backup/run {"name": "none"}
+backup/rm {"name": "none"}
+backup/restore {"job": "none", "to": ""}
+backup/promote {"job": "none"}
+backup/demote {"images": ["none"]}
+backup/drill {"job": "none", "prefix": "drill-"}
 cluster/secure {"wait": 30}
 cluster/allow-keyless {}
 cluster/finish-secure {"force": true}
@@ -231,7 +238,7 @@ fn requests(cluster: &TestCluster) -> Vec<(&'static Definition, Value)> {
     let token = Token::new(cluster.fleet.cluster, true, Secret::new([9; 32]));
     let text = REQUESTS.replace("BYTES", &BYTES.to_string()).replace("TOKEN", &token.to_string());
 
-    let mut untested = Vec::from_iter(admin_volumes::all_operations());
+    let mut untested = Vec::from_iter(admin_backup::all_operations());
     let mut requests = Vec::new();
     for line in text.trim().lines() {
         let (route, fields) = line.split_once(' ').unwrap();

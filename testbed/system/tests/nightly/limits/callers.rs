@@ -38,7 +38,7 @@ fn substitute(text: &str, variables: &SortedMap<&str, String>) -> String {
 
 /// Only routes that change something have one.
 fn definition_of(step: &Step) -> Option<&'static Definition> {
-    admin_volumes::all_operations().find(|operation| operation.route == step.operation())
+    admin_backup::all_operations().find(|operation| operation.route == step.operation())
 }
 
 pub struct ApiCaller {

@@ -188,6 +188,10 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
                 json!({"route": 1, "description": "b", "started": false, "failures": 2, "error": "e"});
             world.patch(key_of("/send-history/", IMAGE), json!([target]));
         }
+        BackupLate => world.patch("/backups/pullers/j@1", json!({"every_s": 60, "received_ms": 1})),
+        BackupSplit => world.patch("/backups/status/j", json!({"behind": {"count": 1, "first": ["vm"]}})),
+        BackupUnsent => add_snapshot(world, IMAGE, json!({"protected": true, "backup": "unsent"})),
+        BackupLacksKey => world.patch("/backups/status/j", json!({"master_keys": ["0123"]})),
         FlattenStalled => {
             world.patch(key_of(layers::FLATTENING, IMAGE), json!(0));
             world.patch(Job::Flatten.stall_key(IMAGE), json!(Stall::Full));

@@ -1,0 +1,27 @@
+//! `admin_backup`: the job that pulls all images of another cluster, and the ways back from it (`docs/internals/backups.md`).
+//!
+//! The rules of its records are in `meta::txn::backup`, and its streams are those of `image send`.
+//!
+//! - [`operations`] has the commands. [`run`] is one run of a job, and [`promotion`] finishes a promotion: services call both, too.
+//! - `site` lists a cluster's images, `source` connects to a job's source, and [`accounts`] follows its keys.
+//! - `points` chooses among an image's backups, and `commit` packs the transactions of many images.
+
+#![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+pub mod accounts;
+mod commit;
+pub mod listing;
+pub mod operations;
+mod points;
+pub mod promotion;
+pub mod run;
+mod site;
+mod source;
+
+use admin::operations::Definition;
+
+/// All operations: those of `admin`, of `admin_volumes`, and of this crate.
+pub fn all_operations() -> impl Iterator<Item = &'static Definition> {
+    admin_volumes::all_operations().chain(operations::OPERATIONS)
+}

@@ -1,0 +1,114 @@
+//! The commands of `drystone backup` that change something.
+
+pub mod demote;
+pub mod drill;
+pub mod job;
+pub mod promote;
+pub mod restore;
+
+use crate::site::{Entry, grouped};
+use admin::Error;
+use admin::cluster::{Cluster, Contact};
+use admin::operations::fields::SecretText;
+use admin::operations::{Definition, Fields};
+use admin::units::Expiry;
+use drystone::KeySource;
+use meta::txn::{counted, some_of};
+use std::path::Path;
+use wire::access::Key;
+
+pub(crate) const OPERATIONS: &[Definition] = &[
+    Definition::of::<job::CreateJob>("backup/create").connecting_out().substituting(from_key_flag),
+    Definition::of::<job::RunJob>("backup/run").connecting_out(),
+    Definition::of::<job::RemoveJob>("backup/rm"),
+    Definition::of::<restore::RestoreImages>("backup/restore").connecting_out().substituting(to_key_flag),
+    Definition::of::<promote::Promote>("backup/promote"),
+    Definition::of::<demote::Demote>("backup/demote"),
+    Definition::of::<drill::Drill>("backup/drill"),
+];
+
+fn from_key_flag(fields: &Fields) -> Option<(&str, &str)> {
+    fields.get("from_key")?.is_string().then_some(("from-key-file", "FILE"))
+}
+
+fn to_key_flag(fields: &Fields) -> Option<(&str, &str)> {
+    fields.get("to_key")?.is_string().then_some(("to-key-file", "FILE"))
+}
+
+/// The key of another site, from a command's file or a request's text.
+fn key_of(file: Option<&Path>, text: Option<&SecretText>) -> Result<Option<Key>, Error> {
+    let Some(file) = file else {
+        return text.map(|text| crate::source::parse_key(&text.0, "that key")).transpose();
+    };
+
+    let source = KeySource::file(file);
+    source.check().map_err(|why| Error::refused("use that key", why.to_string()))?;
+    let key =
+        source.now(None).ok_or_else(|| Error::refused("use that key", "the file has no client's key"))?;
+    Ok(Some(key))
+}
+
+fn contact_of(addresses: &str, key: Option<Key>) -> Result<Contact, Error> {
+    admin::cluster::addresses(addresses)?;
+    Ok(crate::source::contact_of(addresses, key))
+}
+
+/// The time that `--at` names: a date, or how long ago.
+fn time_of(cluster: &mut Cluster, at: Option<&String>) -> Result<Option<u64>, Error> {
+    let Some(text) = at else { return Ok(None) };
+    let refused = |why| Error::refused("go back to that time", why);
+
+    match Expiry::of_data(text).map_err(refused)? {
+        Expiry::At(ms) => Ok(Some(ms)),
+        Expiry::After(seconds) => {
+            Ok(Some(cluster.clock()?.date_ms.saturating_sub(seconds.saturating_mul(1000))))
+        }
+        Expiry::Never => Err(refused("give a date, or a time like 3d".to_owned())),
+    }
+}
+
+/// Those of the entries that match the patterns. A pattern that matches none is a mistake.
+fn matching<'a>(entries: &[&'a Entry], patterns: &[String], verb: &str) -> Result<Vec<&'a Entry>, Error> {
+    meta::txn::backup::jobs::check_patterns(patterns).map_err(meta::txn::AdminError::from)?;
+    for pattern in patterns {
+        if !entries.iter().any(|entry| entry.matches(std::slice::from_ref(pattern))) {
+            let why =
+                "that fits none of the images in question; file systems are fs/NAME, and stores s3/NAME";
+            return Err(Error::refused(format!("{verb} {pattern}"), why));
+        }
+    }
+    Ok(entries.iter().copied().filter(|entry| entry.matches(patterns)).collect())
+}
+
+/// Refuses patterns that take some members of a group and leave others.
+fn require_whole_groups(
+    entries: &[&Entry],
+    patterns: &[String],
+    verb: &str,
+    group_of: impl Fn(&Entry) -> Option<String>,
+) -> Result<(), Error> {
+    for group in grouped(entries.iter().copied(), |entry| group_of(entry)) {
+        let left =
+            Vec::from_iter(group.iter().filter(|entry| !entry.matches(patterns)).map(|entry| entry.name()));
+        if !left.is_empty() && left.len() < group.len() {
+            return Err(Error::refused(
+                format!("{verb} a part of a group"),
+                format!("name these too: {}", some_of(&left)),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if any image has failed. The others are done.
+fn require_no_failures(verb: &str, failures: &[String]) -> Result<(), Error> {
+    if failures.is_empty() {
+        return Ok(());
+    }
+    let what = format!("{verb} {}", counted(failures.len(), "image", "images"));
+    Err(Error::Incomplete { what, why: meta::backup::Excerpt::of(failures).joined("; ") })
+}
+
+fn warning_notes(warnings: &[String]) -> Vec<String> {
+    warnings.iter().map(|warning| format!("warning: {warning}")).collect()
+}

@@ -1,0 +1,369 @@
+//! Sending points back to their source, or to a cluster that takes its place.
+
+use super::{contact_of, key_of, matching, require_no_failures, time_of, warning_notes};
+use crate::accounts::{self, Activations};
+use crate::points::{Choice, Chosen};
+use crate::promotion::adopt_s3_endpoint;
+use crate::site::{Entry, Site};
+use admin::cluster::{Cluster, Contact};
+use admin::context::{Context, ProgressEvent};
+use admin::data::stream::local::LocalReceiver;
+use admin::data::stream::remote::Route;
+use admin::data::stream::replicate::{SendJob, SendReport, replicate, source_identity};
+use admin::data::stream::{parents, settings};
+use admin::data::transfer::TransferOptions;
+use admin::operations::fields::SecretText;
+use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
+use admin::plan::Plan;
+use admin::{Error, Failure as _, Kind};
+use clap::Args;
+use collections::{SortedMap, SortedSet};
+use meta::backup::replica_key;
+use meta::txn::backup::accounts::{self as rules, AccountState, Activation, DormantAccount};
+use meta::txn::backup::{Batch, jobs, pull, roles};
+use meta::txn::edit::Edit;
+use meta::txn::files::FsChange;
+use meta::txn::{counted, some_of};
+use placement::files::{self, FsOptions, is_volume};
+use placement::key;
+use placement::layers::Snapshot;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use std::path::PathBuf;
+use wire::ImageId;
+
+/// Sends the points of a job's standbys to another cluster. The standbys stay as they are.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreImages {
+    /// The job's name.
+    pub job: String,
+    /// The images, or patterns as in a key [default: all].
+    #[arg(value_name = "IMAGE")]
+    #[serde(default)]
+    pub images: Vec<String>,
+    /// The control addresses of the nodes of the cluster that gets them.
+    #[arg(long, value_name = "HOST:PORT[,…]")]
+    pub to: String,
+    /// The file with an administrator's key of that cluster. It is not kept.
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
+    pub to_key_file: Option<PathBuf>,
+    /// An administrator's key of that cluster. It is not kept.
+    #[arg(skip)]
+    pub to_key: Option<SecretText>,
+    /// Send the last point up to this date, or this long ago, like 2d [default: the last].
+    #[arg(long, value_name = "TIME")]
+    pub at: Option<String>,
+    /// Give the one image this name there.
+    #[arg(long = "as", value_name = "NAME")]
+    #[serde(rename = "as")]
+    pub name: Option<String>,
+    /// The pool of the new images [default: that with the name of the standby's, or the only one].
+    #[arg(short, long)]
+    pub pool: Option<String>,
+    /// Overwrite the images that exist there, after keeping their contents in a snapshot. Otherwise they are left out.
+    #[arg(long)]
+    #[serde(default)]
+    pub overwrite: bool,
+}
+
+/// What a restore does with one image.
+struct Step {
+    image: ImageId,
+    point: Snapshot,
+    /// Its name at the destination.
+    name: String,
+    /// The destination has no image of that name, or only one that an earlier attempt has made and nobody has used.
+    is_new: bool,
+}
+
+pub struct PlannedRestore {
+    site: Site,
+    destination: Contact,
+    steps: Vec<Step>,
+    /// The accounts that the destination gets.
+    accounts: SortedMap<String, AccountState>,
+    /// The destination takes the place of the job's source.
+    is_successor: bool,
+}
+
+/// Whether an image at the destination holds nothing but what a restore of `standby` has brought.
+fn is_leftover(
+    destination: &mut Cluster,
+    there: &Entry,
+    site: &Site,
+    standby: &Entry,
+) -> Result<bool, Error> {
+    let sender = source_identity(site.cluster, &standby.image, &standby.options);
+    let is_filling = there.options.receiving.as_ref().is_some_and(|claim| {
+        claim.stage == placement::layers::Stage::Filling && claim.sender.as_ref() == Some(&sender)
+    });
+    let is_copy =
+        there.options.copy_of.as_ref().is_some_and(|copy| copy.source == sender && !copy.is_original);
+    Ok(is_filling || (is_copy && settings::is_unused_copy(destination, &there.options)?))
+}
+
+impl RestoreImages {
+    /// Returns the steps, parents first, and the names that are taken at the destination.
+    fn steps(
+        &self,
+        destination: &mut Cluster,
+        site: &Site,
+        choice: &Choice<'_>,
+    ) -> Result<(Vec<Step>, Vec<String>), Error> {
+        let remote = Site::read(destination)?;
+        remote.require_confirmed()?;
+        let by_name = SortedMap::from_iter(remote.live().map(|entry| (entry.name(), entry)));
+
+        let mut steps = Vec::new();
+        let mut taken = Vec::new();
+        for Chosen { entry, point } in choice.all() {
+            let name = self.name.as_deref().unwrap_or(entry.name()).to_owned();
+            let is_new = match by_name.get(name.as_str()) {
+                Some(there) => is_leftover(destination, there, site, entry)?,
+                None => true,
+            };
+            if !is_new {
+                taken.push(name.clone());
+            }
+            if is_new || self.overwrite {
+                steps.push(Step { image: entry.id(), point: point.clone(), name, is_new });
+            }
+        }
+
+        steps.sort_by_key(|step| step.image);
+        Ok((steps, taken))
+    }
+
+    /// The dormant accounts that go with these images.
+    fn accounts(
+        &self,
+        cluster: &mut Cluster,
+        site: &Site,
+        choice: &Choice<'_>,
+    ) -> Result<SortedMap<String, AccountState>, Error> {
+        let pool_of = |entry: &Entry| site.pools.get(&entry.image.pool).map_or("", String::as_str);
+        let images = Vec::from_iter(choice.all().map(|chosen| (pool_of(chosen.entry), chosen.entry)));
+
+        let all = accounts::dormant(&cluster.keys(&rules::reads(&self.job))?, &self.job).into_iter();
+        let states = all.map(|(name, account)| (name, account.state));
+        Ok(states
+            .filter(|(name, state)| {
+                self.images.is_empty() || accounts::concerns(name, [state, state], &images)
+            })
+            .collect())
+    }
+}
+
+impl Operation for RestoreImages {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PlannedRestore;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let job = jobs::find(&cluster.keys(&jobs::reads(&self.job))?, &self.job)?;
+        let at_ms = time_of(cluster, self.at.as_ref())?;
+        let site = Site::read(cluster)?;
+
+        let of_job = || site.images.values().filter(|entry| entry.belongs_to(&self.job));
+        let all = Vec::from_iter(of_job().filter(|entry| entry.is_live() && entry.image.standby));
+        let retired = Vec::from_iter(
+            of_job().filter(|entry| entry.is_retired() && entry.matches(&self.images)).map(Entry::name),
+        );
+        let in_trash = format!(
+            "these are in the trash here, as the source has removed them: {}. `drystone trash restore` and `drystone image send --restore` bring one back",
+            some_of(&retired)
+        );
+        let chosen = match matching(&all, &self.images, "restore") {
+            Err(_) if !retired.is_empty() => return Err(Error::refused("restore all of them", in_trash)),
+            chosen => chosen?,
+        };
+
+        let choice = Choice::read(cluster, &chosen, at_ms)?;
+        let count = choice.all().count();
+        require(
+            count > 0,
+            "restore anything",
+            "there is no standby with such a point: see `drystone backup ls`",
+        )?;
+        require(self.name.is_none() || count == 1, "give several images one name", "name one image")?;
+
+        let contact = contact_of(&self.to, key_of(self.to_key_file.as_deref(), self.to_key.as_ref())?)?;
+        let mut destination = contact.connect()?;
+        RequiredRole::Administrator.check(&mut destination)?;
+        let destination_id = destination.id()?;
+        require(
+            destination_id != site.cluster,
+            "restore into this very cluster",
+            "clone a point, or see `drystone backup drill --help`",
+        )?;
+
+        let (steps, taken) = self.steps(&mut destination, &site, &choice)?;
+        if steps.is_empty() {
+            return Err(Error::refused(
+                format!("restore {}", some_of(&taken)),
+                "that exists there: give --as or --overwrite",
+            ));
+        }
+
+        // A source that lives knows its own keys best.
+        let is_successor = destination_id != job.source && self.name.is_none();
+        let accounts = if is_successor { self.accounts(cluster, &site, &choice)? } else { SortedMap::new() };
+
+        let what = format!("restore {}", choice.describe(cluster.clock()?.date_ms));
+        let mut plan =
+            Plan::new(what, format!("{} gets {}", self.to, counted(steps.len(), "image", "images")));
+        if !accounts.is_empty() {
+            plan.extend([format!(
+                "it gets these keys with their quotas: {}",
+                some_of(&Vec::from_iter(accounts.keys()))
+            )]);
+        }
+        if !taken.is_empty() && self.overwrite {
+            plan.warn(format_args!(
+                "these are overwritten, after their contents are kept in a snapshot: {}",
+                some_of(&taken)
+            ));
+        } else if !taken.is_empty() {
+            plan.warn(format_args!("these exist there, and are left out: {}", some_of(&taken)));
+        }
+        for warning in choice.warnings().into_iter().chain((!retired.is_empty()).then_some(in_trash)) {
+            plan.warn(warning);
+        }
+
+        Ok(Planned::Confirm(
+            PlannedRestore { site, destination: contact, steps, accounts, is_successor },
+            plan,
+        ))
+    }
+
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        planned: PlannedRestore,
+    ) -> ApplyResult<Self> {
+        let mut destination = planned.destination.connect()?;
+
+        // A suspension has to be in force before its tenant's images arrive.
+        let names = Vec::from_iter(planned.accounts.keys().cloned());
+        let activations =
+            Activations::commit(&mut destination, &names, &rules::reads_own(), |keys, name| {
+                match planned
+                    .accounts
+                    .get(name)
+                    .and_then(|state| DormantAccount::unfollowed(keys, name, state))
+                {
+                    Some(account) => rules::apply(keys, name, &account),
+                    None => Ok((Activation::Unneeded, Batch::default().finish())),
+                }
+            })?;
+        let mut warnings = activations.warnings();
+        if planned.is_successor
+            && planned.steps.iter().any(|step| files::Kind::of(&step.name) == Some(files::Kind::Store))
+        {
+            let wanted = jobs::status_of(&cluster.keys(&jobs::reads(&self.job))?, &self.job).s3_endpoint;
+            warnings.extend(adopt_s3_endpoint(&mut destination, &wanted)?);
+        }
+
+        let mut restorer = Restorer::new(self, &planned, cluster, context, destination)?;
+        let mut failures = Vec::new();
+        for step in &planned.steps {
+            match restorer.restore(step) {
+                Ok(said) => warnings.extend(said.iter().map(|warning| format!("{}: {warning}", step.name))),
+                Err(error) if matches!(error, Error::Interrupted) || error.kind() == Kind::Unreachable => {
+                    return Err(error);
+                }
+                Err(error) => failures.push(format!("{}: {error}", step.name)),
+            }
+        }
+        require_no_failures("restore", &failures)?;
+
+        let mut outcome =
+            done(format!("restored {} to {}", counted(planned.steps.len(), "image", "images"), self.to))?;
+        outcome.notes = warning_notes(&warnings);
+        Ok(outcome)
+    }
+}
+
+struct Restorer<'a> {
+    request: &'a RestoreImages,
+    site: &'a Site,
+    cluster: &'a mut Cluster,
+    context: &'a dyn Context,
+    destination: Cluster,
+    receiver: LocalReceiver,
+    /// The snapshots from which the restored clones inherit.
+    shared: SortedMap<(ImageId, wire::Layer), Snapshot>,
+    /// The identities of the destination's images.
+    present: SortedSet<String>,
+}
+
+impl<'a> Restorer<'a> {
+    fn new(
+        request: &'a RestoreImages,
+        planned: &'a PlannedRestore,
+        cluster: &'a mut Cluster,
+        context: &'a dyn Context,
+        mut destination: Cluster,
+    ) -> Result<Self, Error> {
+        let mut shared = SortedMap::new();
+        for entry in planned.steps.iter().filter_map(|step| planned.site.images.get(&step.image)) {
+            let ancestors = parents::ancestors_to_send(cluster, &entry.image)?.into_iter();
+            shared.extend(ancestors.map(|(image, snapshot)| ((image.id, snapshot.lineage.layer), snapshot)));
+        }
+
+        let present = Site::read(&mut destination)?.live().map(|entry| entry.identity().to_owned()).collect();
+        let receiver = LocalReceiver::start(&planned.destination, admin_volumes::check::recheck)?;
+        Ok(Self { request, site: &planned.site, cluster, context, destination, receiver, shared, present })
+    }
+
+    /// Returns the warnings.
+    fn restore(&mut self, step: &Step) -> Result<Vec<String>, Error> {
+        let Some(entry) = self.site.images.get(&step.image) else { return Ok(Vec::new()) };
+        let earlier =
+            self.shared.range((step.image, wire::Layer::BASE)..(step.image, step.point.lineage.layer));
+        let earlier = Vec::from_iter(earlier.filter(|_| step.is_new).map(|(_, snapshot)| snapshot.clone()));
+
+        let mut warnings = Vec::new();
+        for snapshot in earlier.iter().chain([&step.point]) {
+            let report = self.send(entry, snapshot, &step.name)?;
+            warnings.extend(report.warnings);
+            warnings
+                .extend(report.kept_as.map(|name| format!("what it held before is in its snapshot {name}")));
+        }
+        if !step.is_new {
+            return Ok(warnings);
+        }
+
+        let image = self.destination.image(&step.name)?;
+        if self.request.name.is_none() && !self.present.contains(entry.identity()) {
+            let reads = [key::image(image.id), replica_key(image.id)];
+            let inherit =
+                |keys: &_| roles::inherit_identity(keys, image.id, entry.identity(), entry.replica.term);
+            self.destination.apply("the image", &reads, inherit)?;
+        }
+        if is_volume(&step.name) && !entry.replica.stopped {
+            self.destination
+                .edit::<FsOptions>(Edit::FileSystem { image: image.id, change: FsChange::Stopped(false) })?;
+        }
+        Ok(warnings)
+    }
+
+    fn send(&mut self, entry: &Entry, snapshot: &Snapshot, name: &str) -> Result<SendReport, Error> {
+        let job = SendJob {
+            name: Some(name.to_owned()),
+            pool: self.request.pool.clone(),
+            restore: true,
+            // It then writes nothing here, and a standby allows no more.
+            backup_job: Some(pull::snapshot_owner(&self.request.job)),
+            ..SendJob::new(format!("{}@{}", entry.name(), snapshot.name), Route::Local(self.receiver.clone()))
+        };
+
+        let bar = self.context.bar("restoring", Some(0));
+        let result = replicate(self.cluster, &job, TransferOptions::new(&bar, &self.context.stop()?));
+        bar.report(ProgressEvent::End);
+        result
+    }
+}

@@ -1,0 +1,150 @@
+//! Chooses among the points of a group's standbys: the one to go back to, and those that have expired.
+
+use crate::site::{Entry, Snapshots, grouped};
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::data::stream::retention::RetentionPolicy;
+use collections::SortedSet;
+use meta::backup::Job;
+use meta::date::{WEEK_S, date};
+use meta::txn::snapshots::GROUP_MAX;
+use meta::txn::{counted, format_seconds, some_of};
+use placement::layers::Snapshot;
+
+/// The copy of a removed image stays in the trash at least this long, however little the job keeps.
+const RETIRED_MIN_S: u64 = WEEK_S;
+
+/// The point of each member, whose points come the oldest first. Without `at_ms` that is its last one.
+///
+/// A member may have a point that the others have lost to pruning. So with `at_ms`, the last one up to then that all have comes first.
+fn choose<'a>(members: &[Vec<&'a Snapshot>], at_ms: Option<u64>) -> Vec<Option<&'a Snapshot>> {
+    let Some(at_ms) = at_ms else { return members.iter().map(|points| points.last().copied()).collect() };
+
+    // Times are shown and typed in whole seconds.
+    let is_early = |point: &&Snapshot| point.created_ms / 1000 <= at_ms / 1000;
+    let early: Vec<Vec<&Snapshot>> =
+        members.iter().map(|points| points.iter().copied().filter(is_early).collect()).collect();
+    let is_shared = |ms: &u64| {
+        early.iter().all(|points| points.is_empty() || points.iter().any(|point| point.created_ms == *ms))
+    };
+    let shared_ms = early.iter().flatten().map(|point| point.created_ms).filter(is_shared).max();
+
+    let of_member = |points: &Vec<&'a Snapshot>| {
+        points.iter().rfind(|point| shared_ms.is_none_or(|ms| point.created_ms == ms)).copied()
+    };
+    early.iter().map(of_member).collect()
+}
+
+/// A standby, and the point that it goes back to.
+pub(crate) struct Chosen<'a> {
+    pub entry: &'a Entry,
+    pub point: Snapshot,
+}
+
+/// The points of some standbys.
+#[derive(Default)]
+pub(crate) struct Choice<'a> {
+    pub groups: Vec<Vec<Chosen<'a>>>,
+    /// The names of those that have no such point.
+    pub without_point: Vec<String>,
+    /// The names of those whose group has no point in common.
+    mixed: Vec<String>,
+}
+
+impl<'a> Choice<'a> {
+    pub fn read(cluster: &mut Cluster, standbys: &[&'a Entry], at_ms: Option<u64>) -> Result<Self, Error> {
+        let mut choice = Self::default();
+        let groups = grouped(standbys.iter().copied(), |entry| entry.replica.group.clone());
+
+        for some in groups.chunks(GROUP_MAX) {
+            let images = Vec::from_iter(some.iter().flatten().map(|entry| entry.id()));
+            let snapshots = Snapshots::read(cluster, &images)?;
+            for group in some {
+                let members = Vec::from_iter(group.iter().map(|entry| points_in(snapshots.of(entry.id()))));
+                choice.add(group, choose(&members, at_ms), at_ms.is_some());
+            }
+        }
+        Ok(choice)
+    }
+
+    fn add(&mut self, group: &[&'a Entry], points: Vec<Option<&Snapshot>>, may_be_mixed: bool) {
+        let mut chosen = Vec::new();
+        for (entry, point) in group.iter().copied().zip(points) {
+            match point {
+                Some(point) => chosen.push(Chosen { entry, point: point.clone() }),
+                None => self.without_point.push(entry.name().to_owned()),
+            }
+        }
+
+        let times = SortedSet::from_iter(chosen.iter().map(|member| member.point.created_ms));
+        if may_be_mixed && times.len() > 1 {
+            self.mixed.extend(chosen.iter().map(|member| member.entry.name().to_owned()));
+        }
+        if !chosen.is_empty() {
+            self.groups.push(chosen);
+        }
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &Chosen<'a>> {
+        self.groups.iter().flatten()
+    }
+
+    /// Says how many images there are, and how old the oldest of their points is.
+    pub fn describe(&self, now_ms: u64) -> String {
+        let oldest_ms = self.all().map(|chosen| chosen.point.created_ms).min().unwrap_or(now_ms);
+        format!(
+            "{}, whose oldest point is of {}, {} ago",
+            counted(self.all().count(), "image", "images"),
+            date(oldest_ms),
+            format_seconds(now_ms.saturating_sub(oldest_ms) / 1000)
+        )
+    }
+
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if !self.without_point.is_empty() {
+            warnings.push(format!(
+                "these have no such point, and are left out: {}",
+                some_of(&self.without_point)
+            ));
+        }
+        if !self.mixed.is_empty() {
+            warnings.push(format!(
+                "these are of different instants than others of their group: {}",
+                some_of(&self.mixed)
+            ));
+        }
+        warnings
+    }
+}
+
+pub(crate) fn points_in(snapshots: &[Snapshot]) -> Vec<&Snapshot> {
+    snapshots.iter().filter(|snapshot| snapshot.is_point()).collect()
+}
+
+/// The points of each member that no rule keeps. What one member keeps, all do.
+pub(crate) fn expired<'a>(job: &Job, members: &[Vec<&'a Snapshot>]) -> Vec<Vec<&'a Snapshot>> {
+    let policy = RetentionPolicy { last: job.keep_last, periods: job.keep.clone() };
+
+    let mut kept_ms = SortedSet::new();
+    for points in members {
+        let times = Vec::from_iter(points.iter().map(|point| Some(point.created_ms)));
+        let surplus = SortedSet::from_iter(policy.surplus(&times));
+        let kept = points.iter().enumerate().filter(|(index, _)| !surplus.contains(index));
+        kept_ms.extend(kept.map(|(_, point)| point.created_ms));
+    }
+
+    let is_expired = |point: &&Snapshot| !point.protected && !kept_ms.contains(&point.created_ms);
+    members.iter().map(|points| points.iter().copied().filter(is_expired).collect()).collect()
+}
+
+/// The most points that a job keeps of one image.
+pub(crate) fn kept_max(job: &Job) -> u64 {
+    job.keep.values().map(|count| u64::from(*count)).sum::<u64>() + u64::from(job.keep_last.max(1))
+}
+
+/// How long the copy of a removed image stays in the trash: as long as any rule would have kept its last point.
+pub(crate) fn retired_for_s(job: &Job) -> u64 {
+    let of_periods = job.keep.iter().map(|(period_s, count)| period_s.saturating_mul((*count).into()));
+    of_periods.chain([job.every_s.saturating_mul(job.keep_last.into())]).fold(RETIRED_MIN_S, u64::max)
+}

@@ -1,0 +1,181 @@
+//! Finishes the promotion that is on record. The command does, and a service if the command dies. Several may at once.
+
+use crate::accounts::{self, Activations};
+use crate::commit::{commit_each, commit_to_images, settle_images};
+use crate::points::{Choice, Chosen};
+use crate::site::{Entry, Site};
+use admin::Error;
+use admin::cluster::Cluster;
+use collections::SortedSet;
+use meta::backup::{JOBS, PROMOTION, Promotion};
+use meta::s3_endpoint::EndpointSettings;
+use meta::txn::backup::accounts::{self as rules, AccountState};
+use meta::txn::backup::{jobs, roles, standby};
+use meta::txn::{AdminError, Keys, store_addresses};
+use placement::files::Kind;
+
+/// What has to be said of a finished promotion.
+#[derive(Default)]
+pub struct PromotionReport {
+    /// The standbys that could not be promoted, each with the reason.
+    pub failures: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// The names of this cluster's jobs.
+pub(crate) fn job_names(cluster: &mut Cluster) -> Result<SortedSet<String>, Error> {
+    Ok(cluster
+        .range(JOBS)?
+        .iter()
+        .filter_map(|item| item.key.strip_prefix(JOBS))
+        .map(str::to_owned)
+        .collect())
+}
+
+/// Whether no job that exists has pulled a standby.
+pub(crate) fn is_unowned(entry: &Entry, jobs: &SortedSet<String>) -> bool {
+    entry.replica.job.as_ref().is_none_or(|job| !jobs.contains(job))
+}
+
+/// The standbys that a promotion is about, whatever its patterns are.
+pub(crate) fn candidates<'a>(
+    site: &'a Site,
+    promotion: &Promotion,
+    jobs: &SortedSet<String>,
+) -> Vec<&'a Entry> {
+    let is_candidate = |entry: &&Entry| {
+        promotion.job.as_ref().is_some_and(|job| entry.belongs_to(job))
+            || (promotion.includes_unowned && is_unowned(entry, jobs))
+    };
+    site.standbys().filter(is_candidate).collect()
+}
+
+/// The dormant accounts that go with these images: with all of a job's, all do.
+pub(crate) fn accounts_for(
+    keys: &Keys,
+    site: &Site,
+    promotion: &Promotion,
+    choice: &Choice<'_>,
+) -> Vec<String> {
+    let Some(job) = &promotion.job else { return Vec::new() };
+    let pool_of = |entry: &Entry| site.pools.get(&entry.image.pool).map_or("", String::as_str);
+    let images = Vec::from_iter(choice.all().map(|chosen| (pool_of(chosen.entry), chosen.entry)));
+
+    let mut names = Vec::new();
+    for (name, account) in accounts::dormant(keys, job) {
+        let states = [&account.state, &AccountState::read(keys, &name)];
+        if account.is_pending && (promotion.images.is_empty() || accounts::concerns(&name, states, &images)) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+/// Finishes the promotion that is on record, if there is one.
+pub fn finish(cluster: &mut Cluster) -> Result<PromotionReport, Error> {
+    let mut report = PromotionReport::default();
+    let Some(promotion) = cluster.value::<Promotion>(PROMOTION)? else { return Ok(report) };
+
+    let site = Site::read(cluster)?;
+    site.require_confirmed()?;
+    let mut standbys = candidates(&site, &promotion, &job_names(cluster)?);
+    standbys.retain(|entry| entry.matches(&promotion.images));
+    let choice = Choice::read(cluster, &standbys, promotion.at_ms)?;
+
+    let prepared = prepare(cluster, &promotion, &choice, &mut report)?;
+    if let Some(job) = &promotion.job {
+        // A suspension has to be in force before its tenant's images open.
+        let reads = rules::reads(job);
+        let names = accounts_for(&cluster.keys(&reads)?, &site, &promotion, &choice);
+        let activations =
+            Activations::commit(cluster, &names, &reads, |keys, name| rules::activate(keys, job, name))?;
+        report.warnings.extend(activations.warnings());
+
+        if prepared.iter().any(|chosen| Kind::of(chosen.entry.name()) == Some(Kind::Store)) {
+            let wanted = jobs::status_of(&cluster.keys(&jobs::reads(job))?, job).s3_endpoint;
+            report.warnings.extend(adopt_s3_endpoint(cluster, &wanted)?);
+        }
+    }
+    open(cluster, &promotion, &prepared, &mut report)?;
+
+    cluster.apply("the promotion", &roles::reads(), |keys| roles::end_promotion(keys, promotion.id))?;
+    Ok(report)
+}
+
+/// Rolls all standbys back. Returns the members of the groups in which that has succeeded for all.
+fn prepare<'a>(
+    cluster: &mut Cluster,
+    promotion: &Promotion,
+    choice: &'a Choice<'a>,
+    report: &mut PromotionReport,
+) -> Result<Vec<&'a Chosen<'a>>, Error> {
+    let all = Vec::from_iter(choice.all());
+    let plan = |keys: &Keys, chosen: &&Chosen<'_>| {
+        roles::prepare(keys, chosen.entry.id(), promotion.id, chosen.point.lineage.layer)
+    };
+    let mut results = commit_to_images(cluster, &all, |chosen| chosen.entry.id(), plan)?.into_iter();
+    settle_images(cluster, &Vec::from_iter(all.iter().map(|chosen| chosen.entry.id())))?;
+
+    let mut prepared = Vec::new();
+    for group in &choice.groups {
+        let errors: Vec<AdminError> = results.by_ref().take(group.len()).filter_map(Result::err).collect();
+        match errors.first() {
+            None => prepared.extend(group),
+            Some(error) => {
+                report.failures.extend(group.iter().map(|chosen| format!("{}: {error}", chosen.entry.name())))
+            }
+        }
+    }
+    Ok(prepared)
+}
+
+fn open(
+    cluster: &mut Cluster,
+    promotion: &Promotion,
+    prepared: &[&Chosen<'_>],
+    report: &mut PromotionReport,
+) -> Result<(), Error> {
+    let reads = |some: &[&Chosen<'_>]| {
+        let has_store = some.iter().any(|chosen| Kind::of(chosen.entry.name()) == Some(Kind::Store));
+        let addresses = if has_store { store_addresses::reads() } else { Vec::new() };
+        [addresses, standby::reads(&Vec::from_iter(some.iter().map(|chosen| chosen.entry.id())))].concat()
+    };
+    let results = commit_each(cluster, prepared, reads, |keys, chosen| {
+        roles::promote(keys, chosen.entry.id(), promotion.id)
+    })?;
+
+    for (chosen, result) in prepared.iter().zip(results) {
+        let name = chosen.entry.name();
+        match result {
+            Ok(left_out) if left_out.is_empty() => {}
+            Ok(left_out) => report
+                .warnings
+                .push(format!("{name} lacks what other stores have here: {}", left_out.join(", "))),
+            Err(error) => report.failures.push(format!("{name}: {error}")),
+        }
+    }
+    Ok(())
+}
+
+/// Gives a cluster without a shared S3 endpoint that of the source. Returns a warning if its own differs or is in the way.
+pub(crate) fn adopt_s3_endpoint(
+    cluster: &mut Cluster,
+    wanted: &EndpointSettings,
+) -> Result<Option<String>, Error> {
+    let reads = store_addresses::reads();
+    let present = store_addresses::settings(&cluster.keys(&reads)?)?;
+    if present == *wanted || *wanted == EndpointSettings::default() {
+        return Ok(None);
+    }
+    if present != EndpointSettings::default() {
+        return Ok(Some("the shared S3 endpoint differs from the source's, and stays as it is".to_owned()));
+    }
+
+    match cluster.apply("the S3 endpoint", &reads, |keys| store_addresses::set_endpoint(keys, wanted)) {
+        Ok(()) => Ok(None),
+        Err(Error::Plan(refusal)) => {
+            Ok(Some(format!("the source's shared S3 endpoint is left out: {refusal}")))
+        }
+        Err(error) => Err(error),
+    }
+}

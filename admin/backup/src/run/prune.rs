@@ -1,0 +1,227 @@
+//! Removes what a batch's images no longer need: the standbys' expired points, and the job's older snapshots at the source.
+//!
+//! Invariant: a point goes only if the last one has the same blocks, or has just been verified where it differs.
+
+use super::batch::{Outcome, Task, UnitWork};
+use super::transfer::Puller;
+use crate::commit::commit_to_images;
+use crate::points::{expired, points_in};
+use crate::site::Snapshots;
+use admin::data::stream::receive;
+use admin::{Error, users};
+use collections::{SortedMap, SortedSet};
+use meta::txn::backup::pull::{PullEdit, snapshot_owner};
+use meta::txn::backup::standby::{self, Standby};
+use meta::txn::backups::identity;
+use meta::txn::edit::Edit;
+use meta::txn::snapshots::GROUP_MAX;
+use meta::txn::{Keys, images};
+use placement::files::is_volume;
+use placement::layers::Snapshot;
+use placement::trouble::LOST;
+use wire::{ClusterId, ImageId, Layer};
+
+/// The most snapshots that one step removes from one standby.
+const PRUNED_MAX: usize = 64;
+
+/// The snapshots of a batch at both sites.
+struct Pruner<'p, 'a> {
+    puller: &'p mut Puller<'a>,
+    local_cluster: ClusterId,
+    keys: Keys,
+    remote: Snapshots,
+}
+
+pub(super) fn both_sites<'a>(puller: &mut Puller<'a>, units: &[UnitWork<'a>]) -> Result<(), Error> {
+    let tasks = Vec::from_iter(units.iter().flat_map(|unit| &unit.tasks));
+    let mut standbys = SortedMap::new();
+    for task in &tasks {
+        // A first stream that has failed may have left a standby, whose snapshot the source has to keep.
+        let standby = match task.standby {
+            Some(standby) => Some(standby),
+            None => receive::find_image(&mut puller.local, task.member.local_name())?.map(|image| image.id),
+        };
+        standbys.extend(standby.map(|standby| (task.member.remote.id(), standby)));
+    }
+
+    let mut pruner = Pruner {
+        local_cluster: puller.local.id()?,
+        keys: puller.local.keys(&standby::reads(&Vec::from_iter(standbys.values().copied())))?,
+        remote: Snapshots::read(
+            &mut puller.source,
+            &Vec::from_iter(tasks.iter().map(|task| task.member.remote.id())),
+        )?,
+        puller,
+    };
+    pruner.prune_source(&tasks, &standbys)?;
+    pruner.prune_standbys(units)
+}
+
+impl Pruner<'_, '_> {
+    fn origin(&self, snapshot: &Snapshot) -> String {
+        identity(self.puller.run.remote.cluster, snapshot)
+    }
+
+    /// The identities of the snapshots that a later stream, in either direction, may build on or finish.
+    fn needed_at_source(&self, standby: ImageId) -> Result<SortedSet<String>, Error> {
+        let own = standby::snapshots_of(&self.keys, standby)?;
+        let last_point = own.iter().rfind(|snapshot| snapshot.is_point());
+        let mut needed = SortedSet::from_iter(
+            last_point.into_iter().chain(own.last()).map(|own| identity(self.local_cluster, own)),
+        );
+
+        if let Some(claim) = images::options_of(&self.keys, standby)?.receiving {
+            needed.extend(claim.stream.split("..").map(str::to_owned));
+        }
+        Ok(needed)
+    }
+
+    fn prune_source(
+        &mut self,
+        tasks: &[&Task<'_>],
+        standbys: &SortedMap<ImageId, ImageId>,
+    ) -> Result<(), Error> {
+        let puller_name = &self.puller.run.job.puller;
+        let owner = snapshot_owner(puller_name);
+
+        let mut going = Vec::new();
+        for image in tasks.iter().map(|task| task.member.remote.id()) {
+            let needed = match standbys.get(&image) {
+                Some(standby) => self.needed_at_source(*standby)?,
+                None => SortedSet::new(),
+            };
+            let own =
+                self.remote.of(image).iter().filter(|snapshot| snapshot.sent_to.as_ref() == Some(&owner));
+            going.extend(
+                own.filter(|snapshot| !needed.contains(&self.origin(snapshot)))
+                    .map(|snapshot| (image, snapshot.lineage.layer)),
+            );
+        }
+
+        for snapshots in going.chunks(GROUP_MAX) {
+            let edit =
+                PullEdit::RemoveSnapshots { puller: puller_name.clone(), snapshots: snapshots.to_vec() };
+            match self.puller.source.edit::<()>(Edit::Pull(edit)) {
+                Err(Error::Plan(refusal)) => {
+                    self.puller.run.warn("the source", format_args!("older snapshots stay: {refusal}"))
+                }
+                removed => removed?,
+            }
+        }
+        Ok(())
+    }
+
+    fn prune_standbys(&mut self, units: &[UnitWork<'_>]) -> Result<(), Error> {
+        let has_damage = !self.puller.local.first_page(LOST)?.items.is_empty();
+        let mut unverified = Vec::new();
+
+        for unit in units {
+            let mut members = Vec::new();
+            for task in &unit.tasks {
+                let Some(Ok(standby)) = task.standby.map(|standby| Standby::read(&self.keys, standby)) else {
+                    continue;
+                };
+                // Until a point has arrived, any snapshot of a demoted image may be the only one that both sites have.
+                if standby.replica.handover.is_none() {
+                    members.push((task, standby.snapshots()?, standby.replica));
+                }
+            }
+
+            let points = Vec::from_iter(members.iter().map(|(_, snapshots, _)| points_in(snapshots)));
+            let expired = expired(&self.puller.run.job.job, &points);
+            for ((task, snapshots, replica), expired) in members.iter().zip(expired) {
+                unverified.extend(self.leftovers(task, snapshots, &replica.identity).cloned());
+                if unit.outcome == Outcome::Failed {
+                    continue;
+                }
+
+                let is_same = |point: &&Snapshot| {
+                    replica.unchanged_from.is_some_and(|first| point.lineage.layer >= first)
+                };
+                let is_sound = !has_damage || !self.may_be_damaged(replica.image)?;
+                if is_sound && !is_volume(task.member.name()) && expired.iter().all(is_same) {
+                    unverified.extend(expired.into_iter().cloned());
+                } else if !is_sound || !expired.is_empty() {
+                    self.verify_and_prune(task, snapshots, &expired)?;
+                }
+            }
+        }
+        self.remove(unverified)
+    }
+
+    /// The snapshots that never became points. The newest stays, and so do those from which the source's clones may inherit.
+    fn leftovers<'s>(
+        &self,
+        task: &Task<'_>,
+        snapshots: &'s [Snapshot],
+        own: &'s str,
+    ) -> impl Iterator<Item = &'s Snapshot> {
+        let theirs = self.remote.of(task.member.remote.id()).iter();
+        let of_users = theirs.filter(|snapshot| !snapshot.is_of_job() && snapshot.sent_from.is_none());
+        let of_users = SortedSet::from_iter(of_users.map(|snapshot| self.origin(snapshot)));
+
+        // Without a point, an incomplete one is all that there is of an image.
+        let older = snapshots.split_last().map_or(&[][..], |(_, older)| older);
+        let cluster = self.local_cluster;
+        older.iter().filter(move |snapshot| {
+            let is_leftover = snapshot.backup.is_none() && snapshot.sent_from.as_deref() == Some(own);
+            is_leftover && !snapshot.protected && !of_users.contains(&identity(cluster, snapshot))
+        })
+    }
+
+    /// Whether an image, or one that it inherits from, may have lost blocks.
+    fn may_be_damaged(&mut self, image: ImageId) -> Result<bool, Error> {
+        let objects: Option<SortedSet<u64>> = self.puller.local.dry_run(Edit::FindDamage { image })?;
+        Ok(objects.is_none_or(|objects| !objects.is_empty()))
+    }
+
+    fn verify_and_prune(
+        &mut self,
+        task: &Task<'_>,
+        snapshots: &[Snapshot],
+        expired: &[&Snapshot],
+    ) -> Result<(), Error> {
+        let last_point = snapshots
+            .iter()
+            .rfind(|snapshot| snapshot.is_point())
+            .map(|point| identity(self.local_cluster, point));
+        let theirs = self.remote.of(task.member.remote.id());
+        let Some(original) = theirs.iter().find(|snapshot| Some(self.origin(snapshot)) == last_point) else {
+            return Ok(());
+        };
+
+        let expired = expired.iter().map(|point| identity(self.local_cluster, point)).collect();
+        if let Err(error) = self.puller.prune(task.member, original, expired) {
+            let run = self.puller.run;
+            let error = run.triage(task.member.remote, error)?;
+            run.fail(
+                task.member.name(),
+                format_args!("its last point is not verified, so none is pruned: {error}"),
+            );
+        }
+        Ok(())
+    }
+
+    /// Removes the snapshots that nobody reads. The others are left to the next run.
+    fn remove(&mut self, snapshots: Vec<Snapshot>) -> Result<(), Error> {
+        let mut by_image: SortedMap<ImageId, Vec<Layer>> = SortedMap::new();
+        for snapshot in users::without_readers(&mut self.puller.local, snapshots)? {
+            by_image.entry(snapshot.image).or_default().push(snapshot.lineage.layer);
+        }
+
+        let steps = Vec::from_iter(
+            by_image
+                .iter()
+                .flat_map(|(image, layers)| layers.chunks(PRUNED_MAX).map(|layers| (*image, layers))),
+        );
+        let plan =
+            |keys: &Keys, (image, layers): &(ImageId, &[Layer])| Standby::of_job(keys, *image)?.prune(layers);
+        let results = commit_to_images(&mut self.puller.local, &steps, |(image, _)| *image, plan)?;
+
+        // A standby that refuses has been promoted or removed meanwhile.
+        let removed = steps.iter().zip(results).filter(|(_, result)| result.is_ok());
+        self.puller.run.tally().report.pruned +=
+            removed.map(|((_, layers), _)| layers.len() as u64).sum::<u64>();
+        Ok(())
+    }
+}

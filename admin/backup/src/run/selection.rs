@@ -1,0 +1,126 @@
+//! Compares the images of a job's source with this cluster's, by their identities.
+
+use super::{Run, RunScope, period_of};
+use crate::promotion::is_unowned;
+use crate::site::{Entry, Site, grouped};
+use meta::backup::SourceImage;
+use meta::txn::backup::BackupRefusal;
+use meta::txn::backup::standby::Upstream;
+use placement::ImageState;
+
+/// An image that the job pulls.
+#[derive(Clone, Copy)]
+pub(super) struct Member<'a> {
+    pub remote: &'a Entry,
+    /// Its standby, if it has one.
+    pub local: Option<&'a Entry>,
+}
+
+impl<'a> Member<'a> {
+    pub fn name(&self) -> &'a str {
+        &self.remote.image.name
+    }
+
+    /// The name that its standby has, or is to get.
+    pub fn local_name(&self) -> &'a str {
+        &self.local.unwrap_or(self.remote).image.name
+    }
+
+    pub fn upstream(&self, run: &Run<'_>) -> Upstream {
+        Upstream {
+            job: run.name().to_owned(),
+            identity: self.remote.identity().to_owned(),
+            term: self.remote.replica.term,
+            source: SourceImage { cluster: run.remote.cluster, image: self.remote.id() },
+        }
+    }
+
+    fn is_due(&self, run: &Run<'_>) -> bool {
+        match run.scope {
+            RunScope::All => true,
+            RunScope::Demoted(patterns) => self.remote.is_demoted() && self.remote.matches(patterns),
+            RunScope::Due => {
+                let period = period_of(&run.job.job);
+                let point_ms =
+                    self.local.filter(|local| !local.is_demoted()).and_then(|local| local.replica.point_ms);
+                self.remote.is_demoted()
+                    || point_ms.is_none_or(|ms| period.begin_ms(ms) != period.begin_ms(run.started_ms))
+            }
+        }
+    }
+}
+
+/// The images whose snapshots are taken at one instant, and become a point together.
+pub(super) struct Unit<'a> {
+    pub group: Option<String>,
+    pub members: Vec<Member<'a>>,
+}
+
+#[derive(Default)]
+pub(super) struct Selection<'a> {
+    pub members: Vec<Member<'a>>,
+    /// The images that must not be pulled, each with the reason.
+    pub refusals: Vec<String>,
+    /// See `JobStatus::behind`.
+    pub behind: Vec<String>,
+    /// See `JobStatus::ahead`.
+    pub ahead: Vec<String>,
+}
+
+impl<'a> Selection<'a> {
+    pub fn of(run: &Run<'a>, local: &'a Site) -> Self {
+        let mut selection = Self::default();
+        // A standby has nothing of its own to give, unless it was demoted.
+        for remote in run.remote.live().filter(|remote| !remote.image.standby || remote.is_demoted()) {
+            match local.find_live(remote.identity()) {
+                Some(standby) if standby.image.standby => selection.add_known(run, remote, standby),
+                Some(_) if remote.image.standby => {}
+                Some(primary) if primary.replica.term > remote.replica.term => {
+                    selection.ahead.push(primary.name().to_owned())
+                }
+                Some(primary) => selection.behind.push(primary.name().to_owned()),
+                None if is_wanted(run, remote) => selection.members.push(Member { remote, local: None }),
+                None => {}
+            }
+        }
+        selection
+    }
+
+    fn add_known(&mut self, run: &Run<'_>, remote: &'a Entry, standby: &'a Entry) {
+        if !standby.belongs_to(run.name()) && !is_unowned(standby, &run.jobs) {
+            return;
+        }
+
+        let term = standby.replica.term;
+        let source_term = remote.replica.term;
+        // Of two images that were demoted in one term, neither is the later.
+        let is_rival = remote.is_demoted() && standby.is_demoted() && term == source_term;
+
+        if term <= source_term && !is_rival {
+            self.members.push(Member { remote, local: Some(standby) });
+        } else if !remote.image.standby {
+            let refusal = BackupRefusal::LowerTerm { name: standby.name().to_owned(), term, source_term };
+            self.refusals.push(refusal.to_string());
+        }
+    }
+
+    /// The units of which some member is due.
+    pub fn due_units(&self, run: &Run<'_>) -> Vec<Unit<'a>> {
+        // The label of a demoted image is still in place.
+        let group_of = |member: &Member<'_>| run.remote.group_of(member.remote);
+        let groups = grouped(self.members.iter().copied(), group_of).into_iter();
+
+        let due = groups.filter(|members| members.iter().any(|member| member.is_due(run)));
+        due.map(|members| Unit { group: members.first().and_then(group_of), members }).collect()
+    }
+}
+
+/// Whether an image without a standby is to get one.
+fn is_wanted(run: &Run<'_>, remote: &Entry) -> bool {
+    // A demoted image may have been promoted and removed here. And one that is being imported has no contents yet.
+    let is_offered = match run.scope {
+        RunScope::Demoted(_) if remote.is_demoted() => true,
+        _ => remote.image.state() != ImageState::Importing,
+    };
+    is_offered && !remote.is_drill() && remote.matches(&run.job.job.images)
+}

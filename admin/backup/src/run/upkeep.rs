@@ -1,0 +1,213 @@
+//! What a run does to standbys without a stream: it follows the source's removals and renames, and looks after a restore.
+
+use super::Run;
+use super::scans::Scanner;
+use super::selection::Selection;
+use crate::commit::{commit_each, commit_to_images, settle_images};
+use crate::points::retired_for_s;
+use crate::site::{Entry, Site, Snapshots};
+use crate::source::{JobSource, change_status};
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::words::dated_name;
+use collections::SortedSet;
+use meta::date::later;
+use meta::txn::Keys;
+use meta::txn::backup::pull::PullEdit;
+use meta::txn::backup::standby::{self, Standby};
+use meta::txn::edit::Edit;
+use meta::txn::snapshots::GROUP_MAX;
+use placement::key;
+use support_os::Stop;
+use wire::ImageId;
+use wire::control::MetaRequest;
+
+/// Restored metadata may have forgotten a promotion, so that a standby's head holds writes. They get a protected snapshot.
+pub(super) fn keep_writes_of_restored_standbys(
+    cluster: &mut Cluster,
+    job: &JobSource,
+    local: &Site,
+    now_ms: u64,
+    stop: &Stop,
+) -> Result<(), Error> {
+    let items = cluster.range(consensus::GROUP_KEY)?;
+    let group = items.into_iter().find(|item| item.key == consensus::GROUP_KEY).map(|item| item.value);
+    if group == job.status.metadata_group {
+        return Ok(());
+    }
+
+    // Before a job's first run, a stream that has begun is only that.
+    let is_doubtful =
+        |entry: &&Entry| job.status.metadata_group.is_some() || entry.options.receiving.is_none();
+    let should_stop = || stop.is_requested();
+    let mut scanner = Scanner::new(&should_stop);
+    let mut written = Vec::new();
+    for entry in local.standbys().filter(is_doubtful) {
+        let snapshots = Snapshots::read(cluster, &[entry.id()])?;
+        let head = cluster.layers(entry.id())?.unwrap_or_default().head;
+        let Some(last) = snapshots.of(entry.id()).iter().rfind(|snapshot| head.has(snapshot.lineage.layer))
+        else {
+            continue;
+        };
+
+        if !scanner.is_equal(cluster, &entry.image, None, last)? {
+            let names = snapshots.of(entry.id()).iter().map(|snapshot| &snapshot.name);
+            written.push((entry.id(), dated_name("unsent", now_ms, names)));
+        }
+    }
+    scanner.close(cluster);
+
+    let plan = |keys: &Keys, (image, name): &(ImageId, String)| {
+        Standby::of_job(keys, *image)?.keep_head(name, now_ms)
+    };
+    for result in commit_to_images(cluster, &written, |(image, _)| *image, plan)? {
+        result?;
+    }
+    change_status(cluster, &job.job.name, |status| status.metadata_group.clone_from(&group))
+}
+
+/// Follows the source's removals, renames and returns from the trash. Returns whether any standby has changed.
+pub(super) fn follow_source(
+    run: &Run<'_>,
+    cluster: &mut Cluster,
+    source: &mut Cluster,
+    local: &Site,
+) -> Result<bool, Error> {
+    let removed = find_removed(run, source, local)?;
+    retire(run, cluster, &removed)?;
+
+    let members = Selection::of(run, local).members;
+    let renamed = members.iter().filter_map(|member| Some((member.local?, member.name())));
+    let renamed = Vec::from_iter(renamed.filter(|(standby, name)| standby.name() != *name));
+    let wanted_names = SortedSet::from_iter(members.iter().map(|member| member.name()));
+    rename(run, cluster, &renamed, &wanted_names)?;
+
+    let new = members.iter().filter(|member| member.local.is_none());
+    let returned =
+        new.filter_map(|member| Some((local.find(member.remote.identity())?, member.name().to_owned())));
+    let returned = Vec::from_iter(returned.filter(|(entry, _)| entry.is_retired()));
+    commit_with_names(run, cluster, &returned, |keys, image, name| standby::revive(keys, image, name))?;
+
+    Ok(!removed.is_empty() || !renamed.is_empty() || !returned.is_empty())
+}
+
+/// The standbys whose source says that it has removed their originals, or has them in its trash. Absence from a list proves nothing.
+fn find_removed<'a>(run: &Run<'_>, source: &mut Cluster, local: &'a Site) -> Result<Vec<&'a Entry>, Error> {
+    let mut trashed = Vec::new();
+    let mut absent = Vec::new();
+    for standby in local.standbys().filter(|standby| standby.belongs_to(run.name())) {
+        let Some(origin) = standby.replica.source.filter(|origin| origin.cluster == run.remote.cluster)
+        else {
+            continue;
+        };
+        match run.remote.find(standby.identity()) {
+            Some(remote) if remote.options.trashed.is_some() => trashed.push(standby),
+            Some(_) => {}
+            None => absent.push((standby, origin.image)),
+        }
+    }
+
+    let mut confirmed: SortedSet<ImageId> = SortedSet::new();
+    for some in absent.chunks(GROUP_MAX) {
+        let images = some.iter().map(|(_, image)| *image).collect();
+        confirmed.extend(source.dry_run::<Vec<ImageId>>(Edit::Pull(PullEdit::FindRemoved { images }))?);
+    }
+    absent.retain(|(_, image)| confirmed.contains(image));
+
+    // A move removes an image, too. Its successor is in any list that begins after that.
+    if !absent.is_empty() {
+        let remote = Site::read(source)?;
+        run.job.check(source)?;
+        absent.retain(|(standby, _)| remote.find(standby.identity()).is_none());
+    }
+    Ok(trashed.into_iter().chain(absent.into_iter().map(|(standby, _)| standby)).collect())
+}
+
+/// Moves standbys to the trash, each as it was at its last point. One that has never got a snapshot is removed.
+fn retire(run: &Run<'_>, cluster: &mut Cluster, removed: &[&Entry]) -> Result<(), Error> {
+    let rewound = commit_to_images(
+        cluster,
+        removed,
+        |entry| entry.id(),
+        |keys, entry| {
+            let standby = Standby::of_job(keys, entry.id())?;
+            let snapshots = standby.snapshots()?;
+            match snapshots.iter().rfind(|snapshot| snapshot.is_point()).or(snapshots.last()) {
+                Some(last) => standby.rewind(last.lineage.layer),
+                None => standby.remove_if_unfinished(),
+            }
+        },
+    )?;
+    settle_images(cluster, &Vec::from_iter(removed.iter().map(|entry| entry.id())))?;
+
+    let now_ms = run.now_ms();
+    let expires_ms = later(now_ms, retired_for_s(&run.job.job));
+    let retired = commit_to_images(
+        cluster,
+        removed,
+        |entry| entry.id(),
+        |keys, entry| {
+            if keys.get::<placement::Image>(&key::image(entry.id()))?.is_none() {
+                return Ok(MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() });
+            }
+            Standby::of_job(keys, entry.id())?.retire(now_ms, expires_ms)
+        },
+    )?;
+
+    for ((entry, rewound), retired) in removed.iter().zip(rewound).zip(retired) {
+        match rewound.and(retired) {
+            Ok(()) => run.tally().report.retired.push(entry.name().to_owned()),
+            Err(error) => run.fail(
+                entry.name(),
+                format_args!("its source was removed, and it cannot go to the trash: {error}"),
+            ),
+        }
+    }
+    Ok(())
+}
+
+/// Gives standbys their sources' names. Those whose present name another image wants step aside first, so that two can trade names.
+fn rename(
+    run: &Run<'_>,
+    cluster: &mut Cluster,
+    renamed: &[(&Entry, &str)],
+    wanted_names: &SortedSet<&str>,
+) -> Result<(), Error> {
+    let in_the_way = renamed.iter().filter(|(standby, _)| wanted_names.contains(standby.name()));
+    let aside = Vec::from_iter(
+        in_the_way.map(|(standby, _)| (*standby, meta::txn::moves::staging_name(&standby.image))),
+    );
+    let finally = Vec::from_iter(renamed.iter().map(|(standby, name)| (*standby, (*name).to_owned())));
+
+    for step in [aside, finally] {
+        commit_with_names(run, cluster, &step, |keys, image, name| {
+            Standby::of_job(keys, image)?.rename(name)
+        })?;
+    }
+    Ok(())
+}
+
+/// Commits steps that each give an image a name.
+fn commit_with_names(
+    run: &Run<'_>,
+    cluster: &mut Cluster,
+    items: &[(&Entry, String)],
+    plan: impl Fn(&Keys, ImageId, &str) -> Result<MetaRequest, meta::txn::AdminError>,
+) -> Result<(), Error> {
+    let reads = |some: &[(&Entry, String)]| {
+        let names = some.iter().map(|(_, name)| key::image_name(name));
+        standby::reads(&Vec::from_iter(some.iter().map(|(entry, _)| entry.id())))
+            .into_iter()
+            .chain(names)
+            .collect()
+    };
+    let results =
+        commit_each(cluster, items, reads, |keys, (entry, name)| Ok(((), plan(keys, entry.id(), name)?)))?;
+
+    for ((entry, name), result) in items.iter().zip(results) {
+        if let Err(error) = result {
+            run.fail(entry.name(), format_args!("its standby cannot take the name {name}: {error}"));
+        }
+    }
+    Ok(())
+}

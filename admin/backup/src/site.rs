@@ -1,0 +1,214 @@
+//! The images of one cluster, each with its identity and its role. Snapshots are too many to list, and are read for a few images at a time.
+
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::data::stream::replicate::source_identity;
+use collections::{SortedMap, SortedSet};
+use meta::backup::{DRILL_LABEL, GROUP_LABEL, REPLICAS, ROLE_CHANGES, Replica};
+use meta::selection::{NUMBERS_MAX, of_numbers};
+use meta::txn::backup::standby;
+use meta::txn::disks::LOSSES;
+use meta::txn::snapshots::LayerError;
+use meta::txn::{AdminError, Keys};
+use placement::layers::{self, ImageOptions, Snapshot};
+use placement::restored::RESTORED;
+use placement::tenants::{TENANTS, tenant_in};
+use placement::{Image, ImageState};
+use wire::access::{Right, Rights};
+use wire::{ClusterId, ImageId, PoolId};
+
+/// An image with its records.
+pub(crate) struct Entry {
+    pub image: Image,
+    pub options: ImageOptions,
+    /// The stored record, or else the one that an image without a record stands for.
+    pub replica: Replica,
+}
+
+impl Entry {
+    pub fn id(&self) -> ImageId {
+        self.image.id
+    }
+
+    pub fn identity(&self) -> &str {
+        &self.replica.identity
+    }
+
+    /// Its name, or the one that it had before it went to the trash.
+    pub fn name(&self) -> &str {
+        self.options.trashed.as_ref().map_or(&self.image.name, |trashed| &trashed.name)
+    }
+
+    /// Whether it is neither in the trash nor being removed, nor the staging image of a move.
+    pub fn is_live(&self) -> bool {
+        !matches!(self.image.state(), ImageState::Trashed | ImageState::Removing)
+            && self.options.staging.is_none()
+    }
+
+    /// Whether it is a standby that was demoted, and has received no point since.
+    pub fn is_demoted(&self) -> bool {
+        self.image.standby && self.replica.handover.is_some()
+    }
+
+    pub fn is_retired(&self) -> bool {
+        standby::is_retired(&self.options, &self.replica)
+    }
+
+    pub fn is_drill(&self) -> bool {
+        self.options.labels.contains_key(DRILL_LABEL)
+    }
+
+    pub fn belongs_to(&self, job: &str) -> bool {
+        self.replica.job.as_deref() == Some(job)
+    }
+
+    /// Whether its name fits one of these patterns, which are those of keys. No patterns mean all names.
+    pub fn matches(&self, patterns: &[String]) -> bool {
+        let rights = Rights { images: patterns.to_vec(), ..Rights::default() };
+        rights.to_image("", self.name()) > Right::None
+    }
+}
+
+/// A cluster's images.
+pub(crate) struct Site {
+    pub cluster: ClusterId,
+    pub images: SortedMap<ImageId, Entry>,
+    pub pools: SortedMap<PoolId, String>,
+    /// How often the cluster has given data up.
+    pub losses: u64,
+    pub role_changes: u64,
+    pub tenants: SortedSet<String>,
+    /// Each identity's image: the live one, or else the newest in the trash.
+    by_identity: SortedMap<String, ImageId>,
+    is_restored: bool,
+}
+
+impl Site {
+    pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
+        // The counts come first, so that a change during the listing is noticed by the next one.
+        let id = cluster.id()?;
+        let losses = cluster.value(LOSSES)?.unwrap_or(0);
+        let role_changes = cluster.value(ROLE_CHANGES)?.unwrap_or(0);
+
+        let records = cluster.images()?;
+        let options = cluster.list::<ImageOptions>(layers::OPTIONS)?;
+        let mut options = SortedMap::from_iter(options.into_iter().map(|options| (options.image, options)));
+        let replicas = cluster.list::<Replica>(REPLICAS)?;
+        let mut replicas = SortedMap::from_iter(replicas.into_iter().map(|replica| (replica.image, replica)));
+
+        let mut site = Self {
+            cluster: id,
+            images: SortedMap::new(),
+            pools: cluster
+                .pools()?
+                .into_iter()
+                .filter(|pool| !pool.removing)
+                .map(|pool| (pool.id, pool.name))
+                .collect(),
+            losses,
+            role_changes,
+            tenants: cluster
+                .range(TENANTS)?
+                .iter()
+                .filter_map(|item| item.key.strip_prefix(TENANTS))
+                .map(str::to_owned)
+                .collect(),
+            by_identity: SortedMap::new(),
+            is_restored: cluster.range(RESTORED)?.iter().any(|item| item.key == RESTORED),
+        };
+        for image in records {
+            let options = options
+                .remove(&image.id)
+                .unwrap_or(ImageOptions { image: image.id, ..ImageOptions::default() });
+            let replica = replicas.remove(&image.id);
+            site.add(image, options, replica);
+        }
+        Ok(site)
+    }
+
+    /// Images come in the order of their creation. An original that returns from the trash takes its identity back from the image
+    /// that was restored in its place.
+    fn add(&mut self, image: Image, options: ImageOptions, stored: Option<Replica>) {
+        let is_taken = |replica: &Replica| self.find(&replica.identity).is_some_and(Entry::is_live);
+        let replica =
+            stored.filter(|replica| image.standby || !is_taken(replica)).unwrap_or_else(|| Replica {
+                image: image.id,
+                identity: source_identity(self.cluster, &image, &options),
+                ..Replica::default()
+            });
+
+        let is_first = !is_taken(&replica);
+        let entry = Entry { image, options, replica };
+        if is_first && entry.options.staging.is_none() {
+            self.by_identity.insert(entry.identity().to_owned(), entry.id());
+        }
+        self.images.insert(entry.id(), entry);
+    }
+
+    /// Refuses while restored metadata is unconfirmed: its roles and its list of images may be old.
+    pub fn require_confirmed(&self) -> Result<(), Error> {
+        if self.is_restored { Err(AdminError::from(LayerError::Restored).into()) } else { Ok(()) }
+    }
+
+    pub fn find(&self, identity: &str) -> Option<&Entry> {
+        self.images.get(self.by_identity.get(identity)?)
+    }
+
+    pub fn find_live(&self, identity: &str) -> Option<&Entry> {
+        self.find(identity).filter(|entry| entry.is_live())
+    }
+
+    pub fn live(&self) -> impl Iterator<Item = &Entry> {
+        self.images.values().filter(|entry| entry.is_live())
+    }
+
+    pub fn standbys(&self) -> impl Iterator<Item = &Entry> {
+        self.live().filter(|entry| entry.image.standby)
+    }
+
+    /// The group that an image's label names. Each tenant has groups of its own, so that none can hold up another's backups.
+    pub fn group_of(&self, entry: &Entry) -> Option<String> {
+        let label = entry.options.labels.get(GROUP_LABEL).filter(|label| !label.is_empty())?;
+        let label = meta::txn::send_history::printable(label);
+        match tenant_in(entry.name()).filter(|tenant| self.tenants.contains(*tenant)) {
+            Some(tenant) => Some(format!("{tenant}/{label}")),
+            None => Some(format!("/{label}")),
+        }
+    }
+}
+
+/// The visible snapshots of some images, the oldest first.
+pub(crate) struct Snapshots(SortedMap<ImageId, Vec<Snapshot>>);
+
+impl Snapshots {
+    pub fn read(cluster: &mut Cluster, images: &[ImageId]) -> Result<Self, Error> {
+        let mut by_image = SortedMap::new();
+        for chunk in images.chunks(NUMBERS_MAX) {
+            let keys: Keys = cluster.keys(&[of_numbers(chunk, layers::SNAPSHOTS)])?;
+            for image in chunk {
+                by_image.insert(*image, standby::snapshots_of(&keys, *image)?);
+            }
+        }
+        Ok(Self(by_image))
+    }
+
+    pub fn of(&self, image: ImageId) -> &[Snapshot] {
+        self.0.get(&image).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Sorts things into their groups. One without a group is alone.
+pub(crate) fn grouped<T>(
+    items: impl IntoIterator<Item = T>,
+    group_of: impl Fn(&T) -> Option<String>,
+) -> Vec<Vec<T>> {
+    let mut groups: SortedMap<String, Vec<T>> = SortedMap::new();
+    let mut alone = Vec::new();
+    for item in items {
+        match group_of(&item) {
+            Some(group) => groups.entry(group).or_default().push(item),
+            None => alone.push(vec![item]),
+        }
+    }
+    groups.into_values().chain(alone).collect()
+}

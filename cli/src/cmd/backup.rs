@@ -1,0 +1,132 @@
+//! `drystone backup`: jobs that pull another cluster's images, and the ways back from them.
+
+use super::{Global, Table, or_dash};
+use crate::consent::WithConsent;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin_backup::listing::{self, ListedCopy, ListedJob};
+use admin_backup::operations::demote::Demote;
+use admin_backup::operations::drill::Drill;
+use admin_backup::operations::job::{CreateJob, RemoveJob, RunJob};
+use admin_backup::operations::promote::Promote;
+use admin_backup::operations::restore::RestoreImages;
+use meta::date::date;
+use meta::txn::format_seconds;
+
+/// What to do with backups.
+#[derive(clap::Subcommand, Debug)]
+pub enum BackupCommand {
+    /// Create a job that pulls all images, file systems and stores of another cluster into this one
+    #[command(after_help = "Examples:
+  drystone backup create main --from 10.0.0.1:7400 --from-key-file backup.key
+  drystone backup create main --from 10.0.0.1:7400 --from-key-file backup.key --every 1h --hourly 24 --daily 14
+
+`drystone key create offsite --role backup --output backup.key` at the source makes the key. `drystone serve` runs the job.
+To change a job, or to point it at a source that was rebuilt, create it again with --replace.")]
+    Create(WithConsent<CreateJob>),
+    /// List the backup jobs, or the images of one
+    #[command(alias = "list")]
+    #[command(after_help = "Examples:
+  drystone backup ls
+  drystone backup ls main")]
+    Ls {
+        /// The job whose images are listed
+        job: Option<String>,
+    },
+    /// Give every image of a job a new point now
+    #[command(after_help = "Example:
+  drystone backup run main")]
+    Run(WithConsent<RunJob>),
+    /// Remove a job, and keep its copies
+    #[command(alias = "remove")]
+    #[command(after_help = "Example:
+  drystone backup rm main
+
+If the cluster that pulls is gone, run this at the source, with the name that `drystone backup ls` shows there.")]
+    Rm(WithConsent<RemoveJob>),
+    /// Send backups to their source, or to a new cluster
+    #[command(after_help = "Examples:
+  drystone backup restore main vm1 --at 2d --as vm1-old --to 10.0.0.1:7400 --to-key-file admin.key
+  drystone backup restore main --to 10.0.2.1:7400 --to-key-file admin.key")]
+    Restore(WithConsent<RestoreImages>),
+    /// Make standbys writable, so that this site takes over
+    #[command(after_help = "Examples:
+  drystone backup promote main
+  drystone backup promote main --force
+
+Without --force the source must have demoted its images, and no write is lost.")]
+    Promote(WithConsent<Promote>),
+    /// Make images standbys, so that another site can take over or send them back
+    #[command(after_help = "Examples:
+  drystone backup demote
+  drystone backup demote --image 'acme.*'
+
+Writes that the other site never gets stay in a protected snapshot. `drystone backup promote --force` takes a demotion back.")]
+    Demote(WithConsent<Demote>),
+    /// Clone the last backups, to try them out while the job goes on
+    #[command(after_help = "Example:
+  drystone backup drill main --prefix drill-")]
+    Drill(WithConsent<Drill>),
+}
+
+/// Runs the command.
+pub fn run(global: &Global, command: BackupCommand) -> Result<(), Error> {
+    let cluster = &mut global.connect()?;
+    match command {
+        BackupCommand::Ls { job: None } => list_jobs(global, cluster),
+        BackupCommand::Ls { job: Some(job) } => list_copies(global, cluster, &job),
+        BackupCommand::Create(change) => global.change(cluster, change),
+        BackupCommand::Run(change) => global.change(cluster, change),
+        BackupCommand::Rm(change) => global.change(cluster, change),
+        BackupCommand::Restore(change) => global.change(cluster, change),
+        BackupCommand::Promote(change) => global.change(cluster, change),
+        BackupCommand::Demote(change) => global.change(cluster, change),
+        BackupCommand::Drill(change) => global.change(cluster, change),
+    }
+}
+
+fn state_of(job: &ListedJob) -> &'static str {
+    if job.running {
+        "running"
+    } else if job.error.is_some() || job.failures.count > 0 {
+        "failing"
+    } else if job.summary.is_late() {
+        "late"
+    } else if job.settings.is_some() && job.finished_ms.is_none() {
+        "waiting"
+    } else {
+        "ok"
+    }
+}
+
+fn list_jobs(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
+    let jobs = listing::jobs(cluster)?;
+    let table = Table::of(&jobs)
+        .with("JOB", |job| &job.summary.job)
+        .with("FROM", |job| job.settings.as_ref().map_or("this cluster", |settings| &settings.from))
+        .with(">EVERY", |job| format_seconds(job.summary.every_s))
+        .with(">IMAGES", |job| job.summary.images)
+        .with(">UNCOVERED", |job| job.summary.uncovered)
+        .with(">OLDEST", |job| format_seconds(job.summary.age_s))
+        .with("STATE", state_of);
+    global.either(&jobs, &table.text())?;
+
+    for job in &jobs {
+        let said = job.error.iter().chain(&job.failures.first).chain(&job.warnings.first);
+        global.remark(said.map(|line| format!("{}: {line}", job.summary.job)));
+    }
+    Ok(())
+}
+
+fn list_copies(global: &Global, cluster: &mut Cluster, job: &str) -> Result<(), Error> {
+    let copies = listing::copies(cluster, job)?;
+    let table = Table::of(&copies)
+        .with("IMAGE", |copy: &ListedCopy| &copy.image)
+        .with("ROLE", |copy| copy.role.name())
+        .with(">TERM", |copy| copy.term)
+        .with("GROUP", |copy| or_dash(copy.group.as_ref()))
+        .with(">POINTS", |copy| copy.points.len())
+        .with("FIRST", |copy| or_dash(copy.points.first().map(|point| date(point.created_ms))))
+        .with("LAST", |copy| or_dash(copy.points.last().map(|point| date(point.created_ms))));
+    global.either(&copies, &table.text())
+}

@@ -1,0 +1,390 @@
+//! The records of backup jobs, and of the images that they keep at two sites. `txn::backup` changes them.
+//!
+//! | key | value | in the cluster that |
+//! |---|---|---|
+//! | `/backups/jobs/JOB` | [`Job`] | pulls: the *target* |
+//! | `/backups/status/JOB` | [`JobStatus`] | pulls |
+//! | `/backup-secrets/keys/JOB` | the text of the source's key | pulls |
+//! | `/backup-secrets/accounts/JOB/NAME` | a dormant copy of a key, with its tenant and quota | pulls |
+//! | `/backups/pullers/JOB@CLUSTER` | [`PullerReport`] | is pulled from: the *source* |
+//! | `/backups/promotion` | [`Promotion`], until it is finished | promotes |
+//! | `/backups/role-changes` | how often images were promoted or demoted | promotes or demotes |
+//! | `/replicas/IMAGE` | [`Replica`] | has a standby, or an image that has been one |
+
+use crate::s3_endpoint::EndpointSettings;
+use collections::SortedMap;
+use placement::layers::key_of;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use wire::{ClusterId, ImageId, Layer};
+
+/// Prefix of the few records that `status` and every service read.
+pub const BACKUPS: &str = "/backups/";
+/// Prefix of [`Job`] keys.
+pub const JOBS: &str = "/backups/jobs/";
+/// Prefix of [`JobStatus`] keys.
+pub const STATUSES: &str = "/backups/status/";
+/// Prefix of [`PullerReport`] keys.
+pub const PULLERS: &str = "/backups/pullers/";
+/// Key of the [`Promotion`].
+pub const PROMOTION: &str = "/backups/promotion";
+/// Key of a count that rises with each promotion and demotion. It tells the jobs of both sites to compare their images again.
+pub const ROLE_CHANGES: &str = "/backups/role-changes";
+/// Prefix of what only administrators see.
+pub const BACKUP_SECRETS: &str = "/backup-secrets/";
+/// Prefix of the dormant accounts of all jobs.
+pub const ACCOUNTS: &str = "/backup-secrets/accounts/";
+/// Prefix of [`Replica`] keys.
+pub const REPLICAS: &str = "/replicas/";
+
+/// Images whose label of this name has the same value are backed up at one instant.
+pub const GROUP_LABEL: &str = "backup.group";
+/// The label of the clones that a drill makes. No job copies them.
+pub const DRILL_LABEL: &str = "backup.drill";
+/// How the names of the snapshots that a job takes begin.
+pub const POINT_PREFIX: &str = "backup-";
+
+/// Jobs of one cluster, and jobs that pull from one cluster.
+pub const JOBS_MAX: usize = 16;
+/// Entries of an [`Excerpt`].
+pub const EXCERPT_MAX: usize = 5;
+/// Distinct times in a [`Coverage`].
+pub const COVERAGE_TIMES_MAX: usize = 64;
+/// An image is late when its last backup is older than this many periods.
+const LATE_PERIODS: u64 = 2;
+
+pub fn job_key(job: &str) -> String {
+    format!("{JOBS}{job}")
+}
+
+pub fn status_key(job: &str) -> String {
+    format!("{STATUSES}{job}")
+}
+
+pub fn source_key_key(job: &str) -> String {
+    format!("{BACKUP_SECRETS}keys/{job}")
+}
+
+/// The prefix of a job's dormant accounts.
+pub fn accounts_of(job: &str) -> String {
+    format!("{ACCOUNTS}{job}/")
+}
+
+pub fn replica_key(image: ImageId) -> String {
+    key_of(REPLICAS, image)
+}
+
+/// What a source calls the job of this name in the cluster `target`.
+pub fn puller_name(job: &str, target: ClusterId) -> String {
+    format!("{job}@{target}")
+}
+
+/// A job that pulls the images of another cluster. A field of a later release may change what it prunes, so such a job does not run.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "BackupJob")]
+pub struct Job {
+    /// The job's name.
+    pub name: String,
+    /// The control addresses of the source's nodes.
+    pub from: String,
+    /// The ID of the source cluster.
+    pub source: ClusterId,
+    /// The patterns of the images that are copied. Empty means all.
+    pub images: Vec<String>,
+    /// The pool of new copies. If null, each goes to the pool with the name of its original's, or to the only pool.
+    pub pool: Option<String>,
+    /// The period of the runs, in seconds.
+    pub every_s: u64,
+    /// The time of day from which the periods count, in seconds after midnight UTC.
+    pub at_s: u32,
+    /// How many of the newest points are kept.
+    pub keep_last: u32,
+    /// Maps the length of a period, in seconds, to the number of such periods whose first point is kept.
+    pub keep: SortedMap<u64, u32>,
+    /// The most bytes of data that are pulled in a second. Null if there is no limit.
+    pub bandwidth: Option<u64>,
+    /// When the job was created, in milliseconds since 1970.
+    pub created_ms: u64,
+}
+
+/// The number of some things, and a few of them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "BackupExcerpt")]
+pub struct Excerpt {
+    /// How many there are.
+    pub count: u64,
+    /// The first few.
+    pub first: Vec<String>,
+}
+
+impl Excerpt {
+    pub fn of(all: &[String]) -> Self {
+        Self { count: all.len() as u64, first: all.iter().take(EXCERPT_MAX).cloned().collect() }
+    }
+
+    /// The entries with this separator, and the number of the others.
+    pub fn joined(&self, separator: &str) -> String {
+        let text = self.first.join(separator);
+        match self.count.saturating_sub(self.first.len() as u64) {
+            0 => text,
+            more => format!("{text}{separator}and {more} more"),
+        }
+    }
+}
+
+/// How old the backups of a job's images are. Ages follow from it by the reader's clock, so they grow also if the job never runs again.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Coverage {
+    /// Times in milliseconds since 1970, the oldest first, each with the number of images whose last complete point is of then. An
+    /// image without a point counts from when it should have got its first.
+    pub points: Vec<(u64, u64)>,
+    /// The images without any complete point.
+    pub uncovered: u64,
+    /// When the source's images were last listed. An image that was created since has no backup.
+    pub listed_ms: u64,
+}
+
+impl Coverage {
+    /// Beyond [`COVERAGE_TIMES_MAX`], neighbouring times count as the oldest of them.
+    pub fn of(times: &SortedMap<u64, u64>, uncovered: u64, listed_ms: u64) -> Self {
+        let times = Vec::from_iter(times.iter().map(|(ms, count)| (*ms, *count)));
+        let chunks = times.chunks(times.len().div_ceil(COVERAGE_TIMES_MAX).max(1));
+        let points =
+            chunks.filter_map(|chunk| Some((chunk.first()?.0, chunk.iter().map(|(_, count)| count).sum())));
+        Self { points: points.collect(), uncovered, listed_ms }
+    }
+
+    fn count_before(&self, end_ms: u64) -> u64 {
+        let earlier = self.points.iter().filter(|(ms, _)| *ms < end_ms);
+        earlier.map(|(_, count)| *count).fold(0, u64::saturating_add)
+    }
+}
+
+/// What a job's last run has found.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JobStatus {
+    pub coverage: Coverage,
+    /// When the last run ended.
+    pub finished_ms: Option<u64>,
+    /// When a service is to begin the next one.
+    pub next_run_ms: u64,
+    /// Why the last run was given up.
+    pub error: Option<String>,
+    /// The images that it has failed to copy, each with the reason.
+    pub failures: Excerpt,
+    /// What its streams have warned of.
+    pub warnings: Excerpt,
+    /// The images that are writable at both sites, and have the higher or the same term at the source.
+    pub behind: Excerpt,
+    /// Those that have the higher term here.
+    pub ahead: Excerpt,
+    /// The values of [`ROLE_CHANGES`] here and at the source when the last run began.
+    pub role_changes: [u64; 2],
+    /// The identity of this cluster's metadata group when the standbys were last known to be unwritten. A restore changes it.
+    pub metadata_group: Option<String>,
+    /// The IDs of the master keys that the source's services have, if it has a store.
+    pub master_keys: Vec<String>,
+    /// How S3's clients reach the source.
+    pub s3_endpoint: EndpointSettings,
+}
+
+impl JobStatus {
+    /// Whether a service is to run the job. A time that is too far ahead comes from a wrong clock.
+    pub fn is_due(&self, job: &Job, date_ms: u64) -> bool {
+        self.next_run_ms <= date_ms || self.next_run_ms - date_ms > late_after_ms(job.every_s)
+    }
+}
+
+/// What a job tells its source. It only ever raises problems there.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PullerReport {
+    pub every_s: u64,
+    pub coverage: Coverage,
+    /// The images that are writable at both sites, and were promoted at the target.
+    pub superseded: Excerpt,
+    /// When the report arrived, by the source's clock.
+    pub received_ms: u64,
+}
+
+/// The intent to promote some standbys. While it exists, no job changes any standby.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Promotion {
+    /// Tells it from every other promotion.
+    pub id: u64,
+    /// The job whose standbys and accounts it is about.
+    pub job: Option<String>,
+    /// It includes the standbys that belong to no job.
+    pub includes_unowned: bool,
+    /// The patterns of the images. Empty means all.
+    pub images: Vec<String>,
+    /// Later points are passed over.
+    pub at_ms: Option<u64>,
+}
+
+/// An image of a job's source.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SourceImage {
+    pub cluster: ClusterId,
+    pub image: ImageId,
+}
+
+/// What ties an image to its counterpart at another site. An image without this record has its own identity and the term 0.
+/// Whether it is a standby is said by `Image::standby` alone.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Replica {
+    pub image: ImageId,
+    /// The identity of the image at the site where it was created.
+    pub identity: String,
+    /// Rises with each promotion. A standby has that of its last point.
+    pub term: u64,
+    /// The job that has last pulled it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<String>,
+    /// What that job pulls it from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<SourceImage>,
+    /// The group of its last point.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    /// The time of its last point, by this cluster's clock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub point_ms: Option<u64>,
+    /// All points from this layer on have the same contents.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unchanged_from: Option<Layer>,
+    /// The snapshot that its demotion has taken, until a point arrives from the other site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handover: Option<Layer>,
+    /// How often this cluster had given data up when its last snapshot was known to be right.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub own_losses: Option<u64>,
+    /// The same for the source's cluster, if a point has arrived from there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_losses: Option<u64>,
+    /// See `FsOptions::stopped`: a promotion leaves such a volume stopped.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+    /// See `FsOptions::stopped_by_user`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stopped_by_user: bool,
+    /// The promotion that has rolled it back, and the point that it has chosen.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub promoting: Option<(u64, Layer)>,
+    /// When its job moved it to the trash, because its source was removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retired_ms: Option<u64>,
+}
+
+impl Replica {
+    /// Whether no cluster has given data up since its last snapshot. The counts are the source's and this cluster's.
+    pub fn is_trusted(&self, [source_losses, own_losses]: [u64; 2]) -> bool {
+        self.own_losses == Some(own_losses) && self.source_losses.is_none_or(|count| count == source_losses)
+    }
+}
+
+/// A cluster's part in a backup job.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(rename = "BackupSide")]
+pub enum Side {
+    /// It pulls, and keeps the backups.
+    Target,
+    /// It is pulled from.
+    Source,
+}
+
+impl Side {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Target => "target",
+            Self::Source => "source",
+        }
+    }
+}
+
+/// How well a backup job protects its images at this moment.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct BackupSummary {
+    /// The job's name. At its source that is followed by `@` and the ID of the cluster that pulls.
+    pub job: String,
+    /// This cluster's part in the job.
+    pub side: Side,
+    /// The period of the runs, in seconds.
+    pub every_s: u64,
+    /// The number of images that the job covers.
+    pub images: u64,
+    /// The number of those that have no backup at all.
+    pub uncovered: u64,
+    /// The number of those that have had no backup for two periods.
+    pub late: u64,
+    /// The age of the oldest of their last backups, in seconds. An image without one counts from when it should have got its first.
+    pub age_s: u64,
+}
+
+fn late_after_ms(every_s: u64) -> u64 {
+    every_s.saturating_mul(LATE_PERIODS * 1000)
+}
+
+impl BackupSummary {
+    /// `heard_ms` is when the job was last known to work.
+    pub(crate) fn new(
+        job: &str,
+        side: Side,
+        every_s: u64,
+        coverage: &Coverage,
+        heard_ms: u64,
+        date_ms: u64,
+    ) -> Self {
+        let oldest_ms = coverage.points.iter().map(|(ms, _)| *ms).fold(heard_ms, u64::min);
+        Self {
+            job: job.to_owned(),
+            side,
+            every_s,
+            images: coverage.count_before(u64::MAX),
+            uncovered: coverage.uncovered,
+            late: coverage.count_before(date_ms.saturating_sub(late_after_ms(every_s))),
+            age_s: date_ms.saturating_sub(oldest_ms) / 1000,
+        }
+    }
+
+    /// Whether an image is late, or the job has not even listed its source for two periods.
+    pub fn is_late(&self) -> bool {
+        self.late > 0 || self.age_s.saturating_mul(1000) > late_after_ms(self.every_s)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    #[test]
+    fn images_become_late_without_any_run() {
+        let coverage = Coverage::of(&[(HOUR_MS, 2), (3 * HOUR_MS, 5)].into(), 0, 3 * HOUR_MS);
+        let at = |hours: u64| {
+            let summary =
+                BackupSummary::new("j", Side::Target, 3_600, &coverage, 3 * HOUR_MS, hours * HOUR_MS);
+            (summary.late, summary.age_s / 3_600, summary.is_late())
+        };
+        assert_eq!([3, 4, 6].map(at), [(0, 2, false), (2, 3, true), (7, 5, true)]);
+
+        let never_run = BackupSummary::new("j", Side::Target, 3_600, &Coverage::default(), 0, 3 * HOUR_MS);
+        assert!(never_run.is_late() && never_run.images == 0);
+    }
+
+    #[test]
+    fn many_times_are_merged_towards_the_older() {
+        let times = SortedMap::from_iter((1..=1000).map(|ms| (ms, 1)));
+        let coverage = Coverage::of(&times, 0, 0);
+
+        assert!(coverage.points.len() <= COVERAGE_TIMES_MAX);
+        assert_eq!(coverage.count_before(u64::MAX), 1000);
+        assert!((1..=1000).all(|end| coverage.count_before(end) >= end - 1));
+    }
+}

@@ -1,0 +1,137 @@
+//! Backup jobs that are late, and sites that disagree about which of them has an image.
+
+use super::{Facts, Problem, ProblemKind, Scope, Subject};
+use crate::backup::{BackupSummary, Excerpt, JobStatus, Side};
+use crate::txn::{counted, format_seconds, last_word, plural, some_of};
+use crate::view::View;
+use placement::layers::Snapshot;
+use wire::ImageId;
+
+const DEMOTE_ADVICE: &str =
+    "stop their clients at the site that is to give way, and see `drystone backup demote --help` there";
+
+fn problem(kind: ProblemKind, job: &str, what: &str, remedy: impl Into<String>) -> Problem {
+    Problem::new(kind, Subject::new(Scope::Cluster, job), format!("backup job {job} {what}"), remedy)
+}
+
+pub(super) fn check(facts: &Facts) -> Vec<Problem> {
+    let backups = &facts.view.backups;
+    let summaries = backups.summaries(facts.date_ms);
+    let late_jobs = summaries.iter().filter(|summary| summary.is_late());
+    let mut problems: Vec<Problem> = late_jobs.map(|summary| late(facts.view, summary)).collect();
+
+    for (job, _) in backups.jobs.iter().filter(|(_, record)| record.is_none()) {
+        let remedy = "upgrade this cluster, or create the job again with --replace";
+        problems.push(problem(
+            ProblemKind::BackupLate,
+            job,
+            "does not run: its record cannot be read",
+            remedy,
+        ));
+    }
+
+    for (job, status) in &backups.statuses {
+        problems.extend(split(job, &status.behind, "which has promoted"));
+        problems.extend(split(job, &status.ahead, "which has not given up"));
+        problems.extend(missing_master_keys(facts.view, job, status));
+    }
+
+    for (puller, report) in &backups.pullers {
+        // This cluster's own job may have found the same.
+        let is_known = backups.statuses.values().any(|status| status.behind == report.superseded);
+        if !is_known {
+            problems.extend(split(puller, &report.superseded, "which has promoted"));
+        }
+    }
+    problems
+}
+
+fn late(view: &View, summary: &BackupSummary) -> Problem {
+    let BackupSummary { job, side, late, age_s, .. } = summary;
+    let age = format_seconds(*age_s);
+    let mut what = match late {
+        0 => format!("has not compared the two sites for {age}"),
+        _ => format!(
+            "is late for {}: the oldest has had no backup for {age}",
+            counted(*late, "image", "images")
+        ),
+    };
+
+    let status = view.backups.statuses.get(job);
+    if let Some(reason) = status.and_then(|status| status.error.as_ref().or(status.failures.first.first())) {
+        what += &format!(" ({reason})");
+    }
+
+    let remedy = match side {
+        Side::Target if view.files.services.is_empty() => {
+            "start `drystone serve`, which runs the job: `systemctl enable --now drystone-serve`".to_owned()
+        }
+        Side::Target => format!("`drystone backup run {job}` runs it now, and says what fails"),
+        Side::Source => {
+            "see `drystone status` in the cluster that pulls; if that is gone, see `drystone backup rm --help`".to_owned()
+        }
+    };
+    problem(ProblemKind::BackupLate, job, &what, remedy)
+        .caused_by(ProblemKind::RestoreUnconfirmed, Scope::Metadata)
+}
+
+/// `relation` says what the other site has done with the images.
+fn split(job: &str, images: &Excerpt, relation: &str) -> Option<Problem> {
+    if images.count == 0 {
+        return None;
+    }
+
+    let what = format!(
+        "has found {} writable both here and at the other site, {relation} {}: {}",
+        counted(images.count, "image", "images"),
+        plural(images.count, "it", "them"),
+        images.joined(", ")
+    );
+    Some(problem(ProblemKind::BackupSplit, job, &what, DEMOTE_ADVICE))
+}
+
+/// The source's master keys that a service here lacks. Without any service that answers S3, all are missing.
+fn missing_master_keys(view: &View, job: &str, status: &JobStatus) -> Option<Problem> {
+    let gateways = Vec::from_iter(view.files.records.values().filter(|record| record.has_s3()));
+    let is_everywhere = |id: &String| {
+        !gateways.is_empty()
+            && gateways.iter().all(|record| record.master_keys().is_some_and(|ids| ids.contains(id)))
+    };
+
+    let missing = Vec::from_iter(status.master_keys.iter().filter(|id| !is_everywhere(id)));
+    if missing.is_empty() {
+        return None;
+    }
+
+    let what = format!(
+        "copies stores whose encrypted objects cannot be read here: the services lack the source's master {} {}",
+        plural(missing.len(), "key", "keys"),
+        some_of(&missing)
+    );
+    let remedy = "copy the source's file of master keys to the hosts of `drystone serve`, and name it with --s3-master-key";
+    Some(problem(ProblemKind::BackupLacksKey, job, &what, remedy))
+}
+
+fn unsent_snapshots(view: &View) -> impl Iterator<Item = &Snapshot> {
+    view.layers().unsent().iter().filter_map(|id| view.layers().snapshot(*id))
+}
+
+/// The snapshots with writes that the other site has never got.
+pub(super) fn unsent(view: &View) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for snapshot in unsent_snapshots(view) {
+        let Some(image) = view.image_records().get(&snapshot.image) else { continue };
+        let what =
+            format!("had writes that never reached the other site: snapshot {} keeps them", snapshot.name);
+        let spec = last_word(&format!("{}@{}", image.name, snapshot.name));
+        let remedy =
+            format!("clone the snapshot to look at them; `drystone snap unprotect {spec}` ends this warning");
+        problems.push(Problem::of_image(view, ProblemKind::BackupUnsent, image.id, &what, remedy));
+    }
+    problems
+}
+
+/// The images that [`unsent`] names.
+pub(super) fn unsent_images(view: &View) -> impl Iterator<Item = ImageId> {
+    unsent_snapshots(view).map(|snapshot| snapshot.image)
+}

@@ -1,0 +1,217 @@
+//! Demotion makes an image a standby, and promotion makes a standby writable.
+//!
+//! A promotion is one record, which any process can finish. It first rolls every standby back to its point, which it notes, and
+//! only then opens them. So no member of a group is open while another holds half a stream or a later snapshot.
+
+use super::standby::{self, Standby, end_handover, next_hold};
+use super::{BackupRefusal, Batch};
+use crate::backup::{PROMOTION, Promotion, ROLE_CHANGES, Replica, replica_key};
+use crate::key::LOSSES;
+use crate::txn::images::options_of;
+use crate::txn::snapshots::{self, LayerError, NewSnapshot};
+use crate::txn::{AdminError, Keys, TxnBuilder, generations, image_of, put, require_ready, settings};
+use placement::files::{Kind, is_volume};
+use placement::layers::{self, BackupMark, Snapshot, key_of};
+use placement::restored::RESTORED;
+use placement::{Feature, key};
+use wire::control::MetaRequest;
+use wire::{ImageId, Layer};
+
+/// What a demotion knows of an image beyond its records.
+pub struct Demotion<'a> {
+    /// See `Replica::identity`.
+    pub identity: &'a str,
+    pub group: Option<&'a str>,
+    /// The name of the last snapshot.
+    pub snapshot: &'a str,
+    pub now_ms: u64,
+}
+
+/// Fences an image's users, takes its last snapshot and makes it a standby. Reads `standby::reads`.
+///
+/// A data core hears of the hold before it hears of the snapshot, so every write that it has acknowledged is in the snapshot.
+pub fn demote(keys: &Keys, id: ImageId, demotion: &Demotion<'_>) -> Result<MetaRequest, AdminError> {
+    let image = image_of(keys, id)?;
+    let mut txn = TxnBuilder::new(keys);
+    if image.standby {
+        return Ok(txn.finish());
+    }
+
+    keys.require(Feature::BackupJobs)?;
+    let image = require_ready(image)?;
+    let earlier = standby::snapshots_of(keys, id)?;
+    if earlier.iter().any(|snapshot| snapshot.name == demotion.snapshot) {
+        return Err(AdminError::Exists {
+            kind: "snapshot",
+            name: format!("{}@{}", image.name, demotion.snapshot),
+        });
+    }
+
+    let new = NewSnapshot { image: id, name: demotion.snapshot.to_owned(), period_s: None };
+    let (handover, request) = snapshots::create_marked(keys, &new, demotion.now_ms, |snapshot| {
+        snapshot.backup = Some(BackupMark::Handover);
+        snapshot.protected = true;
+        snapshot.sent_from = Some(demotion.identity.to_owned());
+    })?;
+    txn.include(generations::raise(keys, id, request)?);
+
+    // The other site's job loses its snapshots, which the failback builds on, to this site's.
+    for snapshot in earlier.iter().filter(|snapshot| snapshot.is_of_job()) {
+        let sent_from = Some(demotion.identity.to_owned());
+        txn.put(snapshot.key(), &Snapshot { sent_to: None, sent_from, ..snapshot.clone() })?;
+    }
+
+    let mut options = options_of(keys, id)?;
+    let former: Replica = keys.get(&replica_key(id))?.unwrap_or_default();
+    let replica = Replica {
+        image: id,
+        identity: demotion.identity.to_owned(),
+        term: former.term,
+        job: former.job,
+        group: demotion.group.map(str::to_owned),
+        point_ms: Some(demotion.now_ms),
+        handover: Some(handover.lineage.layer),
+        own_losses: trusted_losses(keys, &earlier)?,
+        stopped: options.fs.stopped,
+        stopped_by_user: options.fs.stopped_by_user,
+        ..Replica::default()
+    };
+    txn.put(replica_key(id), &replica)?;
+
+    options.copy_of = None;
+    options.fs.stopped = is_volume(&image.name);
+    txn.put(key_of(layers::OPTIONS, id), &options)?;
+
+    if keys.contains(&key::holder_alive(id)) {
+        txn.delete(key::holder_alive(id));
+    }
+    standby::close(&mut txn, image)?;
+    Ok(txn.finish())
+}
+
+/// How often the cluster has given data up, unless it has done so since one of the snapshots that a failback may build on.
+fn trusted_losses(keys: &Keys, snapshots: &[Snapshot]) -> Result<Option<u64>, AdminError> {
+    let Some(loss) = keys.items.get(LOSSES) else { return Ok(Some(0)) };
+
+    let bases = snapshots.iter().filter(|snapshot| snapshot.is_of_job() || snapshot.sent_from.is_some());
+    let mut records = bases.filter_map(|snapshot| keys.items.get(&snapshot.key()));
+    if records.any(|record| record.mod_revision <= loss.mod_revision) { Ok(None) } else { keys.get(LOSSES) }
+}
+
+/// The prefixes that [`count_role_change`], [`begin_promotion`] and [`end_promotion`] read.
+pub fn reads() -> Vec<String> {
+    [PROMOTION, ROLE_CHANGES, RESTORED].map(str::to_owned).to_vec()
+}
+
+/// Has the jobs of both sites compare their images again.
+pub fn count_role_change(keys: &Keys) -> Result<MetaRequest, AdminError> {
+    let count: u64 = keys.get(ROLE_CHANGES)?.unwrap_or(0);
+    keys.compare_and_put(ROLE_CHANGES.to_owned(), &(count + 1))
+}
+
+pub fn begin_promotion(keys: &Keys, promotion: &Promotion) -> Result<MetaRequest, AdminError> {
+    if keys.contains(RESTORED) {
+        return Err(LayerError::Restored.into());
+    }
+    if keys.get::<Promotion>(PROMOTION)?.is_some_and(|other| other.id != promotion.id) {
+        return Err(BackupRefusal::Promoting.into());
+    }
+    keys.compare_and_put(PROMOTION.to_owned(), promotion)
+}
+
+pub fn end_promotion(keys: &Keys, promotion: u64) -> Result<MetaRequest, AdminError> {
+    let mut txn = TxnBuilder::new(keys);
+    if is_current(keys, promotion)? {
+        txn.require_unchanged(PROMOTION.to_owned());
+        txn.delete(PROMOTION.to_owned());
+        txn.include(count_role_change(keys)?);
+    }
+    Ok(txn.finish())
+}
+
+fn is_current(keys: &Keys, promotion: u64) -> Result<bool, AdminError> {
+    Ok(keys.get::<Promotion>(PROMOTION)?.is_some_and(|current| current.id == promotion))
+}
+
+/// The standby, unless another process has finished the promotion or its part of it.
+fn awaiting(keys: &Keys, id: ImageId, promotion: u64) -> Result<Option<Standby<'_>>, AdminError> {
+    if !is_current(keys, promotion)? || !image_of(keys, id)?.standby {
+        return Ok(None);
+    }
+    Standby::read(keys, id).map(Some)
+}
+
+/// Rolls a standby back to a point, unless the promotion has chosen one for it already. Reads `standby::reads`.
+pub fn prepare(keys: &Keys, id: ImageId, promotion: u64, point: Layer) -> Result<MetaRequest, AdminError> {
+    let mut txn = TxnBuilder::new(keys);
+    let Some(standby) = awaiting(keys, id, promotion)? else { return Ok(txn.finish()) };
+    if standby.replica.promoting.is_some_and(|(chooser, _)| chooser == promotion) {
+        return Ok(txn.finish());
+    }
+
+    txn.include(standby.rewind(point)?);
+    txn.put(replica_key(id), &Replica { promoting: Some((promotion, point)), ..standby.replica })?;
+    Ok(txn.finish())
+}
+
+/// Opens a standby that is prepared, with its source's settings and the next term. Returns the port and the domains that other stores
+/// have here. Reads `standby::reads`, and for a store `store_addresses::reads`.
+pub fn promote(keys: &Keys, id: ImageId, promotion: u64) -> Result<(Vec<String>, MetaRequest), AdminError> {
+    let Some(standby) = awaiting(keys, id, promotion)? else {
+        return Ok((Vec::new(), TxnBuilder::new(keys).finish()));
+    };
+    let Some((_, point)) = standby.replica.promoting.filter(|(chooser, _)| *chooser == promotion) else {
+        return Err(BackupRefusal::Unsettled(standby.image.name).into());
+    };
+    standby.require_settled_at(point)?;
+
+    // A store's port depends on all other stores.
+    let mut opened =
+        if Kind::of(&standby.image.name) == Some(Kind::Store) { keys.clone() } else { standby.opened()? };
+    standby.open_in(&mut opened)?;
+    let (left_out, application) = settings::apply(&opened, id)?;
+    let applied = opened.after(&application);
+
+    let mut options = options_of(&applied, id)?;
+    options.copy_of = None;
+    options.fs.stopped = standby.replica.stopped;
+    options.fs.stopped_by_user = standby.replica.stopped_by_user;
+
+    let mut txn = standby.txn();
+    txn.include(generations::raise(keys, id, application)?);
+    txn.writes.push(put(key::image(id), &image_of(&applied, id)?)?);
+    txn.put(key_of(layers::OPTIONS, id), &options)?;
+    txn.put(key::hold(id), &next_hold(keys.get(&key::hold(id))?, true))?;
+
+    if let Some(layer) = standby.replica.handover
+        && let Ok(handover) = snapshots::find(keys, id, layer)
+    {
+        txn.put(handover.key(), &end_handover(&handover, layer == point))?;
+    }
+
+    let Replica { identity, term, job, .. } = standby.replica;
+    txn.put(
+        replica_key(id),
+        &Replica { image: id, identity, term: term.saturating_add(1), job, ..Replica::default() },
+    )?;
+    Ok((left_out, Batch::of([txn.finish()]).finish()))
+}
+
+/// Lets an image that was restored from a backup take the place of its original, so that the job continues the same standby. Reads
+/// the image and its replica.
+pub fn inherit_identity(
+    keys: &Keys,
+    id: ImageId,
+    identity: &str,
+    term: u64,
+) -> Result<MetaRequest, AdminError> {
+    require_ready(image_of(keys, id)?)?;
+
+    let mut txn = TxnBuilder::new(keys);
+    txn.require_unchanged(key::image(id));
+    txn.put(
+        replica_key(id),
+        &Replica { image: id, identity: identity.to_owned(), term, ..Replica::default() },
+    )?;
+    Ok(txn.finish())
+}

@@ -1,0 +1,184 @@
+//! Keys, tenants and quotas at two closed sites.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use testbed_system::files::Rig;
+use testbed_system::sending::{MIB, script, words};
+use testbed_system::sites::{Sites, closed_site, create_job, points};
+use testbed_system::{TestCluster, failure, pattern, said, wait_until};
+
+fn create_key(cluster: &TestCluster, name: &str, flags: &str) -> PathBuf {
+    let file = cluster.dir.path().join(format!("{name}.key"));
+    cluster.run(&format!("key create {name} {flags} --output {}", file.display()));
+    file
+}
+
+fn with_key(cluster: &TestCluster, key: &Path, line: &str) -> std::process::Command {
+    let mut command = cluster.command(&words(line));
+    command.env("DRYSTONE_KEY_FILE", key);
+    command
+}
+
+fn succeeds(cluster: &TestCluster, key: &Path, line: &str) -> bool {
+    with_key(cluster, key, line).output().unwrap().status.success()
+}
+
+/// Returns the sites, the job's key, and the second site's secret.
+fn closed_sites(flags: &str) -> (Sites, PathBuf, PathBuf) {
+    let (first, _) = closed_site();
+    let (second, secret) = closed_site();
+    let key = create_key(&first, "offsite", "--role backup");
+    create_job(&second, &first, &format!("--from-key-file {} {flags}", key.display()));
+    (Sites { first, second }, key, secret)
+}
+
+#[test]
+fn neither_site_has_a_key_that_could_harm_the_other() {
+    let (sites, key, _) = closed_sites("--keep 9");
+    let Sites { first, second } = &sites;
+    first.import("a", &pattern(1, 8192));
+    first.run("snap create a@own");
+    let boss = create_key(first, "boss", "--role admin");
+    sites.run();
+    sites.assert_backed_up(&["a"]);
+
+    for line in [
+        "image rm a --yes",
+        "snap rm a@own --yes",
+        "snap create a@s",
+        "image create b -p p -s 1M",
+        "backup demote --yes",
+    ] {
+        assert!(failure(with_key(first, &key, line)).contains("may not"), "{line}");
+    }
+    let from = first.fleet.cluster_flag();
+    second.refuses(
+        &format!("backup create k --from {from} --from-key-file {}", boss.display()),
+        "invalid",
+        "role is not backup",
+    );
+
+    // The source loses everything, and its last backups stay.
+    first.run("image rm a --yes");
+    assert_eq!(sites.run()["retired"][0], "a");
+    second.run("trash restore a");
+    assert_eq!(second.export("a"), pattern(1, 8192));
+
+    first.run("image create b -p p -s 1M");
+    sites.run();
+    first.run("key set offsite --role monitor --yes");
+    second.fails(&["backup", "run", "j"]);
+    assert_eq!(points(second, "b").len(), 1);
+
+    let watcher = create_key(second, "watcher", "--role monitor");
+    let secret = std::fs::read_to_string(&key).unwrap();
+    let seen = with_key(second, &watcher, "meta get /").output().unwrap();
+    let seen = [
+        said(&seen),
+        String::from_utf8(seen.stdout).unwrap(),
+        second.run("log"),
+        second.run("--json backup ls"),
+    ]
+    .concat();
+    assert!(
+        seen.contains("/backups/jobs/j")
+            && !seen.contains(secret.trim())
+            && !seen.contains("/backup-secrets/")
+    );
+
+    second.run("backup promote j --force --yes");
+    assert!(!succeeds(second, &boss, "image ls") && !succeeds(second, &key, "image ls"));
+}
+
+#[test]
+fn keys_are_dormant_until_a_promotion_and_revocations_arrive_between_runs() {
+    let (sites, _, secret) = closed_sites("--keep 9");
+    let Sites { first, second } = sites;
+    let [anna, bob, carl] =
+        ["anna", "bob", "carl"].map(|name| create_key(&first, name, "--tenant --pool p --quota 1G"));
+    for name in ["anna.vm", "bob.vm", "carl.vm"] {
+        first.import(name, &pattern(1, 8192));
+    }
+    first.run("s3 create main --port none");
+    second.run("backup run j");
+    assert!(!succeeds(&second, &anna, "image ls"));
+
+    script(&first, "key rm bob --yes; key edit carl --suspend --yes");
+    let second = Rig::on(second, Some(secret), 1);
+    wait_until("the revocations", || {
+        let accounts = second.cluster.run("meta get /backup-secrets/accounts/j/carl");
+        accounts.replace([' ', '\\'], "").contains("\"is_suspended\":true")
+    });
+    assert_eq!(points(&second.cluster, "anna.vm").len(), 1);
+
+    // Suspended tenants are still backed up.
+    assert_eq!(second.cluster.data("backup run j")["images"], 4);
+    let plan = second.cluster.run("backup promote j --force --dry-run");
+    assert!(plan.contains("access keys") && plan.contains("anna"), "{plan}");
+
+    second.cluster.run("backup promote j --force --yes");
+    assert!(succeeds(&second.cluster, &anna, "image export anna.vm -"));
+    assert!(!succeeds(&second.cluster, &anna, "image export bob.vm -"));
+    assert!(
+        !succeeds(&second.cluster, &bob, "image ls")
+            && !succeeds(&second.cluster, &carl, "image export carl.vm -")
+    );
+    assert!(second.cluster.run("key info anna").contains("1 GiB"));
+}
+
+#[test]
+fn a_tenant_neither_removes_the_jobs_snapshot_nor_pays_for_it() {
+    let (sites, ..) = closed_sites("--keep 9");
+    let anna = create_key(&sites.first, "anna", "--tenant --pool p --quota 1G");
+    sites.first.import("anna.vm", &pattern(1, MIB as usize));
+    sites.run();
+
+    let snapshot = points(&sites.second, "anna.vm").pop().unwrap();
+    let refusal = failure(with_key(&sites.first, &anna, &format!("snap rm anna.vm@{snapshot} --yes")));
+    assert!(refusal.contains("belongs to a backup job"), "{refusal}");
+    assert!(sites.first.run("meta get /snapshots/").replace([' ', '\\'], "").contains("\"exempt\":true"));
+}
+
+/// Passes connections on to `target`. Returns its own address, and all that the target has sent.
+fn relay(target: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let heard = Arc::new(Mutex::new(Vec::new()));
+
+    let record = Arc::clone(&heard);
+    std::thread::spawn(move || {
+        let (mut client, _) = listener.accept().unwrap();
+        let mut server = TcpStream::connect(target).unwrap();
+        let mut upward = (client.try_clone().unwrap(), server.try_clone().unwrap());
+        std::thread::spawn(move || std::io::copy(&mut upward.0, &mut upward.1));
+
+        let mut buffer = [0; 4096];
+        while let Ok(length @ 1..) = server.read(&mut buffer) {
+            record.lock().unwrap().extend_from_slice(&buffer[..length]);
+            if client.write_all(&buffer[..length]).is_err() {
+                break;
+            }
+        }
+    });
+    (address, heard)
+}
+
+#[test]
+fn a_jobs_connection_is_encrypted_although_the_source_does_not_encrypt() {
+    let (source, _) = closed_site();
+    source.run("image create telltale -p p -s 1M");
+
+    for (role, is_readable) in [("monitor", true), ("backup", false)] {
+        let key = create_key(&source, role, &format!("--role {role}"));
+        let (address, heard) = relay(source.fleet.controls()[0]);
+        let output =
+            with_key(&source, &key, &format!("meta get /images/ --cluster {address}")).output().unwrap();
+
+        assert!(String::from_utf8(output.stdout).unwrap().contains("telltale"));
+        let heard = heard.lock().unwrap();
+        assert!(heard.len() > 200);
+        assert_eq!(heard.windows(8).any(|bytes| bytes == b"telltale"), is_readable, "{role}");
+    }
+}

@@ -1,0 +1,199 @@
+//! Promotion, demotion and the way back.
+
+use drystone::OpenMode;
+use meta::backup::{PROMOTION, Promotion};
+use meta::problems::ProblemKind;
+use meta::txn::backup::{roles, standby};
+use rustix::process::{Pid, Signal, kill_process};
+use testbed_system::files::Rig;
+use testbed_system::restoring::{lose_metadata, revive};
+use testbed_system::sending::{MIB, script, snapshots, write};
+use testbed_system::sites::{Sites, await_problem, copy_of, create_job, last_point, points, problem};
+use testbed_system::{TestCluster, wait_until};
+
+fn snapshot_named(cluster: &TestCluster, image: &str, prefix: &str) -> Vec<u8> {
+    let names = snapshots(cluster, image);
+    let name = names.iter().find(|name| name.starts_with(prefix)).unwrap_or_else(|| panic!("{names:?}"));
+    cluster.export(&format!("{image}@{name}"))
+}
+
+#[test]
+fn a_planned_change_of_sites_and_back_loses_nothing_and_sends_only_changes() {
+    let sites = Sites::new(&["a", "b"], "--keep 9");
+    let Sites { first, second } = &sites;
+    sites.run();
+    create_job(first, second, "--keep 9");
+
+    let open = first.client().open("a", OpenMode::ReadWrite).unwrap();
+    open.write_at(MIB, &[5; 4096]).unwrap();
+    first.refuses("backup demote --yes", "in_use", "a");
+    first.import("new", &[6; 8192]);
+    let contents = ["a", "b", "new"].map(|image| first.export(image));
+
+    first.run("backup demote --yes --force");
+    assert!(open.write_at(0, &[9; 4096]).is_err());
+    second.run("backup promote j --yes");
+    assert!(["a", "b", "new"].map(|image| second.export(image)) == contents);
+
+    write(second, "a", 10, 2 * MIB, 4096);
+    assert_eq!(first.data("backup run j")["data_bytes"], 4096);
+    write(second, "b", 11, 0, 4096);
+    let contents = ["a", "b", "new"].map(|image| second.export(image));
+
+    second.run("backup demote --yes");
+    first.run("backup promote j --yes");
+    assert!(["a", "b", "new"].map(|image| first.export(image)) == contents);
+    assert_eq!(copy_of(first, "a")["term"], 2);
+
+    write(first, "a", 12, 0, 4096);
+    assert_eq!(sites.run()["data_bytes"], 4096);
+    sites.assert_backed_up(&["a", "b", "new"]);
+    for site in [first, second] {
+        assert_eq!(problem(site, ProblemKind::BackupUnsent), None);
+        assert_eq!(problem(site, ProblemKind::BackupSplit), None);
+    }
+    let log = first.run("log");
+    assert!(log.contains("demoted") && log.contains("promoted") && !log.contains("/image"), "{log}");
+}
+
+#[test]
+fn a_hung_receiver_and_half_a_group_leave_no_trace_in_what_is_promoted() {
+    let sites = Sites::new(&["data", "log"], "--keep 9");
+    script(&sites.first, "image label data backup.group=db; image label log backup.group=db");
+    sites.run();
+    let contents = ["data", "log"].map(|image| sites.first.export(image));
+
+    write(&sites.first, "data", 10, 0, 4096);
+    let mut run = sites.start_slow_run("log", 11);
+    kill_process(Pid::from_child(&run), Signal::STOP).unwrap();
+
+    sites.second.refuses("backup promote j --force --yes --image log", "invalid", "part of a group");
+    sites.second.run("backup promote j --force --yes");
+    assert!(["data", "log"].map(|image| sites.second.export(image)) == contents);
+
+    kill_process(Pid::from_child(&run), Signal::CONT).unwrap();
+    assert!(!run.wait().unwrap().success());
+    assert!(["data", "log"].map(|image| sites.second.export(image)) == contents);
+    write(&sites.second, "log", 12, 0, 4096);
+}
+
+#[test]
+fn a_service_finishes_a_promotion_whose_command_has_died() {
+    let sites = Sites::new(&["a", "b"], "");
+    sites.run();
+    let Sites { first, second } = sites;
+
+    let mut admin = second.admin();
+    let promotion =
+        Promotion { id: 1, job: Some("j".into()), includes_unowned: false, images: Vec::new(), at_ms: None };
+    admin.apply("it", &roles::reads(), |keys| roles::begin_promotion(keys, &promotion)).unwrap();
+    let image = admin.image("a").unwrap().id;
+    let point = admin.snapshots(image).unwrap()[0].lineage.layer;
+    admin.apply("it", &standby::reads(&[image]), |keys| roles::prepare(keys, image, 1, point)).unwrap();
+    admin.change("it", &standby::reads(&[image]), |keys| roles::promote(keys, image, 1)).unwrap();
+    write(&second, "a", 10, 0, 4096);
+    let written = second.export("a");
+
+    let rig = Rig::on(second, None, 1);
+    wait_until("the promotion to end", || admin.value::<Promotion>(PROMOTION).unwrap().is_none());
+    assert!(rig.cluster.export("a") == written && rig.cluster.export("b") == first.export("b"));
+    assert_eq!(["a", "b"].map(|image| copy_of(&rig.cluster, image)["term"].clone()), [1, 1]);
+}
+
+#[test]
+fn a_site_that_returns_is_warned_and_keeps_what_it_has_never_sent() {
+    let sites = Sites::new(&["a", "b"], "--keep 9");
+    let Sites { first, second } = &sites;
+    sites.run();
+    create_job(first, second, "--keep 9");
+
+    second.run("backup promote j --force --yes");
+    write(second, "a", 10, MIB, 4096);
+    write(first, "a", 11, 2 * MIB, 4096);
+    let [unsent, promoted] = [first, second].map(|site| site.export("a"));
+
+    // Neither site overwrites or stops the other.
+    for site in [first, second] {
+        assert!(site.fails(&["backup", "run", "j"]).contains("writable at both sites"));
+        assert!(await_problem(site, ProblemKind::BackupSplit).contains("\"error\""));
+    }
+    write(first, "a", 11, 2 * MIB, 4096);
+    assert!(first.export("a") == unsent && second.export("a") == promoted);
+
+    first.run("backup demote --yes");
+    assert_eq!(first.data("backup run j")["data_bytes"], 4096);
+    assert!(last_point(first, "a") == promoted && snapshot_named(first, "a", "demoted-") == unsent);
+    let warning = await_problem(first, ProblemKind::BackupUnsent);
+    assert!(warning.contains("a@demoted-"), "{warning}");
+    assert!(!first.data("status")["problem_list"].to_string().contains("b@demoted-"));
+
+    sites.run();
+    create_job(first, second, "--keep 1 --replace --yes");
+    script(first, "backup run j; backup run j");
+    assert!(snapshot_named(first, "a", "demoted-") == unsent);
+    for site in [first, second] {
+        assert_eq!(problem(site, ProblemKind::BackupSplit), None);
+    }
+}
+
+#[test]
+fn a_standby_never_receives_from_a_lower_term() {
+    let sites = Sites::new(&["a"], "--keep 1");
+    sites.run();
+    sites.second.run("backup promote j --force --yes");
+    write(&sites.second, "a", 10, 0, 4096);
+    let promoted = sites.second.export("a");
+
+    sites.second.run("backup demote --yes");
+    assert!(sites.second.fails(&["backup", "run", "j"]).contains("promoted here last"));
+    sites.second.run("backup promote j --force --yes");
+    assert!(sites.second.export("a") == promoted);
+    assert_eq!(problem(&sites.second, ProblemKind::BackupUnsent), None);
+}
+
+#[test]
+fn restored_metadata_that_has_forgotten_a_promotion_loses_no_write() {
+    let mut sites = Sites::new(&["a"], "--keep 9");
+    sites.run();
+    let backup = sites.second.dir.path().join("backup").display().to_string();
+    script(&sites.second, &format!("meta backup {backup}; backup promote j --force --yes"));
+    write(&sites.second, "a", 10, MIB, 4096);
+    let promoted = sites.second.export("a");
+
+    sites.second.fleet.stop_all().unwrap();
+    lose_metadata(&sites.second, 0);
+    revive(&sites.second, 0, &["restore", &backup]);
+    sites.second.start_node(0);
+    sites.second.settle();
+    sites.second.refuses("backup run j", "busy", "meta confirm");
+    sites.second.refuses("backup promote j --force --yes", "busy", "meta confirm");
+
+    testbed_system::restoring::confirm(&sites.second);
+    sites.run();
+    await_problem(&sites.second, ProblemKind::BackupUnsent);
+    assert!(snapshot_named(&sites.second, "a", "unsent-") == promoted);
+    sites.assert_backed_up(&["a"]);
+}
+
+#[test]
+fn a_promotion_goes_back_to_an_earlier_point_and_a_drill_disturbs_nothing() {
+    let sites = Sites::new(&["a"], "--keep 9");
+    sites.run();
+    let earlier = sites.first.export("a");
+    let earlier_ms = copy_of(&sites.second, "a")["points"][0]["created_ms"].as_u64().unwrap();
+    let mut admin = sites.second.admin();
+    wait_until("the next second", || admin.clock().unwrap().date_ms / 1000 > earlier_ms / 1000);
+
+    sites.second.run("backup drill j --prefix drill-");
+    assert!(sites.second.export("drill-a") == earlier);
+    write(&sites.second, "drill-a", 10, 0, 4096);
+    sites.second.refuses("backup drill j --prefix drill-", "exists", "drill-a");
+
+    write(&sites.first, "a", 11, 0, 4096);
+    sites.run();
+    sites.assert_backed_up(&["a"]);
+
+    sites.second.ok(&["backup", "promote", "j", "--force", "--yes", "--at", &meta::date::date(earlier_ms)]);
+    assert!(sites.second.export("a") == earlier);
+    assert_eq!(points(&sites.second, "a").len(), 2);
+}

@@ -1,0 +1,80 @@
+//! The way back without a change of roles.
+
+use serde_json::Value;
+use testbed_system::TestCluster;
+use testbed_system::files::Rig;
+use testbed_system::sending::{MIB, script, snapshots, write};
+use testbed_system::sites::{Sites, create_job, points, site};
+
+#[test]
+fn one_image_returns_beside_its_original_or_in_its_place() {
+    let sites = Sites::new(&["a", "b"], "--keep 9");
+    sites.run();
+    let contents = sites.first.export("a");
+    write(&sites.first, "a", 10, 0, 4096);
+    let spoiled = sites.first.export("a");
+    let restore = format!("backup restore j a --yes --to {}", sites.first.fleet.cluster_flag());
+
+    sites.second.refuses(&restore, "invalid", "--overwrite");
+    sites.second.run(&format!("{restore} --as old"));
+    assert!(sites.first.export("old") == contents && sites.first.export("a") == spoiled);
+
+    sites.second.run(&format!("{restore} --overwrite"));
+    assert!(sites.first.export("a") == contents);
+    let kept = snapshots(&sites.first, "a").into_iter().find(|name| name.starts_with("kept-")).unwrap();
+    assert!(sites.first.export(&format!("a@{kept}")) == spoiled);
+
+    sites.run();
+    sites.assert_backed_up(&["a", "b", "old"]);
+    sites.second.refuses(&restore, "invalid", "--overwrite");
+}
+
+/// All that was set for the images, and nothing that names a cluster's own numbers.
+fn settings(cluster: &TestCluster) -> Vec<Value> {
+    let mut admin = cluster.admin();
+    let mut images = admin.images().unwrap();
+    images.sort_by_key(|image| image.name.clone());
+
+    let describe = |image: &placement::Image| {
+        let options = admin.options(image.id).unwrap();
+        let settings = meta::txn::settings::of(image, &options);
+        serde_json::json!([image.name, image.disk_bytes(), image.importing, settings, options.fs.stopped])
+    };
+    images.iter().map(describe).collect()
+}
+
+#[test]
+fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
+    let Sites { first, second } = Sites::new(&["base"], "--keep 9");
+    let first = Rig::on(first, None, 1);
+    let file = first.cluster.dir.path().join("object").display().to_string();
+    std::fs::write(&file, "a cat").unwrap();
+    script(
+        &first.cluster,
+        &format!(
+            "snap create base@gold; image clone base@gold vm; image label vm owner=anna; image set vm --iops 5000; \
+             snap schedule vm --weekly 3; fs create home --quota 1G; fs export home --to 127.0.0.1; fs create idle; fs stop idle --yes; \
+             s3 create main --port none; s3 key create anna; s3 bucket create photos --owner anna; s3 object put {file} photos cat"
+        ),
+    );
+    write(&first.cluster, "vm", 10, MIB, 4096);
+    second.run("backup run j");
+    assert_eq!(second.data("status")["health"], "ok");
+
+    let third = Rig::on(site(), None, 1);
+    second.run(&format!("backup restore j --yes --to {}", third.cluster.fleet.cluster_flag()));
+    assert!(third.cluster.run("image info vm").contains("base@gold"));
+
+    // The job goes on from the new cluster with the same standbys.
+    create_job(&second, &third.cluster, "--keep 9 --replace --yes");
+    assert!(second.data("backup run j")["data_bytes"].as_u64().unwrap() < MIB);
+    assert_eq!(points(&second, "vm").len(), 2);
+
+    second.run("backup promote j --force --yes");
+    let second = Rig::on(second, None, 1);
+    for site in [&third.cluster, &second.cluster] {
+        assert_eq!(settings(site), settings(&first.cluster));
+        assert!(site.export("vm") == first.cluster.export("vm"));
+        assert_eq!(site.run("s3 object get photos cat -"), "a cat");
+    }
+}
