@@ -2,7 +2,7 @@
 //! the attach service, or by QEMU's block layer in `qemu-storage-daemon`, which goes on by NBD, or to Ceph. Nobody polls.
 
 use crate::attached::{Service, retry};
-use crate::compare::wait_until_idle;
+use crate::compare::{EACH_IMAGE_BYTES, wait_until_idle};
 use crate::front::{self, Requests};
 use crate::layers::Effort;
 use crate::report::{Measured, Report};
@@ -10,7 +10,7 @@ use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, IMAGE, Setting, Shape, cpu_of, io};
 use crate::{Args, progress};
 use admin::Error;
-use demo::fio::{FioResult, Target};
+use demo::fio::FioResult;
 use serde_json::json;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -20,7 +20,6 @@ use testbed_vhost_front::{DEPTH, Layout, Notifications};
 /// What the column R holds in these rows.
 pub const YARDSTICKS: &str =
     "R of guest-…: fio with our engine. guest-nbd-… goes through qemu-storage-daemon";
-const IMAGE_BYTES: u64 = 192 << 20;
 /// Those of a request of 256 KiB.
 const LARGE_PAGES: usize = 64;
 /// Kicks, and interrupts, for a request in a full queue of the attach service.
@@ -48,7 +47,6 @@ const fn large(name: &'static str, backend: Backend, rw: &'static str) -> Work {
     Work { row, backend, pages: LARGE_PAGES }
 }
 
-/// Large reads come first, while the image is in order.
 static WORK: [Work; 12] = [
     large("guest-vhost-read-256k-d16", Backend::AttachService, "randread"),
     large("guest-nbd-read-256k-d16", Backend::Qemu, "randread"),
@@ -126,7 +124,7 @@ impl Work {
             pages: self.pages,
             layout: Layout::Scattered,
             depth: self.row.depth as u16,
-            image_bytes: IMAGE_BYTES,
+            image_bytes: EACH_IMAGE_BYTES,
         };
 
         let before = cpu_of(servers)?;
@@ -174,10 +172,11 @@ impl System {
     }
 }
 
-/// A cluster whose image has been written.
+/// A cluster whose image has been aged.
 fn start(build: &Build, dir: &Path) -> Result<Setting, Error> {
-    let setting = Setting::of(build, dir, Shape { flags: &["--spin-us=0"], ..Shape::usual(IMAGE_BYTES) })?;
-    setting.overwrite(&setting.image_target())?;
+    let shape = Shape { flags: &["--spin-us=0"], ..Shape::aged(EACH_IMAGE_BYTES) };
+    let mut setting = Setting::of(build, dir, shape)?;
+    setting.age()?;
     Ok(setting)
 }
 
@@ -267,10 +266,7 @@ pub fn in_turn(
     let own = Box::new(start(&build, &args.dir)?);
     let other = match args.against.clone().map(Build) {
         Some(build) => System::Drystone { setting: Box::new(start(&build, &args.dir)?), build },
-        None => {
-            own.overwrite(&Target::Rbd(IMAGE.into()))?;
-            System::Ceph { pids: args.ceph.clone() }
-        }
+        None => System::Ceph { pids: args.ceph.clone() },
     };
     let mut systems = [other, System::Drystone { build, setting: own }];
     let servers: Vec<u32> = systems.iter().flat_map(System::pids).collect();
