@@ -32,12 +32,15 @@ impl DataCore {
     }
 
     /// Writing what a scan has just read takes a fraction of the scan's own work, and far less than moving it later. So it counts as
-    /// part of the scan, and not against the background's share. Like other moves, it waits for recovery.
+    /// part of the scan, and not against the background's share. It begins only in the gaps between clients' changes, whose commits it
+    /// would lengthen. Like other moves, it waits for recovery.
     fn rewrite_scanned(&mut self, env: &mut dyn Env) {
         let shared = &mut self.shared;
-        if shared.rounds.background_recoveries > 0
-            || !shared.slices.iter().filter_map(flash_store).any(SliceStore::has_scanned)
-        {
+        let has_scanned = shared.slices.iter().filter_map(flash_store).any(SliceStore::has_scanned);
+        if !has_scanned || shared.rounds.background_recoveries > 0 {
+            return;
+        }
+        if shared.share.has_member_changes() || shared.ops.iter().any(|(_, op)| op.is_in_flight()) {
             return;
         }
 

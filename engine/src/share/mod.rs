@@ -103,6 +103,10 @@ impl BackgroundShare {
         self.clients.add(now.since(arrived));
     }
 
+    pub(crate) fn has_member_changes(&self) -> bool {
+        self.member_changes > 0
+    }
+
     #[inline]
     pub(crate) fn is_window_over(&self, now: Mono) -> bool {
         now >= self.window_end

@@ -57,9 +57,9 @@ fn many_pieces_share_one_flush_and_a_lone_write_needs_none() {
         operations_until_acknowledged(&mut env, &mut store)
     };
 
-    assert!(matches!(operations(with_cache(), BATCH), [0, 4.., 1]));
+    assert!(matches!(operations(with_cache(), BATCH), [0, (4..), 1]));
     assert!(matches!(operations(with_cache(), 1), [1..=2, 0, 0]));
-    assert!(matches!(operations(DiskKind::default(), BATCH), [4.., 0, 0]));
+    assert!(matches!(operations(DiskKind::default(), BATCH), [(4..), 0, 0]));
 }
 
 /// Whether all writes of such a commit are there, after a power cut at its acknowledgement.
