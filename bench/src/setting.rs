@@ -8,13 +8,15 @@ use admin::health::ClusterStatus;
 use admin::scrape::{DataCoreCounters, data_core_sum, scrape};
 use demo::fio::{FioJob, FioResult, FioRun, Target};
 use demo::fleet::fleet_counters;
-use demo::fleet::{Fleet, FleetPlan};
+use demo::fleet::{Fleet, FleetNode, FleetPlan};
 use drystone::KeySource;
 use engine_control::txn::clones::{self, NewClone};
 use engine_control::txn::spread::SpreadChange;
 use engine_control::txn::{PoolSpec, create_pool_on, reads_create_pool};
 use placement::layers::Snapshot;
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -344,8 +346,22 @@ impl Setting {
     /// written: a file on tmpfs gets its memory when a page is first touched, which costs as much as a whole write and which
     /// no drive has.
     pub fn overwrite(&self, target: &Target) -> Result<(), Error> {
+        if self.passes <= PASSES_MAX {
+            self.allocate_disks()?;
+        }
+
         let extra = vec![format!("--size={}", self.image_bytes), format!("--loops={}", self.passes)];
         self.run(&FioJob { name: "fill".into(), rw: "write", bs: "1m", depth: 16, extra }, target).map(|_| ())
+    }
+
+    /// Large writes use the same free runs again and again, so they alone would leave parts of the files untouched.
+    fn allocate_disks(&self) -> Result<(), Error> {
+        let allocate = |path: &PathBuf| {
+            let file = File::options().write(true).open(path)?;
+            Ok(fallocate(&file, FallocateFlags::empty(), 0, file.metadata()?.len())?)
+        };
+        let mut disks = self.fleet.nodes.iter().flat_map(FleetNode::disks);
+        disks.try_for_each(allocate).map_err(io("allocate a disk's file"))
     }
 
     /// Runs a row on a target.
