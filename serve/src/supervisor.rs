@@ -400,7 +400,8 @@ impl Supervisor {
 
         // A service has to know the date before it can take over a store.
         let may_lead_store = self.keyring.is_some() && self.view.volumes(Kind::Store).next().is_some();
-        if !self.leaders.is_empty() || may_lead_store {
+        let has_backup_work = !self.view.backups.jobs.is_empty() || self.view.backups.is_promoting;
+        if !self.leaders.is_empty() || may_lead_store || has_backup_work {
             let is_urgent = !self.leaders.is_empty() || self.readings.date.is_none();
             let interval_ms = if is_urgent { SPACE_POLL_MS } else { DATE_POLL_MS };
             self.readings.refresh(&mut self.event_loop, &self.view, now, interval_ms);

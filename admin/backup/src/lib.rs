@@ -16,6 +16,7 @@ pub mod operations;
 mod points;
 pub mod promotion;
 pub mod run;
+mod scans;
 mod site;
 mod source;
 

@@ -6,7 +6,6 @@
 
 mod batch;
 mod prune;
-mod scans;
 mod selection;
 mod transfer;
 mod upkeep;

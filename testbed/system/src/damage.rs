@@ -13,7 +13,7 @@ pub fn places_of(disk: &Path, contents: &[u8]) -> Vec<u64> {
     places
 }
 
-fn find_places(disk: &Path, contents: &[u8]) -> Vec<u64> {
+pub(crate) fn find_places(disk: &Path, contents: &[u8]) -> Vec<u64> {
     let file = std::fs::OpenOptions::new().read(true).open(disk).unwrap();
     let mut block = vec![0; BLOCK];
     let mut places = Vec::new();

@@ -3,6 +3,8 @@
 /// The modules of `gate` and `nightly` whose tests damage, copy, replace or read a node's disk, and need all of its data to be on it.
 const WITH_ONE_DISK: &[&str] = &[
     "admin",
+    "backups::failover",
+    "backups::jobs",
     "cluster::bad_input",
     "cluster::founding",
     "cluster::opening",

@@ -1,5 +1,6 @@
 //! Two sites, of which the second pulls from the first by the backup job `j`.
 
+use crate::files::rig::Rig;
 use crate::sending::{MIB, script, write};
 use crate::{TestCluster, pattern, said, wait_until};
 use meta::problems::ProblemKind;
@@ -28,6 +29,13 @@ pub fn closed_site() -> (TestCluster, PathBuf) {
     cluster.fleet.variables.push(("DRYSTONE_KEY_FILE", secret.clone().into()));
     cluster.run("pool create p --copies 1 --pgs 8");
     (cluster, secret)
+}
+
+/// Starts one service. A closed cluster needs the file of its secret.
+pub fn serve(cluster: TestCluster, secret: Option<PathBuf>) -> Rig {
+    let mut rig = Rig::unstarted(cluster, secret, 1);
+    rig.start_service(0);
+    rig
 }
 
 /// Has `cluster` pull from `source` by the job `j`.
@@ -106,13 +114,10 @@ impl Sites {
         create_job(&self.second, &self.first, "--keep 9 --bandwidth 200K --replace --yes");
         let child = spawn(&self.second, "backup run j");
 
-        let mut admin = self.second.admin();
-        let first_block = pattern(seed, 4 * MIB as usize)[..4096].to_vec();
-        wait_until("the stream to begin", || {
-            let Ok(standby) = admin.image(image) else { return false };
-            let is_receiving = admin.options(standby.id).unwrap().receiving.is_some();
-            is_receiving
-                && !crate::damage::places_of(&self.second.fleet.nodes[0].disk, &first_block).is_empty()
+        let data = pattern(seed, 4 * MIB as usize);
+        wait_until("some of the stream to arrive", || {
+            let disk = &self.second.fleet.nodes[0].disk;
+            data.chunks(MIB as usize).any(|part| !crate::damage::find_places(disk, &part[8192..]).is_empty())
         });
         child
     }

@@ -4,13 +4,14 @@ use super::{contact_of, key_of, matching, require_no_failures, time_of, warning_
 use crate::accounts::{self, Activations};
 use crate::points::{Choice, Chosen};
 use crate::promotion::adopt_s3_endpoint;
+use crate::scans::Scanner;
 use crate::site::{Entry, Site};
 use admin::cluster::{Cluster, Contact};
 use admin::context::{Context, ProgressEvent};
 use admin::data::stream::local::LocalReceiver;
+use admin::data::stream::parents;
 use admin::data::stream::remote::Route;
 use admin::data::stream::replicate::{SendJob, SendReport, replicate, source_identity};
-use admin::data::stream::{parents, settings};
 use admin::data::transfer::TransferOptions;
 use admin::operations::fields::SecretText;
 use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
@@ -96,12 +97,25 @@ fn is_leftover(
     standby: &Entry,
 ) -> Result<bool, Error> {
     let sender = source_identity(site.cluster, &standby.image, &standby.options);
-    let is_filling = there.options.receiving.as_ref().is_some_and(|claim| {
-        claim.stage == placement::layers::Stage::Filling && claim.sender.as_ref() == Some(&sender)
-    });
-    let is_copy =
-        there.options.copy_of.as_ref().is_some_and(|copy| copy.source == sender && !copy.is_original);
-    Ok(is_filling || (is_copy && settings::is_unused_copy(destination, &there.options)?))
+    if there.image.importing {
+        return Ok(there
+            .options
+            .receiving
+            .as_ref()
+            .is_some_and(|claim| claim.sender.as_ref() == Some(&sender)));
+    }
+
+    let Some(copy) = there.options.copy_of.as_ref().filter(|copy| copy.source == sender) else {
+        return Ok(false);
+    };
+    let Some(last) = destination.snapshot_at(there.id(), copy.layer)?.filter(|last| !last.hidden) else {
+        return Ok(false);
+    };
+
+    let mut scanner = Scanner::new(&|| false);
+    let is_unwritten = scanner.is_equal(destination, &there.image, None, &last);
+    scanner.close(destination);
+    is_unwritten
 }
 
 impl RestoreImages {

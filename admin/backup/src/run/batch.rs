@@ -4,10 +4,10 @@
 
 use super::Run;
 use super::prune;
-use super::scans::Scanner;
 use super::selection::{Member, Unit};
 use super::transfer::Puller;
 use crate::commit::{commit_each, commit_to_images};
+use crate::scans::Scanner;
 use crate::site::Snapshots;
 use admin::words::dated_name;
 use admin::{Error, Failure as _, Kind};

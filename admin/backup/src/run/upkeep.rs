@@ -1,10 +1,10 @@
 //! What a run does to standbys without a stream: it follows the source's removals and renames, and looks after a restore.
 
 use super::Run;
-use super::scans::Scanner;
 use super::selection::Selection;
 use crate::commit::{commit_each, commit_to_images, settle_images};
 use crate::points::retired_for_s;
+use crate::scans::Scanner;
 use crate::site::{Entry, Site, Snapshots};
 use crate::source::{JobSource, change_status};
 use admin::Error;

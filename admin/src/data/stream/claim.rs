@@ -88,8 +88,9 @@ impl Claim {
         takeover: Takeover<'_>,
         upstream: Option<&Upstream>,
     ) -> Result<Self, Error> {
-        // Only imports can have an importing image open, and a new claim fences those.
-        let is_forced = image.state() == ImageState::Importing && takeover.fences(cluster, image)?;
+        // Only imports can have an importing image open, and a new claim fences those. A demotion has fenced a standby's users.
+        let is_forced = image.state() == ImageState::Importing
+            && (upstream.is_some() || takeover.fences(cluster, image)?);
         let check = |cluster: &mut Cluster| if is_forced { Ok(()) } else { check_importable(cluster, image) };
 
         let owner = random_u128()? as u64;

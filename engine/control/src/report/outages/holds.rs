@@ -38,6 +38,11 @@ fn present_hold(mirror: &Mirror, image: ImageId) -> Option<Hold> {
 }
 
 fn record_line(mirror: &Mirror, view: &View, image: ImageId, new: &Hold) -> Option<OutageLine> {
+    // Each stream of a backup job changes its standby's hold twice.
+    if view.image_records().get(&image).is_some_and(|record| record.standby) {
+        return None;
+    }
+
     let name = named(view, image);
     let number = new.number;
     let is_disk = !view.volume_images().contains(&image);

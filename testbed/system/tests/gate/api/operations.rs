@@ -208,7 +208,7 @@ fn only_an_administrator_has_the_service_send_an_image() {
 #[test]
 fn a_backup_job_is_managed_through_the_service() {
     let [rig, source] = [(); 2].map(|()| ApiRig::closed(1));
-    let api = rig.admin();
+    let [api, remote] = [&rig, &source].map(ApiRig::admin);
     source.ok("image create a --pool p --size 1M");
     let address = source.cluster.fleet.cluster_flag();
 
@@ -217,12 +217,12 @@ fn a_backup_job_is_managed_through_the_service() {
     let plan = api.post("backup/create?dry_run=true", job.clone()).ok();
     assert!(plan["command"].as_str().unwrap().contains("--from-key-file FILE"), "{plan}");
 
-    let restore = json!({"job": "j", "as": "b", "to": address, "to_key": source.admin().key});
+    let restore = json!({"job": "j", "as": "b", "to": address, "to_key": remote.key});
     api.post("backup/create", job).ok();
     api.post("backup/run", json!({"name": "j"})).ok();
     api.post("backup/drill", json!({"job": "j", "prefix": "drill-"})).ok();
     api.post("backup/restore", restore).ok();
-    source.admin().post("backup/demote", json!({"images": ["a"]})).ok();
+    remote.post("backup/demote", json!({})).ok();
     api.post("backup/promote", json!({"job": "j"})).ok();
     api.post("backup/rm", json!({"name": "j"})).ok();
     rig.ok("image resize a --size 2M");

@@ -1,12 +1,14 @@
 //! Keys, tenants and quotas at two closed sites.
 
+use admin::cluster::Contact;
+use drystone::KeySource;
+use placement::{Node, key};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use testbed_system::files::Rig;
 use testbed_system::sending::{MIB, script, words};
-use testbed_system::sites::{Sites, closed_site, create_job, points};
+use testbed_system::sites::{Sites, closed_site, create_job, points, serve};
 use testbed_system::{TestCluster, failure, pattern, said, wait_until};
 
 fn create_key(cluster: &TestCluster, name: &str, flags: &str) -> PathBuf {
@@ -106,7 +108,7 @@ fn keys_are_dormant_until_a_promotion_and_revocations_arrive_between_runs() {
     assert!(!succeeds(&second, &anna, "image ls"));
 
     script(&first, "key rm bob --yes; key edit carl --suspend --yes");
-    let second = Rig::on(second, Some(secret), 1);
+    let second = serve(second, Some(secret));
     wait_until("the revocations", || {
         let accounts = second.cluster.run("meta get /backup-secrets/accounts/j/carl");
         accounts.replace([' ', '\\'], "").contains("\"is_suspended\":true")
@@ -125,7 +127,7 @@ fn keys_are_dormant_until_a_promotion_and_revocations_arrive_between_runs() {
         !succeeds(&second.cluster, &bob, "image ls")
             && !succeeds(&second.cluster, &carl, "image export carl.vm -")
     );
-    assert!(second.cluster.run("key info anna").contains("1 GiB"));
+    assert!(second.cluster.run("--json key info anna").contains(&(1 << 30).to_string()));
 }
 
 #[test]
@@ -141,44 +143,53 @@ fn a_tenant_neither_removes_the_jobs_snapshot_nor_pays_for_it() {
     assert!(sites.first.run("meta get /snapshots/").replace([' ', '\\'], "").contains("\"exempt\":true"));
 }
 
-/// Passes connections on to `target`. Returns its own address, and all that the target has sent.
-fn relay(target: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
+/// Passes connections on to `target`, and adds all that it sends to `heard`. Returns its own address.
+fn relay(target: SocketAddr, heard: &Arc<Mutex<Vec<u8>>>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let heard = Arc::new(Mutex::new(Vec::new()));
 
-    let record = Arc::clone(&heard);
+    let heard = Arc::clone(heard);
     std::thread::spawn(move || {
-        let (mut client, _) = listener.accept().unwrap();
-        let mut server = TcpStream::connect(target).unwrap();
-        let mut upward = (client.try_clone().unwrap(), server.try_clone().unwrap());
-        std::thread::spawn(move || std::io::copy(&mut upward.0, &mut upward.1));
+        for mut client in listener.incoming().flatten() {
+            let Ok(mut server) = TcpStream::connect(target) else { return };
+            let mut upward = (client.try_clone().unwrap(), server.try_clone().unwrap());
+            std::thread::spawn(move || std::io::copy(&mut upward.0, &mut upward.1));
 
-        let mut buffer = [0; 4096];
-        while let Ok(length @ 1..) = server.read(&mut buffer) {
-            record.lock().unwrap().extend_from_slice(&buffer[..length]);
-            if client.write_all(&buffer[..length]).is_err() {
-                break;
-            }
+            let heard = Arc::clone(&heard);
+            std::thread::spawn(move || {
+                let mut buffer = [0; 16384];
+                while let Ok(length @ 1..) = server.read(&mut buffer) {
+                    heard.lock().unwrap().extend_from_slice(&buffer[..length]);
+                    let _ = client.write_all(&buffer[..length]);
+                }
+            });
         }
     });
-    (address, heard)
+    address
 }
 
 #[test]
-fn a_jobs_connection_is_encrypted_although_the_source_does_not_encrypt() {
-    let (source, _) = closed_site();
-    source.run("image create telltale -p p -s 1M");
+fn a_jobs_data_is_encrypted_although_the_source_does_not_encrypt() {
+    let (sites, ..) = closed_sites("--keep 9");
+    let contents = pattern(1, 65536);
+    sites.first.import("a", &contents);
 
-    for (role, is_readable) in [("monitor", true), ("backup", false)] {
-        let key = create_key(&source, role, &format!("--role {role}"));
-        let (address, heard) = relay(source.fleet.controls()[0]);
-        let output =
-            with_key(&source, &key, &format!("meta get /images/ --cluster {address}")).output().unwrap();
+    // From now on clients reach the data cores through relays.
+    let heard = Arc::default();
+    let key = KeySource::file(create_key(&sites.first, "boss", "--role admin"));
+    let contact = Contact { cluster: Some(sites.first.fleet.cluster_flag()), key, ..Contact::default() };
+    let mut admin = contact.connect().unwrap();
+    let mut node: Node = admin.list(key::NODES).unwrap().remove(0);
+    node.cores = node.cores.iter().map(|core| relay(*core, &heard)).collect();
+    admin.txn(Vec::new(), vec![meta::txn::put(key::node(node.id), &node).unwrap()]).unwrap();
 
-        assert!(String::from_utf8(output.stdout).unwrap().contains("telltale"));
-        let heard = heard.lock().unwrap();
-        assert!(heard.len() > 200);
-        assert_eq!(heard.windows(8).any(|bytes| bytes == b"telltale"), is_readable, "{role}");
-    }
+    let has_heard_contents = || {
+        let heard: Vec<u8> = std::mem::take(&mut heard.lock().unwrap());
+        assert!(heard.len() > contents.len());
+        heard.windows(16).any(|bytes| *bytes == contents[..16])
+    };
+    sites.run();
+    assert!(!has_heard_contents());
+    sites.first.export("a");
+    assert!(has_heard_contents());
 }

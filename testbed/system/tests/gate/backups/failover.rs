@@ -5,10 +5,9 @@ use meta::backup::{PROMOTION, Promotion};
 use meta::problems::ProblemKind;
 use meta::txn::backup::{roles, standby};
 use rustix::process::{Pid, Signal, kill_process};
-use testbed_system::files::Rig;
 use testbed_system::restoring::{lose_metadata, revive};
 use testbed_system::sending::{MIB, script, snapshots, write};
-use testbed_system::sites::{Sites, await_problem, copy_of, create_job, last_point, points, problem};
+use testbed_system::sites::{Sites, await_problem, copy_of, create_job, last_point, points, problem, serve};
 use testbed_system::{TestCluster, wait_until};
 
 fn snapshot_named(cluster: &TestCluster, image: &str, prefix: &str) -> Vec<u8> {
@@ -94,7 +93,7 @@ fn a_service_finishes_a_promotion_whose_command_has_died() {
     write(&second, "a", 10, 0, 4096);
     let written = second.export("a");
 
-    let rig = Rig::on(second, None, 1);
+    let rig = serve(second, None);
     wait_until("the promotion to end", || admin.value::<Promotion>(PROMOTION).unwrap().is_none());
     assert!(rig.cluster.export("a") == written && rig.cluster.export("b") == first.export("b"));
     assert_eq!(["a", "b"].map(|image| copy_of(&rig.cluster, image)["term"].clone()), [1, 1]);

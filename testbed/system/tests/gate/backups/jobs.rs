@@ -1,10 +1,10 @@
 //! What a job copies, keeps and says.
 
 use meta::problems::ProblemKind;
-use testbed_system::files::Rig;
+use testbed_system::files::rig::Rig;
 use testbed_system::sending::{MIB, script, snapshots, write};
-use testbed_system::sites::{Sites, await_problem, copy_of, create_job, last_point, points, problem};
-use testbed_system::{damage, pattern, wait_until};
+use testbed_system::sites::{Sites, await_problem, copy_of, create_job, last_point, points, problem, serve};
+use testbed_system::{damage, wait_until};
 
 #[test]
 fn a_run_streams_only_what_has_changed_and_prunes_by_its_rules() {
@@ -77,7 +77,7 @@ fn a_service_runs_the_job_and_both_sites_tell_when_none_does() {
     let Sites { first, second } = Sites::new(&["a"], "--every 2s --keep 2");
     assert!(await_problem(&second, ProblemKind::BackupLate).contains("drystone serve"));
 
-    let mut rig = Rig::on(second, None, 1);
+    let mut rig = serve(second, None);
     wait_until("two points", || points(&rig.cluster, "a").len() >= 2);
     wait_until("the job to be on time", || problem(&rig.cluster, ProblemKind::BackupLate).is_none());
     first.run("image create later -p p -s 1M");
@@ -175,7 +175,7 @@ fn clones_share_their_parent_and_its_lost_block_stops_their_pruning() {
     assert_eq!(sites.run()["data_bytes"], MIB + 4096);
     sites.assert_backed_up(&["base", "one", "two"]);
 
-    damage::spoil(&sites.second, &pattern(1, MIB as usize)[..4096]);
+    damage::spoil(&sites.second, &sites.first.export("base")[8192..]);
     sites.second.command(&["pg", "scrub", "--pool", "p", "--deep"]).output().unwrap();
     await_problem(&sites.second, ProblemKind::LostBlocks);
 
@@ -189,19 +189,19 @@ fn a_missing_master_key_is_a_warning_at_the_target() {
     let Sites { first, second } = Sites::new(&[], "");
     let file = first.dir.path().join("master.keys");
     first.run(&format!("s3 master-key create {}", file.display()));
-    let serve = |cluster| {
+    let serve_with_key = |cluster| {
         let mut rig = Rig::unstarted(cluster, None, 1);
         rig.services[0].flags = vec!["--s3-master-key".into(), file.display().to_string()];
         rig.start_service(0);
         rig
     };
 
-    let first = serve(first);
+    let first = serve_with_key(first);
     first.cluster.run("s3 create main --port none");
     second.run("backup run j");
     await_problem(&second, ProblemKind::BackupLacksKey);
 
-    let second = serve(second);
+    let second = serve_with_key(second);
     wait_until("the warning to end", || problem(&second.cluster, ProblemKind::BackupLacksKey).is_none());
 }
 

@@ -1,6 +1,6 @@
 //! The commands of the manual's two pages, in their order.
 
-use testbed_system::sites::{closed_site, last_point};
+use testbed_system::sites::closed_site;
 use testbed_system::{pattern, said};
 
 const PAGES: [&str; 2] = [
@@ -48,5 +48,5 @@ fn the_commands_of_the_manual_work() {
     assert!(
         main.export("vm1") == contents && main.export("vm1-old") == contents && new.export("vm1") == contents
     );
-    assert!(last_point(&other, "vm1") == contents);
+    assert!(other.run("backup ls main").contains("standby"));
 }

@@ -2,9 +2,8 @@
 
 use serde_json::Value;
 use testbed_system::TestCluster;
-use testbed_system::files::Rig;
 use testbed_system::sending::{MIB, script, snapshots, write};
-use testbed_system::sites::{Sites, create_job, points, site};
+use testbed_system::sites::{Sites, create_job, points, serve, site};
 
 #[test]
 fn one_image_returns_beside_its_original_or_in_its_place() {
@@ -26,6 +25,7 @@ fn one_image_returns_beside_its_original_or_in_its_place() {
 
     sites.run();
     sites.assert_backed_up(&["a", "b", "old"]);
+    write(&sites.first, "a", 11, 0, 4096);
     sites.second.refuses(&restore, "invalid", "--overwrite");
 }
 
@@ -46,7 +46,7 @@ fn settings(cluster: &TestCluster) -> Vec<Value> {
 #[test]
 fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     let Sites { first, second } = Sites::new(&["base"], "--keep 9");
-    let first = Rig::on(first, None, 1);
+    let first = serve(first, None);
     let file = first.cluster.dir.path().join("object").display().to_string();
     std::fs::write(&file, "a cat").unwrap();
     script(
@@ -61,7 +61,7 @@ fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     second.run("backup run j");
     assert_eq!(second.data("status")["health"], "ok");
 
-    let third = Rig::on(site(), None, 1);
+    let third = serve(site(), None);
     second.run(&format!("backup restore j --yes --to {}", third.cluster.fleet.cluster_flag()));
     assert!(third.cluster.run("image info vm").contains("base@gold"));
 
@@ -71,7 +71,7 @@ fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     assert_eq!(points(&second, "vm").len(), 2);
 
     second.run("backup promote j --force --yes");
-    let second = Rig::on(second, None, 1);
+    let second = serve(second, None);
     for site in [&third.cluster, &second.cluster] {
         assert_eq!(settings(site), settings(&first.cluster));
         assert!(site.export("vm") == first.cluster.export("vm"));

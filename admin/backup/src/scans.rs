@@ -14,7 +14,7 @@ use wire::PoolId;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// It must be used with one connection only, and be ended with `close`.
-pub(super) struct Scanner<'a> {
+pub(crate) struct Scanner<'a> {
     /// The image through which each pool is asked.
     open: SortedMap<PoolId, OpenImage>,
     should_stop: &'a dyn Fn() -> bool,
