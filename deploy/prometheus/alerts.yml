@@ -179,7 +179,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Drystone backup job {{ $labels.subject }} is late"
-          description: "Some image has had no backup for two periods. `drystone backup ls` in the cluster that pulls says why."
+          description: "See drystone_backup_late_images and drystone_backup_age_seconds. `drystone backup ls` in the cluster that pulls says why."
           runbook: "docs/operate/troubleshooting.md#backup_late"
       - alert: DrystoneBackupSplit
         expr: max by (subject) (drystone_problem{kind="backup_split"})

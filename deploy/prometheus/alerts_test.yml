@@ -226,7 +226,7 @@ tests:
           - exp_labels: {severity: warning, subject: main}
             exp_annotations:
               summary: "Drystone backup job main is late"
-              description: "Some image has had no backup for two periods. `drystone backup ls` in the cluster that pulls says why."
+              description: "See drystone_backup_late_images and drystone_backup_age_seconds. `drystone backup ls` in the cluster that pulls says why."
               runbook: "docs/operate/troubleshooting.md#backup_late"
       - alertname: DrystoneBackupSplit
         eval_time: 6m
