@@ -316,3 +316,9 @@ impl Failure for Error {
         hint::of(self)
     }
 }
+
+impl From<admin_rbd::DiffError> for Error {
+    fn from(error: admin_rbd::DiffError) -> Self {
+        StreamError::Rbd(error).into()
+    }
+}

@@ -10,6 +10,14 @@ pub const HEAD_BYTES: usize = 4096;
 pub const VHD_FOOTER_BYTES: u64 = 512;
 const VHD_COOKIE: &[u8] = b"conectix";
 const VHD: ContainerFormat = disk("a VHD image", "vpc");
+const RBD_IMAGE: ContainerFormat = ContainerFormat::Foreign {
+    name: "an export of `rbd export --export-format 2`",
+    advice: "export the disk with `rbd export-diff`, or without --export-format",
+};
+const VMA: ContainerFormat = ContainerFormat::Foreign {
+    name: "a VMA backup of Proxmox VE",
+    advice: "take the disks out of it first, with `vma extract` on a Proxmox host",
+};
 const VDI_SIGNATURE_OFFSET: usize = 64;
 const TAR_MAGIC_OFFSET: usize = 257;
 
@@ -22,6 +30,8 @@ pub enum ContainerFormat {
     Compressed { name: &'static str, unpack: &'static str },
     /// An archive of several files. The command `unpack` extracts them.
     Archive { name: &'static str, unpack: &'static str },
+    /// A backup in another system's own format, which only that system can read.
+    Foreign { name: &'static str, advice: &'static str },
 }
 
 const fn disk(name: &'static str, qemu: &'static str) -> ContainerFormat {
@@ -63,6 +73,8 @@ const SIGNATURES: &[Signature] = &[
     Signature::at(VDI_SIGNATURE_OFFSET, b"\x7f\x10\xda\xbe", disk("a VDI image", "vdi")),
     Signature::at(0, b"WithoutFreeSpace", disk("a Parallels image", "parallels")),
     Signature::at(0, b"WithouFreSpacExt", disk("a Parallels image", "parallels")),
+    Signature::at(0, b"rbd image v2\n", RBD_IMAGE),
+    Signature::at(0, b"VMA\0\0\0\0\x01", VMA),
     Signature::at(0, b"\x1f\x8b\x08", compressed("compressed with gzip", "gzip -dc")),
     Signature::at(0, b"\xfd7zXZ\0", compressed("compressed with xz", "xz -dc")),
     Signature::at(0, b"\x28\xb5\x2f\xfd", compressed("compressed with zstd", "zstd -dc")),
@@ -87,6 +99,12 @@ impl ContainerFormat {
         if footer.starts_with(VHD_COOKIE) { Some(VHD) } else { None }
     }
 
+    /// The other way in for a hypervisor's format, which needs no room for a raw file.
+    pub fn direct_conversion(&self) -> Option<&'static str> {
+        matches!(self, Self::Disk { .. })
+            .then_some("`qemu-img convert -n` writes straight into an attached image")
+    }
+
     /// The shell commands that convert and import a file of this format. `file` is `None` for a pipe.
     pub fn import_advice(&self, file: Option<&Path>, image: &str, pool: &str) -> String {
         let file = file.unwrap_or(Path::new("FILE"));
@@ -104,6 +122,7 @@ impl ContainerFormat {
                 format!("{unpack} {input} | {}", import_command("-", image, pool))
             }
             Self::Archive { unpack, .. } => format!("take the disk out of it first: {unpack} {input}"),
+            Self::Foreign { advice, .. } => (*advice).to_owned(),
         }
     }
 }
@@ -115,9 +134,10 @@ fn import_command(source: &str, image: &str, pool: &str) -> String {
 impl fmt::Display for ContainerFormat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Disk { name, .. } | Self::Compressed { name, .. } | Self::Archive { name, .. } => {
-                f.write_str(name)
-            }
+            Self::Disk { name, .. }
+            | Self::Compressed { name, .. }
+            | Self::Archive { name, .. }
+            | Self::Foreign { name, .. } => f.write_str(name),
         }
     }
 }

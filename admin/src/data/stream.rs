@@ -19,6 +19,7 @@ pub mod local;
 pub mod lost;
 pub mod parents;
 mod pipe;
+pub mod rbd;
 pub mod receive;
 pub mod receiver;
 pub mod relocate;

@@ -20,7 +20,10 @@ pub(super) fn of(error: &Error) -> Option<String> {
         Error::InUse { why, .. } => in_use_hint(why),
         Error::Stream(problem) => problem.hint(),
         Error::NotFound { kind, .. } => not_found_hint(kind),
-        Error::NotRaw { convert, .. } => Some(format!("{convert}   # or --raw: byte by byte all the same")),
+        Error::NotRaw { convert, format, .. } => {
+            let direct = format.direct_conversion().map(|way| format!("{way}; ")).unwrap_or_default();
+            Some(format!("{convert}   # {direct}or --raw: byte by byte all the same"))
+        }
         Error::LacksPrefix { name, kind } => Some(format!(
             "there is a {} of that name: write {}",
             kind.noun(),

@@ -37,6 +37,13 @@ pub enum StreamError {
     #[error("the stream belongs to another chain: the target's snapshot {0:?} only has the name of its base")]
     Foreign(String),
 
+    #[error(transparent)]
+    Rbd(admin_rbd::DiffError),
+
+    /// A difference of Ceph skips one, or belongs to another disk.
+    #[error("the rbd diff builds on snapshot {base:?}, but the one that was imported last is {last:?}")]
+    NotNext { base: String, last: String },
+
     #[error("the stream was imported already, as snapshot {0:?}")]
     Repeated(String),
 
@@ -117,6 +124,11 @@ impl StreamError {
              a raw disk is imported under a name that no image has yet"
                 .into(),
             Self::Truncated(_) | Self::Altered(_) => "repeat the transfer".into(),
+            Self::Rbd(admin_rbd::DiffError::Trailing(_)) => return None,
+            Self::Rbd(_) => "export it from Ceph again".into(),
+            Self::NotNext { last, .. } => {
+                format!("if this is the right disk, export the difference with --from-snap {}", quoted(last))
+            }
             Self::NoBase(_) | Self::Foreign(_) => {
                 "`drystone snap ls` shows which snapshots the target has".into()
             }

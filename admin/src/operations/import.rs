@@ -1,4 +1,4 @@
-//! A disk's bytes become an image, or a stream becomes a snapshot.
+//! A disk's bytes become an image, or a stream or a difference of Ceph becomes a snapshot.
 
 use super::fields::{self, DEPTH_MAX};
 use super::image::erase;
@@ -10,7 +10,8 @@ use crate::cluster::Cluster;
 use crate::cluster::names::new_image;
 use crate::context::{Bar, Context, ProgressEvent};
 use crate::data::stream::format::{self, Reader, StreamSummary, is_stream};
-use crate::data::stream::receive::{self, StreamTarget, Takeover};
+use crate::data::stream::rbd::{self, RbdDiff};
+use crate::data::stream::receive::{self, Changes, StreamTarget, Takeover};
 use crate::data::transfer::{
     self, DEFAULT_DEPTH, ImportSource, InterruptibleReader, OnOverflow, TransferOptions, TransferStats,
     read_full,
@@ -44,7 +45,7 @@ pub(super) const OPERATIONS: &[Definition] = &[
 /// size of what came.
 const PIPE_SIZE_FIRST_BYTES: u64 = 64 << 20;
 
-/// Makes an image of a disk's bytes, or applies a stream. Over HTTP the source is the request's body.
+/// Makes an image of a disk's bytes, or applies a stream or an rbd diff. Over HTTP the source is the request's body.
 #[derive(Clone, Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Import {
@@ -69,7 +70,7 @@ pub struct Import {
     /// The pool for the names of a new file system or store [default: with the data].
     #[arg(long, value_name = "POOL")]
     pub names_pool: Option<String>,
-    /// Refuse a source that is not a stream, like the empty pipe of an export that has failed.
+    /// Refuse a source that is neither a stream nor an rbd diff, like the empty pipe of an export that has failed.
     #[arg(long, conflicts_with = "raw")]
     #[serde(default)]
     pub stream: bool,
@@ -79,7 +80,7 @@ pub struct Import {
     /// Bytes that must come: a pipe that is shorter or longer fails.
     #[arg(long, value_name = "SIZE")]
     pub expect: Option<ByteSize>,
-    /// Import byte by byte what looks like a stream, or a qcow2, VMDK, VHDX or compressed file.
+    /// Import byte by byte what looks like a stream, an rbd diff, or a qcow2, VMDK, VHDX or compressed file.
     #[arg(long)]
     #[serde(default)]
     pub raw: bool,
@@ -100,7 +101,7 @@ fn context_input() -> PathBuf {
 impl Import {
     /// The pool of the new image, if the source is to be imported as a disk and not as a stream.
     fn pool_for_disk(&self, opened: &OpenedSource) -> Option<&str> {
-        let is_disk = self.raw || !(self.stream || is_stream(&opened.head));
+        let is_disk = self.raw || !(self.stream || is_stream(&opened.head) || opened.is_rbd_diff());
         if is_disk { self.pool.as_deref() } else { None }
     }
 
@@ -118,8 +119,11 @@ impl Import {
             return Ok(true);
         }
 
+        check_not_foreign(&opened, self)?;
+        let is_rbd_diff = opened.is_rbd_diff();
         if let ImportSource::Sparse(mut file) = opened.source {
-            let reader = Reader::new(&mut file, &mut || Ok(()))?;
+            let stop = Stop::never();
+            let changes = open_changes(cluster, &mut file, is_rbd_diff, &self.name, &stop)?;
             check_stream_flags(self)?;
 
             let target = StreamTarget {
@@ -128,7 +132,7 @@ impl Import {
                 names_pool: self.names_pool.as_deref(),
                 sent: None,
             };
-            receive::dry_run(cluster, &reader.header, target, &context.stop()?)?;
+            receive::dry_run(cluster, changes.header(), target, &context.stop()?)?;
         }
         Ok(false)
     }
@@ -209,7 +213,7 @@ impl Operation for Import {
 
         match request.pool_for_disk(&opened) {
             Some(pool) => import_disk(context, cluster, &request, pool, opened, stop),
-            None => import_stream(context, cluster, &request, opened.source, &stop),
+            None => import_stream(context, cluster, &request, opened, &stop),
         }
     }
 }
@@ -263,26 +267,56 @@ fn check_stream_flags(request: &Import) -> Result<(), Error> {
     Ok(())
 }
 
+/// Names a known format that was meant for an existing image, or was announced as a stream.
+fn check_not_foreign(opened: &OpenedSource, request: &Import) -> Result<(), Error> {
+    match ContainerFormat::from_header(&opened.head) {
+        Some(ContainerFormat::Foreign { .. }) => {
+            check_raw(opened, request, request.pool.as_deref().unwrap_or_default())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Reads the header of a stream or a difference that is meant for the image of this name.
+fn open_changes<'a>(
+    cluster: &mut Cluster,
+    source: &'a mut dyn Read,
+    is_rbd_diff: bool,
+    name: &str,
+    stop: &Stop,
+) -> Result<Box<dyn Changes + 'a>, Error> {
+    if is_rbd_diff {
+        return Ok(Box::new(RbdDiff::open(cluster, source, name, stop)?));
+    }
+    Ok(Box::new(Reader::new(source, &mut || Ok(stop.check()?))?))
+}
+
 fn import_stream(
     context: &dyn Context,
     cluster: &mut Cluster,
     request: &Import,
-    source: ImportSource,
+    opened: OpenedSource,
     stop: &Stop,
 ) -> ApplyResult<Import> {
-    let check_stop = &mut || Ok(stop.check()?);
+    check_not_foreign(&opened, request)?;
+    let is_rbd_diff = opened.is_rbd_diff();
+
     let mut data_bytes = None;
-    let mut source: Box<dyn Read> = match source {
+    let mut source: Box<dyn Read> = match opened.source {
         ImportSource::Stream(pipe) => pipe,
         // A file can be verified before anything is written.
         ImportSource::Sparse(mut file) => {
-            data_bytes = Some(format::verify(&mut file, check_stop)?.data_bytes);
+            data_bytes = Some(if is_rbd_diff {
+                rbd::verify(&mut file, stop)?
+            } else {
+                format::verify(&mut file, &mut || Ok(stop.check()?))?.data_bytes
+            });
             file.rewind().map_err(|source| Error::io("read the stream", source))?;
             Box::new(file)
         }
     };
 
-    let mut reader = Reader::new(&mut source, check_stop)?;
+    let mut changes = open_changes(cluster, &mut source, is_rbd_diff, &request.name, stop)?;
     check_stream_flags(request)?;
     if request.again {
         remove_leftover(context, cluster, &request.name, stop)?;
@@ -291,7 +325,7 @@ fn import_stream(
         require_room_for_stream(cluster, request, bytes)?;
     }
 
-    let bar = context.image_bar("importing", reader.header.size_bytes());
+    let bar = context.image_bar("importing", changes.header().size_bytes());
     let options = TransferOptions { depth: request.depth.into(), bar: &bar, stop, timeout: None };
     let target = StreamTarget {
         name: &request.name,
@@ -299,11 +333,11 @@ fn import_stream(
         names_pool: request.names_pool.as_deref(),
         sent: None,
     };
-    let received = receive::receive(context, cluster, &mut reader, target, options);
+    let received = receive::receive(context, cluster, changes.as_mut(), target, options);
     bar.report(ProgressEvent::End);
     let stats = received?.moved;
 
-    let what = format!("snapshot {}@{} imported", request.name, reader.header.snapshot.name);
+    let what = format!("snapshot {}@{} imported", request.name, changes.header().snapshot.name);
     Ok(Outcome::new(stats, stats.summary(&what)))
 }
 
@@ -542,6 +576,12 @@ struct OpenedSource {
     head: Vec<u8>,
     /// The last bytes of a regular file, where VHD has its footer.
     tail: Vec<u8>,
+}
+
+impl OpenedSource {
+    fn is_rbd_diff(&self) -> bool {
+        admin_rbd::is_diff(&self.head)
+    }
 }
 
 fn check_raw(opened: &OpenedSource, request: &Import, pool: &str) -> Result<(), Error> {

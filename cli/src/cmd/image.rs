@@ -124,6 +124,7 @@ ends, the cluster erases in the background.")]
   drystone image import debian.raw vm2 --pool ssd --size 100G
   zstd -dc vm1.zst | drystone image import - vm3 --pool ssd --expect 20GiB
   drystone image import tuesday.stream vm2
+  drystone image import tuesday.rbd-diff vm2
 
 Holes and zeroes are not sent and take no space. Nobody can open the image before all of it is there. What an import
 leaves that is cut off shows in `drystone image ls`; the same command with --again removes that and starts over.")]

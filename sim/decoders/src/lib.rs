@@ -13,6 +13,7 @@ pub mod nfs;
 pub mod page;
 pub mod proof;
 pub mod raft;
+pub mod rbd;
 pub mod rdma;
 pub mod s3;
 
@@ -20,7 +21,7 @@ pub mod s3;
 pub type Run = fn(&[u8]);
 
 /// Every target: its name, which is that of its corpus, and what takes an input.
-pub const TARGETS: [(&str, Run); 11] = [
+pub const TARGETS: [(&str, Run); 12] = [
     ("control", control::run),
     ("disk", disk::run),
     ("frame", frame::run),
@@ -30,6 +31,7 @@ pub const TARGETS: [(&str, Run); 11] = [
     ("page", page::run),
     ("proof", proof::run),
     ("raft", raft::run),
+    ("rbd", rbd::run),
     ("rdma", rdma::run),
     ("s3", s3::run),
 ];

@@ -25,6 +25,8 @@ use support_os::Stop;
 use support_os::deadline::wall_ms;
 use wire::{ClusterId, ImageId, Layer};
 
+/// Bounds the work that a kill can cost. Checkpoints also keep the client known as a user while the source is silent.
+pub(super) const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 /// How long a stream waits for a full pool to get back the space of the one that it replaces.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 

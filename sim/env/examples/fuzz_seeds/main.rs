@@ -619,6 +619,32 @@ fn pages() -> Seeds {
     ]
 }
 
+/// A difference of each version, with every kind of record.
+fn rbd_diffs() -> Seeds {
+    let numbers = |values: &[u64]| Vec::from_iter(values.iter().flat_map(|value| value.to_le_bytes()));
+    let records = [
+        (b'f', b"\x01\0\0\0a".to_vec()),
+        (b't', b"\x01\0\0\0b".to_vec()),
+        (b'p', vec![1]),
+        (b's', numbers(&[4 << 20])),
+        (b'w', [numbers(&[(1 << 20) - 2, 4]), b"data".to_vec()].concat()),
+        (b'z', numbers(&[512, 8192])),
+    ];
+
+    let mut first = b"rbd diff v1\n".to_vec();
+    let mut second = b"rbd diff v2\n".to_vec();
+    for (tag, body) in records {
+        second.extend([&[tag][..], &numbers(&[body.len() as u64]), &body].concat());
+        if tag != b'p' {
+            first.extend([&[tag][..], &body].concat());
+        }
+    }
+
+    first.push(b'e');
+    second.push(b'e');
+    vec![first, second]
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
     let to = std::env::args().nth(1).ok_or("usage: fuzz_seeds DIRECTORY")?;
     for (target, seeds) in [
@@ -633,6 +659,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ("nfs", nfs()),
         ("s3", s3()),
         ("page", pages()),
+        ("rbd", rbd_diffs()),
     ] {
         let dir = Path::new(&to).join(target);
         std::fs::create_dir_all(&dir)?;

@@ -1,5 +1,6 @@
 //! Writes the records of a stream into an image, erases the stale data between them, and records checkpoints.
 
+use super::CHECKPOINT_EVERY;
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::ProgressEvent;
@@ -11,11 +12,7 @@ use crate::data::transfer::{Pipeline, TransferOptions, TransferStats};
 use client::{MAX_IO_BYTES, Op};
 use placement::losses::{LEDGER_AT, Ledger};
 use reactor::IoBuf;
-use std::time::Duration;
 use support_os::deadline::Deadline;
-
-/// Bounds the work that a kill can cost. Checkpoints also keep the client known as a user while the source is silent.
-const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 
 /// Writes all records. From byte `stale_from` on, whatever the image holds and the stream does not write is erased.
 pub(super) fn write_records(
