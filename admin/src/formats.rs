@@ -12,7 +12,7 @@ const VHD_COOKIE: &[u8] = b"conectix";
 const VHD: ContainerFormat = disk("a VHD image", "vpc");
 const RBD_IMAGE: ContainerFormat = ContainerFormat::Foreign {
     name: "an export of `rbd export --export-format 2`",
-    advice: "export the disk with `rbd export-diff`, or without --export-format",
+    advice: "export the disk with `rbd export-diff`, or with a plain `rbd export`",
 };
 const VMA: ContainerFormat = ContainerFormat::Foreign {
     name: "a VMA backup of Proxmox VE",

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 /// A target that is written or open may be the live image, which no hint should lead anybody to close or roll back.
 const FAILOVER_ADVICE: &str = "if this image has taken over after a failover, leave it as it is: stop sending to it, \
-                               and send it in the other direction, with --restore if the other side has been written too";
+                               and send it in the other direction, with `image send --restore` if the other side has been written too";
 
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StreamError {
@@ -127,7 +127,10 @@ impl StreamError {
             Self::Rbd(admin_rbd::DiffError::Trailing(_)) => return None,
             Self::Rbd(_) => "export it from Ceph again".into(),
             Self::NotNext { last, .. } => {
-                format!("if this is the right disk, export the difference with --from-snap {}", quoted(last))
+                format!(
+                    "if this is the right disk, export the difference with `--from-snap {}`",
+                    quoted(last)
+                )
             }
             Self::NoBase(_) | Self::Foreign(_) => {
                 "`drystone snap ls` shows which snapshots the target has".into()

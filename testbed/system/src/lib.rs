@@ -23,6 +23,7 @@ pub mod many_keys;
 pub mod moving;
 pub mod nbd;
 mod pace;
+pub mod pages;
 pub mod put_back;
 pub mod restoring;
 pub mod s3;

@@ -324,3 +324,62 @@ fn a_long_note_fits_into_a_key_and_keeps_its_short_details() {
     let key = note.key(VM);
     assert!(key.len() <= 512 && key.contains("anna") && key.contains('…'), "{key}");
 }
+
+#[test]
+fn a_tenant_neither_takes_nor_changes_the_snapshots_of_the_providers_backups() {
+    let purpose =
+        |target: &str, exempt| SnapshotPurpose::Send { target: target.into(), undated: false, exempt };
+    for forged in [purpose("there", true), purpose("job:main", false)] {
+        assert!(is_denied(&user(), snapshot_for(VM, "send-1", forged)));
+    }
+
+    let keys = cluster();
+    let taken = snapshot_for(VM, "backup-1", purpose("job:main", true));
+    let mut keys = keys.after(&taken.plan(&keys, NOW).unwrap().1);
+    let layer = Layer(1);
+    for edit in [
+        Edit::RemoveSnapshot { image: VM, layer },
+        Edit::RenameSnapshot { image: VM, layer, name: "mine".into() },
+        Edit::Protect { image: VM, layer, protected: true },
+    ] {
+        let refusal = make(&mut keys, &user(), edit).unwrap_err().to_string();
+        assert!(refusal.contains("belongs to a backup job"), "{refusal}");
+    }
+}
+
+#[test]
+fn dormant_settings_give_a_user_nothing_that_it_could_not_set() {
+    let rights = Rights { images: vec!["s3/vm*".into(), "vm*".into()], ..user() };
+    let mut keys = cluster();
+    let new_store = |keys: &mut Keys, name: &str, port: u16| {
+        let changes = Box::new([(); 2].map(|()| FsChange::Quota { bytes: None, files: None }));
+        let create = Edit::CreateStore {
+            pool: "ssd".into(),
+            names_pool: None,
+            name: name.into(),
+            labels: Vec::new(),
+            changes,
+        };
+        let image: ImageId =
+            serde_json::from_value(make(keys, &rights, create).unwrap()["id"].take()).unwrap();
+
+        let mut settings = Box::<ImageSettings>::default();
+        settings.fs.port = Some(port);
+        make(keys, &rights, Edit::StoreSettings { image, settings }).unwrap();
+        make(keys, &rights, Edit::ApplySettings { image, name: name.into() })
+    };
+    assert_eq!(new_store(&mut keys, "s3/vm1", 9100), Ok(json!([])));
+    assert_eq!(new_store(&mut keys, "s3/vm2", 9100), Ok(json!(["port 9100"])));
+    assert!(matches!(new_store(&mut keys, "s3/vm3", 443), Err(AdminError::Denied(_))));
+
+    let limit =
+        Edit::Limit { image: VM, name: "vm1".into(), iops: Some(10), bytes_per_second: None, burst_s: None };
+    keys = keys.after(&limit.plan(&keys, NOW).unwrap().1);
+    let settings = Box::new(ImageSettings {
+        limits: Limits { iops: 99, ..Limits::default() },
+        ..ImageSettings::default()
+    });
+    make(&mut keys, &rights, Edit::StoreSettings { image: VM, settings }).unwrap();
+    make(&mut keys, &rights, Edit::ApplySettings { image: VM, name: "vm1".into() }).unwrap();
+    assert_eq!(image_of(&keys, VM).unwrap().limits.iops, 10);
+}

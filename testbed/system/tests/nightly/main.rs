@@ -6,6 +6,7 @@ mod admin;
 mod api;
 mod attach;
 mod black_hole;
+mod ceph;
 mod coded;
 mod demo;
 mod files;

@@ -100,6 +100,12 @@ fn restic_backs_up_prunes_checks_and_restores_through_deaths() {
 }
 
 #[test]
+fn the_manuals_backups_into_a_bucket_restore_a_disk_and_a_store() {
+    let rig = S3Rig::start(1);
+    User::of(&rig).run("backup_with_restic");
+}
+
+#[test]
 fn the_programs_work_without_a_proxy() {
     let aws = ["with_awscli conda", "with_awscli debian", "with_each_checksum"];
     works_with_and_without_tls(

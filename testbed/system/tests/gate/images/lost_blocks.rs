@@ -71,6 +71,47 @@ fn the_last_whole_backup_stays_although_no_scrub_has_found_the_damage_in_later_o
 }
 
 #[test]
+fn the_copy_of_a_clone_does_not_inherit_a_block_that_its_parents_copy_has_lost() {
+    use_short_leases();
+    let mut pair = Pair::new(MIB as u64);
+    let data = pattern(9, MIB);
+    pair.here.write("i", 0, &data);
+    let send_parent = format!("image send gold@v1 --to {}", pair.there.fleet.cluster_flag());
+    script(
+        &pair.here,
+        &format!("image rename i gold; snap create gold@v1; image clone gold@v1 i; {send_parent}"),
+    );
+
+    spoil(&pair.there, &data[BLOCK..]);
+    assert_eq!(read_block(&pair.there, "gold", BLOCK), Err(IoError::Corrupt));
+    await_problems(&pair.there, &[("lost_blocks", "gold")]);
+    let report = pair.heal("");
+    assert_eq!(report["transfers"][0]["base"], "gold@v1");
+    assert_eq!(report["repaired"], ranges(&[(BLOCK, BLOCK)]));
+}
+
+#[test]
+fn a_restore_replaces_lost_blocks_and_builds_on_nothing_after_an_accepted_loss() {
+    use_short_leases();
+    let mut pair = Pair::new(MIB as u64);
+    let data = pattern(9, MIB);
+    pair.here.write("i", 0, &data);
+    pair.heal("");
+    let backup = snapshots(&pair.there, "i").remove(0);
+    let restore = format!("image send i@{backup} --restore --to {}", pair.here.fleet.cluster_flag());
+
+    spoil(&pair.here, &data[BLOCK..]);
+    assert_eq!(read_block(&pair.here, "i", BLOCK), Err(IoError::Corrupt));
+    await_problems(&pair.here, &[("lost_blocks", "i")]);
+    assert_eq!(pair.there.data(&restore)["repaired"], ranges(&[(BLOCK, BLOCK)]));
+    assert!(pair.here.export("i") == data);
+
+    pair.here.run(&format!("meta put {} 1", meta::txn::disks::LOSSES));
+    assert_eq!(pair.there.data(&restore)["transfers"][0]["data_bytes"], MIB);
+    assert!(pair.here.export("i") == data);
+}
+
+#[test]
 fn an_export_skips_exactly_the_lost_blocks_and_lists_them() {
     use_short_leases();
     let cluster = &TestCluster::with_image(1, 3 * MIB as u64);

@@ -2,12 +2,15 @@
 
 mod backup_tools;
 mod backups;
+mod copies;
 mod expiry;
 mod holes;
 mod in_use;
 mod lost_blocks;
 mod many;
 mod moves;
+mod moving_in;
+mod rbd_diffs;
 mod snapshots;
 mod streams;
 mod windows;

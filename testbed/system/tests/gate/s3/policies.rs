@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 use testbed_system::s3::http_client::*;
 use testbed_system::s3::rig::S3Rig;
-use testbed_system::wait_until;
+use testbed_system::{TestCluster, wait_until};
 
 const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
 
@@ -204,4 +204,41 @@ fn minios_dialect_denies_what_only_aws_allows() {
 
     put_policy(&s3, &[of_guest("Allow", "GetObject", "*")]);
     download.ok();
+}
+
+#[test]
+fn the_copy_and_the_clone_of_a_store_deny_what_its_dialect_denies() {
+    let (rig, s3) = start(1);
+    s3.put("/box/open").body("x").ok();
+    s3.put("/box/secret").body("x").ok();
+    put_policy(
+        &s3,
+        &[statement("Allow", "*", "GetObject", "*"), statement("Deny", "*", "GetObjectVersion", "secret")],
+    );
+
+    let there = small_cluster();
+    let send = format!("image send s3/main --to {}", there.fleet.cluster_flag());
+    let dialect = |cluster: &TestCluster, image: &str| {
+        let mut admin = cluster.admin();
+        let id = admin.image(image).unwrap().id;
+        admin.options(id).unwrap().fs.policy_dialect.unwrap_or_default().name()
+    };
+    for name in ["minio", "aws", "minio"] {
+        rig.cluster.run(&format!("s3 set main --policy-dialect {name}"));
+        rig.cluster.run(&send);
+        assert_eq!(dialect(&there, "s3/main"), name);
+    }
+
+    rig.cluster.run_script(
+        "drystone snap create s3/main@monday
+        drystone s3 clone main@monday old
+        drystone image export s3/main@monday - --stream | drystone image import - s3/imported",
+    );
+    assert_eq!(["s3/old", "s3/imported"].map(|image| dialect(&rig.cluster, image)), ["minio"; 2]);
+
+    there.run("s3 start main");
+    let second_site = S3Rig::on(there, 1, false);
+    let anybody = S3::new(&second_site, 0, None);
+    anybody.get("/box/open").ok();
+    assert_eq!(anybody.get("/box/secret").code(), "AccessDenied");
 }

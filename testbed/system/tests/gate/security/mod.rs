@@ -10,6 +10,7 @@ mod metrics_token;
 mod open_files;
 mod quotas;
 mod rights;
+mod sending;
 mod shared_endpoint;
 mod shares;
 mod stall_reports;

@@ -142,6 +142,7 @@ image/abort-import {"name": "vm-cut"}
 image/export {"name": "vm"}
 image/send {"image": "vm", "to": "", "as": "vm-sent", "timeout": "60s"}
 image/forget-sends {"image": "vm"}
+image/apply-settings {"name": "vm"}
 snap/create {"snapshots": ["vm@new"]}
 snap/rm {"snapshots": ["vm@gone"]}
 snap/purge {"image": "vm-spare"}

@@ -2,15 +2,7 @@
 
 use super::rig::{LAST_LINE, User};
 use serde_json::Value;
-
-pub fn read(path: &str) -> String {
-    std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
-}
-
-pub fn blocks<'a>(text: &'a str, language: &str) -> Vec<&'a str> {
-    let fenced = text.split("```").skip(1).step_by(2);
-    fenced.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
-}
+use testbed_system::pages::{blocks, read};
 
 #[test]
 fn the_readme_works_after_make_run() {

@@ -1,8 +1,8 @@
 //! The S3 key and the buckets that a container is given.
 
-use super::pages::{blocks, read};
 use super::rig::{LAST_LINE, User};
 use s3_protocol::AccessKey;
+use testbed_system::pages::{blocks, read};
 use testbed_system::s3::http_client::S3;
 
 /// The variables of the manual's compose file, as `NAME=VALUE`.
