@@ -238,6 +238,7 @@ fn jobs_of_ancestors(cluster: &mut Cluster, job: &SendJob) -> Result<Vec<SendJob
         name: None,
         keep: RetentionPolicy::default(),
         restore: false,
+        is_for_clone: true,
         ..job.clone()
     });
     Ok(jobs.collect())

@@ -37,6 +37,8 @@ pub struct SendJob {
     pub restore: bool,
     /// Give a clone's first copy all its data, even if the target has its parent.
     pub flatten: bool,
+    /// The snapshot is sent only so that a clone can share it. If the target has it, its image may hold anything.
+    pub is_for_clone: bool,
     /// The names of the copies of the image's ancestors, where they are not those of the ancestors.
     pub parent_copies: SortedMap<ImageId, String>,
     /// The limit on what is sent.
@@ -69,6 +71,7 @@ impl SendJob {
             depth: DEFAULT_DEPTH,
             restore: false,
             flatten: false,
+            is_for_clone: false,
             parent_copies: SortedMap::new(),
             bandwidth: None,
             ignore_limits: false,

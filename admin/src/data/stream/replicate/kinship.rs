@@ -147,11 +147,8 @@ impl SendSession<'_> {
         let is_newest = self.newest().is_some_and(|newest| newest.id == reference.id);
 
         let was_sent_now = !self.report.transfers.is_empty();
-        if !(goes_back || is_newest)
-            || was_sent_now
-            || self.job.backup_job.is_some()
-            || !self.has_current_receiver()
-        {
+        let needs_only_snapshot = self.job.is_for_clone || self.job.backup_job.is_some();
+        if !(goes_back || is_newest) || was_sent_now || needs_only_snapshot || !self.has_current_receiver() {
             return Ok(());
         }
         if self.remote.call(&Request::Compare { id: reference.id })? {

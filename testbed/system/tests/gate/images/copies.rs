@@ -213,6 +213,7 @@ fn a_backup_or_its_clone_is_restored_over_the_damaged_disk_only_on_request() {
     for spec in [last, older, "fixed --as i"] {
         assert_says(&refusal(there, here, spec), "--restore");
     }
+    assert_eq!(send(there, here, "fixed --parents")["transfers"][0]["data_bytes"], 4096);
     assert!(here.export("i") == damaged);
 
     let report = send(there, here, &format!("{last} --restore"));
