@@ -18,7 +18,7 @@ use crate::data::stream::settings;
 use crate::data::transfer::{DEFAULT_DEPTH, TransferOptions};
 use crate::error::doing;
 use crate::plan::Plan;
-use crate::units::{ByteSize, Seconds};
+use crate::units::{ByteRate, ByteSize, OrNone, Seconds};
 use clap::builder::Resettable;
 use clap::{ArgGroup, Args};
 use meta::txn::edit::Edit;
@@ -99,9 +99,9 @@ pub struct SendImage {
     #[arg(long)]
     #[serde(default)]
     pub flatten: bool,
-    /// Send at most this many bytes per second.
-    #[arg(long, value_name = "SIZE")]
-    pub bandwidth: Option<ByteSize>,
+    /// Send at most this many bytes per second, like 200MiB [default: none].
+    #[arg(long, value_name = "RATE|none")]
+    pub bandwidth: Option<OrNone<ByteRate>>,
     /// Exempt the run from the image's I/O limits. This takes an administrator's key.
     #[arg(long)]
     #[serde(default)]
@@ -172,11 +172,7 @@ impl Operation for SendImage {
         if self.ignore_limits {
             RequiredRole::Administrator.check(cluster)?;
         }
-        require(
-            self.bandwidth.is_none_or(|rate| rate.0 > 0),
-            "send with a bandwidth of 0",
-            "leave it out for no limit",
-        )?;
+        let bytes_per_second = self.bandwidth.map_or(0, |limit| limit.or_zero(|rate| rate.0));
         require(
             !(self.parents && self.flatten),
             "send the parents of a flattened copy",
@@ -194,7 +190,7 @@ impl Operation for SendImage {
             depth: self.depth,
             restore: self.restore,
             flatten: self.flatten,
-            bandwidth: self.bandwidth.map(|rate| Bandwidth::new(rate.0)),
+            bandwidth: (bytes_per_second > 0).then(|| Bandwidth::new(bytes_per_second)),
             ignore_limits: self.ignore_limits,
             ..SendJob::new(&self.image, self.route(key_file.as_ref())?)
         };
