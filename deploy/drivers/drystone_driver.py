@@ -38,6 +38,8 @@ VIRSH = ("virsh", "--connect", "qemu:///system")
 #: Begins the name of every owner that is a domain of libvirt.
 DOMAIN_OWNER = "libvirt:"
 OWNER_BYTES_MAX = 200
+#: A backup job takes the images that have the same value of this label at one instant.
+BACKUP_GROUP = "backup.group"
 #: The sudo rules of every release name this path.
 DEVICE_PROGRAM = "/usr/local/sbin/drystone-device"
 #: What that program prints if it lacks an action or a flag.
@@ -312,6 +314,13 @@ class Cluster:
         """Sets labels; `None` removes one."""
         words = (f"--remove={key}" if value is None else f"{key}={value}" for key, value in labels.items())
         self.call("image", "label", name, *words)
+
+    def set_backup_group(self, image: Image, platform: str, machine: str | None) -> None:
+        """Puts a disk into its machine's group, or with `None` into none. A group that somebody else has chosen stays."""
+        present = image["labels"].get(BACKUP_GROUP)
+        wanted = machine and f"{platform}.{machine}"
+        if present != wanted and (present is None or present.startswith(f"{platform}.")):
+            self.label(image["name"], {BACKUP_GROUP: wanted})
 
     def check_removable(self, name: str) -> None:
         """Fails as `remove` of this image would, and changes nothing."""

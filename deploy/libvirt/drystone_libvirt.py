@@ -1,6 +1,6 @@
 """libvirt's QEMU hook: gives a domain its sockets and devices, admits it when it migrates here, and cleans up after it.
 
-It prints nothing: libvirt would take that for the domain's new XML.
+It prints nothing to standard output: libvirt would take that for the domain's new XML.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ DEVICE = re.compile(r"/dev/drystone/[^/]+/([^/]+)")
 SOCKET = "/run/drystone/nbd.sock"
 VHOST_USER = re.compile(r"/run/drystone/vhost-user/([^/]+)\.sock")
 LINKS_MAX = 8
+#: What the names of the hook's backup groups begin with. The domain's UUID follows.
+PLATFORM = "libvirt"
 
 
 class Disk(NamedTuple):
@@ -160,11 +162,23 @@ def prepare(cluster: Cluster, domain: ET.Element, owner: str) -> None:
         undo.pop_all()
 
 
+def _set_backup_groups(cluster: Cluster, domain: ET.Element) -> None:
+    """The domain runs already, so a failure is only reported."""
+    images = [*(disk.image for disk in disks(domain) if not disk.is_read_only), *exports(domain)]
+    try:
+        for image in [*images, *vhost_user_disks(cluster, domain)]:
+            if "@" not in image:
+                cluster.set_backup_group(cluster.image(image), PLATFORM, domain.findtext("uuid"))
+    except DrystoneError as error:
+        print(f"drystone: the domain's disks may not be backed up at one instant: {error}", file=sys.stderr)
+
+
 def started(cluster: Cluster, domain: ET.Element, owner: str) -> None:
     """Takes the images of devices that went idle before QEMU opened them, since a guest may leave a disk unread."""
     for disk in disks(domain):
         if (device := find(cluster, disk.image)) and device["idle"]:
             attach(cluster, disk.image, owner, shared=disk.is_shareable)
+    _set_backup_groups(cluster.without_waiting(), domain)
 
 
 def release(cluster: Cluster, domain: ET.Element, owner: str) -> None:

@@ -10,6 +10,7 @@ from xml.etree import ElementTree as ET
 from drystone_driver import MIB, Cluster, DrystoneError, Image, Kind, tolerating
 from one_model import CLUSTER, Disk, need, new_source, show, split_source
 
+PLATFORM = "one"
 USER, GROUP, DATASTORE = "one.user", "one.group", "one.datastore"
 #: For each of an image's limits: the datastore's attribute, its unit, and the flag of `image set`.
 LIMITS = {
@@ -71,9 +72,10 @@ def rebalance(cluster: Cluster, datastore: ET.Element, group: str | None = None)
 
 
 def enrol(disk: Disk) -> None:
-    """Gives a disk its owners and its share, before its machine can use it."""
+    """Gives a disk its owners, its backup group and its share, before its machine can use it."""
     owners = {USER: need(disk.vm, "UID"), GROUP: need(disk.vm, "GID"), DATASTORE: need(disk.xml, "DATASTORE_ID")}
     CLUSTER.label(disk.image, owners)
+    CLUSTER.set_backup_group(CLUSTER.image(disk.image), PLATFORM, need(disk.vm, "ID"))
     rebalance(CLUSTER, disk.datastore(), owners[GROUP])
 
 
@@ -92,6 +94,7 @@ def dismiss(disk: Disk) -> None:
     with tolerating(Kind.NOT_FOUND, Kind.INVALID):
         if disk.persistent:
             CLUSTER.label(disk.image, dict.fromkeys((USER, GROUP, DATASTORE)))
+            CLUSTER.set_backup_group(CLUSTER.image(disk.image), PLATFORM, None)
             for limit in _budget(datastore, group):
                 _set(CLUSTER, disk.image, limit, UNLIMITED)
         rebalance(CLUSTER, datastore, group)

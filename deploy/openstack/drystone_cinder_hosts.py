@@ -27,6 +27,9 @@ LOG = log.getLogger(__name__)
 #: The owner of every device that the driver maps.
 OWNER = "--owner=cinder"
 
+#: What the names of the driver's backup groups begin with. The instance's UUID follows.
+PLATFORM = "cinder"
+
 #: An image has this label, followed by the host's name, for each host that may have it mapped.
 HOST = "cinder.host."
 ATTACHED = "attached"
@@ -89,6 +92,12 @@ def _is_moving(volume: Volume, image: Image, host: str) -> bool:
     elsewhere = {each.instance_uuid for each in attachments if _host_of(each) not in (None, host)}
     present = elsewhere or {image["labels"].get(DISPLACED)}
     return len(arriving) == 1 and None not in arriving and arriving == present
+
+
+def _instance_on(volume: Volume, host: str) -> str | None:
+    """The instance that has the volume on `host`, or arrives there. Of several, always the same."""
+    attachments = (each for each in _attachments(volume) if _host_of(each) in (None, host))
+    return min((each.instance_uuid for each in attachments if each.instance_uuid), default=None)
 
 
 class AllowList:
@@ -154,6 +163,8 @@ class Hosts:
             tokens = " ".join(sorted(_tokens(image, host) | {token}))
             labels = {HOST + host: ATTACHED, ADDRESS + host: address, TOKENS + host: tokens, DISPLACED: None}
             self._cluster.label(name, labels)
+            if instance := _instance_on(volume, host):
+                self._cluster.set_backup_group(image, PLATFORM, instance)
             if not any(state == STALE for other, state in _hosts(image).items() if other != host):
                 self._to_sweep.discard(name)
 
@@ -246,6 +257,8 @@ class Hosts:
                 LOG.warning("%s is still open on %s; it is unmapped there when it is closed.", name, host)
             else:
                 self._cluster.label(name, dict.fromkeys(prefix + host for prefix in (HOST, ADDRESS, TOKENS)))
+                if not _hosts(unmapped := self._cluster.image(name)):
+                    self._cluster.set_backup_group(unmapped, PLATFORM, None)
                 return True
         except DrystoneError as error:
             if error.kind is not Kind.HOST_AWAY:

@@ -166,6 +166,20 @@ my sub new_name ($cluster, $scfg, $vmid, $name, @images) {
     return $name;
 }
 
+my sub backup_group_of ($vmid) { return "backup.group=pve.$vmid" }
+
+# Puts a volume into its guest's backup group. A group that somebody else has chosen stays.
+my sub set_backup_group ($cluster, $image) {
+    my $vmid = (__PACKAGE__->parse_volname(name_of($cluster, $image)))[2];
+    my $present = $image->{labels}{'backup.group'} // 'pve.';
+    return if $present !~ /\Apve\./ || $present eq "pve.$vmid";
+
+    # A guest must start also while its key is at a quota of metadata.
+    eval { $cluster->call(qw(image label), $image->{name}, backup_group_of($vmid)) }
+        or warn "drystone: $image->{name} may not be backed up at one instant with its guest's other disks\n";
+    return;
+}
+
 # Makes a guest's volume by the subcommand of `image` that `@words` begin with, and returns its name.
 my sub create ($storeid, $scfg, $vmid, $wanted, @words) {
     my $call = sprintf '%d-%.6f', $$, Time::HiRes::time;
@@ -177,7 +191,8 @@ my sub create ($storeid, $scfg, $vmid, $wanted, @words) {
         }
 
         my $name = new_name($cluster, $scfg, $vmid, $wanted, @images);
-        change_noting($cluster, $call, $name, 'image', @words, image_of($storeid, $name), "--label=pve.call=$call");
+        my @labels = map { "--label=$_" } "pve.call=$call", backup_group_of($vmid);
+        change_noting($cluster, $call, $name, 'image', @words, image_of($storeid, $name), @labels);
         return $name;
     });
 }
@@ -437,7 +452,8 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my $is_nbd = storage_uses_nbd($storeid, $scfg);
 
     patiently($storeid, $scfg, sub ($cluster) {
-        existing($cluster, $volname);
+        my $image = existing($cluster, $volname);
+        set_backup_group($cluster, $image) if $export !~ /\@/;
         $cluster->call(qw(attach admit), $export) if $is_migrating;
         return $is_nbd ? try_nbd($cluster, $export) : map_export($cluster, $export);
     });

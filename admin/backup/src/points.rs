@@ -143,8 +143,13 @@ pub(crate) fn kept_max(job: &Job) -> u64 {
     job.keep.values().map(|count| u64::from(*count)).sum::<u64>() + u64::from(job.keep_last.max(1))
 }
 
+/// How far back a job's longest rule reaches, in seconds.
+pub(crate) fn retention_s(job: &Job) -> u64 {
+    let of_periods = job.keep.iter().map(|(period_s, count)| period_s.saturating_mul((*count).into()));
+    of_periods.fold(job.every_s.saturating_mul(job.keep_last.into()), u64::max)
+}
+
 /// How long the copy of a removed image stays in the trash: as long as any rule would have kept its last point.
 pub(crate) fn retired_for_s(job: &Job) -> u64 {
-    let of_periods = job.keep.iter().map(|(period_s, count)| period_s.saturating_mul((*count).into()));
-    of_periods.chain([job.every_s.saturating_mul(job.keep_last.into())]).fold(RETIRED_MIN_S, u64::max)
+    retention_s(job).max(RETIRED_MIN_S)
 }

@@ -65,7 +65,7 @@ pub struct RunReport {
     pub streamed: u64,
     /// The bytes of data that were pulled.
     pub data_bytes: u64,
-    /// The number of snapshots that were pruned from the standbys.
+    /// The number of snapshots that were pruned here.
     pub pruned: u64,
     /// The standbys that went to the trash, because their sources were removed.
     pub retired: Vec<String>,
@@ -194,6 +194,8 @@ fn run_locked(
     if transfer::pull_parents(&run, &mut source, &local)? {
         local = Site::read(cluster)?;
     }
+
+    prune::promoted_images(&run, cluster, &local)?;
 
     let selection = Selection::of(&run, &local);
     run.tally().report.failures.extend(selection.refusals.iter().cloned());

@@ -127,6 +127,7 @@ impl Cluster {
     /// Has a node commit an edit that it has planned. Returns `None` after a conflict with another change.
     fn commit_by_node(&mut self, edit: &Edit, plan: EditPlan) -> Result<Option<Value>, Error> {
         let EditPlan { result, seal, writes } = plan;
+        support_os::overrides::begin_step();
 
         match self.call_node::<EditPlan>(&EditRequest::Commit(edit.clone(), seal)) {
             Ok(Some(NodeReply { revision, result: Ok(committed) })) if committed.seal == seal => {

@@ -220,6 +220,8 @@ impl Cluster {
 
     /// Runs a transaction. The reply is `Applied` or `CompareFailed`.
     pub fn txn(&mut self, compares: Vec<Compare>, writes: Vec<Write>) -> Result<MetaReply, Error> {
+        support_os::overrides::begin_step();
+
         match self.request("change metadata", MetaRequest::Txn { compares, writes })? {
             reply @ (MetaReply::Applied { .. } | MetaReply::CompareFailed { .. }) => Ok(reply),
             _ => Err(malformed("change metadata", "")),

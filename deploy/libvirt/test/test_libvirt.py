@@ -331,6 +331,19 @@ def test_names_and_repeats(rig: Rig) -> None:
     assert rig.a.mapped() == {"vm1", "vm1@monday"}
 
 
+def test_disks_of_a_domain_form_a_backup_group(rig: Rig) -> None:
+    for name, labels in {"over-nbd": [], "chosen": ["--label=backup.group=shop"]}.items():
+        rig.call("image", "create", name, "--pool=ssd", "--size=1M", *labels)
+    over_nbd = rig.call("attach", "show", "over-nbd", "--for=libvirt")
+    xml = domain(block(DEVICE), block("/dev/drystone/ssd/chosen"), over_nbd)
+
+    for machine in (uuid.uuid4(), uuid.uuid4()):
+        for operation in ("prepare", "started", "release"):
+            rig.a.hook(operation, xml.replace("<memory", f"<uuid>{machine}</uuid><memory"))
+        groups = {name: image["labels"]["backup.group"] for name, image in rig.images().items()}
+        assert groups == {"vm1": f"libvirt.{machine}", "over-nbd": f"libvirt.{machine}", "chosen": "shop"}
+
+
 def test_bad_input(rig: Rig) -> None:
     for why, xml in {
         "no image named 'gone'": domain(block(DEVICE), block("/dev/drystone/ssd/gone")),

@@ -54,6 +54,7 @@ def test_life_cycle(rig: Rig) -> None:
     rig.a.verify(vm.disk(), 1)
     rig.a.verify(vm.disk(), 2, "7M 64k")
     assert [sh("blkid", "-p", "-sTYPE", "-ovalue", vm.disk(index)) for index in (1, 2)] == ["swap", "ext4"]
+    assert [image["labels"].get("backup.group") for image in rig.images().values()].count("one.7") == 3
     for _ in range(2):
         datastore("rm", 1, SOURCE=SOURCE)
         vm.terminate()

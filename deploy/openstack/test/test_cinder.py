@@ -63,6 +63,21 @@ def test_life_cycle(rig: Rig, cloud: Cloud) -> None:
     rig.assert_empty()
 
 
+def test_volumes_of_an_instance_form_a_backup_group(rig: Rig, cloud: Cloud) -> None:
+    instance = str(uuid.uuid4())
+    volumes = [cloud.volume() for _ in range(3)]
+    rig.call("image", "label", volumes[2].name, "backup.group=shop")
+
+    def groups() -> list[str | None]:
+        return [rig.images()[volume.name]["labels"].get("backup.group") for volume in volumes]
+
+    attachments = [cloud.attach(volume, rig.a, instance)[0] for volume in volumes]
+    assert groups() == [f"cinder.{instance}", f"cinder.{instance}", "shop"]
+    for volume, attachment in zip(volumes, attachments):
+        cloud.detach(volume, attachment)
+    assert groups() == [None, None, "shop"]
+
+
 def test_snapshots_and_clones(rig: Rig, cloud: Cloud) -> None:
     volume = cloud.volume()
     attachment, path = cloud.attach(volume, rig.a)

@@ -84,6 +84,20 @@ def test_snapshots(rig: Rig, pve: Pve, storage: str) -> None:
     assert list(pve("volume_snapshot_info", volume)) == ["s2"]
 
 
+def test_volumes_of_a_guest_form_a_backup_group(rig: Rig, pve: Pve) -> None:
+    def groups() -> dict[str, str]:
+        return {name: image["labels"]["backup.group"] for name, image in rig.images().items()}
+
+    older, moved, chosen = (pve.alloc("dev") for _ in range(3))
+    assert list(groups().values()) == ["pve.100"] * 3
+
+    rig.call("image", "label", "dev.vm-100-disk-0", "--remove=backup.group")
+    rig.call("image", "label", "dev.vm-100-disk-2", "backup.group=shop")
+    for volume in (older, pve("rename_volume", moved, 101), chosen):
+        pve.open(volume)
+    assert groups() == {"dev.vm-100-disk-0": "pve.100", "dev.vm-101-disk-0": "pve.101", "dev.vm-100-disk-2": "shop"}
+
+
 def test_templates(rig: Rig, pve: Pve, other: Pve) -> None:
     rig.a.write(pve.open(volume := pve.alloc("dev")), 1)
     assert pve("volume_has_feature", "template", volume)

@@ -111,7 +111,13 @@ impl Accounts {
 
             let names = view.names_of(image);
             work += names.map_or(0, |(_, pool, name)| KEY_WORK * self.keys.candidates(pool, name).len());
-            let accounts = names.map_or_else(Vec::new, |(id, pool, name)| self.matching(id, pool, name));
+            let is_standby = view.image_records().get(&image).is_some_and(|record| record.standby);
+            let accounts = match names {
+                // A tenant pays for its image where that is writable, and its quota here must not stop the backups.
+                Some((id, ..)) if is_standby => vec![Account::Pool(id)],
+                Some((id, pool, name)) => self.matching(id, pool, name),
+                None => Vec::new(),
+            };
             let entry = self.images.entry(image).or_default();
             self.generation += u64::from(entry.accounts != accounts);
             for former in std::mem::replace(&mut entry.accounts, accounts) {

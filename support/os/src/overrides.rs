@@ -5,6 +5,7 @@
 
 use crate::Error;
 use crate::error::{at, doing};
+use rustix::process::{Signal, getpid, kill_process};
 use std::ffi::OsString;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read, Write};
@@ -16,9 +17,11 @@ pub const SEED_FILE_VARIABLE: &str = "DRYSTONE_TEST_SEED_FILE";
 pub const LEASE_VARIABLE: &str = "DRYSTONE_TEST_LEASE_MS";
 /// Any value shrinks a node's thresholds, so that a small cluster works in steps and pages.
 pub const SMALL_THRESHOLDS_VARIABLE: &str = "DRYSTONE_TEST_SMALL_THRESHOLDS";
+/// Any value has a command stop itself before each of its steps, so that a test can inject a fault there.
+pub const STEPWISE_VARIABLE: &str = "DRYSTONE_TEST_STEPWISE";
 
 fn variable(name: &str) -> Option<OsString> {
-    std::env::var_os(name).filter(|_| reactor::invariant::IS_TESTED)
+    if reactor::invariant::IS_TESTED { std::env::var_os(name) } else { None }
 }
 
 /// A new identifier, which is random unless a test has seeded it. It must never be used as a secret.
@@ -56,4 +59,12 @@ pub fn lease_ttl_ms() -> Result<Option<u64>, Error> {
 /// Whether a test has set `SMALL_THRESHOLDS_VARIABLE`.
 pub fn has_small_thresholds() -> bool {
     variable(SMALL_THRESHOLDS_VARIABLE).is_some()
+}
+
+/// Marks a step: a transaction, or the write of a stream's record. With `STEPWISE_VARIABLE` the process waits here for `SIGCONT`.
+pub fn begin_step() {
+    if variable(STEPWISE_VARIABLE).is_some() {
+        // A process may always signal itself.
+        let _ = kill_process(getpid(), Signal::STOP);
+    }
 }

@@ -64,14 +64,18 @@ fn records(id: ImageId, like: &Image, now_ms: u64) -> Vec<Write> {
 
 /// Adds images to the pool of image `i`.
 pub fn add(cluster: &TestCluster, count: u64) -> Vec<ImageId> {
-    let mut admin = cluster.admin();
+    add_by(&mut cluster.admin(), count)
+}
+
+/// The same with this connection.
+pub fn add_by(admin: &mut Cluster, count: u64) -> Vec<ImageId> {
     let like = admin.image("i").unwrap();
     let next: NextId = admin.value(key::NEXT_ID).unwrap().unwrap();
     let end = ImageId(next.image.0 + count);
     let images = Vec::from_iter((next.image.0..end.0).map(ImageId));
 
     let now_ms = wall_ms();
-    commit(&mut admin, [put(key::NEXT_ID.to_owned(), &NextId { image: end, ..next }).unwrap()]);
-    commit(&mut admin, images.iter().flat_map(|id| records(*id, &like, now_ms)));
+    commit(admin, [put(key::NEXT_ID.to_owned(), &NextId { image: end, ..next }).unwrap()]);
+    commit(admin, images.iter().flat_map(|id| records(*id, &like, now_ms)));
     images
 }

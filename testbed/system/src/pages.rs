@@ -8,6 +8,12 @@ pub fn read(path: &str) -> String {
     std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
+/// The text under a heading of the second level.
+pub fn section<'a>(text: &'a str, heading: &str) -> &'a str {
+    let mut sections = text.split("\n## ");
+    sections.find_map(|section| section.strip_prefix(heading)?.strip_prefix('\n')).expect(heading)
+}
+
 /// The code blocks of one language.
 pub fn blocks<'a>(text: &'a str, language: &str) -> Vec<&'a str> {
     let fenced = text.split("```").skip(1).step_by(2);

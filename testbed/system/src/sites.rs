@@ -81,6 +81,34 @@ pub fn spawn(cluster: &TestCluster, line: &str) -> Child {
     cluster.command(&crate::sending::words(line)).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
+/// Where the manual has a command typed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Place {
+    Main,
+    Backup,
+}
+
+/// The arguments of the commands in a part of the manual. Those that ask for a confirmation get it by `--yes`.
+pub fn commands_of(text: &str) -> Vec<(Place, String)> {
+    let mut place = Place::Main;
+    let mut commands = Vec::new();
+    for line in crate::pages::blocks(text, "sh").concat().lines() {
+        match line {
+            "# At the main site" => place = Place::Main,
+            "# At the backup site" => place = Place::Backup,
+            _ => {
+                let arguments = line.strip_prefix("drystone ").expect(line);
+                let asks =
+                    ["promote", "demote", "restore", "--replace"].iter().any(|word| line.contains(word));
+                commands.push((place, format!("{arguments}{}", if asks { " --yes" } else { "" })));
+            }
+        }
+    }
+
+    assert!(!commands.is_empty(), "{text}");
+    commands
+}
+
 impl Sites {
     /// The first site has these disks, of 4 MiB each, with data in their first. The job has not run yet.
     pub fn new(images: &[&str], flags: &str) -> Self {

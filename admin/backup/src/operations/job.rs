@@ -8,12 +8,12 @@ use crate::source::{JobSource, identify};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::operations::fields::SecretText;
+use admin::operations::fields::{OrNone, SecretText};
 use admin::operations::{
     ApplyResult, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
 };
 use admin::plan::Plan;
-use admin::units::{ByteSize, Lifetime, TimeOfDay};
+use admin::units::{ByteRate, ByteSize, Lifetime, TimeOfDay};
 use clap::Args;
 use collections::SortedMap;
 use meta::backup::{Job, PULLERS};
@@ -82,9 +82,9 @@ pub struct CreateJob {
     /// The pool of the copies [default: that with the name of the original's, or the only one].
     #[arg(short, long)]
     pub pool: Option<String>,
-    /// Pull at most this much data in a second, like 50M.
-    #[arg(long, value_name = "SIZE")]
-    pub bandwidth: Option<ByteSize>,
+    /// Pull at most this many bytes per second, like 200MiB [default: none].
+    #[arg(long, value_name = "RATE|none")]
+    pub bandwidth: Option<OrNone<ByteRate>>,
     /// Take the place of the job of this name, with all settings given anew. Its copies stay.
     #[arg(long)]
     #[serde(default)]
@@ -106,12 +106,7 @@ impl CreateJob {
     fn check_numbers(&self) -> Result<(), Error> {
         let counts = [self.keep, self.hourly, self.daily, self.weekly, self.monthly];
         require(!counts.contains(&Some(0)), "keep 0 points", "leave that rule out")?;
-        require(self.every.is_none_or(|every| every.0 > 0), "run a job every 0 s", "give a period like 1h")?;
-        require(
-            self.bandwidth.is_none_or(|rate| rate.0 > 0),
-            "pull with a bandwidth of 0",
-            "leave it out for no limit",
-        )
+        require(self.every.is_none_or(|every| every.0 > 0), "run a job every 0 s", "give a period like 1h")
     }
 }
 
@@ -169,7 +164,7 @@ impl Operation for CreateJob {
             at_s: self.start.map_or(0, |start| start.0),
             keep_last,
             keep,
-            bandwidth: self.bandwidth.map(|rate| rate.0),
+            bandwidth: self.bandwidth.map(|limit| limit.or_zero(|rate| rate.0)).filter(|rate| *rate > 0),
             created_ms: cluster.clock()?.date_ms,
         };
         let keys = cluster.keys(&jobs::reads(&job.name))?;

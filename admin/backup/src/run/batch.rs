@@ -564,6 +564,7 @@ fn complete(
         term: upstream.term,
         group,
         is_unchanged,
+        is_exempt: run.is_metered,
         has_handover: task.has_handover,
         losses: is_fresh.then_some(run.losses),
     })

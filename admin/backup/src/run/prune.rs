@@ -1,24 +1,30 @@
 //! Removes what a batch's images no longer need: the standbys' expired points, and the job's older snapshots at the source.
 //!
-//! Invariant: a point goes only if the last one has the same blocks, or has just been verified where it differs.
+//! Promoted images get no new points, so theirs expire by age.
+//!
+//! Invariant: a standby's point goes only if the last one has the same blocks, or has just been verified where it differs.
 
+use super::Run;
 use super::batch::{Outcome, Task, UnitWork};
 use super::transfer::Puller;
 use crate::commit::commit_to_images;
-use crate::points::{expired, points_in};
-use crate::site::Snapshots;
+use crate::points::{expired, points_in, retention_s};
+use crate::site::{Site, Snapshots};
+use admin::cluster::Cluster;
 use admin::data::stream::receive;
 use admin::{Error, users};
 use collections::{SortedMap, SortedSet};
 use meta::txn::backup::pull::{PullEdit, snapshot_owner};
+use meta::txn::backup::roles;
 use meta::txn::backup::standby::{self, Standby};
 use meta::txn::backups::identity;
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::GROUP_MAX;
-use meta::txn::{Keys, images};
+use meta::txn::{AdminError, Keys, images};
 use placement::files::is_volume;
 use placement::layers::Snapshot;
 use placement::trouble::LOST;
+use wire::control::MetaRequest;
 use wire::{ClusterId, ImageId, Layer};
 
 /// The most snapshots that one step removes from one standby.
@@ -146,7 +152,9 @@ impl Pruner<'_, '_> {
                 }
             }
         }
-        self.remove(unverified)
+
+        let plan = |keys: &Keys, image, layers: &[Layer]| Standby::of_job(keys, image)?.prune(layers);
+        remove(self.puller.run, &mut self.puller.local, unverified, plan)
     }
 
     /// The snapshots that never became points. The newest stays, and so do those from which the source's clones may inherit.
@@ -201,27 +209,63 @@ impl Pruner<'_, '_> {
         }
         Ok(())
     }
+}
 
-    /// Removes the snapshots that nobody reads. The others are left to the next run.
-    fn remove(&mut self, snapshots: Vec<Snapshot>) -> Result<(), Error> {
-        let mut by_image: SortedMap<ImageId, Vec<Layer>> = SortedMap::new();
-        for snapshot in users::without_readers(&mut self.puller.local, snapshots)? {
-            by_image.entry(snapshot.image).or_default().push(snapshot.lineage.layer);
+/// Removes the points of promoted images that no rule of the job reaches any more. The last one stays until the other site has a
+/// later one, because its first stream builds on that.
+pub(super) fn promoted_images(run: &Run<'_>, cluster: &mut Cluster, local: &Site) -> Result<(), Error> {
+    let promoted =
+        Vec::from_iter(local.live().filter(|entry| !entry.image.standby && entry.belongs_to(run.name())));
+    let oldest_kept_ms = run.now_ms().saturating_sub(retention_s(&run.job.job).saturating_mul(1000));
+
+    for some in promoted.chunks(GROUP_MAX) {
+        let snapshots = Snapshots::read(cluster, &Vec::from_iter(some.iter().map(|entry| entry.id())))?;
+
+        let mut going = Vec::new();
+        for entry in some {
+            let is_followed = run.remote.find_live(entry.identity()).is_some_and(|theirs| {
+                theirs.image.standby && !theirs.is_demoted() && theirs.replica.term == entry.replica.term
+            });
+            let own = snapshots.of(entry.id());
+            let base = own.iter().rfind(|snapshot| snapshot.is_point()).filter(|_| !is_followed);
+
+            let has_expired = |snapshot: &&Snapshot| {
+                roles::is_former_backup(snapshot, entry.identity())
+                    && snapshot.created_ms < oldest_kept_ms
+                    && Some(*snapshot) != base
+            };
+            going.extend(own.iter().filter(has_expired).cloned());
         }
-
-        let steps = Vec::from_iter(
-            by_image
-                .iter()
-                .flat_map(|(image, layers)| layers.chunks(PRUNED_MAX).map(|layers| (*image, layers))),
-        );
-        let plan =
-            |keys: &Keys, (image, layers): &(ImageId, &[Layer])| Standby::of_job(keys, *image)?.prune(layers);
-        let results = commit_to_images(&mut self.puller.local, &steps, |(image, _)| *image, plan)?;
-
-        // A standby that refuses has been promoted or removed meanwhile.
-        let removed = steps.iter().zip(results).filter(|(_, result)| result.is_ok());
-        self.puller.run.tally().report.pruned +=
-            removed.map(|((_, layers), _)| layers.len() as u64).sum::<u64>();
-        Ok(())
+        remove(run, cluster, going, roles::prune_promoted)?;
     }
+    Ok(())
+}
+
+/// Removes the snapshots that nobody reads. The others are left to the next run.
+fn remove(
+    run: &Run<'_>,
+    cluster: &mut Cluster,
+    snapshots: Vec<Snapshot>,
+    plan: impl Fn(&Keys, ImageId, &[Layer]) -> Result<MetaRequest, AdminError>,
+) -> Result<(), Error> {
+    let mut by_image: SortedMap<ImageId, Vec<Layer>> = SortedMap::new();
+    for snapshot in users::without_readers(cluster, snapshots)? {
+        by_image.entry(snapshot.image).or_default().push(snapshot.lineage.layer);
+    }
+
+    let mut steps = Vec::new();
+    for (image, layers) in &by_image {
+        steps.extend(layers.chunks(PRUNED_MAX).map(|layers| (*image, layers)));
+    }
+    let results = commit_to_images(
+        cluster,
+        &steps,
+        |(image, _)| *image,
+        |keys, (image, layers)| plan(keys, *image, layers),
+    )?;
+
+    // An image that refuses has changed its role or was removed meanwhile.
+    let removed = steps.iter().zip(results).filter(|(_, result)| result.is_ok());
+    run.tally().report.pruned += removed.map(|((_, layers), _)| layers.len() as u64).sum::<u64>();
+    Ok(())
 }

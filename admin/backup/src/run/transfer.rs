@@ -6,7 +6,7 @@ use crate::site::{Site, Snapshots};
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
 use admin::context::Bar;
-use admin::data::stream::local::LocalReceiver;
+use admin::data::stream::local::{self, LocalReceiver};
 use admin::data::stream::remote::Route;
 use admin::data::stream::replicate::{SendJob, SendReport, replicate};
 use admin::data::stream::{is_backfillfull, parents};
@@ -151,6 +151,7 @@ impl<'a> Puller<'a> {
             room,
             stop.clone(),
         )?;
+        self.source.window_objects = local::WINDOW_OBJECTS;
         let result = replicate(&mut self.source, job, TransferOptions::new(&Bar::hidden(), &stop));
         drop(watcher);
 

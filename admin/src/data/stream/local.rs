@@ -14,6 +14,8 @@ use std::time::Duration;
 use support_os::Stop;
 use support_os::process::spawn_thread;
 
+/// The objects whose blocks either end lists at a time, where several streams share a process: 32 GiB of data, in about 16 MiB of memory.
+pub const WINDOW_OBJECTS: usize = 1 << 18;
 /// How often the idle client is polled, so that it stays connected and tells its node what it has closed.
 const IDLE_POLL_EVERY: Duration = Duration::from_millis(100);
 /// How long each of those polls lasts.
@@ -84,6 +86,7 @@ fn serve_sessions(contact: &Contact, checker: VolumeChecker, queue: &Receiver<Se
             Ok(Session { input, output, is_cancelled, _running }) => {
                 let connect = || {
                     let mut cluster = kept.take().map_or_else(|| contact.connect(), Ok)?;
+                    cluster.window_objects = WINDOW_OBJECTS;
                     cluster.set_cancel_flag(is_cancelled);
                     Ok(cluster)
                 };

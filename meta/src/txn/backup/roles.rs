@@ -5,7 +5,7 @@
 
 use super::standby::{self, Standby, end_handover, next_hold};
 use super::{BackupRefusal, Batch};
-use crate::backup::{PROMOTION, Promotion, ROLE_CHANGES, Replica, replica_key};
+use crate::backup::{POINT_PREFIX, PROMOTION, Promotion, ROLE_CHANGES, Replica, replica_key};
 use crate::key::LOSSES;
 use crate::txn::images::options_of;
 use crate::txn::snapshots::{self, LayerError, NewSnapshot};
@@ -51,6 +51,7 @@ pub fn demote(keys: &Keys, id: ImageId, demotion: &Demotion<'_>) -> Result<MetaR
     let (handover, request) = snapshots::create_marked(keys, &new, demotion.now_ms, |snapshot| {
         snapshot.backup = Some(BackupMark::Handover);
         snapshot.protected = true;
+        snapshot.exempt = true;
         snapshot.sent_from = Some(demotion.identity.to_owned());
     })?;
     txn.include(generations::raise(keys, id, request)?);
@@ -195,6 +196,29 @@ pub fn promote(keys: &Keys, id: ImageId, promotion: u64) -> Result<(Vec<String>,
         &Replica { image: id, identity, term: term.saturating_add(1), job, ..Replica::default() },
     )?;
     Ok((left_out, Batch::of([txn.finish()]).finish()))
+}
+
+/// Whether a job has brought this snapshot while its image was the standby of `identity`, and nobody has protected it.
+pub fn is_former_backup(snapshot: &Snapshot, identity: &str) -> bool {
+    let is_incomplete_point =
+        snapshot.name.starts_with(POINT_PREFIX) && snapshot.sent_from.as_deref() == Some(identity);
+    !snapshot.protected && (snapshot.is_point() || (snapshot.backup.is_none() && is_incomplete_point))
+}
+
+/// Removes those of these snapshots of a promoted image that are former backups. Reads `standby::reads`.
+pub fn prune_promoted(keys: &Keys, id: ImageId, going: &[Layer]) -> Result<MetaRequest, AdminError> {
+    require_ready(image_of(keys, id)?)?;
+    let replica: Replica = keys.get(&replica_key(id))?.unwrap_or_default();
+
+    let mut txn = TxnBuilder::new(keys);
+    txn.require_unchanged(key::image(id));
+    for snapshot in standby::snapshots_of(keys, id)? {
+        let layer = snapshot.lineage.layer;
+        if going.contains(&layer) && is_former_backup(&snapshot, &replica.identity) {
+            txn.include(snapshots::remove(keys, id, layer)?);
+        }
+    }
+    Ok(txn.finish())
 }
 
 /// Lets an image that was restored from a backup take the place of its original, so that the job continues the same standby. Reads

@@ -384,6 +384,7 @@ impl<'a> Standby<'a> {
             backup: Some(BackupMark::Point),
             created_ms: time_ms,
             undated: false,
+            exempt: point.is_exempt,
             ..arrived.clone()
         };
         txn.put(marked.key(), &marked)?;
@@ -464,6 +465,8 @@ pub struct CompletePoint<'a> {
     pub group: Option<&'a str>,
     /// The snapshot has the contents of the last point.
     pub is_unchanged: bool,
+    /// The source has quotas, for which the point must not count after a promotion.
+    pub is_exempt: bool,
     /// The source has all that this image held when it was demoted.
     pub has_handover: bool,
     /// How often the source's cluster and this one had given data up, if the snapshot has arrived since those counts were read.

@@ -196,11 +196,13 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         Ok(())
     }
 
-    /// The next backup builds on a job's snapshot, so the image's owner cannot change it.
+    /// The next backup builds on a job's snapshot, and a failback on a point, so the image's owner cannot change either.
     fn require_not_of_job(&self, image: ImageId, layer: Layer) -> Result<(), AdminError> {
         self.names(image)?;
         match self.view.layers.snapshot((image, layer)) {
-            Some(snapshot) if snapshot.is_of_job() && self.rights.role.is_tenant() => {
+            Some(snapshot)
+                if (snapshot.is_of_job() || snapshot.is_point()) && self.rights.role.is_tenant() =>
+            {
                 denied(format!("change snapshot {:?}: it belongs to a backup job", snapshot.name))
             }
             _ => Ok(()),

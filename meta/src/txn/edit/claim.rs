@@ -221,6 +221,7 @@ impl TxnChain {
         let point =
             namesake.filter(|former| former.is_point() && former.origin.as_ref() == Some(&arrival.origin));
         let backup = point.as_ref().map(|_| layers::BackupMark::Point);
+        let exempt = point.as_ref().is_some_and(|point| point.exempt);
         let created_ms = point.map_or(arrival.created_ms, |point| point.created_ms);
 
         self.open(Some(arrival.disk_bytes))?;
@@ -231,7 +232,7 @@ impl TxnChain {
         let origin = Some(arrival.origin.clone());
         let sent_from = arrival.sent.as_ref().map(|sent| sent.source.clone());
         let undated = arrival.sent.as_ref().is_some_and(|sent| sent.undated);
-        self.amend(snapshot.key(), &Snapshot { origin, sent_from, undated, backup, ..snapshot })?;
+        self.amend(snapshot.key(), &Snapshot { origin, sent_from, undated, backup, exempt, ..snapshot })?;
 
         self.close()?;
         Ok(layer)

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 mod api;
+mod backups;
 mod console;
 mod images;
 mod keys;
@@ -24,17 +25,18 @@ fn variable<T: std::str::FromStr<Err: std::fmt::Debug>>(name: &str) -> Option<T>
     std::env::var(format!("DRYSTONE_SCALE_{name}")).ok().map(|text| text.parse().unwrap())
 }
 
-/// Nodes that are not started yet, of which the first three vote.
+/// Nodes that are not started yet, of which up to three vote.
 fn prepare(nodes: usize, disk_bytes: u64, meta_bytes: &str) -> TestCluster {
     static CHOICE: std::sync::Once = std::sync::Once::new();
     CHOICE.call_once(|| variable("PROGRAM").into_iter().for_each(testbed_system::choose_binary));
 
     let dir = temp_dir();
+    let voters = nodes.min(3);
     let flags = format!("--cores 1 --cpus none --spin-us 0 --buffer-bytes 16MiB --meta-bytes {meta_bytes}");
     let mut fleet = Fleet::prepare(FleetPlan {
         binary: binary(),
         dir: dir.path().to_path_buf(),
-        nodes: 3,
+        nodes: voters as u64,
         disks: 1,
         disk_bytes,
         slices: 1,
@@ -43,7 +45,7 @@ fn prepare(nodes: usize, disk_bytes: u64, meta_bytes: &str) -> TestCluster {
     })
     .unwrap();
 
-    for control in support_os::ports::free_ports(nodes - 3).unwrap() {
+    for control in support_os::ports::free_ports(nodes - voters).unwrap() {
         let disk = fleet.next_dir().join("disk");
         fleet.add(control, disk, false).unwrap();
     }

@@ -70,6 +70,7 @@ impl RecordWriter<'_> {
     fn write_all(&mut self, reader: &mut Reader<'_>) -> Result<TransferStats, Error> {
         let mut moved = TransferStats::default();
         while let Some(record) = self.next_record(reader)? {
+            support_os::overrides::begin_step();
             self.tick()?;
             if record.offset + record.len <= self.reached {
                 // An earlier transfer has written this record.

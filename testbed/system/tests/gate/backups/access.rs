@@ -1,7 +1,7 @@
 //! Keys, tenants and quotas at two closed sites.
 
 use admin::cluster::Contact;
-use drystone::KeySource;
+use drystone::{KeySource, OpenMode, blocking};
 use placement::{Node, key};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -141,6 +141,49 @@ fn a_tenant_neither_removes_the_jobs_snapshot_nor_pays_for_it() {
     let refusal = failure(with_key(&sites.first, &anna, &format!("snap rm anna.vm@{snapshot} --yes")));
     assert!(refusal.contains("belongs to a backup job"), "{refusal}");
     assert!(sites.first.run("meta get /snapshots/").replace([' ', '\\'], "").contains("\"exempt\":true"));
+}
+
+#[test]
+fn a_tenant_fits_its_quota_whatever_points_either_site_keeps() {
+    let (sites, ..) = closed_sites("--keep 9");
+    let Sites { first, second } = &sites;
+    let anna = create_key(first, "anna", "--tenant --pool p --quota 6M --max-snapshots 1");
+    first.run("image create anna.vm -p p -s 4M");
+    let overwrite = |site: &TestCluster, seed: u64| {
+        let options = drystone::Options::default();
+        let client =
+            blocking::Cluster::connect_with_key(&site.fleet.controls(), options, KeySource::file(&anna));
+        let disk = client.unwrap().open("anna.vm", OpenMode::ReadWrite).unwrap();
+        disk.write_at(0, &pattern(seed, 4 * MIB as usize)).unwrap();
+    };
+    let await_usage = |site: &TestCluster, bytes: u64| {
+        wait_until("the usage", || site.data("usage")["keys"][0]["used"]["bytes"] == bytes);
+    };
+    for seed in 1..=3 {
+        overwrite(first, seed);
+        sites.run();
+    }
+
+    first.run("backup demote --yes --force");
+    second.run("backup promote j --yes");
+    await_usage(second, 4 * MIB);
+    assert!(
+        succeeds(second, &anna, "snap create anna.vm@own")
+            && succeeds(second, &anna, "snap rm anna.vm@own --yes")
+    );
+    let point = points(second, "anna.vm").pop().unwrap();
+    assert!(
+        failure(with_key(second, &anna, &format!("snap rm anna.vm@{point} --yes"))).contains("backup job")
+    );
+
+    // The first site still knows the key and its quota.
+    await_usage(first, 0);
+    let key = create_key(second, "return", "--role backup");
+    create_job(first, second, &format!("--from-key-file {} --keep 9", key.display()));
+    for seed in 4..=5 {
+        overwrite(second, seed);
+        assert_eq!(first.data("backup run j")["data_bytes"], 4 * MIB);
+    }
 }
 
 /// Passes connections on to `target`, and adds all that it sends to `heard`. Returns its own address.

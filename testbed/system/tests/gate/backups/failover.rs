@@ -136,6 +136,26 @@ fn a_site_that_returns_is_warned_and_keeps_what_it_has_never_sent() {
 }
 
 #[test]
+fn the_points_of_a_promoted_image_expire_but_the_base_of_the_failback_stays() {
+    let sites = Sites::new(&["a"], "--every 1s --keep 2");
+    let Sites { first, second } = &sites;
+    script(second, "backup run j; backup run j; backup promote j --force --yes; snap create a@own");
+    first.run("backup demote --yes");
+    let base = snapshots(second, "a").remove(1);
+
+    wait_until("the older point to expire", || sites.run()["pruned"] == 1);
+    assert_eq!(snapshots(second, "a"), [base.as_str(), "own"]);
+
+    create_job(first, second, "--keep 9");
+    assert_eq!(first.data("backup run j")["data_bytes"], 0);
+    wait_until("the base to expire", || sites.run()["pruned"] == 1);
+    assert_eq!(snapshots(second, "a"), ["own", &points(first, "a").pop().unwrap()]);
+
+    write(second, "a", 10, 0, 4096);
+    assert_eq!(first.data("backup run j")["data_bytes"], 4096);
+}
+
+#[test]
 fn a_standby_never_receives_from_a_lower_term() {
     let sites = Sites::new(&["a"], "--keep 1");
     sites.run();

@@ -43,6 +43,16 @@ fn settings(cluster: &TestCluster) -> Vec<Value> {
     images.iter().map(describe).collect()
 }
 
+/// The fields of `info` that may differ between an image and its restored copy.
+const OWN_FIELDS: [&str; 1] = ["id"];
+
+/// Every other field, at any depth.
+fn comparable(info: Value) -> Value {
+    let Value::Object(fields) = info else { return info };
+    let others = fields.into_iter().filter(|(name, _)| !OWN_FIELDS.contains(&name.as_str()));
+    others.map(|(name, value)| (name, comparable(value))).collect()
+}
+
 #[test]
 fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     let Sites { first, second } = Sites::new(&["base"], "--keep 9");
@@ -74,6 +84,9 @@ fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     let second = serve(second, None);
     for site in [&third.cluster, &second.cluster] {
         assert_eq!(settings(site), settings(&first.cluster));
+        for line in ["image info base", "image info vm", "fs info home", "fs info idle", "s3 info main"] {
+            assert_eq!(comparable(site.data(line)), comparable(first.cluster.data(line)), "{line}");
+        }
         assert!(site.export("vm") == first.cluster.export("vm"));
         assert_eq!(site.run("s3 object get photos cat -"), "a cat");
     }
