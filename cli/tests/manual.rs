@@ -192,18 +192,18 @@ fn the_examples_in_the_manual_are_those_that_are_compiled() {
 fn the_figures_in_the_readme_are_those_of_the_performance_page() {
     let readme = read("README.md").replace("**", "");
     let page = read("docs/reference/performance.md").replace("**", "");
-    let headlines = table_rows(&readme, "| against Ceph");
-    let ceph = table_rows(&page, "| work | CPU time | p99 |");
+    let headlines = table_rows(&readme, "| a virtual machine's aged disk");
+    let machines = table_rows(&page, "| work | vhost-user |");
     let s3 = table_rows(&page, "| work | Drystone | MinIO |");
     assert_eq!(headlines.len(), 4);
 
-    for (headline, measured) in headlines.iter().zip(s3) {
-        assert!(ceph.iter().any(|row| row[..3] == headline[..3]), "{headline:?}");
+    let times_minio = Vec::from_iter(s3.iter().take(5).map(|row| rate_of(row[1]) / rate_of(row[2])));
+    for headline in headlines {
+        let is_same = |row: &Vec<&str>| row[0] == headline[0] && rate_of(row[1]) == rate_of(headline[1]);
+        assert!(machines.iter().any(is_same), "{headline:?}");
 
-        let (our_rate, our_cpu) = rate_and_cpu_time(measured[1]);
-        let (their_rate, their_cpu) = rate_and_cpu_time(measured[2]);
-        let ratios = [our_cpu / their_cpu, their_rate / our_rate].map(|ratio| format!("{ratio:.2}"));
-        assert_eq!(headline[4..], ratios, "{measured:?}");
+        let is_rounded = |times: &f64| (times / rate_of(headline[3]) - 1.0).abs() < 0.01;
+        assert!(times_minio.iter().any(is_rounded), "{headline:?} is none of {times_minio:?}");
     }
 }
 
@@ -214,9 +214,7 @@ fn table_rows<'a>(text: &'a str, heading: &str) -> Vec<Vec<&'a str>> {
     rows.map(|row| row.trim_matches('|').split('|').map(str::trim).collect()).collect()
 }
 
-/// Reads a cell like `4,400; 160 µs`.
-fn rate_and_cpu_time(cell: &str) -> (f64, f64) {
-    let number = |text: &str| text.split_whitespace().next().unwrap().replace(',', "").parse().unwrap();
-    let (rate, cpu_time) = cell.split_once(';').unwrap();
-    (number(rate), number(cpu_time))
+/// The first number of a cell like `4,400; 160 µs`.
+fn rate_of(cell: &str) -> f64 {
+    cell.split([' ', ';']).next().unwrap().replace(',', "").parse().unwrap()
 }
