@@ -19,7 +19,7 @@ fn check(host: Host) {
     // Once for both tests.
     let _ = tracing_subscriber::fmt().with_test_writer().try_init();
     let address: IpAddr = Device::open(&DeviceOptions::default()).unwrap().gid().unwrap().gid.ip();
-    let kind = Kind { host, disks: Disks::Files("/dev/shm"), transport, address };
+    let kind = Kind { host, backend: None, disks: Disks::Files("/dev/shm"), transport, address };
     let failed = run(kind, |scenario| {
         scenario.name.starts_with("net")
             && (host == Host::Launched || !scenario.name.contains("the mesh keeps order"))

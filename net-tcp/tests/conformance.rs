@@ -1,13 +1,18 @@
 //! The environment conformance suite on the production backend over TCP.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use reactor::backend::Backend;
 use sim_conformance::{Disks, Host, Kind, LoopDevice, Scenario, run};
 use std::net::{IpAddr, Ipv4Addr};
 
+/// Runs the scenarios on the backend that this host has, which is io_uring where that is allowed, and on epoll.
 fn check(host: Host, disks: Disks, wanted: impl Fn(&Scenario) -> bool) {
     let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    let failed = run(Kind { host, disks, transport: net_tcp::TcpTransport::boxed, address }, wanted);
-    assert!(failed.is_empty(), "{failed:#?}");
+    for backend in [None, Some(Backend::Epoll)] {
+        let failed =
+            run(Kind { host, backend, disks, transport: net_tcp::TcpTransport::boxed, address }, &wanted);
+        assert!(failed.is_empty(), "{backend:?}: {failed:#?}");
+    }
 }
 
 fn is_disk(scenario: &Scenario) -> bool {
@@ -46,7 +51,8 @@ fn zero_copy_sends() {
         net_tcp::TcpTransport::boxed_with(net_tcp::ZeroCopy { pinned_bytes_max: 1 << 20, is_forced: true })
     };
     let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    let kind = Kind { host: Host::Launched, disks: Disks::Files("/dev/shm"), transport, address };
+    let kind =
+        Kind { host: Host::Launched, backend: None, disks: Disks::Files("/dev/shm"), transport, address };
     let failed = run(kind, |scenario| !is_disk(scenario));
     assert!(failed.is_empty(), "{failed:#?}");
 }

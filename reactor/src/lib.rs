@@ -35,3 +35,5 @@ pub use retry::{Backoff, Retry};
 /// The target of the log lines from which an outage can be understood: elections, epochs, exclusions and holds, each with its cause.
 /// Services show them at the level `INFO` too.
 pub const OUTAGE_LOG: &str = "outage";
+/// The target of the log line that says that a process runs without io_uring. Services show it, and commands only with `-v`.
+pub const BACKEND_LOG: &str = "backend";

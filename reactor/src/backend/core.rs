@@ -38,7 +38,7 @@ use crate::limits::{ClientPriority, Shortage};
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,7 +93,7 @@ fn start_busy_poll(ring: &mut Ring, window: Duration) -> Option<Duration> {
         return None;
     }
     if let Err(error) = ring.register_busy_poll(window) {
-        tracing::warn!(%error, "kernel refuses to poll network cards (it takes Linux 6.9); their interrupts are used");
+        tracing::warn!(%error, "kernel refuses to poll network cards (it takes io_uring and Linux 6.9); their interrupts are used");
         return None;
     }
     Some(window)
@@ -104,7 +104,7 @@ impl CoreEnv {
         let stats = options.stats;
         let arena = Arena::new(options.arena_bytes).map_err(|_| CoreError::Arena(options.arena_bytes))?;
 
-        let kind = RingKind { movable: options.movable, polled: false };
+        let kind = RingKind { movable: options.movable, polled: false, backend: options.backend };
         let mut ring = Ring::new(options.ring_entries, kind, stats.clone())?;
         let mut polled = PollRing::new(options.polling, &options.disks, || {
             Ring::new(options.ring_entries, RingKind { polled: true, ..kind }, stats.clone())
@@ -415,6 +415,11 @@ impl CoreEnv {
     pub(crate) fn register_eventfd(&mut self, fd: &OwnedFd) -> io::Result<()> {
         self.mesh.waker().wake_host(fd.try_clone()?);
         self.ring.register_eventfd(fd.as_raw_fd())
+    }
+
+    /// See `Ring::waitable`.
+    pub(crate) fn waitable<'a>(&'a self, eventfd: BorrowedFd<'a>) -> BorrowedFd<'a> {
+        self.ring.waitable(eventfd)
     }
 
     /// Has the transport's device, and messages from other threads, wake whoever waits for the eventfd, until `disarm`.

@@ -170,7 +170,7 @@ impl<S: Service> ForeignCore<S> {
         &mut self.core.service
     }
 
-    /// An eventfd that becomes readable when `poll` has something to do: wait for it together with other
+    /// A descriptor that becomes readable when `poll` has something to do: wait for it together with other
     /// descriptors, at most `next_due` long, after `poll` has returned 0. `poll` empties it.
     pub fn event_fd(&mut self) -> io::Result<BorrowedFd<'_>> {
         let fd = match self.eventfd.take() {
@@ -183,7 +183,7 @@ impl<S: Service> ForeignCore<S> {
             }
         };
         let fd: &OwnedFd = self.eventfd.insert(fd);
-        Ok(fd.as_fd())
+        Ok(self.core.env.waitable(fd.as_fd()))
     }
 
     /// How long until a timer wants `poll` to be called; `None` when no timer runs.

@@ -1,17 +1,21 @@
 //! Starts a node's cores: one thread each, made and pinned by glommio, whose one long-lived task is our
-//! loop. The loop never yields to glommio; it blocks in its own ring.
+//! loop. The loop never yields to glommio; it blocks in its own ring. glommio needs io_uring, so without that they are
+//! plain threads.
 
 #![allow(clippy::disallowed_types, reason = "the only place that names glommio")]
 
+use super::choice::Backend;
 use super::core::Core;
 use super::error::CoreError;
 use super::mesh::{MeshEnd, Poster};
 use super::options::CoreOptions;
+use super::probe::probe_io_uring;
 use super::transport::Transport;
 use crate::env::Service;
-use glommio::{ExecutorJoinHandle, GlommioError, LocalExecutorBuilder, Placement, PoolPlacement};
+use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement, PoolPlacement};
 use std::io;
 use std::sync::mpsc;
+use std::thread::JoinHandle;
 use thiserror::Error;
 use wire::CoreId;
 
@@ -60,7 +64,7 @@ pub enum LaunchError {
         #[source]
         error: CoreError,
     },
-    /// glommio cannot make the executor: no such CPU, or too little locked memory (it wants 512 KiB).
+    /// The thread cannot be made: no such CPU, or too little locked memory for glommio, which wants 512 KiB.
     #[error("core {core}: cannot start its executor: {why}")]
     Executor {
         /// The core that has failed.
@@ -117,9 +121,28 @@ impl Drop for Reporter {
     }
 }
 
+/// A core's thread.
+enum CoreThread {
+    Executor(ExecutorJoinHandle<()>),
+    Plain(JoinHandle<io::Result<()>>),
+}
+
+impl CoreThread {
+    /// The error says why the thread could not run its core.
+    fn join(self) -> Result<(), String> {
+        match self {
+            Self::Executor(handle) => handle.join().map_err(|error| error.to_string()),
+            Self::Plain(handle) => match handle.join() {
+                Ok(pinned) => pinned.map_err(|error| error.to_string()),
+                Err(_) => Err("its thread has panicked".to_owned()),
+            },
+        }
+    }
+}
+
 /// A running node.
 pub struct Running {
-    handles: Vec<(CoreId, ExecutorJoinHandle<()>)>,
+    handles: Vec<(CoreId, CoreThread)>,
     posters: Vec<(CoreId, Poster)>,
     reports: mpsc::Receiver<(CoreId, CoreReport)>,
     ended: Vec<CoreId>,
@@ -157,8 +180,8 @@ impl Running {
             first = first.and(result);
         }
         for (core, handle) in self.handles {
-            if let Err(error) = handle.join() {
-                first = first.and(Err(LaunchError::Executor { core, why: error.to_string() }));
+            if let Err(why) = handle.join() {
+                first = first.and(Err(LaunchError::Executor { core, why }));
             }
         }
         first
@@ -176,9 +199,7 @@ pub fn launch(plans: Vec<CorePlan>) -> Result<Running, LaunchError> {
     for (plan, mesh) in plans.into_iter().zip(ends) {
         let core = plan.core;
         running.posters.push((core, mesh.poster()));
-        let handle = start(plan, mesh, tx.clone())
-            .map_err(|error| LaunchError::Executor { core, why: error.to_string() })?;
-        running.handles.push((core, handle));
+        running.handles.push((core, start(plan, mesh, tx.clone())?));
     }
     drop(tx);
 
@@ -208,9 +229,9 @@ fn await_start(mut running: Running) -> Result<Running, LaunchError> {
 fn died(running: Running, core: CoreId) -> LaunchError {
     for (id, handle) in running.handles {
         if id == core
-            && let Err(error) = handle.join()
+            && let Err(why) = handle.join()
         {
-            return LaunchError::Executor { core, why: error.to_string() };
+            return LaunchError::Executor { core, why };
         }
     }
     LaunchError::Died(core)
@@ -220,27 +241,71 @@ fn start(
     plan: CorePlan,
     mesh: MeshEnd,
     reports: mpsc::Sender<(CoreId, CoreReport)>,
-) -> Result<ExecutorJoinHandle<()>, GlommioError<()>> {
-    let CorePlan { core, cpu, options, transport, service } = plan;
+) -> Result<CoreThread, LaunchError> {
+    let CorePlan { core, cpu, mut options, transport, service } = plan;
+    let name = if core == wire::CONTROL_CORE { "control".to_owned() } else { format!("data{core}") };
+
+    let backend = match options.backend {
+        Some(demanded) => Backend::detect_with(Some(demanded), probe_io_uring),
+        None => Backend::detect(),
+    };
+    let backend = backend.map_err(|error| LaunchError::Core { core, error })?;
+    options.backend = Some(backend);
+
+    // Made here, so that it also reports when the thread ends before it runs the core.
+    let reporter = Reporter { core, reports };
+    let run = move || {
+        let outcome = Core::new(options, transport(), mesh, service).and_then(|mut core| {
+            reporter.send(CoreReport::Started);
+            core.run()
+        });
+        reporter.send(CoreReport::Ended(outcome));
+    };
+
+    let thread = match backend {
+        Backend::IoUring => spawn_executor(&name, cpu, run),
+        Backend::Epoll => spawn_plain(name, cpu, run),
+    };
+    thread.map_err(|why| LaunchError::Executor { core, why })
+}
+
+fn spawn_executor(name: &str, cpu: Cpu, run: impl FnOnce() + Send + 'static) -> Result<CoreThread, String> {
     let placement = match cpu {
         Cpu::Pinned(cpu) => Placement::Fixed(cpu),
         Cpu::Floating => Placement::Unbound,
     };
-    let name = if core == wire::CONTROL_CORE { "control".to_owned() } else { format!("data{core}") };
 
-    // Made here, so that it also reports when glommio refuses before the task runs.
-    let reporter = Reporter { core, reports };
-    LocalExecutorBuilder::new(placement)
-        .name(&name)
+    let handle = LocalExecutorBuilder::new(placement)
+        .name(name)
         .ring_depth(EXECUTOR_RING_DEPTH)
         .io_memory(EXECUTOR_IO_BYTES)
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
-        .spawn(move || async move {
-            let reporter = reporter;
-            let outcome = Core::new(options, transport(), mesh, service).and_then(|mut core| {
-                reporter.send(CoreReport::Started);
-                core.run()
-            });
-            reporter.send(CoreReport::Ended(outcome));
-        })
+        .spawn(move || async move { run() });
+    handle.map(CoreThread::Executor).map_err(|error| error.to_string())
+}
+
+#[allow(clippy::disallowed_methods, reason = "this is where cores come from")]
+fn spawn_plain(name: String, cpu: Cpu, run: impl FnOnce() + Send + 'static) -> Result<CoreThread, String> {
+    let handle = std::thread::Builder::new().name(name).spawn(move || {
+        if let Cpu::Pinned(cpu) = cpu {
+            pin_this_thread(cpu)?;
+        }
+        run();
+        Ok(())
+    });
+    handle.map(CoreThread::Plain).map_err(|error| error.to_string())
+}
+
+fn pin_this_thread(cpu: usize) -> io::Result<()> {
+    if cpu >= libc::CPU_SETSIZE as usize {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+
+    // SAFETY: cpu_set_t is plain data, the bit lies within it, and the call gets it with its size.
+    let result = unsafe {
+        let mut only: libc::cpu_set_t = std::mem::zeroed();
+        libc::CPU_SET(cpu, &mut only);
+        libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const only)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

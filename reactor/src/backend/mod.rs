@@ -1,7 +1,8 @@
 //! The production environment: one loop per core on one io_uring.
 //!
 //! `core` is the loop, `ring` its io_uring, `polled` a second one for drives that are polled, `probe` what the kernel
-//! offers for them, `disk_file` and `disk` the drives, `device` what the kernel says of them, `links` which connections
+//! offers for them, `epoll` what stands in for io_uring and `choice` when it does,
+//! `disk_file` and `disk` the drives, `device` what the kernel says of them, `links` which connections
 //! there are, `mesh` the rings between cores, `transport` the seam behind which `net-tcp` and `net-rdma` live. `launch`
 //! starts a node's cores on threads that glommio pins; `foreign` drives the same loop from somebody else's thread (fio,
 //! QEMU), for which `host_thread` can make one.
@@ -10,11 +11,13 @@
 //! reading at `core`.
 
 mod busy;
+mod choice;
 mod clock;
 mod core;
 mod device;
 mod disk;
 mod disk_file;
+mod epoll;
 mod error;
 mod eventfd;
 mod foreign;
@@ -38,6 +41,7 @@ mod timers;
 mod transfer;
 mod transport;
 
+pub use self::choice::Backend;
 pub use self::core::host_queues::HostQueues;
 pub use self::device::{Device, DeviceError};
 pub use self::disk::DISK_OPS_MAX;

@@ -1,5 +1,6 @@
 //! The settings of one core.
 
+use super::choice::Backend;
 use super::disk_file::DiskFile;
 use super::late_disks::LateDisks;
 use super::polled::Polling;
@@ -34,6 +35,8 @@ pub struct CoreOptions {
     pub ring_entries: u32,
     /// The core may be polled from different threads (one after the other). Costs a little speed.
     pub movable: bool,
+    /// The backend that it must use. `None` leaves the choice to the environment and the kernel (`Backend::detect`).
+    pub backend: Option<Backend>,
     /// Where it counts.
     pub stats: Arc<CoreStats>,
 }
@@ -51,6 +54,7 @@ impl Default for CoreOptions {
             busy_poll: false,
             ring_entries: 512,
             movable: false,
+            backend: None,
             stats: Arc::default(),
         }
     }

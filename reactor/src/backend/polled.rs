@@ -137,6 +137,7 @@ impl PollRing {
 
 #[cfg(test)]
 mod tests {
+    use super::super::choice::Backend;
     use super::super::clock::mono;
     use super::super::disk::Disks;
     use super::super::late_disks::LateDisks;
@@ -146,7 +147,7 @@ mod tests {
     use crate::env::{DiskIndex, Event, Token};
     use std::collections::VecDeque;
 
-    const POLLED: RingKind = RingKind { movable: false, polled: true };
+    const POLLED: RingKind = RingKind { movable: false, polled: true, backend: Some(Backend::IoUring) };
 
     /// A file as a disk that claims to have queues to poll.
     fn liar(dir: &tempfile::TempDir) -> (Disks, Ring, Arc<CoreStats>) {

@@ -1,6 +1,6 @@
-//! One core's io_uring.
+//! One core's io_uring, or what stands in for it (`epoll`).
 //!
-//! Set up with SINGLE_ISSUER and DEFER_TASKRUN where the kernel has them: completions are then made when
+//! io_uring is set up with SINGLE_ISSUER and DEFER_TASKRUN where the kernel has them: completions are then made when
 //! this thread enters the kernel and asks for them, in one batch, instead of interrupting it one by one.
 //! TASKRUN_FLAG tells without a system call whether entering would bring any.
 //!
@@ -12,6 +12,8 @@
 
 #![allow(clippy::disallowed_types, reason = "the production backend owns the ring")]
 
+use super::choice::{Backend, try_io_uring};
+use super::epoll::EpollRing;
 use super::error::CoreError;
 use super::stats::CoreStats;
 use crate::buf::Arena;
@@ -19,8 +21,8 @@ use io_uring::types::{Napi, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, cqueue, squeue};
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::RawFd;
-use std::sync::Arc;
+use std::os::fd::{BorrowedFd, RawFd};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 /// The completion queue is this many times the submission queue: bounds of disk operations and
@@ -96,11 +98,53 @@ pub(crate) struct RingKind {
     /// Its completions raise no interrupt: each `enter` looks for them. For reads and writes of descriptors with
     /// O_DIRECT, on devices with queues to poll, and for nothing else.
     pub(crate) polled: bool,
+    /// Without a demand here or in the environment, it is io_uring unless the kernel refuses that.
+    pub(crate) backend: Option<Backend>,
+}
+
+/// Who carries out the submissions.
+#[allow(clippy::large_enum_variant, reason = "there is one for a core, and the larger is the one in use")]
+enum Driver {
+    IoUring(IoUring),
+    Epoll(Box<EpollRing>),
+}
+
+fn set_up_io_uring(entries: u32, kind: RingKind) -> io::Result<IoUring> {
+    let common = || {
+        let mut builder = IoUring::builder();
+        builder.setup_clamp().setup_submit_all().setup_cqsize(entries * CQ_FACTOR);
+        if kind.polled {
+            builder.setup_iopoll();
+        }
+        builder
+    };
+    let cooperative = || common().setup_coop_taskrun().setup_taskrun_flag().build(entries);
+    if kind.movable {
+        return cooperative();
+    }
+
+    let deferred = common().setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().build(entries);
+    deferred.or_else(|error| {
+        cooperative()
+            .inspect(|_| tracing::warn!(%error, "kernel refuses a deferred ring; using a cooperative one"))
+    })
+}
+
+/// Says once that this process does without io_uring.
+fn announce_epoll() {
+    static ANNOUNCED: Once = Once::new();
+    ANNOUNCED.call_once(|| {
+        tracing::info!(
+            target: crate::BACKEND_LOG,
+            "running on epoll instead of io_uring: {}. `drystone doctor` tells why, and how to allow io_uring",
+            Backend::EPOLL_COST
+        );
+    });
 }
 
 /// One core's submission and completion queues.
 pub struct Ring {
-    io: IoUring,
+    driver: Driver,
     stats: Arc<CoreStats>,
     /// Submissions that did not fit; they go first next time.
     backlog: VecDeque<squeue::Entry>,
@@ -117,29 +161,20 @@ pub struct Ring {
 
 impl Ring {
     pub(crate) fn new(entries: u32, kind: RingKind, stats: Arc<CoreStats>) -> Result<Self, CoreError> {
-        let common = || {
-            let mut builder = IoUring::builder();
-            builder.setup_clamp().setup_submit_all().setup_cqsize(entries * CQ_FACTOR);
-            if kind.polled {
-                builder.setup_iopoll();
-            }
-            builder
-        };
-        let deferred =
-            || common().setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().build(entries);
-        let cooperative = || common().setup_coop_taskrun().setup_taskrun_flag().build(entries);
+        let demanded = if kind.backend.is_some() { kind.backend } else { Backend::demanded()? };
+        let driver =
+            match try_io_uring(demanded, || set_up_io_uring(entries, kind).map_err(CoreError::RingSetup))? {
+                Some(io) => Driver::IoUring(io),
+                None if kind.polled => return Err(CoreError::RingSetup(io::ErrorKind::Unsupported.into())),
+                None => {
+                    announce_epoll();
+                    stats.uses_epoll.set(1);
+                    Driver::Epoll(Box::new(EpollRing::new().map_err(CoreError::RingSetup)?))
+                }
+            };
 
-        let io = if kind.movable {
-            cooperative()
-        } else {
-            deferred().or_else(|error| {
-                tracing::warn!(%error, "kernel refuses a deferred ring; using a cooperative one");
-                cooperative()
-            })
-        };
-        let io = io.map_err(CoreError::RingSetup)?;
         Ok(Self {
-            io,
+            driver,
             stats,
             backlog: VecDeque::new(),
             outstanding: 0,
@@ -150,15 +185,24 @@ impl Ring {
         })
     }
 
+    /// The kernel's ring, with which things can be registered.
+    fn io_uring(&self) -> Option<&IoUring> {
+        match &self.driver {
+            Driver::IoUring(io) => Some(io),
+            Driver::Epoll(_) => None,
+        }
+    }
+
     /// Registers the arena's start, at most `max` bytes. Buffers are handed out from the start first, so a part serves
     /// most operations. What the limit on locked memory refuses is not tried again smaller: all processes of a user share
     /// the limit, and one that finds nothing left of it cannot even make a ring.
     pub(crate) fn register_arena(&mut self, arena: &Arena, max: usize) {
+        let Some(io) = self.io_uring() else { return };
         let (base, len) = arena.region();
         let want = len.min(max).min(REGISTER_BYTES_MAX);
         let iovec = libc::iovec { iov_base: base.cast(), iov_len: want };
         // SAFETY: the region belongs to the arena, which the core drops after the ring.
-        match unsafe { self.io.submitter().register_buffers(&[iovec]) } {
+        match unsafe { io.submitter().register_buffers(&[iovec]) } {
             Ok(()) => self.registered = Some(RegisteredMemory { address: base.addr(), bytes: want }),
             Err(error) => tracing::warn!(
                 %error,
@@ -175,15 +219,13 @@ impl Ring {
     /// Lets go of the registered files at once, instead of when the kernel gets to destroying the ring.
     pub(crate) fn unregister_files(&mut self) {
         // Fails when none are registered: nothing to let go of then.
-        let _ = self.io.submitter().unregister_files();
+        let _ = self.io_uring().map(|io| io.submitter().unregister_files());
     }
 
     /// Makes the kernel know files by their index; where it refuses, their descriptors have to do.
     pub(crate) fn register_files(&mut self, files: &[RawFd]) {
-        if files.is_empty() {
-            return;
-        }
-        match self.io.submitter().register_files(files) {
+        let Some(io) = self.io_uring().filter(|_| !files.is_empty()) else { return };
+        match io.submitter().register_files(files) {
             Ok(()) => self.knows_files = true,
             Err(error) => {
                 tracing::warn!(%error, "kernel refuses registered files; using plain descriptors");
@@ -195,7 +237,7 @@ impl Ring {
     pub(crate) fn register_busy_poll(&mut self, window: Duration) -> io::Result<()> {
         let micros = u32::try_from(window.as_micros()).unwrap_or(u32::MAX);
         let mut napi = Napi::new().set_busy_poll_timeout(micros).set_prefer_busy_poll(true);
-        self.io.submitter().register_napi(&mut napi)
+        self.io_uring().ok_or(io::ErrorKind::Unsupported)?.submitter().register_napi(&mut napi)
     }
 
     /// Whether files are named by their index in what was registered.
@@ -208,9 +250,21 @@ impl Ring {
         self.outstanding
     }
 
-    /// Has the kernel signal `fd`, an eventfd, whenever there is something to reap.
+    /// Makes `waitable(fd)` readable whenever there is something to reap. `fd` is an eventfd.
     pub(crate) fn register_eventfd(&mut self, fd: RawFd) -> io::Result<()> {
-        self.io.submitter().register_eventfd(fd)
+        match &self.driver {
+            Driver::IoUring(io) => io.submitter().register_eventfd(fd),
+            Driver::Epoll(epoll) => epoll.include(fd),
+        }
+    }
+
+    /// The descriptor that is readable while the registered eventfd is, or there is something to reap. epoll cannot signal an eventfd,
+    /// so there it is epoll's own.
+    pub(crate) fn waitable<'a>(&'a self, eventfd: BorrowedFd<'a>) -> BorrowedFd<'a> {
+        match &self.driver {
+            Driver::IoUring(_) => eventfd,
+            Driver::Epoll(epoll) => epoll.descriptor(),
+        }
     }
 
     /// Whether `len` bytes at `ptr` lie in the registered part of the arena.
@@ -276,25 +330,31 @@ impl Ring {
     pub(crate) unsafe fn push(&mut self, entry: squeue::Entry, class: Class, data: u64) {
         let entry = entry.user_data(class.user_data(data));
         self.outstanding += 1;
-        if self.backlog.is_empty() {
+        let io = match &mut self.driver {
+            Driver::IoUring(io) => io,
             // SAFETY: validity is the caller's promise.
-            if unsafe { self.io.submission().push(&entry) }.is_ok() {
-                return;
-            }
-            // Full: make room. An error shows again at the next `enter`, which reports it.
-            let _ = self.submit();
-            // SAFETY: as above.
-            if unsafe { self.io.submission().push(&entry) }.is_ok() {
-                return;
-            }
+            Driver::Epoll(epoll) => return unsafe { epoll.push(entry, class == Class::Disk) },
+        };
+
+        // SAFETY: as above.
+        if self.backlog.is_empty() && unsafe { io.submission().push(&entry) }.is_ok() {
+            return;
         }
+
+        let is_first_left_over = self.backlog.is_empty();
         self.backlog.push_back(entry);
+        if is_first_left_over {
+            // Makes room. An error shows again at the next `enter`, which reports it.
+            let _ = self.submit();
+            self.take_backlog();
+        }
     }
 
     fn take_backlog(&mut self) {
+        let Driver::IoUring(io) = &mut self.driver else { return };
         while let Some(entry) = self.backlog.front() {
             // SAFETY: validity was promised when the entry was queued and lasts until its completion.
-            if unsafe { self.io.submission().push(entry) }.is_err() {
+            if unsafe { io.submission().push(entry) }.is_err() {
                 return;
             }
             self.backlog.pop_front();
@@ -303,18 +363,29 @@ impl Ring {
 
     /// Submissions waiting for `enter`.
     pub(crate) fn queued(&mut self) -> usize {
-        self.io.submission().len() + self.backlog.len()
+        match &mut self.driver {
+            Driver::IoUring(io) => io.submission().len() + self.backlog.len(),
+            Driver::Epoll(epoll) => epoll.queued(),
+        }
     }
 
     /// Whether completions can be reaped now.
     pub(crate) fn has_completions(&mut self) -> bool {
-        !self.io.completion().is_empty()
+        match &mut self.driver {
+            Driver::IoUring(io) => !io.completion().is_empty(),
+            Driver::Epoll(epoll) => epoll.has_completions(),
+        }
     }
 
     /// Whether entering the kernel would make completions that are only waiting for that.
     pub(crate) fn has_deferred(&mut self) -> bool {
-        let queue = self.io.submission();
-        queue.taskrun() || queue.cq_overflow()
+        match &mut self.driver {
+            Driver::IoUring(io) => {
+                let queue = io.submission();
+                queue.taskrun() || queue.cq_overflow()
+            }
+            Driver::Epoll(epoll) => epoll.has_events(),
+        }
     }
 
     /// Like `enter`, without waiting.
@@ -324,7 +395,7 @@ impl Ring {
     }
 
     /// Submits what is queued, makes deferred completions, and waits for `want` completions, at most for
-    /// `timeout`. One system call.
+    /// `timeout`. With io_uring, that is one system call.
     pub(crate) fn enter(&mut self, want: u32, timeout: Option<Duration>) -> Result<(), CoreError> {
         if !self.backlog.is_empty() {
             self.take_backlog();
@@ -333,15 +404,23 @@ impl Ring {
         self.ready = false;
 
         let inline = std::mem::take(&mut self.inline);
-        let queued = self.io.submission().len() as u32;
-        let submitter = self.io.submitter();
+        let timeout = timeout.map(|timeout| if inline > 0 { timeout.min(INLINE_WAIT) } else { timeout });
+        let io = match &mut self.driver {
+            Driver::IoUring(io) => io,
+            Driver::Epoll(epoll) => {
+                let entered = epoll.enter((want + inline) as usize, timeout.unwrap_or_default());
+                return entered.map_err(CoreError::RingEnter);
+            }
+        };
+
+        let queued = io.submission().len() as u32;
+        let submitter = io.submitter();
         let entered = match timeout {
             // SAFETY: no argument is passed; the flags ask for nothing but completions.
             None => unsafe {
                 submitter.enter::<libc::sigset_t>(queued, want, EnterFlags::GETEVENTS.bits(), None)
             },
             Some(timeout) => {
-                let timeout = if inline > 0 { timeout.min(INLINE_WAIT) } else { timeout };
                 let ts = Timespec::from(timeout);
                 let args = SubmitArgs::new().timespec(&ts);
                 let want = want + inline;
@@ -361,21 +440,29 @@ impl Ring {
 
     /// Moves up to `max` completions into `out`.
     pub(crate) fn reap(&mut self, out: &mut Vec<Completion>, max: usize) {
-        for entry in self.io.completion().take(max) {
-            let class = Class::from_user_data(entry.user_data());
+        let mut take = |user_data: u64, result: i32, flags: u32| {
+            let class = Class::from_user_data(user_data);
             let has_ended = match class {
-                Class::ZeroCopy => !cqueue::notif(entry.flags()),
-                _ => !cqueue::more(entry.flags()),
+                Class::ZeroCopy => !cqueue::notif(flags),
+                _ => !cqueue::more(flags),
             };
             if has_ended {
                 self.outstanding = self.outstanding.saturating_sub(1);
             }
-            out.push(Completion {
-                class,
-                data: entry.user_data() & DATA_MASK,
-                result: entry.result(),
-                flags: entry.flags(),
-            });
+            out.push(Completion { class, data: user_data & DATA_MASK, result, flags });
+        };
+
+        match &mut self.driver {
+            Driver::IoUring(io) => {
+                for entry in io.completion().take(max) {
+                    take(entry.user_data(), entry.result(), entry.flags());
+                }
+            }
+            Driver::Epoll(epoll) => {
+                for outcome in std::iter::from_fn(|| epoll.reap()).take(max) {
+                    take(outcome.user_data, outcome.result, outcome.flags);
+                }
+            }
         }
     }
 

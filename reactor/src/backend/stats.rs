@@ -40,6 +40,8 @@ impl Counter {
 pub struct CoreStats {
     /// `io_uring_enter` calls.
     pub enters: Counter,
+    /// 1 if the core runs on epoll instead of io_uring (gauge).
+    pub uses_epoll: Counter,
     /// Turns of the loop.
     pub iterations: Counter,
     /// Events given to the service.

@@ -4,7 +4,8 @@
 
 use super::{CorePlan as Wanted, LIMIT_MS, Scenario, World, all};
 use reactor::backend::{
-    CoreOptions, CorePlan, Cpu, DiskFile, ForeignCore, OUTSIDE, Polling, Poster, Running, Transport, launch,
+    Backend, CoreOptions, CorePlan, Cpu, DiskFile, ForeignCore, OUTSIDE, Polling, Poster, Running, Transport,
+    launch,
 };
 use reactor::env::{Env, Event, Service};
 use std::io::{Seek, SeekFrom, Write};
@@ -127,6 +128,8 @@ impl Drop for LoopDevice {
 pub struct Kind {
     /// Who turns the loops.
     pub host: Host,
+    /// What carries out their submissions, unless that is left to the environment and the kernel.
+    pub backend: Option<Backend>,
     /// What the disks are.
     pub disks: Disks,
     /// Makes each core's transport, on the core's thread.
@@ -228,7 +231,8 @@ impl Real {
             Disks::Devices { polling, .. } => polling,
             _ => Polling::Never,
         };
-        Ok(CoreOptions { disks, polling, arena_bytes: wanted.arena_bytes, ..CoreOptions::default() })
+        let backend = self.kind.backend;
+        Ok(CoreOptions { backend, disks, polling, arena_bytes: wanted.arena_bytes, ..CoreOptions::default() })
     }
 }
 
