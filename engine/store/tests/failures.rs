@@ -157,6 +157,8 @@ fn whichever_device_write_fails_the_slice_opens_again_with_everything_acknowledg
 
 /// Nanoseconds this thread has been on a processor: other load on the machine does not count.
 fn on_cpu() -> u64 {
+    // Otherwise the count is that of the last timer tick, which may be longer ago than a small slice takes to open.
+    std::thread::yield_now();
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     text.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap()
 }
