@@ -46,10 +46,12 @@ fn start_logging(verbose: u8, is_service: bool) {
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal() && !files_fuse::is_detached())
         .with_target(false);
+    let of_service = if is_service { LevelFilter::INFO } else { level };
     let usual = Targets::new()
         .with_default(level)
         .with_target(engine_control::expiry::LOG, LevelFilter::INFO)
-        .with_target(reactor::OUTAGE_LOG, if is_service { LevelFilter::INFO } else { level })
+        .with_target(reactor::OUTAGE_LOG, of_service)
+        .with_target(reactor::BACKEND_LOG, of_service)
         .with_target(files_fuse::LOG, LevelFilter::INFO)
         .with_target("fuser", LevelFilter::ERROR);
     let filter = wanted.unwrap_or(usual);

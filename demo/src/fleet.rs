@@ -8,6 +8,7 @@
 use admin::Error;
 use admin::error::{at, doing};
 use admin::scrape::{DataCoreCounters, NodeAddresses, scrape};
+use reactor::backend::Backend;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::ffi::OsString;
@@ -22,6 +23,7 @@ use support_os::deadline::Deadline;
 use support_os::paths::write_durably;
 use support_os::ports::free_ports;
 use support_os::process::{last_lines, run_to_end, wait_for_exit, wait_readable};
+use support_os::procfs;
 use wire::access::{NodeSecrets, Secret};
 use wire::{ClusterId, NodeId};
 
@@ -339,9 +341,12 @@ impl Fleet {
         let node = self.node(index)?;
         let id = node.id;
         let Some(mut child) = node.child.take() else { return Ok(()) };
-        let Some(status) =
-            wait_for_exit(&mut child, Deadline::after(STOP_LIMIT)).map_err(doing("wait for a node"))?
-        else {
+        let reaped =
+            wait_for_exit(&mut child, Deadline::after(STOP_LIMIT)).map_err(doing("wait for a node"))?;
+
+        // Without io_uring, a thread that waits for a hung drive keeps its process from being reaped. It holds only that drive.
+        let may_linger = || matches!(Backend::detect(), Ok(Backend::Epoll));
+        let Some(status) = reaped.or_else(|| procfs::exit_status(child.id()).filter(|_| may_linger())) else {
             let _ = kill(&mut child);
             return Err(Error::timed_out(format!("node {id} to stop"), STOP_LIMIT));
         };

@@ -20,6 +20,7 @@ use admin::health::ClusterStatus;
 use admin::scrape::{NodeAddresses, data_core_sum, scrape};
 use admin::units::ByteSize;
 use meta::txn::PoolSpec;
+use reactor::backend::Backend;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -235,6 +236,12 @@ impl<'a> Demo<'a> {
         self.say("done")?;
         if self.args.seconds > 0 {
             self.audience.measured(&report.runs)?;
+        }
+        if matches!(Backend::detect(), Ok(Backend::Epoll)) {
+            self.audience.line(&format!(
+                "This ran on epoll instead of io_uring: {}.\n`drystone doctor` tells why, and how to allow io_uring.",
+                Backend::EPOLL_COST
+            ))?;
         }
         Ok(())
     }

@@ -42,12 +42,12 @@ groups:
           summary: "Drystone needs attention: {{ $labels.kind }} ({{ $labels.subject }})"
           description: "`drystone status` has the cause and the remedy."
           runbook: "docs/operate/troubleshooting.md#{{ $labels.kind }}"
-      # Many sound clusters are open or overcommitted for good, so these two notes raise no alert.
+      # Many sound clusters are open, overcommitted or without io_uring for good, so these notes raise no alert.
       - alert: DrystoneHealthNote
         expr: |
           max by (kind, subject) (drystone_problem{
             severity="note",
-            kind!~"access_open|overcommitted",
+            kind!~"access_open|overcommitted|without_io_uring",
             kind!~"single_voter|no_redundancy|scrub_disabled|pool_beyond_safe_level"
           })
         for: 1h

@@ -9,7 +9,7 @@ use crate::{Error, disks};
 use admin::health::probes::{probe_all, wait_reason};
 use admin::scrape::PageClient;
 use net_rdma::Plan;
-use reactor::backend::{allowed_cpus, probe_io_uring};
+use reactor::backend::{Backend, allowed_cpus};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -51,11 +51,12 @@ pub fn host(config: &NodeConfig) -> Result<(), Error> {
         .map_or(Ok(()), |why| Err(Error::cannot_run(config.id, format!("it would be {why}"))))
 }
 
-/// io_uring, and the RDMA device if one is demanded.
-pub(crate) fn kernel(config: &NodeConfig) -> Result<(), Error> {
+/// The backend that the node gets, and the RDMA device if one is demanded.
+pub(crate) fn kernel(config: &NodeConfig) -> Result<Backend, Error> {
     let failed = |why: String| Error::cannot_run(config.id, why);
-    probe_io_uring().map_err(|error| failed(error.to_string()))?;
-    network(config).check().map(drop).map_err(|error| failed(error.to_string()))
+    let backend = Backend::detect().map_err(|error| failed(error.to_string()))?;
+    network(config).check().map_err(|error| failed(error.to_string()))?;
+    Ok(backend)
 }
 
 /// Tries each: an isolated CPU is not among the allowed ones, and can be used all the same.

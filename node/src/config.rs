@@ -254,6 +254,11 @@ section! {
         #[example = "\"1GiB\""]
         #[default = "1GiB, or 64MiB if `data_dir` is on tmpfs or has less than 8GiB free"]
         meta_bytes: ByteSize,
+        /// Whether the metadata region takes its space only as it is written. The node then stops voting while its file system is full.
+        /// `drystone start` sets this if its disk is a sparse file beside the region.
+        #[example = "true"]
+        #[default = "false"]
+        meta_sparse: bool,
         /// Bytes that scrubs on this node may read from its own disks per second; the other copies' nodes read as
         /// much each. How often a pool is scrubbed is set with the pool.
         #[example = "\"100MiB\""]
@@ -435,6 +440,8 @@ pub struct NodeConfig {
     pub memory: Option<u64>,
     /// Size of a new metadata region, if one is set.
     pub meta_bytes: Option<u64>,
+    /// The metadata region takes its space only as it is written.
+    pub meta_sparse: bool,
     /// Bytes per second for scrubs.
     pub scrub_rate: engine::ScrubRate,
     /// How data travels.
@@ -563,6 +570,7 @@ impl ConfigFile {
             buffer_bytes: node.buffer_bytes.unwrap_or(DEFAULT_BUFFER_BYTES).0,
             memory: node.memory.map(|size| size.0),
             meta_bytes: node.meta_bytes.map(|size| size.0),
+            meta_sparse: node.meta_sparse.unwrap_or(false),
             scrub_rate: node.scrub_rate.map(|rate| engine::ScrubRate::Fixed(rate.0)).unwrap_or_default(),
             transport: match node.transport {
                 Some(name) => {

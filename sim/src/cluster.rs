@@ -318,6 +318,7 @@ impl Cluster {
             cluster_network: cluster_ip.map(|address| placement::files::Network { address, bits: 24 }),
             http_listen: None,
             metrics_token: None,
+            lacks_io_uring: false,
             links: None,
             voters,
             meta: Some(MetaRegion {

@@ -9,7 +9,7 @@ use admin::words::shell_word;
 use node::Error;
 use node::config::{ConfigFile, DEFAULT_DATA_PORT, DEFAULT_HTTP_PORT, NodeConfig, edit, is_same_path};
 use node::setup::{self, Founding};
-use reactor::backend::{DiskFile, DiskOpenError};
+use reactor::backend::{Backend, DiskFile, DiskOpenError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -95,6 +95,14 @@ impl Host {
 /// Checks that the services will get their rings. They inherit the limit on locked memory, which is raised as far as allowed.
 pub fn prepare_io_uring() -> Result<(), Error> {
     let maximum = getrlimit(Resource::Memlock).maximum;
+    let raised = setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum });
+    raised.map_err(|errno| Error::io("raise the limit on locked memory", errno.into()))?;
+
+    let backend = Backend::detect();
+    if matches!(backend, Ok(Backend::Epoll)) {
+        return Ok(());
+    }
+
     if let Some(limit) = maximum.map(ByteSize).filter(|limit| *limit < MEMLOCK_MIN) {
         let why = format!(
             "io_uring needs {MEMLOCK_MIN} of locked memory, and `ulimit -l` allows {limit}. Raise memlock in \
@@ -103,9 +111,7 @@ pub fn prepare_io_uring() -> Result<(), Error> {
         return Err(Error::refused("start the services", why));
     }
 
-    let raised = setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum });
-    raised.map_err(|errno| Error::io("raise the limit on locked memory", errno.into()))?;
-    reactor::backend::probe_io_uring().map_err(|error| admin::Error::NoRing(error.to_string()))?;
+    backend.map_err(|error| admin::Error::NoRing(error.to_string()))?;
     Ok(())
 }
 
@@ -142,6 +148,8 @@ fn found(
         host.slices = Some(1);
         // Deleted data then gives its space back to the host.
         host.set.push("discard = true".to_owned());
+        // A full file system takes this disk offline, so space set aside for the metadata would keep nothing running.
+        host.set.push("meta_sparse = true".to_owned());
     }
 
     // Clients learn these ports from the cluster. The defaults matter only to firewalls and Prometheus.

@@ -44,9 +44,16 @@ impl Driver {
     }
 }
 
-/// What the ublk driver of this host's kernel is good for.
+/// What the ublk driver of this host's kernel is good for. It takes its commands by io_uring only.
 pub fn ublk_on_this_kernel() -> UblkSupport {
+    if lacks_io_uring() {
+        return UblkSupport::Unusable;
+    }
     upstream_version(Path::new("/")).map_or(UblkSupport::Unusable, ublk_support)
+}
+
+pub(crate) fn lacks_io_uring() -> bool {
+    matches!(reactor::backend::Backend::detect(), Ok(reactor::backend::Backend::Epoll))
 }
 
 /// A device by the driver's number.

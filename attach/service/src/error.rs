@@ -102,6 +102,9 @@ pub enum MapError {
     /// A kernel whose ublk driver is too old, or known to fail.
     #[error("this kernel's ublk driver is too old, or known to fail")]
     UnfitKernel,
+    /// The ublk driver was asked for in a process that runs on epoll.
+    #[error("ublk needs io_uring, which is forbidden or turned off here")]
+    NoIoUring,
     /// The driver needs a program that is there all the time.
     #[error("`drystone map watch` does not run here, or cannot use the kernel's ublk driver")]
     NobodyServes,
@@ -221,6 +224,7 @@ impl MapError {
                 "`drystone attach show IMAGE` shows how QEMU and others use it without the kernel".into()
             }
             Self::UnfitKernel => "`--driver nbd` works with this kernel".into(),
+            Self::NoIoUring => "`--driver nbd` works without it; `drystone doctor` tells how to allow it".into(),
             Self::NobodyServes => "systemctl start drystone-map; `modprobe ublk_drv` must work".into(),
             Self::NoService { .. } => match admin::standalone::start_command() {
                 Some(command) => format!("`{command}` starts it; --socket names another place"),

@@ -214,6 +214,7 @@ fn choose(store: &Store, choice: DriverChoice, socket: &Path) -> Result<Driver, 
     match choice {
         DriverChoice::Auto if is_ublk_best(store, socket) => Ok(Driver::Ublk),
         DriverChoice::Auto => Ok(Driver::Nbd),
+        DriverChoice::Only(Driver::Ublk) if device::lacks_io_uring() => Err(MapError::NoIoUring),
         DriverChoice::Only(Driver::Ublk) if ublk_on_this_kernel() == UblkSupport::Unusable => {
             Err(MapError::UnfitKernel)
         }

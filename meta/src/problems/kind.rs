@@ -216,6 +216,8 @@ kinds! {
     StallsOmitted = "stalls_omitted", Warning;
     /// An upgrade is half done.
     MixedVersions = "mixed_versions", Note;
+    /// Nodes run on epoll, because io_uring is forbidden or turned off.
+    WithoutIoUring = "without_io_uring", Note;
     /// A client's links to most nodes are late.
     ClientDistant = "client_distant", Note;
     /// A pool's images may grow beyond its capacity.

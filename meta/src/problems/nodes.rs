@@ -15,6 +15,7 @@ pub(super) fn check(&Facts { view, reports, .. }: &Facts) -> Vec<Problem> {
     problems.extend(view.drains().iter().map(|(node, drain)| drained(view, *node, drain)));
     problems.extend(reports.0.iter().filter_map(|(node, report)| memory_shortage(view, *node, report)));
     problems.extend(mixed_versions(view));
+    problems.extend(without_io_uring(reports.0.iter().filter(|(_, report)| report.lacks_io_uring)));
 
     for (flag, _) in view.settings().flags().into_iter().filter(|(_, is_set)| *is_set) {
         let remedy = format!("`drystone unset {flag}` clears it");
@@ -108,4 +109,17 @@ fn memory_shortage(view: &View, node: NodeId, report: &NodeStats) -> Option<Prob
 fn mixed_versions(view: &View) -> Option<Problem> {
     let sentence = crate::versions::mixed(view)?;
     Some(Problem::new(ProblemKind::MixedVersions, Subject::cluster(), sentence, "finish the upgrade"))
+}
+
+fn without_io_uring<'a>(reports: impl Iterator<Item = (&'a NodeId, &'a NodeStats)>) -> Option<Problem> {
+    let nodes = Vec::from_iter(reports.map(|(node, _)| *node));
+    let subject = match nodes.as_slice() {
+        [] => return None,
+        [node] => format!("node {node} runs"),
+        several => format!("nodes {} run", some_of(several)),
+    };
+
+    let sentence = format!("{subject} without io_uring, so small operations take up to twice the CPU time");
+    let remedy = "`drystone doctor` on such a host tells how to allow io_uring";
+    Some(Problem::new(ProblemKind::WithoutIoUring, Subject::cluster(), sentence, remedy))
 }

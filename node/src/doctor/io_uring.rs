@@ -1,11 +1,13 @@
 //! Whether a node can use io_uring here, and how to allow it. The kernel is asked; the settings only explain its answer.
 
 use super::{Finding, Host};
-use reactor::backend::CoreError;
+use reactor::backend::{Backend, CoreError};
 use std::io::ErrorKind;
 
 const CHECK: &str = "io_uring";
-const WHY: &str = "a node does all its I/O with io_uring and does not start without it";
+const WHY: &str = "a node does not start: it takes epoll only where io_uring is forbidden, and DRYSTONE_IO_BACKEND allows that";
+const WHY_NOTE: &str = "Drystone runs on epoll instead: small operations take up to twice the CPU time, and ublk and polled \
+    drives are not available";
 /// The user of the systemd units.
 const SERVICE_USER: &str = "drystone";
 /// Values of `kernel.io_uring_disabled`.
@@ -18,11 +20,20 @@ const ALLOW_BY_SECCOMP: &str = "allow io_uring_setup, io_uring_enter and io_urin
     profile, or run without one: --security-opt seccomp=unconfined, or seccompProfile type Unconfined in Kubernetes";
 const ALLOW_BY_POLICY: &str =
     "look in the audit log for a refusal by SELinux or AppArmor, and allow io_uring in that policy";
+const UNSET: &str = "unset DRYSTONE_IO_BACKEND";
 const RAISE_MEMLOCK: &str = "raise `ulimit -l`, or LimitMEMLOCK= in a unit";
 const INSTALL_KERNEL: &str = "install Linux 6.1 or later, or a kernel with that io_uring backported \
     (Ubuntu 22.04: linux-generic-hwe-22.04; Enterprise Linux 9: the latest minor release)";
 
 pub(super) fn examine(host: &Host) -> Finding {
+    let demanded = match (host.demanded_backend)() {
+        Ok(demanded) => demanded,
+        Err(error) => return Finding::problem(CHECK, error.to_string(), "no node or command starts", UNSET),
+    };
+    if demanded == Some(Backend::Epoll) {
+        return Finding::note(CHECK, format!("not used: {} is epoll", Backend::VARIABLE), WHY_NOTE, UNSET);
+    }
+
     let switch = host.text("proc/sys/kernel/io_uring_disabled");
     let group = host.text("proc/sys/kernel/io_uring_group").unwrap_or_else(|| "-1".to_owned());
     let group_only = format!("allowed to group {group} only (kernel.io_uring_disabled is 1)");
@@ -31,7 +42,8 @@ pub(super) fn examine(host: &Host) -> Finding {
         // Root gets a ring whatever the group is, and the node does not run as root.
         if switch.as_deref() == Some(GROUP_ONLY) && is_service_user_outside(host, &group) {
             let found = format!("{group_only}, and the user {SERVICE_USER} is not in it");
-            return Finding::problem(CHECK, found, WHY, ALLOW_BY_SYSCTL);
+            let refusal = CoreError::RingSetup(ErrorKind::PermissionDenied.into());
+            return judge(demanded, refusal, found, ALLOW_BY_SYSCTL);
         }
         return Finding::ok(CHECK, "allowed, with all that a node uses");
     };
@@ -53,7 +65,15 @@ pub(super) fn examine(host: &Host) -> Finding {
         (ErrorKind::OutOfMemory, _) => (error.to_string(), RAISE_MEMLOCK),
         _ => (error.to_string(), INSTALL_KERNEL),
     };
-    Finding::problem(CHECK, found, WHY, fix)
+    judge(demanded, error, found, fix)
+}
+
+/// It is a problem only if a node would not start.
+fn judge(demanded: Option<Backend>, error: CoreError, found: String, fix: &str) -> Finding {
+    match Backend::detect_with(demanded, || Err(error)) {
+        Ok(_) => Finding::note(CHECK, found, WHY_NOTE, fix),
+        Err(_) => Finding::problem(CHECK, found, WHY, fix),
+    }
 }
 
 fn has_seccomp_filter(host: &Host) -> bool {
@@ -104,7 +124,8 @@ mod tests {
     fn the_fix_fits_the_cause_of_a_refusal() {
         let fix = |probe_io_uring: Probe, files: &[(&str, &str)]| {
             let tree = Tree::with(files);
-            let finding = examine(&Host { probe_io_uring, ..tree.host() });
+            let demanded_backend = || Ok(Some(Backend::IoUring));
+            let finding = examine(&Host { probe_io_uring, demanded_backend, ..tree.host() });
             assert_eq!(finding.verdict, FindingLevel::Problem);
             finding.fix.unwrap()
         };
@@ -117,6 +138,17 @@ mod tests {
         assert_eq!(fix(|| refusal(Errno::NOMEM), &[FILTERED]), RAISE_MEMLOCK);
         assert_eq!(fix(|| refusal(Errno::NOSYS), &[]), INSTALL_KERNEL);
         assert_eq!(fix(|| refusal(Errno::INVAL), &[FILTERED]), INSTALL_KERNEL);
+    }
+
+    #[test]
+    fn only_what_keeps_a_node_from_starting_is_a_problem() {
+        let tree = Tree::with(&[FILTERED]);
+        let verdict = |probe_io_uring: Probe| examine(&Host { probe_io_uring, ..tree.host() }).verdict;
+        assert_eq!(verdict(|| refusal(Errno::PERM)), FindingLevel::Note);
+        assert_eq!(verdict(|| refusal(Errno::NOMEM)), FindingLevel::Problem);
+
+        let chosen = examine(&Host { demanded_backend: || Ok(Some(Backend::Epoll)), ..tree.host() });
+        assert_eq!((chosen.verdict, chosen.fix.as_deref()), (FindingLevel::Note, Some(UNSET)));
     }
 
     #[test]
@@ -137,7 +169,7 @@ mod tests {
         );
         assert_eq!(verdict("990\n"), FindingLevel::Ok);
         assert_eq!(verdict("50\n"), FindingLevel::Ok);
-        assert_eq!(verdict("100\n"), FindingLevel::Problem);
-        assert_eq!(verdict("-1\n"), FindingLevel::Problem);
+        assert_eq!(verdict("100\n"), FindingLevel::Note);
+        assert_eq!(verdict("-1\n"), FindingLevel::Note);
     }
 }

@@ -24,7 +24,7 @@ use crate::layout::{CoreSettings, Drive, Layout, Processors};
 use crate::systemd;
 use admin::Failure;
 use admin::units::ByteSize;
-use reactor::backend::{CoreError, open_files, probe_block_commands, probe_io_uring};
+use reactor::backend::{Backend, CoreError, open_files, probe_block_commands, probe_io_uring};
 use rustix::fs::{Access, access};
 use serde::Serialize;
 use std::fs::File;
@@ -127,6 +127,8 @@ pub struct Host {
     pub rdma_built: bool,
     /// Whether this user may read and write a file.
     pub may_use: fn(&Path) -> bool,
+    /// The backend that the environment demands.
+    pub demanded_backend: fn() -> Result<Option<Backend>, CoreError>,
     /// Asks the kernel for a ring with all that a core uses.
     pub probe_io_uring: fn() -> Result<(), CoreError>,
     /// Asks the kernel whether it takes commands for this block device through io_uring.
@@ -274,6 +276,7 @@ pub fn host(settings: CoreSettings<'_>, buffer_bytes: u64, disks: Vec<PathBuf>) 
         disks,
         rdma_built: cfg!(feature = "rdma"),
         may_use,
+        demanded_backend: Backend::demanded,
         probe_io_uring,
         probe_block_commands: probe_device,
         card_statistics: |card| systemd::output_of("ethtool", &["-S", card]).ok(),

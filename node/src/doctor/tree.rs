@@ -51,6 +51,7 @@ impl Tree {
             disks: Vec::new(),
             rdma_built: true,
             may_use: anything,
+            demanded_backend: || Ok(None),
             probe_io_uring: || Ok(()),
             probe_block_commands: |_| Ok(true),
             card_statistics: |_| None,

@@ -30,7 +30,9 @@ use placement::files::Network;
 use placement::{Disk, Slice};
 use prometheus::Registry;
 use reactor::DiskIndex;
-use reactor::backend::{CoreOptions, CorePlan, CoreStats, Cpu, DiskFile, LateDisks, Polling, Transport};
+use reactor::backend::{
+    Backend, CoreOptions, CorePlan, CoreStats, Cpu, DiskFile, LateDisks, Polling, Transport,
+};
 use std::fs::OpenOptions;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -70,7 +72,7 @@ pub struct Assembled {
 /// Opens and checks everything that a node needs and plans its cores.
 pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let failed = |why: String| Error::cannot_run(config.id, why);
-    check::kernel(config)?;
+    let backend = check::kernel(config)?;
     let memo = Memo::of(config).read();
     let status = Arc::new(ControlStatus::default());
     let StartupDisks { disks, drives, mut problems, missing } =
@@ -90,18 +92,22 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let hands = slices_by_core(&disks, &layout.deal(&drives), cores);
     let cpus: Vec<Cpu> = layout.cores().iter().map(|core| core.cpu).collect();
     let polling = match config.poll {
-        Poll::Auto => Polling::Auto,
-        Poll::Never => Polling::Never,
+        Poll::Auto if backend == Backend::IoUring => Polling::Auto,
+        Poll::Auto | Poll::Never => Polling::Never,
     };
     let rings = match disks::files(&disks).iter().any(|file| file.is_polled(polling)) {
         true => 2,
         false => 1,
     };
     let lock_limit = if procfs::locks_without_limit() { None } else { host_allows_locking() };
-    let registered = registered_bytes(config, lock_limit, cores, rings);
+    let registered =
+        if backend == Backend::IoUring { registered_bytes(config, lock_limit, cores, rings) } else { 0 };
     let locked = locked_besides_buffers(cores, rings) + u64::from(cores) * rings * registered as u64;
     let lockable_per_core = lock_limit.map(|limit| limit.saturating_sub(locked) / u64::from(cores.max(1)));
-    let zero_copy = zero_copy(config.zero_copy, config.buffer_bytes, lockable_per_core);
+    let zero_copy = match backend {
+        Backend::IoUring => zero_copy(config.zero_copy, config.buffer_bytes, lockable_per_core),
+        Backend::Epoll => Default::default(),
+    };
     tracing::info!(
         node = %config.id, cores, slices, ?cpus, registered_bytes_per_core = registered, "node starts"
     );
@@ -142,6 +148,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
             polling,
             spin: Duration::from_micros(u64::from(config.spin_us)),
             busy_poll: config.busy_poll,
+            backend: Some(backend),
             stats,
             ..CoreOptions::default()
         };
@@ -173,10 +180,11 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     if support_os::overrides::has_small_thresholds() {
         control.thresholds = Thresholds::SMALL;
     }
+    control.lacks_io_uring = backend == Backend::Epoll;
     control.problems = problems;
     control.problems.extend(lack.map(|what| StartupProblem { disk: None, what, cause: StartupCause::Other }));
     control.links = Some(LinksPage::new(move || links::render_page(&linked)));
-    plans.push(control_core(control, meta, stats, config.spin_us));
+    plans.push(control_core(control, meta, stats, config.spin_us, backend));
     Ok(Assembled { plans, status, late, disks, missing, memory, secrets })
 }
 
@@ -290,6 +298,7 @@ fn control_config(
         cluster_network: config.cluster_network,
         http_listen: Some(config.http),
         metrics_token: None,
+        lacks_io_uring: false,
         links: None,
         voters: config.voters.iter().map(|v| Voter { node: v.node, addr: v.address }).collect(),
         meta: meta.map(|meta| MetaRegion {
@@ -327,6 +336,7 @@ fn control_core(
     meta: Option<Arc<DiskFile>>,
     stats: Arc<CoreStats>,
     spin_us: u32,
+    backend: Backend,
 ) -> CorePlan {
     let options = CoreOptions {
         disks: meta.into_iter().collect(),
@@ -334,6 +344,7 @@ fn control_core(
         // Metadata writes are few: the locked memory is better spent on data.
         registered_bytes_max: 0,
         spin: Duration::from_micros(u64::from(spin_us)),
+        backend: Some(backend),
         stats,
         ..CoreOptions::default()
     };

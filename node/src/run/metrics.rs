@@ -29,6 +29,7 @@ const fn gauge(name: &'static str, help: &'static str, value: fn(&CoreStats) -> 
 }
 
 const FAMILIES: &[Family] = &[
+    gauge("drystone_loop_uses_epoll", "1 if the loop runs on epoll instead of io_uring.", |s| &s.uses_epoll),
     counter("drystone_loop_enters_total", "io_uring_enter system calls.", |s| &s.enters),
     counter("drystone_loop_turns_total", "Turns of the loop.", |s| &s.iterations),
     counter("drystone_loop_events_total", "Events given to the service.", |s| &s.events),

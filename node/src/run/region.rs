@@ -48,7 +48,8 @@ pub fn open(
         }
         region => region?,
     };
-    match reserve(&region) {
+    let lack = if config.meta_sparse { None } else { reserve(&region) };
+    match lack {
         Some(lack) if is_only_voter => {
             let why =
                 format!("{lack}, and no other node keeps the metadata. Free that space and start it again");

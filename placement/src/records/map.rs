@@ -603,6 +603,9 @@ pub struct NodeStats {
     /// Why it takes no further clients, if that is so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_met: Option<super::limits::LimitMet>,
+    /// Whether it runs on epoll.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_io_uring: bool,
     /// The health of the NVMe drives beneath its disks, as far as it may read that.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub nvme: SortedMap<DiskUuid, super::nvme::NvmeHealth>,

@@ -2,7 +2,9 @@
 
 use collections::SortedMap;
 use std::io;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 /// Ticks per second of the times in `/proc/PID/stat`: a fixed part of the kernel's user interface on
@@ -18,12 +20,21 @@ const UTIME: usize = 14;
 const STIME: usize = 15;
 const CUTIME: usize = 16;
 const CSTIME: usize = 17;
+const EXIT_CODE: usize = 52;
 
 /// Whether this process may read its terminal: one in the background would be stopped by that.
 pub fn is_in_foreground() -> bool {
     // Without `/proc` there is no way to tell, and the foreground is the usual case.
     let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else { return true };
     stat_text(&stat, PGRP) == stat_text(&stat, TPGID)
+}
+
+/// How a process has exited, even if it cannot be reaped yet because one of its threads still waits for a drive.
+pub fn exit_status(pid: u32) -> Option<ExitStatus> {
+    const ZOMBIE: &str = "Z";
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let status = stat_text(&stat, EXIT_CODE)?.parse().ok()?;
+    (stat_text(&stat, STATE)? == ZOMBIE).then(|| ExitStatus::from_raw(status))
 }
 
 /// Decodes a path from `/proc`, where the kernel writes blanks and backslashes as a backslash and three octal digits.

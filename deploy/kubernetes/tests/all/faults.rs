@@ -140,10 +140,10 @@ fn a_refused_key_is_never_taken_for_a_missing_volume() {
 }
 
 #[test]
-fn the_driver_ends_on_a_host_without_io_uring() {
+fn the_driver_ends_where_io_uring_is_demanded_and_forbidden() {
     let files = Files::new();
     let words = format!(
-        "-f -o /dev/null -e trace=io_uring_setup -e inject=io_uring_setup:error=EPERM {} csi --socket={}",
+        "-E DRYSTONE_IO_BACKEND=io_uring -f -o /dev/null -e trace=io_uring_setup -e inject=io_uring_setup:error=EPERM {} csi --socket={}",
         own_program(),
         files.path("csi.sock")
     );

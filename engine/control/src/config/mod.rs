@@ -141,6 +141,8 @@ pub struct ControlConfig {
     pub http_listen: Option<SocketAddr>,
     /// What requests for those pages have to show, if anything.
     pub metrics_token: Option<wire::pages::BearerToken>,
+    /// Whether the node runs on epoll, which `status` tells.
+    pub lacks_io_uring: bool,
     /// What `/links` shows; made by whoever assembles the node.
     pub links: Option<LinksPage>,
     /// The nodes that found the metadata group together, 1, 3, 5 or 7 of them; later those to ask first who its voters are.

@@ -60,6 +60,7 @@ pub struct Stats {
     failing: SortedMap<SliceId, FailureReason>,
     assessments: SortedMap<SliceId, DiskAssessment>,
     limit_met: Option<LimitMet>,
+    lacks_io_uring: bool,
     /// Bounded by the disks that a process can open. Readers ignore those that are not in the node's record.
     nvme: SortedMap<DiskUuid, NvmeHealth>,
     recovery: RecoveryMeter,
@@ -83,8 +84,8 @@ pub struct Stats {
 }
 
 impl Stats {
-    pub(crate) fn new(thresholds: Thresholds) -> Self {
-        Self { thresholds, ..Self::default() }
+    pub(crate) fn new(thresholds: Thresholds, lacks_io_uring: bool) -> Self {
+        Self { thresholds, lacks_io_uring, ..Self::default() }
     }
 
     fn part_of(&self, pg: PgId) -> u32 {
@@ -364,6 +365,7 @@ impl Stats {
             slices,
             wall_ms: Some(wall.0),
             limit_met: self.limit_met,
+            lacks_io_uring: self.lacks_io_uring,
             nvme: self.nvme.clone(),
             recovered_per_minute: self.recovered_per_minute,
             copy_gaps: self.copy_gaps,

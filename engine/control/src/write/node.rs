@@ -93,7 +93,7 @@ impl NodeState {
             mirror: Mirror::default(),
             view: View::default(),
             slices: OwnSlices::default(),
-            stats: Stats::new(config.thresholds),
+            stats: Stats::new(config.thresholds, config.lacks_io_uring),
             probes: Probes::default(),
             feed: Feed::new(config.node, config.data_cores),
             server: Server::default(),

@@ -176,6 +176,7 @@ impl Rig {
             cluster_network: None,
             http_listen: Some(http_address(id)),
             metrics_token: None,
+            lacks_io_uring: false,
             links: Some(engine_control::LinksPage::new(|| "[]".to_owned())),
             voters: self.voters.clone(),
             meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: 8 << 20, assumed_len: 8 << 20 }),

@@ -33,7 +33,8 @@ pub fn disks_pass_the_conformance_suite(_: &Context) -> Result<(), GuestError> {
     for polling in WAYS {
         for host in [Host::Launched, Host::Foreign] {
             let disks = Disks::Devices { paths, polling };
-            let kind = Kind { host, disks, transport, address: IpAddr::V4(Ipv4Addr::LOCALHOST) };
+            let kind =
+                Kind { host, backend: None, disks, transport, address: IpAddr::V4(Ipv4Addr::LOCALHOST) };
             let ran = Cell::new(0);
             let failed = run(kind, |scenario| {
                 let wanted = scenario.name.starts_with("disk");

@@ -104,6 +104,7 @@ fn the_check_and_the_start_refuse_the_same_mistakes() {
             let output = command
                 .args(words.split(' '))
                 .env("DRYSTONE_CONFIG", "node.toml")
+                .env("DRYSTONE_IO_BACKEND", "io_uring")
                 .current_dir(host.path(""))
                 .output()
                 .unwrap();

@@ -23,9 +23,9 @@ fn unusable_directories_flags_and_hosts_are_refused_before_anything_is_written()
     }
     user.refused(&format!("data --nfs-port {0} --s3-port {0}", user.ports[2]), "twice");
 
-    let without_ring = "strace -fo /dev/null -e trace=io_uring_setup -e inject=io_uring_setup:error=EPERM";
+    let without_ring = "DRYSTONE_IO_BACKEND=io_uring strace -fo /dev/null -e trace=io_uring_setup -e inject=io_uring_setup:error=EPERM";
     user.fails(&format!("{without_ring} \"$DRYSTONE\" start data $FLAGS"), "kernel.io_uring_disabled");
-    user.fails("ulimit -l 64; \"$DRYSTONE\" start data $FLAGS", "limits.conf");
+    user.fails("ulimit -l 64; DRYSTONE_IO_BACKEND=io_uring \"$DRYSTONE\" start data $FLAGS", "limits.conf");
     assert_eq!(listing(), before);
 }
 

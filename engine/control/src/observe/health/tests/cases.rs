@@ -61,6 +61,7 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         ConnectionLimit => {
             world.patch(key::stats(NODE), json!({"limit_met": {"kind": "open_files", "limit": 1024}}))
         }
+        WithoutIoUring => world.patch(key::stats(NODE), json!({"lacks_io_uring": true})),
         ClockWrong => world.patch(key::stats(NODE), json!({"wall_ms": 1})),
         MixedVersions => world.patch(key::node(NODE), json!({"version": "0.7.0"})),
         FlagSet => world.patch(key::SETTINGS, json!({"noout": true})),
