@@ -316,7 +316,7 @@ class Cluster:
         self.call("image", "label", name, *words)
 
     def set_backup_group(self, image: Image, platform: str, machine: str | None) -> None:
-        """Puts a disk into its machine's group, or with `None` into none. A group that somebody else has chosen stays."""
+        """Puts a disk into its machine's group, or with `None` into none. A group that a user has chosen stays."""
         present = image["labels"].get(BACKUP_GROUP)
         wanted = machine and f"{platform}.{machine}"
         if present != wanted and (present is None or present.startswith(f"{platform}.")):

@@ -97,7 +97,7 @@ const moveToTrash = (name) =>
     done: () => go("trash"),
   });
 
-/** For an unfinished import, which the trash does not take. @param {string} name */
+/** For an unfinished import or a standby, which the trash does not take. @param {string} name */
 const removeImage = (name) =>
   ask({
     title: `Remove ${name}`,
@@ -109,7 +109,7 @@ const removeImage = (name) =>
 
 /** @param {string} image @param {string} state */
 export const removalAction = (image, state) =>
-  state === "importing"
+  state === "importing" || state === "standby"
     ? action("image/rm", "Remove", () => removeImage(image))
     : action("trash/move", "Move to trash", () => moveToTrash(image));
 

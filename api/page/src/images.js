@@ -37,8 +37,9 @@ import { filter, listing, table } from "./table.js";
 
 /** @typedef {Item<"images">} Image */
 
-/** @param {Pick<Image, "state" | "flattening">} image */
-function unusual({ state, flattening }) {
+/** @param {Pick<Image, "state" | "flattening" | "standby">} image */
+function unusual({ state, flattening, standby }) {
+  if (standby) return badge("idle", "standby");
   if (flattening) return badge("idle", `flattening, ${percent(share(flattening.done_bytes, flattening.total_bytes))}`);
   return state !== "ready" && badge(state === "damaged" ? "error" : "idle", state);
 }

@@ -16,6 +16,7 @@ const STATE_TONES = /** @type {const} */ ({
   damaged: "error",
   stopped: "idle",
   importing: "idle",
+  standby: "idle",
 });
 
 /** @param {Volume} volume */
