@@ -34,26 +34,32 @@ impl<'a> Member<'a> {
             source: SourceImage { cluster: run.remote.cluster, image: self.remote.id() },
         }
     }
-
-    fn is_due(&self, run: &Run<'_>) -> bool {
-        match run.scope {
-            RunScope::All => true,
-            RunScope::Demoted(patterns) => self.remote.is_demoted() && self.remote.matches(patterns),
-            RunScope::Due => {
-                let period = period_of(&run.job.job);
-                let point_ms =
-                    self.local.filter(|local| !local.is_demoted()).and_then(|local| local.replica.point_ms);
-                self.remote.is_demoted()
-                    || point_ms.is_none_or(|ms| period.begin_ms(ms) != period.begin_ms(run.started_ms))
-            }
-        }
-    }
 }
 
 /// The images whose snapshots are taken at one instant, and become a point together.
 pub(super) struct Unit<'a> {
     pub group: Option<String>,
     pub members: Vec<Member<'a>>,
+}
+
+/// Whether a run is for a unit with these members.
+///
+/// A scheduled run adds at most one point to a standby in each period. The source can cause runs, by changing roles or by failing, and
+/// could otherwise push all good points out of a rule that keeps the newest few.
+fn is_due(run: &Run<'_>, members: &[Member<'_>]) -> bool {
+    match run.scope {
+        RunScope::All => true,
+        RunScope::Demoted(patterns) => {
+            members.iter().any(|member| member.remote.is_demoted() && member.remote.matches(patterns))
+        }
+        RunScope::Due => {
+            let period = period_of(&run.job.job);
+            let standbys =
+                members.iter().filter_map(|member| member.local).filter(|local| !local.is_demoted());
+            let mut points_ms = standbys.filter_map(|standby| standby.replica.point_ms);
+            points_ms.all(|ms| period.begin_ms(ms) != period.begin_ms(run.started_ms))
+        }
+    }
 }
 
 #[derive(Default)]
@@ -104,13 +110,12 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// The units of which some member is due.
     pub fn due_units(&self, run: &Run<'_>) -> Vec<Unit<'a>> {
         // The label of a demoted image is still in place.
         let group_of = |member: &Member<'_>| run.remote.group_of(member.remote);
         let groups = grouped(self.members.iter().copied(), group_of).into_iter();
 
-        let due = groups.filter(|members| members.iter().any(|member| member.is_due(run)));
+        let due = groups.filter(|members| is_due(run, members));
         due.map(|members| Unit { group: members.first().and_then(group_of), members }).collect()
     }
 }

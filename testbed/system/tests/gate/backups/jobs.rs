@@ -1,6 +1,9 @@
 //! What a job copies, keeps and says.
 
+use admin_backup::accounts;
+use admin_backup::run::{RunScope, run};
 use meta::problems::ProblemKind;
+use support_os::Stop;
 use testbed_system::files::rig::Rig;
 use testbed_system::sending::{MIB, script, snapshots, write};
 use testbed_system::sites::{Sites, await_problem, copy_of, create_job, last_point, points, problem, serve};
@@ -90,6 +93,28 @@ fn a_service_runs_the_job_and_both_sites_tell_when_none_does() {
         });
         wait_until("the metric", || site.metrics(0).contains("drystone_backup_age_seconds{backup_job=\"j"));
     }
+}
+
+#[test]
+fn a_source_that_causes_runs_pushes_no_point_out() {
+    let sites = Sites::new(&["a"], "--keep 1 --every 1000d");
+    sites.first.run("image label a backup.group=db");
+    sites.run();
+    let contents = sites.first.export("a");
+
+    let mut admin = sites.second.admin();
+    write(&sites.first, "a", 10, 0, MIB);
+    for lines in [
+        "backup demote --yes",
+        "backup promote --force --yes; image create b -p p -s 1M --label backup.group=db",
+    ] {
+        script(&sites.first, lines);
+        // These are the two steps of a service.
+        accounts::watch(&mut admin, "j").unwrap();
+        run(&mut admin, "j", RunScope::Due, &Stop::never(), &|_| {}).unwrap();
+        assert!(last_point(&sites.second, "a") == contents, "after {lines}");
+    }
+    assert_eq!(sites.second.data("backup ls")[0]["images"], 2);
 }
 
 #[test]
