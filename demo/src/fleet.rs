@@ -23,7 +23,7 @@ use support_os::deadline::Deadline;
 use support_os::paths::write_durably;
 use support_os::ports::free_ports;
 use support_os::process::{last_lines, run_to_end, wait_for_exit, wait_readable};
-use support_os::procfs;
+use support_os::{overrides, procfs};
 use wire::access::{NodeSecrets, Secret};
 use wire::{ClusterId, NodeId};
 
@@ -92,6 +92,8 @@ pub struct FleetNode {
     pub voter: bool,
     /// Where it serves, once it does.
     pub addresses: Option<NodeAddresses>,
+    /// The backend that it has to use. Otherwise it chooses, as any process does.
+    pub backend: Option<Backend>,
     child: Option<Child>,
 }
 
@@ -155,8 +157,19 @@ impl Fleet {
         let more_disks = (2..=self.plan.disks)
             .map(|number| PathBuf::from(format!("{}-{number}", disk.display())))
             .collect();
-        let node =
-            FleetNode { id, host, dir, disk, more_disks, control, voter, addresses: None, child: None };
+        let backend = (overrides::mixes_backends() && index.is_multiple_of(2)).then_some(Backend::Epoll);
+        let node = FleetNode {
+            id,
+            host,
+            dir,
+            disk,
+            more_disks,
+            control,
+            voter,
+            addresses: None,
+            backend,
+            child: None,
+        };
         self.nodes.push(node);
         self.prepare_disk(index)?;
         Ok(index)
@@ -232,6 +245,7 @@ impl Fleet {
             .env_remove("RUST_LOG")
             .envs((!self.plan.log.is_empty()).then_some(("RUST_LOG", &self.plan.log)))
             .envs(self.variables.clone())
+            .envs(node.backend.map(|backend| (Backend::VARIABLE, backend.to_string())))
             // Ctrl-C at the terminal is for the parent, which stops its children in its own order.
             .process_group(0)
             .stdin(Stdio::null());
@@ -345,8 +359,8 @@ impl Fleet {
             wait_for_exit(&mut child, Deadline::after(STOP_LIMIT)).map_err(doing("wait for a node"))?;
 
         // Without io_uring, a thread that waits for a hung drive keeps its process from being reaped. It holds only that drive.
-        let may_linger = || matches!(Backend::detect(), Ok(Backend::Epoll));
-        let Some(status) = reaped.or_else(|| procfs::exit_status(child.id()).filter(|_| may_linger())) else {
+        let may_linger = node.backend.or_else(|| Backend::detect().ok()) == Some(Backend::Epoll);
+        let Some(status) = reaped.or_else(|| procfs::exit_status(child.id()).filter(|_| may_linger)) else {
             let _ = kill(&mut child);
             return Err(Error::timed_out(format!("node {id} to stop"), STOP_LIMIT));
         };

@@ -16,6 +16,8 @@ pub const SEED_FILE_VARIABLE: &str = "DRYSTONE_TEST_SEED_FILE";
 pub const LEASE_VARIABLE: &str = "DRYSTONE_TEST_LEASE_MS";
 /// Any value shrinks a node's thresholds, so that a small cluster works in steps and pages.
 pub const SMALL_THRESHOLDS_VARIABLE: &str = "DRYSTONE_TEST_SMALL_THRESHOLDS";
+/// Any value makes every second node of a test's cluster run without io_uring.
+pub const MIXED_BACKENDS_VARIABLE: &str = "DRYSTONE_TEST_MIXED_BACKENDS";
 
 fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|_| reactor::invariant::IS_TESTED)
@@ -51,6 +53,11 @@ pub fn lease_ttl_ms() -> Result<Option<u64>, Error> {
     let Some(text) = variable(LEASE_VARIABLE) else { return Ok(None) };
     let parsed = text.to_string_lossy().parse().map_err(io::Error::other);
     parsed.map(Some).map_err(doing(format!("read {LEASE_VARIABLE}")))
+}
+
+/// Whether a test has set `MIXED_BACKENDS_VARIABLE`.
+pub fn mixes_backends() -> bool {
+    variable(MIXED_BACKENDS_VARIABLE).is_some()
 }
 
 /// Whether a test has set `SMALL_THRESHOLDS_VARIABLE`.

@@ -69,8 +69,8 @@ pub struct Manifest {
     pub volatile: bool,
     /// Cuts before this boot.
     pub cuts: u32,
-    /// Further flags of nodes.
-    pub flags: Vec<String>,
+    /// The indices of the nodes that run without io_uring in a test of power cuts.
+    pub epoll_nodes: Vec<usize>,
     /// Where the host's services speak NFS.
     pub nfs_ports: Vec<u16>,
     /// The tests to run, in order.

@@ -70,13 +70,19 @@ struct CutPlan {
     name: &'static str,
     bus: Bus,
     cache: Cache,
-    /// Each cut happens after this many acknowledged writes, to nodes with these further flags.
-    cuts: &'static [(u64, &'static [&'static str])],
+    /// Each cut happens after this many acknowledged writes, while the nodes with these indices run without io_uring.
+    cuts: &'static [(u64, &'static [usize])],
 }
 
-const CUT_PLANS: [CutPlan; 2] = [
+const CUT_PLANS: [CutPlan; 3] = [
     CutPlan { name: "volatile", bus: Bus::Scsi, cache: Cache::Volatile, cuts: &[(400, &[])] },
     CutPlan { name: "nvme", bus: Bus::Nvme, cache: Cache::WriteThrough, cuts: &[(300, &[]), (300, &[])] },
+    CutPlan {
+        name: "epoll",
+        bus: Bus::Scsi,
+        cache: Cache::Volatile,
+        cuts: &[(300, &[0, 1, 2]), (300, &[0, 2])],
+    },
 ];
 
 /// What a short run tests in the boot that ends with its one power cut.
@@ -130,8 +136,8 @@ struct Boot<'a> {
     drives: &'a [Drive],
     /// Power cuts before it.
     cuts: u32,
-    /// Further flags of its nodes.
-    flags: &'static [&'static str],
+    /// The indices of the nodes that run without io_uring.
+    epoll_nodes: &'static [usize],
     /// What it runs.
     tests: Vec<String>,
 }
@@ -231,7 +237,7 @@ impl<'a> Run<'a> {
                 processors: Processors::Two,
                 drives: &make(&TEST_DRIVES, &dir)?,
                 cuts: 0,
-                flags: &[],
+                epoll_nodes: &[],
                 tests,
             })?;
             if self.failed.is_empty() {
@@ -255,7 +261,7 @@ impl<'a> Run<'a> {
                     processors,
                     drives: &[],
                     cuts: 0,
-                    flags: &[],
+                    epoll_nodes: &[],
                     tests,
                 })?;
                 self.served = None;
@@ -316,7 +322,7 @@ impl<'a> Run<'a> {
         let mut drives =
             make(&CUT_SERIALS.iter().map(drive).chain(beside.copied()).collect::<Vec<_>>(), &dir)?;
         let mut acked = Vec::new();
-        for (cuts, (writes, flags)) in plan.cuts.iter().enumerate() {
+        for (cuts, (writes, epoll_nodes)) in plan.cuts.iter().enumerate() {
             lay_over(&mut drives, &dir, cuts)?;
             let phase = if cuts == 0 { Phase::FirstCut } else { Phase::Cut };
             let other = other.iter().filter(|_| cuts == 0).map(ToString::to_string);
@@ -329,7 +335,7 @@ impl<'a> Run<'a> {
                 processors,
                 drives: &drives,
                 cuts: cuts as u32,
-                flags,
+                epoll_nodes,
                 tests,
             };
             acked = self.cut(&boot, acked, *writes)?;
@@ -345,7 +351,7 @@ impl<'a> Run<'a> {
             processors,
             drives: &drives,
             cuts: cuts as u32,
-            flags: &[],
+            epoll_nodes: &[],
             tests,
         };
         write_acked(&self.share(&boot)?, &acked)?;
@@ -395,7 +401,7 @@ impl<'a> Run<'a> {
             test_programs: self.test_programs.clone(),
             volatile: boot.drives.iter().any(Drive::is_volatile),
             cuts: boot.cuts,
-            flags: boot.flags.iter().map(ToString::to_string).collect(),
+            epoll_nodes: boot.epoll_nodes.to_vec(),
             tests: boot.tests.clone(),
         }
         .write(&share)?;

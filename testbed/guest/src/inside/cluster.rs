@@ -9,6 +9,7 @@ use admin::cluster::Cluster;
 use admin::health::ClusterStatus;
 use admin::scrape::scrape;
 use demo::fleet::{Fleet, FleetPlan};
+use reactor::backend::Backend;
 use rustix::process::Signal;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -123,6 +124,8 @@ impl Nodes {
             let (first, more) =
                 disks.split_first().ok_or_else(|| GuestError::Missing("a node's disk".into()))?;
             fleet.add(control, first.clone(), true)?;
+            fleet.nodes[index].backend =
+                context.manifest.epoll_nodes.contains(&index).then_some(Backend::Epoll);
             for disk in more {
                 fleet.add_disk(index, disk.clone())?;
             }

@@ -50,10 +50,16 @@ fn files_device() -> Result<PathBuf, GuestError> {
 }
 
 fn nodes_on(context: &Context, dir: &Path, disks: &[Vec<PathBuf>]) -> Result<Nodes, GuestError> {
-    let flags: Vec<&str> = context.manifest.flags.iter().map(String::as_str).collect();
-    Nodes::start_with_long_leases(context, dir, disks, &flags)
+    let nodes = Nodes::start_with_long_leases(context, dir, disks, &[])?;
+    for index in 0..disks.len() {
+        let uses_epoll = nodes.counter(index, USES_EPOLL)? > 0.0;
+        let is_planned = context.manifest.epoll_nodes.contains(&index);
+        demand(uses_epoll == is_planned, || format!("the node with index {index} has the wrong backend"))?;
+    }
+    Ok(nodes)
 }
 
+const USES_EPOLL: &str = "drystone_loop_uses_epoll";
 const FILES_AT: &str = "/run/files";
 
 /// Writes to an image at random, each block by one write at a time.

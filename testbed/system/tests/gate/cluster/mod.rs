@@ -1,6 +1,7 @@
 //! Nodes: how they found a cluster, join it, vote, die and leave.
 
 mod ansible_wait;
+mod backends;
 mod bad_input;
 mod cluster_network;
 mod drain;
