@@ -19,6 +19,8 @@ pub const LEASE_VARIABLE: &str = "DRYSTONE_TEST_LEASE_MS";
 pub const SMALL_THRESHOLDS_VARIABLE: &str = "DRYSTONE_TEST_SMALL_THRESHOLDS";
 /// Any value has a command stop itself before each of its steps, so that a test can inject a fault there.
 pub const STEPWISE_VARIABLE: &str = "DRYSTONE_TEST_STEPWISE";
+/// Any value makes every second node of a test's cluster run without io_uring.
+pub const MIXED_BACKENDS_VARIABLE: &str = "DRYSTONE_TEST_MIXED_BACKENDS";
 
 fn variable(name: &str) -> Option<OsString> {
     if reactor::invariant::IS_TESTED { std::env::var_os(name) } else { None }
@@ -54,6 +56,11 @@ pub fn lease_ttl_ms() -> Result<Option<u64>, Error> {
     let Some(text) = variable(LEASE_VARIABLE) else { return Ok(None) };
     let parsed = text.to_string_lossy().parse().map_err(io::Error::other);
     parsed.map(Some).map_err(doing(format!("read {LEASE_VARIABLE}")))
+}
+
+/// Whether a test has set `MIXED_BACKENDS_VARIABLE`.
+pub fn mixes_backends() -> bool {
+    variable(MIXED_BACKENDS_VARIABLE).is_some()
 }
 
 /// Whether a test has set `SMALL_THRESHOLDS_VARIABLE`.
