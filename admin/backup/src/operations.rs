@@ -8,12 +8,14 @@ pub mod restore;
 
 use crate::site::{Entry, grouped};
 use admin::Error;
+use admin::audit::Since;
 use admin::cluster::{Cluster, Contact};
 use admin::operations::fields::SecretText;
 use admin::operations::{Definition, Fields};
 use admin::units::Expiry;
 use drystone::KeySource;
 use meta::txn::{counted, some_of};
+use serde::{Deserialize, Deserializer};
 use std::path::Path;
 use wire::access::Key;
 
@@ -53,18 +55,24 @@ fn contact_of(addresses: &str, key: Option<Key>) -> Result<Contact, Error> {
     Ok(crate::source::contact_of(addresses, key))
 }
 
-/// The time that `--at` names: a date, or how long ago.
-fn time_of(cluster: &mut Cluster, at: Option<&String>) -> Result<Option<u64>, Error> {
-    let Some(text) = at else { return Ok(None) };
-    let refused = |why| Error::refused("go back to that time", why);
-
-    match Expiry::of_data(text).map_err(refused)? {
-        Expiry::At(ms) => Ok(Some(ms)),
-        Expiry::After(seconds) => {
-            Ok(Some(cluster.clock()?.date_ms.saturating_sub(seconds.saturating_mul(1000))))
-        }
-        Expiry::Never => Err(refused("give a date, or a time like 3d".to_owned())),
+/// Parses the value of `--at`: a date, or how long ago. A day without a time means its end, so that its own points count.
+fn parse_time(text: &str) -> Result<Since, String> {
+    match Expiry::of_data(text)? {
+        Expiry::At(ms) => Ok(Since::At(ms)),
+        Expiry::After(seconds) => Ok(Since::Ago(seconds)),
+        Expiry::Never => Err(format!("'{text}' is no time: write 2h, 7d or 2031-04-05")),
     }
+}
+
+fn deserialize_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Since>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?;
+    text.map(|text| parse_time(&text).map_err(serde::de::Error::custom)).transpose()
+}
+
+/// The time of `--at` by the cluster's clock, in milliseconds since 1970.
+fn time_of(cluster: &mut Cluster, at: Option<Since>) -> Result<Option<u64>, Error> {
+    let Some(at) = at else { return Ok(None) };
+    Ok(Some(at.at_ms(cluster.clock()?.date_ms)))
 }
 
 /// Those of the entries that match the patterns. A pattern that matches none is a mistake.

@@ -4,6 +4,7 @@ use super::{matching, require_no_failures, time_of};
 use crate::points::{Choice, Chosen};
 use crate::site::Site;
 use admin::Error;
+use admin::audit::Since;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
@@ -33,8 +34,10 @@ pub struct Drill {
     #[serde(default)]
     pub images: Vec<String>,
     /// Clone the last point up to this date, or this long ago, like 2d.
-    #[arg(long, value_name = "TIME")]
-    pub at: Option<String>,
+    #[arg(long, value_name = "TIME", value_parser = super::parse_time)]
+    #[serde(default, deserialize_with = "super::deserialize_time")]
+    #[schemars(with = "Option<String>")]
+    pub at: Option<Since>,
 }
 
 impl Drill {
@@ -72,7 +75,7 @@ impl Operation for Drill {
             "give a prefix like drill-",
         )?;
         jobs::find(&cluster.keys(&jobs::reads(&self.job))?, &self.job)?;
-        let at_ms = time_of(cluster, self.at.as_ref())?;
+        let at_ms = time_of(cluster, self.at)?;
 
         let site = Site::read(cluster)?;
         let all = Vec::from_iter(site.standbys().filter(|entry| entry.belongs_to(&self.job)));

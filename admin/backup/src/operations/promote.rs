@@ -9,6 +9,7 @@ use crate::run::{self, RunScope};
 use crate::site::{Entry, Site, Snapshots};
 use crate::source::JobSource;
 use admin::Error;
+use admin::audit::Since;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
@@ -39,8 +40,10 @@ pub struct Promote {
     #[serde(default)]
     pub force: bool,
     /// Go back to the last point up to this date, or this long ago, like 2d. Later points stay as snapshots.
-    #[arg(long, value_name = "TIME", requires = "force")]
-    pub at: Option<String>,
+    #[arg(long, value_name = "TIME", requires = "force", value_parser = super::parse_time)]
+    #[serde(default, deserialize_with = "super::deserialize_time")]
+    #[schemars(with = "Option<String>")]
+    pub at: Option<Since>,
 }
 
 impl Promote {
@@ -251,7 +254,7 @@ impl Operation for Promote {
             job: self.job.clone(),
             includes_unowned: self.job.is_none(),
             images: self.images.clone(),
-            at_ms: time_of(cluster, self.at.as_ref())?,
+            at_ms: time_of(cluster, self.at)?,
         };
         if self.force {
             let plan = self.plan_by_force(cluster, &promotion)?;

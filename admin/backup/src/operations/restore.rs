@@ -6,6 +6,7 @@ use crate::points::{Choice, Chosen};
 use crate::promotion::adopt_s3_endpoint;
 use crate::scans::Scanner;
 use crate::site::{Entry, Site};
+use admin::audit::Since;
 use admin::cluster::{Cluster, Contact};
 use admin::context::{Context, ProgressEvent};
 use admin::data::stream::local::LocalReceiver;
@@ -54,8 +55,10 @@ pub struct RestoreImages {
     #[arg(skip)]
     pub to_key: Option<SecretText>,
     /// Send the last point up to this date, or this long ago, like 2d [default: the last].
-    #[arg(long, value_name = "TIME")]
-    pub at: Option<String>,
+    #[arg(long, value_name = "TIME", value_parser = super::parse_time)]
+    #[serde(default, deserialize_with = "super::deserialize_time")]
+    #[schemars(with = "Option<String>")]
+    pub at: Option<Since>,
     /// Give the one image this name there.
     #[arg(long = "as", value_name = "NAME")]
     #[serde(rename = "as")]
@@ -177,7 +180,7 @@ impl Operation for RestoreImages {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let job = jobs::find(&cluster.keys(&jobs::reads(&self.job))?, &self.job)?;
-        let at_ms = time_of(cluster, self.at.as_ref())?;
+        let at_ms = time_of(cluster, self.at)?;
         let site = Site::read(cluster)?;
 
         let of_job = || site.images.values().filter(|entry| entry.belongs_to(&self.job));

@@ -1,9 +1,9 @@
 //! The way back without a change of roles.
 
 use serde_json::Value;
-use testbed_system::TestCluster;
 use testbed_system::sending::{MIB, script, snapshots, write};
 use testbed_system::sites::{Sites, create_job, points, serve, site};
+use testbed_system::{TestCluster, wait_until};
 
 #[test]
 fn one_image_returns_beside_its_original_or_in_its_place() {
@@ -44,12 +44,19 @@ fn settings(cluster: &TestCluster) -> Vec<Value> {
 }
 
 /// The fields of `info` that may differ between an image and its restored copy.
-const OWN_FIELDS: [&str; 1] = ["id"];
+const OWN_FIELDS: [&[&str]; 3] = [
+    // What names the copy in its own cluster.
+    &["id", "image_id", "created_ms", "copy_of"],
+    // Points take the place of the users' snapshots.
+    &["snapshots", "snapshot_count", "space"],
+    // Who serves it, and where.
+    &["leader", "mount", "endpoint", "endpoints", "shared_endpoint"],
+];
 
 /// Every other field, at any depth.
 fn comparable(info: Value) -> Value {
     let Value::Object(fields) = info else { return info };
-    let others = fields.into_iter().filter(|(name, _)| !OWN_FIELDS.contains(&name.as_str()));
+    let others = fields.into_iter().filter(|(name, _)| !OWN_FIELDS.concat().contains(&name.as_str()));
     others.map(|(name, value)| (name, comparable(value))).collect()
 }
 
@@ -84,10 +91,12 @@ fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     let second = serve(second, None);
     for site in [&third.cluster, &second.cluster] {
         assert_eq!(settings(site), settings(&first.cluster));
+        assert_eq!(site.run("s3 object get photos cat -"), "a cat");
+        wait_until("a leader", || site.data("fs info home")["state"] == "served");
+
         for line in ["image info base", "image info vm", "fs info home", "fs info idle", "s3 info main"] {
             assert_eq!(comparable(site.data(line)), comparable(first.cluster.data(line)), "{line}");
         }
         assert!(site.export("vm") == first.cluster.export("vm"));
-        assert_eq!(site.run("s3 object get photos cat -"), "a cat");
     }
 }
