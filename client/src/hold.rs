@@ -266,10 +266,11 @@ impl Holds {
         if let Some(ticket) = self.calls.remove(&call) {
             self.advance(env, cx, ticket, result);
         } else if let Some(grant) = self.lease.on_reply(env.now(), cx, call, result) {
-            self.lease.revive_holds(env, cx);
+            let being_freed = self.images_being_freed();
+            self.lease.revive_holds(env, cx, &being_freed);
             self.reservations.write_missing(env, cx);
             self.releases.inquire_suspects(env, cx);
-            self.lease.extend_volumes(env, cx, grant);
+            self.lease.extend_volumes(env, cx, grant, &being_freed);
         } else if let Some(released) = self.releases.on_reply(env, cx, call, result) {
             let has_waited = |it: &Acquisition| {
                 it.claim.id == released && matches!(it.stage, AcquireStage::AwaitingRelease)
@@ -347,6 +348,12 @@ impl Holds {
 impl Holds {
     fn claims_where(&self, is_meant: impl Fn(&Acquisition) -> bool) -> Vec<HoldClaim> {
         self.acquisitions.iter().filter(|it| is_meant(it)).map(|it| it.claim).collect()
+    }
+
+    /// Their handles have a grant only in order to announce its number. A sign of life would make them look reserved for a whole lease.
+    fn images_being_freed(&self) -> Vec<ImageId> {
+        let claims = self.claims_where(|it| it.claim.purpose == HoldPurpose::Free);
+        claims.iter().map(|claim| claim.id).collect()
     }
 
     fn find(&mut self, ticket: AdminTicket) -> Option<&mut Acquisition> {

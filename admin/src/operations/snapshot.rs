@@ -150,6 +150,19 @@ impl Operation for Purge {
     }
 }
 
+/// An import that is in progress needs its image's snapshots to continue, or to be undone. A standby is importing for good, so it gives
+/// up those that its job has neither brought nor set aside: the users' own, and those with unsent writes.
+fn check_not_needed_by_import(image: &Image, snapshot: &Snapshot) -> Result<(), Error> {
+    let is_of_job = snapshot.is_point() || snapshot.sent_from.is_some() || snapshot.name.contains('/');
+    match image.state() {
+        placement::ImageState::Importing if !image.standby => {
+            Err(AdminError::Importing { name: image.name.clone() }.into())
+        }
+        _ if image.standby && is_of_job => Err(Error::Plan(LayerError::Standby(image.name.clone()).into())),
+        _ => Ok(()),
+    }
+}
+
 pub struct SnapshotRemoval {
     snapshots: Vec<Snapshot>,
     /// What messages call them together.
@@ -165,15 +178,10 @@ impl SnapshotRemoval {
         }
 
         let graph = CloneGraph::read_for(cluster, &self.snapshots)?;
-        // An import that is in progress needs them to continue, or to be undone.
-        let mut images = self.snapshots.iter().filter_map(|snapshot| graph.images.get(&snapshot.image));
-        if let Some(image) = images.find(|image| image.state() == placement::ImageState::Importing) {
-            if image.standby {
-                return Err(Error::Plan(
-                    meta::txn::snapshots::LayerError::Standby(image.name.clone()).into(),
-                ));
+        for snapshot in &self.snapshots {
+            if let Some(image) = graph.images.get(&snapshot.image) {
+                check_not_needed_by_import(image, snapshot)?;
             }
-            return Err(AdminError::Importing { name: image.name.clone() }.into());
         }
         if let Some(protected) = self.snapshots.iter().find(|snapshot| snapshot.protected) {
             return Err(Error::Plan(LayerError::Protected(graph.snapshot_details(protected).spec()).into()));

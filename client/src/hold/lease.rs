@@ -116,9 +116,14 @@ impl HoldLease {
     }
 
     /// Writes the signs of life again that have gone because the lease had lapsed.
-    pub(super) fn revive_holds(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
-        let lapsed: Vec<_> =
-            cx.io.images.grants().filter(|(id, _)| !cx.map.is_kept_alive_by_holder(*id)).collect();
+    pub(super) fn revive_holds(
+        &mut self,
+        env: &mut dyn Env,
+        cx: &mut ClientContext,
+        being_freed: &[ImageId],
+    ) {
+        let held = cx.io.images.grants().filter(|(id, _)| !being_freed.contains(id));
+        let lapsed: Vec<_> = held.filter(|(id, _)| !cx.map.is_kept_alive_by_holder(*id)).collect();
         if !lapsed.is_empty() {
             tracing::info!(target: OUTAGE_LOG, images = lapsed.len(), "this client's lease had ended: it renews its holds");
         }
@@ -131,10 +136,17 @@ impl HoldLease {
     }
 
     /// Extends the holds of volumes after a renewal. The store has to confirm one that is new, or may have lapsed.
-    pub(super) fn extend_volumes(&mut self, env: &mut dyn Env, cx: &mut ClientContext, renewal: LeaseGrant) {
+    pub(super) fn extend_volumes(
+        &mut self,
+        env: &mut dyn Env,
+        cx: &mut ClientContext,
+        renewal: LeaseGrant,
+        being_freed: &[ImageId],
+    ) {
         let hold_of = |image: &OpenImage| Some((image.id, image.fence.own_grant()?, image.held_until));
-        let volumes: Vec<_> =
-            cx.io.images.values().filter(|image| image.is_volume).filter_map(hold_of).collect();
+        let volumes =
+            cx.io.images.values().filter(|image| image.is_volume && !being_freed.contains(&image.id));
+        let volumes: Vec<_> = volumes.filter_map(hold_of).collect();
         for (id, grant, held_until) in volumes {
             if env.now() < held_until && cx.map.is_holder_alive(id) {
                 extend_volume(&mut cx.io.images, id, renewal);

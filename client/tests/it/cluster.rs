@@ -237,6 +237,10 @@ impl FakeCluster {
         self.write(vec![(key.to_owned(), Some(value))]);
     }
 
+    pub fn contains(&self, key: &str) -> bool {
+        self.keys.contains_key(key)
+    }
+
     /// Removes a key and tells subscribers.
     pub fn remove(&mut self, key: &str) {
         self.write(vec![(key.to_owned(), None)]);

@@ -39,6 +39,21 @@ fn a_dead_holder_is_waited_for_only_after_a_restart_of_all_nodes() {
 }
 
 #[test]
+fn a_client_that_frees_an_image_from_a_dead_holder_leaves_no_sign_of_life() {
+    let mut world = with_silent_holder(0);
+    world.answering = false;
+    let ticket = world.client.open(&mut world.env, "disk", OpenMode::ReadWrite);
+
+    // Its lease is renewed while the primaries have yet to learn the hold's new number.
+    run_for(&mut world, 1_000);
+    assert!(world.cluster.renewals > 1);
+
+    world.answering = true;
+    world.wait_open(ticket).unwrap();
+    assert!(!world.cluster.contains(&key::holder_alive(IMAGE)));
+}
+
+#[test]
 fn a_successor_that_was_overtaken_stays_fenced_when_the_image_is_free() {
     let mut world = with_silent_holder(0);
     let ticket = world.client.open(&mut world.env, "disk", OpenMode::Successor);

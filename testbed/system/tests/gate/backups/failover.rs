@@ -133,6 +133,11 @@ fn a_site_that_returns_is_warned_and_keeps_what_it_has_never_sent() {
     for site in [first, second] {
         assert_eq!(problem(site, ProblemKind::BackupSplit), None);
     }
+
+    let kept = snapshots(first, "a").into_iter().find(|name| name.starts_with("demoted-")).unwrap();
+    script(first, &format!("snap unprotect a@{kept} --yes; snap rm a@{kept} --yes; backup run j"));
+    assert_eq!(snapshots(first, "a"), points(first, "a"));
+    assert!(last_point(first, "a") == promoted);
 }
 
 #[test]

@@ -50,7 +50,7 @@ const OWN_FIELDS: [&[&str]; 3] = [
     // Points take the place of the users' snapshots.
     &["snapshots", "snapshot_count", "space"],
     // Who serves it, and where.
-    &["leader", "mount", "endpoint", "endpoints", "shared_endpoint"],
+    &["leader", "users", "mount", "endpoint", "endpoints", "shared_endpoint"],
 ];
 
 /// Every other field, at any depth.

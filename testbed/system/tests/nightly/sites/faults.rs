@@ -6,6 +6,7 @@
 //! `DRYSTONE_STEP_STRIDE=8` tries only every eighth step, and `DRYSTONE_FAULTS=CutLine,Fill` only those faults.
 
 use super::stepwise::Stepwise;
+use drystone::OpenMode;
 use meta::backup::{PROMOTION, Promotion};
 use testbed_system::hosts::isolated;
 use testbed_system::sending::{MIB, script, snapshots, write};
@@ -62,20 +63,23 @@ fn faults_of(phase: Phase, is_full: bool) -> Vec<Fault> {
     faults
 }
 
-fn set_full(site: &TestCluster, is_full: bool) {
+fn fill(site: &TestCluster) {
+    script(site, "set nearfull 1%; set backfillfull 1%; set full 1%");
+
     let mut admin = site.admin();
     let pool = admin.pools().unwrap()[0].id;
-    if admin.is_full(pool).unwrap() == is_full {
-        return;
-    }
+    wait_until("the pool to be full", || admin.is_full(pool).unwrap());
+}
 
-    let lines = if is_full {
-        "set nearfull 1%; set backfillfull 1%; set full 1%"
-    } else {
-        "unset full; unset backfillfull; unset nearfull"
-    };
-    script(site, lines);
-    wait_until("the pool's state", || admin.is_full(pool).unwrap() == is_full);
+/// A node that has just started has not reported yet whether it is full, so only a write tells that there is room again.
+fn make_room(site: &TestCluster) {
+    script(site, "unset full; unset backfillfull; unset nearfull");
+
+    let mut admin = site.admin();
+    let pool = admin.pools().unwrap()[0].id;
+    let ballast = site.client().open("ballast", OpenMode::ReadWrite).unwrap();
+    let data = pattern(0, 2 * MIB as usize);
+    wait_until("room in the pool", || ballast.write_at(0, &data).is_ok() && !admin.is_full(pool).unwrap());
 }
 
 fn contents(site: &TestCluster) -> Contents {
@@ -181,7 +185,9 @@ impl Trial {
             return true;
         }
 
-        set_full(own, self.is_full);
+        if self.is_full {
+            fill(own);
+        }
         let mut command = Stepwise::start(own, line);
         self.has_struck = (0..self.step).all(|_| command.advance());
 
@@ -211,7 +217,7 @@ impl Trial {
                 command.finish()
             }
             Fault::Fill => {
-                set_full(own, true);
+                fill(own);
                 command.finish()
             }
         };
@@ -219,7 +225,7 @@ impl Trial {
 
         // Taking over must not need any room.
         if phase != Phase::ForcedPromotion {
-            set_full(own, false);
+            make_room(own);
         }
         has_succeeded
     }
@@ -228,7 +234,10 @@ impl Trial {
     fn pull(&mut self, phase: Phase, old: Option<&Contents>, new: &Contents) {
         let check = |site: &TestCluster, spare: &TestCluster| {
             let point = restored(site, spare);
-            assert!(point.as_ref() == old || point.as_ref() == Some(new), "the last point is of no instant");
+            // A demoted image is the job's only from its first run on. Until then its snapshot alone keeps it.
+            let is_unclaimed = phase == Phase::Failback && point.is_none();
+            let is_of_instant = point.as_ref() == old || point.as_ref() == Some(new);
+            assert!(is_of_instant || is_unclaimed, "the last point is of no instant");
             if phase == Phase::Failback {
                 assert!(Some(&kept_by_demotion(site)) == old, "the unsent writes are gone");
             }
@@ -260,7 +269,7 @@ impl Trial {
         }
         assert!(contents(&self.passive) == *expected, "the promotion has opened other contents");
 
-        set_full(&self.passive, false);
+        make_room(&self.passive);
         self.swap_roles();
     }
 
