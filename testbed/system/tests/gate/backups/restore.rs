@@ -92,7 +92,11 @@ fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     for site in [&third.cluster, &second.cluster] {
         assert_eq!(settings(site), settings(&first.cluster));
         assert_eq!(site.run("s3 object get photos cat -"), "a cat");
-        wait_until("a leader", || site.data("fs info home")["state"] == "served");
+        for cluster in [site, &first.cluster] {
+            wait_until("the leaders' counts", || {
+                cluster.data("fs info home")["files"] == 1 && cluster.data("s3 info main")["objects"] == 1
+            });
+        }
 
         for line in ["image info base", "image info vm", "fs info home", "fs info idle", "s3 info main"] {
             assert_eq!(comparable(site.data(line)), comparable(first.cluster.data(line)), "{line}");

@@ -20,6 +20,9 @@ query() { psql --no-psqlrc --tuples-only --no-align --command "$1"; }
 
 until_it_works() { until "$@"; do sleep 0.2; done; }
 
+# has_ended PID: the first process of the test's namespace reaps no orphans, so a zombie counts.
+has_ended() { ! grep --quiet --no-messages '^State:.[^Z]' "/proc/$1/status"; }
+
 # s3 CREDENTIALS TENANT PATH [FLAG...]: a request to a tenant's store. Prints its status and how the object is encrypted.
 s3() (
     # shellcheck disable=SC1090 # `s3 create` has printed it.
@@ -180,7 +183,7 @@ stop_database() {
     unmount_disks
 
     kill "$(cat $TOP/attach.pid)"
-    tail --pid "$(cat $TOP/attach.pid)" --sleep-interval 0.1 --follow /dev/null
+    until_it_works has_ended "$(cat $TOP/attach.pid)"
 }
 
 "$@"

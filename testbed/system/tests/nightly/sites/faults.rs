@@ -79,6 +79,8 @@ fn make_room(site: &TestCluster) {
     let pool = admin.pools().unwrap()[0].id;
     let ballast = site.client().open("ballast", OpenMode::ReadWrite).unwrap();
     let data = pattern(0, 2 * MIB as usize);
+    // A full pool still takes overwrites.
+    ballast.discard(0, 2 * MIB).unwrap();
     wait_until("room in the pool", || ballast.write_at(0, &data).is_ok() && !admin.is_full(pool).unwrap());
 }
 
