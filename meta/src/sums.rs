@@ -110,7 +110,7 @@ pub fn page(assessment: &Assessment, stamp: u64, query: SumsQuery, bounds: PageB
 
 /// What has come of a query.
 pub enum SumsAnswer {
-    Ready(Assessment),
+    Ready(Box<Assessment>),
     /// The next page can be read at once.
     Partial,
     /// The query is to be repeated after `SUMS_POLL_MS`.
@@ -150,7 +150,7 @@ impl SumsReader {
             assessment = whole;
         }
 
-        let Some(next) = before.first() else { return SumsAnswer::Ready(assessment) };
+        let Some(next) = before.first() else { return SumsAnswer::Ready(Box::new(assessment)) };
         let Some(next) = SumsQuery::parse(&next.key) else { return SumsAnswer::Declined };
         self.partial = Some((assessment, next));
         SumsAnswer::Partial
@@ -186,7 +186,7 @@ mod tests {
                     let items = next_page(&reader, &whole, PageBounds { problems, bytes });
                     assert!(items.iter().all(|item| item.value.len() <= bytes));
                     match reader.take(&items) {
-                        SumsAnswer::Ready(read) => break read,
+                        SumsAnswer::Ready(read) => break *read,
                         answer => assert!(matches!(answer, SumsAnswer::Partial)),
                     }
                 };

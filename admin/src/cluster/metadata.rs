@@ -301,7 +301,7 @@ impl Cluster {
         loop {
             let reply = self.read_page(&reader.prefix(revision, SUMS_AGE_MS), 1)?;
             match reader.take(&reply.items) {
-                SumsAnswer::Ready(assessment) => return Ok(Some(assessment)),
+                SumsAnswer::Ready(assessment) => return Ok(Some(*assessment)),
                 SumsAnswer::Partial => {}
                 SumsAnswer::Pending if !deadline.passed() => {
                     self.poll(Duration::from_millis(SUMS_POLL_MS))?

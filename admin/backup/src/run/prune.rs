@@ -14,6 +14,7 @@ use admin::cluster::Cluster;
 use admin::data::stream::receive;
 use admin::{Error, users};
 use collections::{SortedMap, SortedSet};
+use meta::backup::POINT_PREFIX;
 use meta::txn::backup::pull::{PullEdit, snapshot_owner};
 use meta::txn::backup::roles;
 use meta::txn::backup::standby::{self, Standby};
@@ -165,7 +166,10 @@ impl Pruner<'_, '_> {
         own: &'s str,
     ) -> impl Iterator<Item = &'s Snapshot> {
         let theirs = self.remote.of(task.member.remote.id()).iter();
-        let of_users = theirs.filter(|snapshot| !snapshot.is_of_job() && snapshot.sent_from.is_none());
+        // A source that was restored or promoted has received its users' snapshots, too. Only the name tells them from former points.
+        let is_former_point =
+            |snapshot: &Snapshot| snapshot.sent_from.is_some() && snapshot.name.starts_with(POINT_PREFIX);
+        let of_users = theirs.filter(|snapshot| !snapshot.is_of_job() && !is_former_point(snapshot));
         let of_users = SortedSet::from_iter(of_users.map(|snapshot| self.origin(snapshot)));
 
         // Without a point, an incomplete one is all that there is of an image.

@@ -106,7 +106,7 @@ impl Part for Sums {
 
         let MetaReply::Range { items, .. } = &answer.reply else { return };
         match self.reader.take(items) {
-            SumsAnswer::Ready(assessment) => self.health.adopt(assessment, now.plus_ms(age_ms(node))),
+            SumsAnswer::Ready(assessment) => self.health.adopt(*assessment, now.plus_ms(age_ms(node))),
             SumsAnswer::Partial | SumsAnswer::Pending => {}
             SumsAnswer::Declined => self.needs_reports_until = now.plus_ms(PG_REPORTS_LINGER_MS),
         }

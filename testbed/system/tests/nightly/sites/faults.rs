@@ -63,25 +63,28 @@ fn faults_of(phase: Phase, is_full: bool) -> Vec<Fault> {
     faults
 }
 
-fn fill(site: &TestCluster) {
-    script(site, "set nearfull 1%; set backfillfull 1%; set full 1%");
-
-    let mut admin = site.admin();
-    let pool = admin.pools().unwrap()[0].id;
-    wait_until("the pool to be full", || admin.is_full(pool).unwrap());
-}
-
-/// A node that has just started has not reported yet whether it is full, so only a write tells that there is room again.
-fn make_room(site: &TestCluster) {
-    script(site, "unset full; unset backfillfull; unset nearfull");
-
+/// Waits until the metadata and the data cores agree on whether the pool is full. Each may lag behind the other.
+fn await_fullness(site: &TestCluster, is_full: bool) {
     let mut admin = site.admin();
     let pool = admin.pools().unwrap()[0].id;
     let ballast = site.client().open("ballast", OpenMode::ReadWrite).unwrap();
     let data = pattern(0, 2 * MIB as usize);
-    // A full pool still takes overwrites.
-    ballast.discard(0, 2 * MIB).unwrap();
-    wait_until("room in the pool", || ballast.write_at(0, &data).is_ok() && !admin.is_full(pool).unwrap());
+
+    wait_until("the pool's state", || {
+        // A full pool still takes overwrites.
+        ballast.discard(0, 2 * MIB).unwrap();
+        ballast.write_at(0, &data).is_err() == is_full && admin.is_full(pool).unwrap() == is_full
+    });
+}
+
+fn fill(site: &TestCluster) {
+    script(site, "set nearfull 1%; set backfillfull 1%; set full 1%");
+    await_fullness(site, true);
+}
+
+fn make_room(site: &TestCluster) {
+    script(site, "unset full; unset backfillfull; unset nearfull");
+    await_fullness(site, false);
 }
 
 fn contents(site: &TestCluster) -> Contents {
