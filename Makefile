@@ -17,18 +17,8 @@ FIRST_TESTS := $(BUILT)/libdrystone.so:8
 .DEFAULT_GOAL := demo
 SHIPPED := --release --config .cargo/shipped.toml
 
-# Tests that fail on a machine without root, loop devices, FUSE or time namespaces. There they are skipped by name, and
-# the summary counts them. `SKIP=` skips none.
-NEED_MOUNTS := disks_on_loop_devices a_disk_that_vanishes_goes_out_and_its_node a_disk_whose_file_system_is_full_goes_out \
-	a_disk_that_hangs_goes_out_and_its_node a_block_device_is_written_only_if a_node_goes_on_when_the_file_system_of \
-	disks_that_are_frozen_one_after all_disks_may_be_frozen_at_once the_only_copy_is_waited_for_and_named \
-	cluster::opening start::mounts a_region_that_root_rebuilds a_node_starts_and_stops_beside_a_hung a_voter_with_a_full_root_disk
-NEED_FUSE := files::mount permissions_work_as_on_a_local status_names_what_does_not_work a_client_gets_its_turn_among_programs \
-	writers_meet_the_locks_that_were serve_and_a_mount_skip idle_mounts_a_blocked_lock a_file_system_its_snapshot_and_its_clone \
-	a_file_system_goes_from_the_warning a_suspension_or_removal_closes and_encrypted_objects_opens_whole of_each_recent_release
-SKIP = $(addprefix --skip ,$(shell \
-	[ $$(id -u) = 0 ] && [ -e /dev/loop-control ] || echo $(NEED_MOUNTS); [ $$(id -u) = 0 ] && [ -c /dev/fuse ] || echo $(NEED_FUSE); \
-	unshare $$([ $$(id -u) = 0 ] || echo --map-root-user) --time --fork true 2>/dev/null || echo time_passes_while_the_machine_sleeps))
+# Tests that need more than this machine or container allows are skipped by name. `SKIP=` skips none.
+SKIP = $(addprefix --skip ,$(shell testbed/runner/skipped))
 
 # Clippy looks at our crates while they are compiled, instead of reading all of them and their dependencies once more:
 # `cargo clippy` sets the same variables.
@@ -209,8 +199,8 @@ licences:
 	sha256sum Cargo.lock deny.toml >deny.checked
 
 ## make bench: the one-core figures; writes target/bench/results.json. Before them the longest steps of a core that compares a
-## million objects or judges the health of 50 hosts, the time to place 100,000 PGs, and what `make counts` counts; after them the figures of block devices,
-## from the guest.
+## million objects or judges the health of 50 hosts, the time to place 100,000 PGs, and what `make counts` counts; after them the cost of running without
+## io_uring, and the figures of block devices, from the guest.
 ## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph, MinIO, SeaweedFS and MooseFS. Both take
 ## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/reference/performance.md has the method. bench-ceph, bench-s3 and bench-files are the
 ## parts of bench-peers; the last needs root.
@@ -238,6 +228,7 @@ bench: tools-test counts bench-programs
 	$(CARGO) test --release -q -p engine-control --lib -- --ignored --nocapture turns_at_the_reference_cluster
 	$(CARGO) test --release -q -p placement --test layout -- --ignored --nocapture
 	$(TARGET)/release/bench $(FLAGS)
+	$(TARGET)/release/bench --without-io-uring $(FLAGS)
 	$(MAKE) everything
 	$(BUILT)/guest run --filter figures --programs $(BUILT)/../release
 endif

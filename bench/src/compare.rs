@@ -1,4 +1,4 @@
-//! This build beside another one, or beside Ceph. Both clusters are up all the time, and take turns in every row: A B A B.
+//! This build beside another one, beside Ceph, or without io_uring beside itself. Both clusters are up all the time, and take turns in every row: A B A B.
 
 use crate::report::{Measured, median};
 use crate::rows::{ROWS, Row, Way};
@@ -38,7 +38,8 @@ pub fn run(
     for (rows, shape) in groups {
         let rows: Vec<&Row> = rows.iter().filter(|row| row.way == Way::Engine && wanted(row.name)).collect();
         if !rows.is_empty() {
-            measured.extend(in_turn(args, shape, &rows, runs, seconds)?);
+            let former = args.against.clone().map(|dir| Setting::of(&Build(dir), &args.dir, shape));
+            measured.extend(in_turn(args, former.transpose()?, shape, &rows, runs, seconds)?);
             all_rows.extend(rows);
         }
     }
@@ -58,17 +59,34 @@ pub fn run(
     tabulate(&all_rows, &measured)
 }
 
-/// The runs of each row: the other system's, and this build's.
+/// The same for this build on epoll, with itself on io_uring as the other system.
+pub fn run_without_io_uring(
+    args: &Args,
+    wanted: &dyn Fn(&str) -> bool,
+    runs: usize,
+    seconds: u32,
+) -> Result<Map<String, Value>, Error> {
+    let rows = Vec::from_iter(ROWS.iter().filter(|row| row.way == Way::Engine && wanted(row.name)));
+    if rows.is_empty() {
+        return Ok(Map::new());
+    }
+
+    let shape = Shape::aged(EACH_IMAGE_BYTES);
+    let with_ring = Setting::of(&Build::own()?, &args.dir, shape)?;
+    let measured = in_turn(args, Some(with_ring), Shape { uses_epoll: true, ..shape }, &rows, runs, seconds)?;
+    tabulate(&rows, &measured)
+}
+
+/// The runs of each row: the other system's, and this build's. Without a `former` cluster the other system is Ceph.
 fn in_turn(
     args: &Args,
+    mut former: Option<Setting>,
     shape: Shape,
     rows: &[&Row],
     runs: usize,
     seconds: u32,
 ) -> Result<Vec<Vec<[Measured; 2]>>, Error> {
-    let start = |build| Setting::of(&build, &args.dir, shape);
-    let mut former = args.against.clone().map(Build).map(start).transpose()?;
-    let mut own = start(Build::own()?)?;
+    let mut own = Setting::of(&Build::own()?, &args.dir, shape)?;
     let side = |setting: &Setting| (setting.image_target(), setting.pids());
     let other = former.as_ref().map_or_else(|| (Target::Rbd(IMAGE.into()), args.ceph.clone()), side);
     let this = side(&own);
@@ -80,13 +98,13 @@ fn in_turn(
     for round in 1..=runs {
         for (row, pairs) in rows.iter().zip(&mut measured) {
             progress(&format!("run {round} of {runs}: {}", row.name));
-            let measure = |(target, servers): &(Target, Vec<u32>)| {
+            let measure = |setting: &Setting, (target, servers): &(Target, Vec<u32>)| {
                 wait_until_idle(&[&other.1[..], &this.1[..]].concat())?;
                 let before = cpu_of(servers)?;
-                let result = own.fio(row, target, seconds)?;
+                let result = setting.fio(row, target, seconds)?;
                 cpu_of(servers).map(|after| Measured::of(row, &result, after - before + result.cpu, None))
             };
-            pairs.push([measure(&other)?, measure(&this)?]);
+            pairs.push([measure(former.as_ref().unwrap_or(&own), &other)?, measure(&own, &this)?]);
         }
     }
     former.into_iter().chain([own]).try_for_each(Setting::end)?;

@@ -87,6 +87,9 @@ struct Args {
     /// Compare with the Ceph cluster that these processes make (bench/ceph starts them)
     #[arg(long, value_name = "PID", num_args = 1.., conflicts_with = "against")]
     ceph: Vec<u32>,
+    /// Compare this build on epoll with itself on io_uring
+    #[arg(long, conflicts_with_all = ["against", "ceph"])]
+    without_io_uring: bool,
     /// Be the other end of the round trips measured (this program starts itself with it)
     #[arg(long = echo::FLAG, hide = true)]
     answer_to: Option<SocketAddr>,
@@ -121,6 +124,9 @@ fn run(args: &Args) -> Result<(), Error> {
     let cpu = setting::pin(args.cpu)?;
     let mut report = Report::new(cpu, runs, seconds);
 
+    if args.without_io_uring {
+        return report.write_as("epoll.json", compare::run_without_io_uring(args, &wanted, runs, seconds)?);
+    }
     if args.against.is_some() || !args.ceph.is_empty() {
         let file = if args.against.is_some() { "against.json" } else { "ceph.json" };
         return report.write_as(file, compare::run(args, &wanted, runs, seconds)?);

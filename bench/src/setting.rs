@@ -44,6 +44,8 @@ const PASSES_MAX: u64 = 24;
 const IDLE_DISK_BYTES: u64 = 10 << 30;
 /// Longest wait for anything.
 pub const LIMIT: Duration = Duration::from_secs(600);
+/// The variable and value that forbid a process io_uring.
+const EPOLL: (&str, &str) = ("DRYSTONE_IO_BACKEND", "epoll");
 
 pub fn io(what: &str) -> impl FnOnce(std::io::Error) -> Error {
     let what = what.to_string();
@@ -102,6 +104,8 @@ pub struct Shape {
     pub policy: Option<Policy>,
     /// Further flags of the nodes.
     pub flags: &'static [&'static str],
+    /// The nodes and fio run without io_uring.
+    pub uses_epoll: bool,
 }
 
 impl Shape {
@@ -116,6 +120,7 @@ impl Shape {
             image_bytes,
             policy: None,
             flags: &[],
+            uses_epoll: false,
         }
     }
 
@@ -129,7 +134,7 @@ impl Shape {
 fn fleet(
     build: &Build,
     dir: &Path,
-    Shape { nodes, cores, disks, slices, disk_bytes, flags, .. }: Shape,
+    Shape { nodes, cores, disks, slices, disk_bytes, flags, uses_epoll, .. }: Shape,
 ) -> Result<Fleet, Error> {
     let mut fleet = Fleet::prepare(FleetPlan {
         binary: build.file("drystone")?,
@@ -142,6 +147,7 @@ fn fleet(
         log: "warn".into(),
     })?;
     fleet.add_flags(flags);
+    fleet.variables.extend(uses_epoll.then(|| (EPOLL.0, EPOLL.1.into())));
     fleet.nodes.iter_mut().skip(NODES as usize).for_each(|node| node.voter = false);
     Ok(fleet)
 }
@@ -219,6 +225,7 @@ pub struct Setting {
     /// The host that fio takes for its own; with `none` it reads from primaries.
     pub read_host: &'static str,
     key_file: String,
+    uses_epoll: bool,
     dir: tempfile::TempDir,
 }
 
@@ -267,6 +274,7 @@ impl Setting {
             plain_file: dir.path().join("plain"),
             read_host: "none",
             key_file,
+            uses_epoll: shape.uses_epoll,
             dir,
         })
     }
@@ -390,11 +398,10 @@ impl Setting {
 
     /// Starts fio.
     pub fn start_fio(&self, job: &FioJob, target: &Target) -> Result<FioRun, Error> {
-        job.spawn_with(
-            target,
-            self.dir.path(),
-            &[("DRYSTONE_READ_HOST", self.read_host), ("DRYSTONE_KEY_FILE", &self.key_file)],
-        )
+        let mut variables =
+            vec![("DRYSTONE_READ_HOST", self.read_host), ("DRYSTONE_KEY_FILE", &self.key_file)];
+        variables.extend(self.uses_epoll.then_some(EPOLL));
+        job.spawn_with(target, self.dir.path(), &variables)
     }
 
     pub fn stop_node(&mut self, index: usize) -> Result<(), Error> {
