@@ -9,7 +9,7 @@ use admin::words::shell_word;
 use node::Error;
 use node::config::{ConfigFile, DEFAULT_DATA_PORT, DEFAULT_HTTP_PORT, NodeConfig, edit, is_same_path};
 use node::setup::{self, Founding};
-use reactor::backend::{Backend, DiskFile, DiskOpenError};
+use reactor::backend::{Backend, DiskFile, DiskOpenError, probe_io_uring};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -103,7 +103,9 @@ pub fn prepare_io_uring() -> Result<(), Error> {
         return Ok(());
     }
 
-    if let Some(limit) = maximum.map(ByteSize).filter(|limit| *limit < MEMLOCK_MIN) {
+    // A higher limit does not help where io_uring is forbidden.
+    let is_forbidden = matches!(Backend::detect_with(None, probe_io_uring), Ok(Backend::Epoll));
+    if let Some(limit) = maximum.map(ByteSize).filter(|limit| *limit < MEMLOCK_MIN && !is_forbidden) {
         let why = format!(
             "io_uring needs {MEMLOCK_MIN} of locked memory, and `ulimit -l` allows {limit}. Raise memlock in \
              /etc/security/limits.conf and log in again, or give a container `--ulimit memlock=-1`"
