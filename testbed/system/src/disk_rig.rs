@@ -26,7 +26,7 @@ pub fn may_mount() -> bool {
     rustix::process::geteuid().is_root() && Path::new("/dev/loop-control").exists()
 }
 
-/// Fails the test where it does not. The Makefile has such tests skipped there by name (`NEED_MOUNTS`).
+/// Fails the test where it does not. Such tests are skipped there by name (`NEED_MOUNTS` in testbed/runner/skipped).
 pub fn need_mounts() {
     assert!(may_mount(), "this test needs root and loop devices");
 }
