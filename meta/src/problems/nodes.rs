@@ -119,7 +119,8 @@ fn without_io_uring<'a>(reports: impl Iterator<Item = (&'a NodeId, &'a NodeStats
         several => format!("nodes {} run", some_of(several)),
     };
 
-    let sentence = format!("{subject} without io_uring, so small operations take up to twice the CPU time");
+    let sentence =
+        format!("{subject} without io_uring, so small operations take up to three times the CPU time");
     let remedy = "`drystone doctor` on such a host tells how to allow io_uring";
     Some(Problem::new(ProblemKind::WithoutIoUring, Subject::cluster(), sentence, remedy))
 }

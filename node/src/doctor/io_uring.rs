@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 
 const CHECK: &str = "io_uring";
 const WHY: &str = "a node does not start: it takes epoll only where io_uring is forbidden, and DRYSTONE_IO_BACKEND allows that";
-const WHY_NOTE: &str = "Drystone runs on epoll instead: small operations take up to twice the CPU time, and ublk and polled \
+const WHY_NOTE: &str = "Drystone runs on epoll instead: small operations take up to three times the CPU time, and ublk and polled \
     drives are not available";
 /// The user of the systemd units.
 const SERVICE_USER: &str = "drystone";

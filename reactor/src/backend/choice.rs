@@ -25,7 +25,7 @@ impl Backend {
     pub const VARIABLE: &str = "DRYSTONE_IO_BACKEND";
     /// What users are told of the cost of `Epoll`.
     pub const EPOLL_COST: &str =
-        "small operations take up to twice the CPU time, and ublk and polled drives are not available";
+        "small operations take up to three times the CPU time, and ublk and polled drives are not available";
 
     /// The backend that the environment demands, if any.
     pub fn demanded() -> Result<Option<Self>, CoreError> {
