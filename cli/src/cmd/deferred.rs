@@ -1,5 +1,6 @@
 //! Groups of commands that are defined only when one of them is used. Defining all takes longer than most commands run.
 
+use super::ambiguous::Ambiguities;
 use super::{Cli, help, output, values};
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Subcommand};
 use std::cell::Cell;
@@ -18,7 +19,7 @@ pub fn parse() -> Cli {
     let matches = parsed.unwrap_or_else(|_| parse_with_all_commands());
     let mut cli =
         Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
-    cli.missing_units = values::missing_units(&matches);
+    cli.ambiguities = Ambiguities::of(&matches);
     cli
 }
 

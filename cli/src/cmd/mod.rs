@@ -1,5 +1,6 @@
 //! The command line: global flags, the list of commands, and who runs each.
 
+mod ambiguous;
 pub mod attach;
 mod bench;
 pub mod cluster;
@@ -71,7 +72,7 @@ pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
     #[arg(skip)]
-    missing_units: values::MissingUnits,
+    ambiguities: ambiguous::Ambiguities,
 }
 
 /// The commands.
@@ -237,9 +238,9 @@ fn usage_error(command: &str, why: &str) -> admin::Error {
 
 /// Runs the command.
 pub fn run(cli: Cli) -> Result<(), Error> {
-    let Cli { mut global, command, missing_units } = cli;
-    global.remark(&missing_units.warnings);
-    if missing_units.needs_consent && !global.json {
+    let Cli { mut global, command, ambiguities } = cli;
+    global.remark(&ambiguities.warnings);
+    if ambiguities.needs_consent && !global.json {
         crate::consent::confirm("set a limit of so few bytes")?;
     }
 

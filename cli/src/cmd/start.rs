@@ -1,5 +1,6 @@
 //! `drystone start`: a cluster of one host in a directory, and the lines with which it is used.
 
+use super::ambiguous::secret_warning;
 use super::s3::inside::read_secret;
 use super::{Global, values};
 use admin::Error;
@@ -70,6 +71,8 @@ fn given_credentials(global: &Global, args: &StartArgs) -> Result<Option<Credent
     let refused = |why: String| Err(Error::refused("use the given S3 key", why));
 
     let in_variable = std::env::var(SECRET_VARIABLE).ok().filter(|secret| !secret.is_empty());
+    global.remark(in_variable.as_deref().and_then(secret_warning));
+
     let secret = match (in_variable, &args.secret_file) {
         (Some(_), Some(_)) => return refused(format!("give either {SECRET_VARIABLE} or --secret-file")),
         (None, Some(file)) => Some(read_secret(global, Some(file))?),

@@ -3,40 +3,10 @@
 use admin::operations::fields::OrNone;
 use clap::builder::{BoolishValueParser, TypedValueParser};
 use clap::error::ErrorKind;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, Command};
 use placement::files::Network;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-
-/// An argument that takes a number of bytes.
-struct SizeArgument {
-    id: &'static str,
-    /// The unit that a small number without one most likely lacks, and its letter.
-    likely_unit: (&'static str, char),
-    /// A limit of a few bytes takes effect, and stops clients at once.
-    is_limit: bool,
-}
-
-const GIBIBYTES: (&str, char) = ("gibibytes", 'G');
-const MEBIBYTES: (&str, char) = ("mebibytes", 'M');
-
-const SIZE_ARGUMENTS: [SizeArgument; 7] = [
-    SizeArgument { id: "size", likely_unit: GIBIBYTES, is_limit: false },
-    SizeArgument { id: "create", likely_unit: GIBIBYTES, is_limit: false },
-    SizeArgument { id: "fast_size", likely_unit: GIBIBYTES, is_limit: false },
-    SizeArgument { id: "quota", likely_unit: GIBIBYTES, is_limit: true },
-    SizeArgument { id: "bytes", likely_unit: GIBIBYTES, is_limit: true },
-    SizeArgument { id: "max_metadata", likely_unit: MEBIBYTES, is_limit: true },
-    SizeArgument { id: "bandwidth", likely_unit: MEBIBYTES, is_limit: true },
-];
-
-/// The sizes of a command whose unit was most likely forgotten.
-#[derive(Debug, Default)]
-pub(super) struct MissingUnits {
-    pub warnings: Vec<String>,
-    /// One of them is a limit, and the command has neither `--yes` nor `--dry-run`.
-    pub needs_consent: bool,
-}
 
 /// Lets a variable that is empty, or that switches a flag off, count as not set.
 ///
@@ -125,29 +95,4 @@ pub(super) fn unit_note(error: &clap::Error) -> Option<String> {
     let is_unit =
         word.starts_with(char::is_alphabetic) && format!("1{word}").parse::<admin::units::ByteSize>().is_ok();
     is_unit.then(|| format!("note: write a size without a space before its unit, like 10{word}"))
-}
-
-/// Programs give sizes in bytes, so none is refused.
-pub(super) fn missing_units(mut matches: &ArgMatches) -> MissingUnits {
-    while let Some((_, inner)) = matches.subcommand() {
-        matches = inner;
-    }
-
-    let is_set = |flag: &str| matches!(matches.try_get_one::<bool>(flag), Ok(Some(true)));
-    let may_ask = !is_set("yes") && !is_set("dry_run");
-
-    let mut missing = MissingUnits::default();
-    for SizeArgument { id, likely_unit: (unit, letter), is_limit } in SIZE_ARGUMENTS {
-        if let Ok(Some(mut values)) = matches.try_get_raw(id)
-            && let Some(text) = values.next().and_then(|value| value.to_str())
-            && let Ok(bytes) = text.trim_start_matches('-').parse::<usize>()
-            && (1..wire::BLOCK_BYTES).contains(&bytes)
-        {
-            missing.warnings.push(format!(
-                "warning: the size {text} has no unit, so it is in bytes. For {unit}, write {text}{letter}"
-            ));
-            missing.needs_consent |= is_limit && may_ask;
-        }
-    }
-    missing
 }

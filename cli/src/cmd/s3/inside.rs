@@ -1,5 +1,6 @@
 //! `drystone s3 key` and `bucket`.
 
+use crate::cmd::ambiguous::secret_warning;
 use crate::cmd::{Global, Table, or_dash, yes_no};
 use crate::consent::WithConsent;
 use admin::Error;
@@ -77,7 +78,9 @@ pub(in crate::cmd) fn read_secret(global: &Global, file: Option<&Path>) -> Resul
     }
 
     let text = std::io::read_to_string(source.take(SECRET_FILE_BYTES_MAX)).map_err(failed)?;
-    Ok(text.lines().next().unwrap_or_default().to_owned())
+    let secret = text.lines().next().unwrap_or_default();
+    global.remark(secret_warning(secret));
+    Ok(secret.to_owned())
 }
 
 pub(super) fn key(global: &Global, cluster: &mut Cluster, command: KeyCommand) -> Result<(), Error> {

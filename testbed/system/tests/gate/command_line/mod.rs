@@ -1,5 +1,6 @@
 //! The command itself: its messages and advice, the doctor and the demonstration.
 
+mod ambiguous_values;
 mod demo;
 mod doctor;
 mod dry_runs;

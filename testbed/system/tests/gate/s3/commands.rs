@@ -226,8 +226,16 @@ fn a_key_reaches_what_it_owns_or_is_allowed() {
     cluster.refuses(&import, "exists", "OLD");
     let old = &format!("{anna}\nAWS_ACCESS_KEY_ID=OLD AWS_SECRET_ACCESS_KEY='an old secret'");
     assert_eq!(status(old, "GET /vault/a"), 200);
+
+    std::fs::write(&file, "a pasted secret \n").unwrap();
+    let import = import.replace("OLD", "PASTED");
+    let warning = said(&cluster.command(&Vec::from_iter(import.split(' '))).output().unwrap());
+    assert!(warning.contains("ends with white space") && !warning.contains("a pasted secret"), "{warning}");
+    let pasted = &format!("{anna}\nAWS_ACCESS_KEY_ID=PASTED AWS_SECRET_ACCESS_KEY='a pasted secret '");
+    assert_eq!(status(pasted, "GET /vault/a"), 200);
+
     cluster.refuses("s3 key rm anna", "invalid", "name one of");
-    script(cluster, "s3 key rm OLD; s3 key rm guest");
+    script(cluster, "s3 key rm OLD; s3 key rm PASTED; s3 key rm guest");
     assert_eq!(
         [status(old, "GET /vault/a"), status(anna, "GET /vault/a"), status(guest, "GET /")],
         [403, 200, 403]
