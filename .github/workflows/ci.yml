@@ -8,6 +8,8 @@ on:
   schedule:
     - cron: "17 1 * * *"
   workflow_dispatch:
+  # A release runs the gate on its tag.
+  workflow_call:
 
 permissions:
   contents: read
@@ -59,6 +61,8 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --init --shm-size 4g
+      # Tests mount overlays in /var/tmp, which the container's own overlay cannot hold.
+      volumes: [/var/tmp]
     steps:
       - uses: actions/checkout@v4
         with:
