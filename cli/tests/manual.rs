@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 const CONTENTS: &str = "docs/README.md";
 const TROUBLESHOOTING: &str = "docs/operate/troubleshooting.md";
+const PERFORMANCE: &str = "docs/reference/performance.md";
 const FOLDERS: [&str; 5] = ["docs/start", "docs/use", "docs/operate", "docs/reference", "docs/internals"];
 
 fn root() -> PathBuf {
@@ -190,21 +191,54 @@ fn the_examples_in_the_manual_are_those_that_are_compiled() {
 
 #[test]
 fn the_figures_in_the_readme_are_those_of_the_performance_page() {
+    /// The README rounds to two digits.
+    const ROUNDING: f64 = 0.02;
+
     let readme = read("README.md").replace("**", "");
-    let page = read("docs/reference/performance.md").replace("**", "");
-    let headlines = table_rows(&readme, "| a virtual machine's aged disk");
+    let page = read(PERFORMANCE).replace("**", "");
     let machines = table_rows(&page, "| work | vhost-user |");
     let s3 = table_rows(&page, "| work | Drystone | MinIO |");
-    assert_eq!(headlines.len(), 4);
+    let files = table_rows(&page, "| work | time |");
 
-    let times_minio = Vec::from_iter(s3.iter().take(5).map(|row| rate_of(row[1]) / rate_of(row[2])));
+    let headlines = table_rows(&readme, "| work | beside |");
+    assert!(headlines.len() >= 12);
     for headline in headlines {
-        let is_same = |row: &Vec<&str>| row[0] == headline[0] && rate_of(row[1]) == rate_of(headline[1]);
-        assert!(machines.iter().any(is_same), "{headline:?}");
+        let speedups: Vec<f64> = match headline[1] {
+            "Ceph" => machines.iter().map(|row| rate_of(row[1])).collect(),
+            "MinIO" => s3.iter().take(5).map(|row| rate_of(row[1]) / rate_of(row[2])).collect(),
+            "MooseFS" => files.iter().map(|row| 1.0 / rate_of(row[1])).collect(),
+            peer => panic!("{PERFORMANCE} has no figures of {peer}"),
+        };
 
-        let is_rounded = |times: &f64| (times / rate_of(headline[3]) - 1.0).abs() < 0.01;
-        assert!(times_minio.iter().any(is_rounded), "{headline:?} is none of {times_minio:?}");
+        let times = rate_of(headline[2]);
+        let claimed = if headline[2].contains("slower") { 1.0 / times } else { times };
+        let is_rounded = |speedup: &f64| (speedup / claimed - 1.0).abs() < ROUNDING;
+        assert!(speedups.iter().any(is_rounded), "{headline:?} is none of {speedups:?}");
     }
+}
+
+/// Both pages mark such rows in bold.
+#[test]
+fn the_readme_keeps_the_rows_in_which_drystone_loses() {
+    let bold_rows = |page: &str| {
+        let text = read(page);
+        table_rows(&text, "| work |").iter().filter(|row| row.concat().contains("**")).count()
+    };
+    assert!(bold_rows(PERFORMANCE) > 0);
+    assert_eq!(bold_rows("README.md"), bold_rows(PERFORMANCE));
+}
+
+#[test]
+fn the_map_in_the_readme_has_every_folder() {
+    let readme = read("README.md");
+    let rows = table_rows(&readme, "| folder");
+    let mapped = BTreeSet::from_iter(rows.iter().flat_map(|row| row[0].split('`').skip(1).step_by(2)));
+
+    let manifest = read("Cargo.toml");
+    let (_, members) = manifest.split_once("members = [").unwrap();
+    let members = members.split(']').next().unwrap().split('"').skip(1).step_by(2);
+    let folders = members.map(|member| member.split('/').next().unwrap()).chain(["deploy", "docs"]);
+    assert_eq!(mapped, BTreeSet::from_iter(folders));
 }
 
 /// The cells of the tables whose heading begins so.
