@@ -23,7 +23,11 @@ fn the_readme_works_after_make_run() {
     let _running =
         user.spawn(&format!("PROGRAMS='{}' exec {make_run}", user.programs.display())).until(LAST_LINE);
     let output = user.ok(blocks[1]);
-    assert!(output.contains("drystone-data/run/nbd.sock") && output.contains("#login="), "{output}");
+    assert!(output.contains("#login="), "{output}");
+
+    // Which way `attach show` recommends depends on this host's QEMU.
+    let sockets = ["drystone-data/run/vhost-user/vm1.sock", "drystone-data/run/nbd.sock"];
+    assert!(sockets.iter().any(|socket| output.contains(socket)), "{output}");
 }
 
 /// The words of a text that are the same on each machine.
