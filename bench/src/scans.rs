@@ -105,12 +105,11 @@ pub fn measure(
     Ok(())
 }
 
-/// The runs of each row: another revision's, and this build's.
-pub fn in_turn(
-    args: &Args,
-    wanted: &dyn Fn(&str) -> bool,
-    runs: usize,
-) -> Result<Vec<(&'static Row, Vec<[Measured; 2]>)>, Error> {
+/// The runs of a row: another revision's, and this build's.
+pub type RowRuns = (&'static Row, Vec<[Measured; 2]>);
+
+/// Measures the wanted rows with both builds in turn.
+pub fn in_turn(args: &Args, wanted: &dyn Fn(&str) -> bool, runs: usize) -> Result<Vec<RowRuns>, Error> {
     let Some(other) = args.against.clone().filter(|_| ROWS.iter().any(|row| wanted(row.name))) else {
         return Ok(Vec::new());
     };

@@ -113,7 +113,7 @@ impl<'a> Puller<'a> {
             bandwidth: self.run.bandwidth.clone(),
             upstream: Some(member.upstream(self.run)),
             resends_all,
-            ..SendJob::new(&format!("{}@{}", member.name(), snapshot.name), Route::Local(receiver))
+            ..SendJob::new(format!("{}@{}", member.name(), snapshot.name), Route::Local(receiver))
         })
     }
 

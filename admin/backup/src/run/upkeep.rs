@@ -86,7 +86,7 @@ pub(super) fn follow_source(
     let returned =
         new.filter_map(|member| Some((local.find(member.remote.identity())?, member.name().to_owned())));
     let returned = Vec::from_iter(returned.filter(|(entry, _)| entry.is_retired()));
-    commit_with_names(run, cluster, &returned, |keys, image, name| standby::revive(keys, image, name))?;
+    commit_with_names(run, cluster, &returned, standby::revive)?;
 
     Ok(!removed.is_empty() || !renamed.is_empty() || !returned.is_empty())
 }
