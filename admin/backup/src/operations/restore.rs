@@ -10,9 +10,9 @@ use admin::audit::Since;
 use admin::cluster::{Cluster, Contact};
 use admin::context::{Context, ProgressEvent};
 use admin::data::stream::local::LocalReceiver;
-use admin::data::stream::parents;
 use admin::data::stream::remote::Route;
 use admin::data::stream::replicate::{SendJob, SendReport, replicate, source_identity};
+use admin::data::stream::{parents, settings};
 use admin::data::transfer::TransferOptions;
 use admin::operations::fields::SecretText;
 use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
@@ -23,6 +23,7 @@ use collections::{SortedMap, SortedSet};
 use meta::backup::replica_key;
 use meta::txn::backup::accounts::{self as rules, AccountState, Activation, DormantAccount};
 use meta::txn::backup::{Batch, jobs, pull, roles};
+use meta::txn::backups::identity;
 use meta::txn::edit::Edit;
 use meta::txn::files::FsChange;
 use meta::txn::{counted, some_of};
@@ -78,8 +79,18 @@ struct Step {
     point: Snapshot,
     /// Its name at the destination.
     name: String,
-    /// The destination has no image of that name, or only one that an earlier attempt has made and nobody has used.
-    is_new: bool,
+    occupant: Occupant,
+}
+
+/// What the destination has under an image's name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occupant {
+    /// Nothing, or only what an attempt that was cut off has brought on its way to the point.
+    None,
+    /// The very point, from an earlier attempt. Nobody has written it since.
+    Point,
+    /// Anything else, which only `--overwrite` replaces.
+    Other,
 }
 
 pub struct PlannedRestore {
@@ -92,41 +103,49 @@ pub struct PlannedRestore {
     is_successor: bool,
 }
 
-/// Whether an image at the destination holds nothing but what a restore of `standby` has brought.
-fn is_leftover(
+/// Judges the image at the destination that has the name which `chosen` is to get.
+fn occupant_of(
+    cluster: &mut Cluster,
     destination: &mut Cluster,
     there: &Entry,
-    site: &Site,
-    standby: &Entry,
-) -> Result<bool, Error> {
-    let sender = source_identity(site.cluster, &standby.image, &standby.options);
+    chosen: &Chosen<'_>,
+) -> Result<Occupant, Error> {
+    let cluster_id = cluster.id()?;
+    let sender = source_identity(cluster_id, &chosen.entry.image, &chosen.entry.options);
     if there.image.importing {
-        return Ok(there
-            .options
-            .receiving
-            .as_ref()
-            .is_some_and(|claim| claim.sender.as_ref() == Some(&sender)));
+        let is_own =
+            there.options.receiving.as_ref().is_some_and(|claim| claim.sender.as_ref() == Some(&sender));
+        return Ok(if is_own { Occupant::None } else { Occupant::Other });
     }
 
     let Some(copy) = there.options.copy_of.as_ref().filter(|copy| copy.source == sender) else {
-        return Ok(false);
+        return Ok(Occupant::Other);
     };
     let Some(last) = destination.snapshot_at(there.id(), copy.layer)?.filter(|last| !last.hidden) else {
-        return Ok(false);
+        return Ok(Occupant::Other);
     };
+
+    // The snapshots that clones were made from go first. Another point is the result of another restore.
+    let originals = cluster.snapshots(chosen.entry.id())?;
+    let occupant =
+        match originals.iter().rfind(|original| last.origin == Some(identity(cluster_id, original))) {
+            Some(original) if original.lineage.layer == chosen.point.lineage.layer => Occupant::Point,
+            Some(original) if !original.is_point() => Occupant::None,
+            _ => return Ok(Occupant::Other),
+        };
 
     let mut scanner = Scanner::new(&|| false);
     let is_unwritten = scanner.is_equal(destination, &there.image, None, &last);
     scanner.close(destination);
-    is_unwritten
+    Ok(if is_unwritten? { occupant } else { Occupant::Other })
 }
 
 impl RestoreImages {
     /// Returns the steps, parents first, and the names that are taken at the destination.
     fn steps(
         &self,
+        cluster: &mut Cluster,
         destination: &mut Cluster,
-        site: &Site,
         choice: &Choice<'_>,
     ) -> Result<(Vec<Step>, Vec<String>), Error> {
         let remote = Site::read(destination)?;
@@ -135,17 +154,18 @@ impl RestoreImages {
 
         let mut steps = Vec::new();
         let mut taken = Vec::new();
-        for Chosen { entry, point } in choice.all() {
+        for chosen in choice.all() {
+            let Chosen { entry, point } = chosen;
             let name = self.name.as_deref().unwrap_or(entry.name()).to_owned();
-            let is_new = match by_name.get(name.as_str()) {
-                Some(there) => is_leftover(destination, there, site, entry)?,
-                None => true,
+            let occupant = match by_name.get(name.as_str()) {
+                Some(there) => occupant_of(cluster, destination, there, chosen)?,
+                None => Occupant::None,
             };
-            if !is_new {
+            if occupant == Occupant::Other {
                 taken.push(name.clone());
             }
-            if is_new || self.overwrite {
-                steps.push(Step { image: entry.id(), point: point.clone(), name, is_new });
+            if occupant != Occupant::Other || self.overwrite {
+                steps.push(Step { image: entry.id(), point: point.clone(), name, occupant });
             }
         }
 
@@ -216,7 +236,7 @@ impl Operation for RestoreImages {
             "clone a point, or see `drystone backup drill --help`",
         )?;
 
-        let (steps, taken) = self.steps(&mut destination, &site, &choice)?;
+        let (steps, taken) = self.steps(cluster, &mut destination, &choice)?;
         if steps.is_empty() {
             return Err(Error::refused(
                 format!("restore {}", some_of(&taken)),
@@ -341,20 +361,29 @@ impl<'a> Restorer<'a> {
         let Some(entry) = self.site.images.get(&step.image) else { return Ok(Vec::new()) };
         let earlier =
             self.shared.range((step.image, wire::Layer::BASE)..(step.image, step.point.lineage.layer));
-        let earlier = Vec::from_iter(earlier.filter(|_| step.is_new).map(|(_, snapshot)| snapshot.clone()));
+        let snapshots = match step.occupant {
+            Occupant::None => {
+                Vec::from_iter(earlier.map(|(_, snapshot)| snapshot).chain([&step.point]).cloned())
+            }
+            Occupant::Point => Vec::new(),
+            Occupant::Other => vec![step.point.clone()],
+        };
 
         let mut warnings = Vec::new();
-        for snapshot in earlier.iter().chain([&step.point]) {
+        for snapshot in &snapshots {
             let report = self.send(entry, snapshot, &step.name)?;
             warnings.extend(report.warnings);
             warnings
                 .extend(report.kept_as.map(|name| format!("what it held before is in its snapshot {name}")));
         }
-        if !step.is_new {
+        if step.occupant == Occupant::Other {
             return Ok(warnings);
         }
 
+        // An attempt that was cut off has made the image, and has not applied its settings.
         let image = self.destination.image(&step.name)?;
+        warnings.extend(settings::apply(&mut self.destination, &image)?);
+
         if self.request.name.is_none() && !self.present.contains(entry.identity()) {
             let reads = [key::image(image.id), replica_key(image.id)];
             let inherit =

@@ -526,7 +526,7 @@ fn plan_restore(
 
     // An earlier attempt may have kept the contents already.
     let last_kept = snapshots.iter().rfind(|snapshot| snapshot.name.starts_with(KEPT));
-    for snapshot in base.into_iter().chain(last_kept) {
+    for snapshot in base.filter(|base| !may_be_pruned(base)).into_iter().chain(last_kept) {
         if (ImageView { image, snapshot: None, open }).is_equal_to(cluster, snapshot, stop)? {
             let is_base = Some(snapshot.lineage.layer) == back_to;
             return Ok(Preparation { back_to: back_to.filter(|_| !is_base), keep_as: None });
@@ -535,6 +535,15 @@ fn plan_restore(
 
     let name = dated_name(KEPT, wall_ms(), snapshots.iter().map(|snapshot| &snapshot.name));
     Ok(Preparation { back_to, keep_as: Some(name) })
+}
+
+/// Whether a schedule, a run of `image send` or a backup job may remove a snapshot. Such a one cannot keep what a restore replaces.
+fn may_be_pruned(snapshot: &Snapshot) -> bool {
+    let is_backup = snapshot.sent_from.is_some()
+        && [super::replicate::SNAPSHOT_PREFIX, meta::backup::POINT_PREFIX]
+            .iter()
+            .any(|prefix| snapshot.name.starts_with(prefix));
+    is_backup || snapshot.is_point() || snapshot.sent_to.is_some() || snapshot.period_s.is_some()
 }
 
 fn find_base<'a>(

@@ -36,11 +36,11 @@ use kinship::InheritedBase;
 use meta::txn::AdminError;
 use meta::txn::edit::SnapshotPurpose;
 use placement::Image;
-use placement::layers::{ImageOptions, Snapshot};
+use placement::layers::{ImageOptions, Snapshot, Stage};
 use wire::ClusterId;
 
 /// How the names of the snapshots that runs take begin.
-const SNAPSHOT_PREFIX: &str = "send";
+pub(super) const SNAPSHOT_PREFIX: &str = "send";
 /// By how much the clocks of the two clusters may differ before a snapshot's time is not trusted, in milliseconds.
 const CLOCK_SKEW_MAX_MS: u64 = 15 * 60_000;
 
@@ -228,7 +228,9 @@ impl<'a> SendSession<'a> {
         self.refresh()?;
         self.follow_rename()?;
         self.find_inherited_base()?;
-        let creates_image = self.target_state.identity.is_none();
+        let is_filling =
+            self.target_state.unfinished.as_ref().is_some_and(|record| record.stage == Stage::Filling);
+        let creates_image = self.target_state.identity.is_none() || is_filling;
         self.check_target()?;
         if self.target_state.is_unfinished_stale {
             self.abort_unfinished()?;

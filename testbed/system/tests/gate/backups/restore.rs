@@ -1,8 +1,10 @@
 //! The way back without a change of roles.
 
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
-use testbed_system::sending::{MIB, script, snapshots, write};
-use testbed_system::sites::{Sites, create_job, points, serve, site};
+use support_os::overrides::STEPWISE_VARIABLE;
+use testbed_system::sending::{MIB, script, snapshots, words, write};
+use testbed_system::sites::{Sites, copy_of, create_job, points, serve, site};
 use testbed_system::{TestCluster, wait_until};
 
 #[test]
@@ -27,6 +29,64 @@ fn one_image_returns_beside_its_original_or_in_its_place() {
     sites.assert_backed_up(&["a", "b", "old"]);
     write(&sites.first, "a", 11, 0, 4096);
     sites.second.refuses(&restore, "invalid", "--overwrite");
+}
+
+#[test]
+fn an_earlier_point_replaces_an_unchanged_image_only_on_request_and_its_contents_are_kept() {
+    let sites = Sites::new(&["a"], "--keep 9");
+    sites.run();
+    let earlier = sites.first.export("a");
+    let earlier_ms = copy_of(&sites.second, "a")["points"][0]["created_ms"].as_u64().unwrap();
+
+    // `--at` counts in whole seconds.
+    let mut admin = sites.second.admin();
+    wait_until("the next second", || admin.clock().unwrap().date_ms / 1000 > earlier_ms / 1000);
+    write(&sites.first, "a", 10, 0, 4096);
+    let later = sites.first.export("a");
+    sites.run();
+
+    let restore = format!("backup restore j a --yes --to {}", sites.first.fleet.cluster_flag());
+    let at = format!("--at {}", meta::date::date(earlier_ms).replace(" UTC", "Z").replace(' ', "T"));
+
+    // Repeating a restore changes nothing, but another point is another matter.
+    script(&sites.second, &format!("{restore} --as b; {restore} --as b"));
+    sites.second.refuses(&format!("{restore} --as b {at}"), "invalid", "--overwrite");
+    assert!(sites.first.export("b") == later && snapshots(&sites.first, "b").len() == 1);
+
+    script(
+        &sites.second,
+        &format!("{restore} --overwrite {at}; {restore} --as b --overwrite {at}; backup run j"),
+    );
+    for image in ["a", "b"] {
+        let kept = snapshots(&sites.first, image).into_iter().find(|name| name.starts_with("kept-")).unwrap();
+        assert!(
+            sites.first.export(image) == earlier && sites.first.export(&format!("{image}@{kept}")) == later
+        );
+    }
+}
+
+#[test]
+fn a_restore_that_was_cut_off_brings_the_settings_when_it_is_repeated() {
+    let sites = Sites::new(&["a"], "");
+    sites.first.run("image set a --iops 5000");
+    sites.run();
+    let restore = format!("backup restore j a --as b --yes --to {}", sites.first.fleet.cluster_flag());
+
+    // The command stops itself before its first step, and again after it has made the image.
+    let mut command = sites.second.command(&words(&restore)).env(STEPWISE_VARIABLE, "1").spawn().unwrap();
+    let pid = Pid::from_child(&command);
+    let await_stop = || waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED).unwrap();
+    await_stop();
+    while sites.first.admin().image("b").is_err() {
+        kill_process(pid, Signal::CONT).unwrap();
+        await_stop();
+    }
+    command.kill().unwrap();
+    command.wait().unwrap();
+
+    sites.second.run(&restore);
+    assert!(sites.first.export("b") == sites.first.export("a"));
+    assert_eq!(sites.first.data("image info b")["limits"]["iops"], 5000);
 }
 
 /// All that was set for the images, and nothing that names a cluster's own numbers.
