@@ -67,10 +67,33 @@ impl Promote {
         Ok(choice)
     }
 
+    /// Names the images that may have existed at the time of `--at`, and that the source has removed since, as an intruder would.
+    fn describe_retired(&self, site: &Site, promotion: &Promotion) -> Option<String> {
+        let job = self.job.as_ref()?;
+        let at_ms = promotion.at_ms?;
+
+        let retired = site.images.values().filter(|entry| entry.belongs_to(job) && entry.is_retired());
+        let missed =
+            retired.filter(|entry| entry.replica.retired_ms > Some(at_ms) && entry.matches(&self.images));
+        let names = Vec::from_iter(missed.map(Entry::name));
+        (!names.is_empty()).then(|| {
+            format!(
+                "the source has removed these since, so they are in the trash here, and are left out: {}. `drystone trash restore` brings one back, with its points as snapshots",
+                some_of(&names)
+            )
+        })
+    }
+
     fn plan_by_force(&self, cluster: &mut Cluster, promotion: &Promotion) -> Result<Plan, Error> {
         let site = Site::read(cluster)?;
         site.require_confirmed()?;
-        let choice = self.choose(cluster, &site, promotion)?;
+        let in_trash = self.describe_retired(&site, promotion);
+        let choice = match (self.choose(cluster, &site, promotion), &in_trash) {
+            (Err(error), Some(in_trash)) => {
+                return Err(Error::refused("promote them", format!("{error}; {in_trash}")));
+            }
+            (choice, _) => choice?,
+        };
 
         let what = format!("promote {}", choice.describe(cluster.clock()?.date_ms));
         let mut plan = Plan::with(what, ["they become writable, with the settings of their sources"]);
@@ -78,7 +101,7 @@ impl Promote {
         if choice.all().any(|chosen| Kind::of(chosen.entry.name()) == Some(Kind::Store)) {
             plan.warn("the access keys and policies of S3 stores are as old as their points: what was revoked since is valid again");
         }
-        for warning in choice.warnings() {
+        for warning in choice.warnings().into_iter().chain(in_trash) {
             plan.warn(warning);
         }
 

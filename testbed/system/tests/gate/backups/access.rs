@@ -187,6 +187,7 @@ fn a_tenant_fits_its_quota_whatever_points_either_site_keeps() {
 }
 
 /// Passes connections on to `target`, and adds all that it sends to `heard`. Returns its own address.
+#[allow(clippy::disallowed_methods, reason = "it plays the line between the sites, and ends with the test")]
 fn relay(target: SocketAddr, heard: &Arc<Mutex<Vec<u8>>>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

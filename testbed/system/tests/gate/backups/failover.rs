@@ -221,3 +221,25 @@ fn a_promotion_goes_back_to_an_earlier_point_and_a_drill_disturbs_nothing() {
     assert!(sites.second.export("a") == earlier);
     assert_eq!(points(&sites.second, "a").len(), 2);
 }
+
+#[test]
+fn a_promotion_of_an_earlier_time_names_the_images_that_were_removed_since() {
+    let sites = Sites::new(&["a", "gone"], "--keep 9");
+    sites.run();
+    let contents = sites.first.export("gone");
+    let at = meta::date::date(sites.second.admin().clock().unwrap().date_ms)
+        .replace(" UTC", "Z")
+        .replace(' ', "T");
+
+    sites.first.run("image rm gone --yes");
+    sites.run();
+    let promote = format!("backup promote j --force --at {at}");
+    sites.second.refuses(&format!("{promote} --yes --image gone"), "invalid", "in the trash here");
+    let plan = sites.second.data(&format!("{promote} --dry-run")).to_string();
+    assert!(plan.contains("in the trash here, and are left out: gone"), "{plan}");
+
+    sites.second.run("trash restore gone");
+    let point = snapshots(&sites.second, "gone").remove(0);
+    script(&sites.second, &format!("snap rollback gone@{point} --yes; image apply-settings gone --yes"));
+    assert!(sites.second.export("gone") == contents);
+}
