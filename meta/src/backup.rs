@@ -205,6 +205,8 @@ pub struct PullerReport {
     pub coverage: Coverage,
     /// The images that are writable at both sites, and were promoted at the target.
     pub superseded: Excerpt,
+    /// See `JobStatus::failures`.
+    pub failures: Excerpt,
     /// When the report arrived, by the source's clock.
     pub received_ms: u64,
 }

@@ -1,6 +1,6 @@
 //! What `backup ls` shows: the jobs, and the points of one job's standbys.
 
-use crate::run::is_running;
+use crate::run::{is_running, split_failure};
 use crate::site::{Site, Snapshots};
 use admin::Error;
 use admin::cluster::Cluster;
@@ -42,7 +42,16 @@ pub fn jobs(cluster: &mut Cluster) -> Result<Vec<ListedJob>, Error> {
 
     let mut listed = Vec::new();
     for summary in backups.summaries(cluster.clock()?.date_ms) {
-        let status = backups.statuses.get(&summary.job).cloned().unwrap_or_default();
+        let mut status = backups.statuses.get(&summary.job).cloned().unwrap_or_default();
+        if let Some(report) = backups.pullers.get(&summary.job) {
+            status.failures = report.failures.clone();
+            status.ahead = report.superseded.clone();
+        }
+        for split in [&status.behind, &status.ahead] {
+            status.failures.count = status.failures.count.saturating_add(split.count);
+            status.failures.first.extend(split.first.iter().map(|name| split_failure(name)));
+        }
+
         listed.push(ListedJob {
             settings: backups.jobs.get(&summary.job).cloned().flatten(),
             running: summary.side == Side::Target && is_running(cluster, &summary.job)?,

@@ -77,6 +77,11 @@ pub struct RunReport {
     pub split: Vec<String>,
 }
 
+/// The line among a run's failures for an image that is writable at both sites.
+pub(crate) fn split_failure(image: &str) -> String {
+    format!("{image}: it is writable at both sites")
+}
+
 fn lock_name(job: &str) -> String {
     format!("backup/{job}")
 }
@@ -350,6 +355,8 @@ impl Run<'_> {
             every_s: job.every_s,
             coverage,
             superseded: names(&selection.ahead),
+            failures: report
+                .map_or_else(|| self.job.status.failures.clone(), |report| Excerpt::of(&report.failures)),
             received_ms: 0,
         };
         let edit = PullEdit::Report { puller: self.job.puller.clone(), report: Some(Box::new(report)) };

@@ -18,8 +18,8 @@ use meta::txn::format_seconds;
 pub enum BackupCommand {
     /// Create a job that pulls all images, file systems and stores of another cluster into this one
     #[command(after_help = "Examples:
-  drystone backup create main --from 10.0.0.1:7400 --from-key-file backup.key
-  drystone backup create main --from 10.0.0.1:7400 --from-key-file backup.key --every 1h --hourly 24 --daily 14
+  drystone backup create main --from 10.0.0.1 --from-key-file backup.key
+  drystone backup create main --from 10.0.0.1 --from-key-file backup.key --every 1h --hourly 24 --daily 14
 
 `drystone key create offsite --role backup --output backup.key` at the source makes the key. `drystone serve` runs the job.
 To change a job, or to point it at a source that was rebuilt, create it again with --replace.")]
@@ -46,8 +46,8 @@ If the cluster that pulls is gone, run this at the source, with the name that `d
     Rm(WithConsent<RemoveJob>),
     /// Send backups to their source, or to a new cluster
     #[command(after_help = "Examples:
-  drystone backup restore main vm1 --at 2d --as vm1-old --to 10.0.0.1:7400 --to-key-file admin.key
-  drystone backup restore main --to 10.0.2.1:7400 --to-key-file admin.key")]
+  drystone backup restore main vm1 --at 2d --as vm1-old --to 10.0.0.1 --to-key-file admin.key
+  drystone backup restore main --to 10.0.2.1 --to-key-file admin.key")]
     Restore(WithConsent<RestoreImages>),
     /// Make standbys writable, so that this site takes over
     #[command(after_help = "Examples:

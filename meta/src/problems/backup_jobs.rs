@@ -32,7 +32,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Problem> {
 
     for (job, status) in &backups.statuses {
         problems.extend(split(job, &status.behind, "which has promoted"));
-        problems.extend(split(job, &status.ahead, "which has not given up"));
+        problems.extend(split(job, &status.ahead, "which has not demoted"));
         problems.extend(missing_master_keys(facts.view, job, status));
     }
 

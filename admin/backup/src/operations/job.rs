@@ -181,6 +181,13 @@ impl Operation for CreateJob {
             counted(kept_max(&job), "point", "points")
         );
         let mut plan = Plan::new(format!("create backup job {}", job.name), effect);
+        for pattern in &job.images {
+            if !remote.live().any(|entry| entry.matches(std::slice::from_ref(pattern))) {
+                plan.warn(format_args!(
+                    "no image of the source fits {pattern} yet; file systems are fs/NAME, and stores s3/NAME"
+                ));
+            }
+        }
         if key_text.is_none() {
             plan.warn("the source is open, so the connection is not encrypted");
         }
@@ -234,7 +241,7 @@ impl Operation for RunJob {
         let report =
             run::run(cluster, &self.name, RunScope::All, &context.stop()?, &|text| context.note(text))?;
 
-        let split = report.split.iter().map(|name| format!("{name}: it is writable at both sites"));
+        let split = report.split.iter().map(|name| run::split_failure(name));
         require_no_failures("back up", &Vec::from_iter(report.failures.iter().cloned().chain(split)))?;
 
         let mut text = format!(

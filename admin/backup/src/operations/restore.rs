@@ -20,7 +20,7 @@ use admin::plan::Plan;
 use admin::{Error, Failure as _, Kind};
 use clap::Args;
 use collections::{SortedMap, SortedSet};
-use meta::backup::replica_key;
+use meta::backup::{GROUP_LABEL, replica_key};
 use meta::txn::backup::accounts::{self as rules, AccountState, Activation, DormantAccount};
 use meta::txn::backup::{Batch, jobs, pull, roles};
 use meta::txn::backups::identity;
@@ -32,6 +32,7 @@ use placement::key;
 use placement::layers::Snapshot;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use std::path::PathBuf;
 use wire::ImageId;
 
@@ -238,10 +239,11 @@ impl Operation for RestoreImages {
 
         let (steps, taken) = self.steps(cluster, &mut destination, &choice)?;
         if steps.is_empty() {
-            return Err(Error::refused(
-                format!("restore {}", some_of(&taken)),
-                "that exists there: give --as or --overwrite",
-            ));
+            let why = match self.name {
+                Some(_) => "that exists there: choose another name, or give --overwrite",
+                None => "that exists there: give --as or --overwrite",
+            };
+            return Err(Error::refused(format!("restore {}", some_of(&taken)), why));
         }
 
         // A source that lives knows its own keys best.
@@ -383,6 +385,16 @@ impl<'a> Restorer<'a> {
         // An attempt that was cut off has made the image, and has not applied its settings.
         let image = self.destination.image(&step.name)?;
         warnings.extend(settings::apply(&mut self.destination, &image)?);
+
+        // An image beside its original is for inspection. It neither joins the original's group, nor meets its clients.
+        if step.name != entry.name() {
+            let remove = vec![GROUP_LABEL.to_owned()];
+            self.destination.edit::<IgnoredAny>(Edit::Label { image: image.id, set: Vec::new(), remove })?;
+            if is_volume(&step.name) {
+                warnings.push("it is stopped, because it has the exports and access keys of its original: check them, and start it".to_owned());
+            }
+            return Ok(warnings);
+        }
 
         if self.request.name.is_none() && !self.present.contains(entry.identity()) {
             let reads = [key::image(image.id), replica_key(image.id)];

@@ -455,7 +455,10 @@ impl<'a> BatchWork<'a> {
         if member.local.is_none()
             && admin::data::stream::receive::find_image(&mut self.puller.local, member.name())?.is_some()
         {
-            return Err(Error::refused("make its standby", "another image has that name here"));
+            return Err(Error::refused(
+                "make its standby",
+                "another image has that name here: rename or remove that one",
+            ));
         }
 
         if !self.resume(index, &snapshot, remote)? {

@@ -159,8 +159,9 @@ fn store_report(
     // The report comes from another site, and reaches this one's terminals.
     let mut report = PullerReport { received_ms: now_ms, ..report.clone() };
     report.coverage.points.truncate(COVERAGE_TIMES_MAX);
-    report.superseded.first =
-        report.superseded.first.iter().take(EXCERPT_MAX).map(|name| printable(name)).collect();
+    for excerpt in [&mut report.superseded, &mut report.failures] {
+        excerpt.first = excerpt.first.iter().take(EXCERPT_MAX).map(|line| printable(line)).collect();
+    }
 
     txn.put(key, &report)?;
     Ok(txn.finish())

@@ -115,6 +115,7 @@ fn a_site_that_returns_is_warned_and_keeps_what_it_has_never_sent() {
     for site in [first, second] {
         assert!(site.fails(&["backup", "run", "j"]).contains("writable at both sites"));
         assert!(await_problem(site, ProblemKind::BackupSplit).contains("\"error\""));
+        assert!(site.run("backup ls").contains("failing"));
     }
     write(first, "a", 11, 2 * MIB, 4096);
     assert!(first.export("a") == unsent && second.export("a") == promoted);

@@ -127,6 +127,7 @@ fn an_image_that_cannot_be_copied_fails_alone_and_counts_as_uncovered() {
     assert_eq!(sites.second.export("a"), [7; 4096]);
     for site in [&sites.first, &sites.second] {
         assert!(site.run("status").contains("2 images, 1 without a backup yet"));
+        assert!(site.run("backup ls").contains("failing"));
     }
 }
 
@@ -249,4 +250,7 @@ fn mistakes_are_refused() {
     ] {
         sites.second.refuses(&line, kind, words);
     }
+
+    let plan = sites.second.data(&format!("backup create k --from {first} --image typo --dry-run"));
+    assert!(plan.to_string().contains("no image of the source fits typo"), "{plan}");
 }

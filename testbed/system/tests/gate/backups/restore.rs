@@ -68,7 +68,7 @@ fn an_earlier_point_replaces_an_unchanged_image_only_on_request_and_its_contents
 #[test]
 fn a_restore_that_was_cut_off_brings_the_settings_when_it_is_repeated() {
     let sites = Sites::new(&["a"], "");
-    sites.first.run("image set a --iops 5000");
+    script(&sites.first, "image set a --iops 5000; image label a backup.group=db owner=anna");
     sites.run();
     let restore = format!("backup restore j a --as b --yes --to {}", sites.first.fleet.cluster_flag());
 
@@ -87,6 +87,7 @@ fn a_restore_that_was_cut_off_brings_the_settings_when_it_is_repeated() {
     sites.second.run(&restore);
     assert!(sites.first.export("b") == sites.first.export("a"));
     assert_eq!(sites.first.data("image info b")["limits"]["iops"], 5000);
+    assert_eq!(sites.first.data("image info b")["labels"], serde_json::json!({"owner": "anna"}));
 }
 
 /// All that was set for the images, and nothing that names a cluster's own numbers.
@@ -137,6 +138,13 @@ fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     write(&first.cluster, "vm", 10, MIB, 4096);
     second.run("backup run j");
     assert_eq!(second.data("status")["health"], "ok");
+
+    second.run(&format!(
+        "backup restore j fs/home --as fs/old --yes --to {}",
+        first.cluster.fleet.cluster_flag()
+    ));
+    assert_eq!(first.cluster.data("fs info old")["state"], "stopped");
+    first.cluster.run("fs rm old --yes --force");
 
     let third = serve(site(), None);
     second.run(&format!("backup restore j --yes --to {}", third.cluster.fleet.cluster_flag()));
