@@ -9,7 +9,7 @@ use super::stepwise::Stepwise;
 use drystone::OpenMode;
 use meta::backup::{PROMOTION, Promotion};
 use testbed_system::hosts::isolated;
-use testbed_system::sending::{MIB, script, snapshots, write};
+use testbed_system::sending::{MIB, script, snapshots};
 use testbed_system::sites::{create_job, points, site};
 use testbed_system::{TestCluster, pattern, wait_until};
 
@@ -168,9 +168,15 @@ impl Trial {
     /// Overwrites two ranges of each member, and returns the contents.
     fn work(&mut self) -> Contents {
         for image in GROUP {
+            let open = self.active.client().open(image, OpenMode::ReadWrite).unwrap();
             for offset in [0, 2 * MIB] {
                 self.seed += 1;
-                write(&self.active, image, self.seed, offset + self.seed % 16 * 4096, MIB / 2);
+                let data = pattern(self.seed, MIB as usize / 2);
+
+                // A pool that was full a moment ago may still refuse a write, which then has to succeed soon.
+                wait_until("room for a write", || {
+                    open.write_at(offset + self.seed % 16 * 4096, &data).is_ok()
+                });
             }
         }
         contents(&self.active)
