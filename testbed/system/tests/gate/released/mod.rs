@@ -23,8 +23,11 @@ use std::process::Command;
 use testbed_system::TestCluster;
 
 /// For each release from 0.12 on: the folder with a cluster that it has stored, and the script that checks all but its images.
-const STORED: &[(Release, &str, &str)] =
-    &[(Release(0, 12), "de7768c", "tenants.sh"), (Release(0, 13), "9ed42ec", "tenants.sh")];
+const STORED: &[(Release, &str, &str)] = &[
+    (Release(0, 12), "de7768c", "tenants.sh"),
+    (Release(0, 13), "9ed42ec", "tenants.sh"),
+    (Release(0, 14), "ebb95a2", "backups.sh"),
+];
 
 fn opens(build: &str, state: &str) {
     opens_after(build, state, None);
