@@ -91,7 +91,9 @@ fn a_service_runs_the_job_and_both_sites_tell_when_none_does() {
         wait_until("late images", || {
             problem(site, ProblemKind::BackupLate).is_some_and(|it| it.contains("is late for"))
         });
-        wait_until("the metric", || site.metrics(0).contains("drystone_backup_age_seconds{backup_job=\"j"));
+        for name in ["drystone_backup_age_seconds", "drystone_backup_late_images"] {
+            wait_until(name, || site.metrics(0).contains(&format!("{name}{{backup_job=\"j")));
+        }
     }
 }
 

@@ -110,6 +110,8 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
     assert!(wanted.remove("drystone_cluster_problem") && wanted.remove("drystone_problem"));
     // A pool with one copy has no safe level.
     assert!(wanted.remove("drystone_pool_safe_bytes"));
+    // These need a backup job. A test in `backups::jobs` demands the same names.
+    assert!(wanted.remove("drystone_backup_age_seconds") && wanted.remove("drystone_backup_late_images"));
     // These need an NVMe drive. The guest's test `a_drives_critical_warning_is_a_problem` demands the same names.
     for name in ["wear_ratio", "spare_ratio", "spare_threshold_ratio", "critical_warning"] {
         assert!(wanted.remove(format!("drystone_nvme_{name}").as_str()));
