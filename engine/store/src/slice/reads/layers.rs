@@ -8,6 +8,10 @@ use super::{ReadKind, Resolution, ResolvedRead};
 use crate::slice::store::SliceStore;
 use crate::types::{Presence, StoreError, Verifier};
 
+/// How often a read may wait for a page of block maps, for each of its layers. It needs all their pages at once, and a cache that is
+/// too small for that evicts one for the other without end.
+const PAGE_WAITS_PER_LAYER: usize = 2;
+
 /// Blocks that a read takes from one layer.
 #[derive(Clone, Copy)]
 pub(super) struct LayerPart {
@@ -19,7 +23,8 @@ impl SliceStore {
     /// Reads the blocks of `mask` back to back, each from the layer that `parts` names for it, or else as zeroes. `StoreEvent::Read`
     /// brings them. It is for copies, not for shards.
     ///
-    /// An error does not say which layer it concerns, and is not counted: reading each layer by itself finds that.
+    /// An error does not say which layer it concerns, and is not counted: reading each layer by itself finds that. That is also the
+    /// answer to `Busy`.
     pub fn read_layers(
         &mut self,
         verifier: Verifier,
@@ -32,6 +37,7 @@ impl SliceStore {
         let read = self.reads.begin(ticket, stack, mask, ReadKind::Layers)?;
         read.verifier = verifier;
 
+        read.page_waits = 0;
         read.parts.clear();
         for (layer, blocks) in parts {
             match read.parts.iter_mut().find(|part| part.layer == layer) {
@@ -54,6 +60,10 @@ impl SliceStore {
         found: &mut ResolvedRead,
     ) -> Resolution {
         let Some(read) = self.reads.get(id) else { return Resolution::Never(StoreError::Invalid) };
+        if read.page_waits > PAGE_WAITS_PER_LAYER * read.parts.len() {
+            return Resolution::Never(StoreError::Busy);
+        }
+
         let stack = read.object;
         let wanted = read.mask;
         found.set_empty(Presence::Absent, wanted.count_ones() as usize);
@@ -72,6 +82,7 @@ impl SliceStore {
             found.written |= written;
             let resolution = self.find_places(env, slot, wanted, written, found);
             if resolution != Resolution::Known {
+                self.reads.table[id as usize].page_waits += 1;
                 return resolution;
             }
         }

@@ -79,6 +79,8 @@ struct Read {
     mask: u32,
     exactly: Option<(Shard, Version)>,
     parts: Vec<LayerPart>,
+    /// How often a read of layers has waited for a page of block maps.
+    page_waits: usize,
     /// What it was resolved to.
     found: Box<ResolvedRead>,
     resolved: ResolvedAt,
