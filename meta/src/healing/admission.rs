@@ -81,15 +81,20 @@ impl Ledger<'_> {
             .filter(|slice| is_missing(self.view, self.room, **slice) && self.serves(**slice))
             .count();
 
+        let mut serving = target.iter().filter(|slice| self.serves(**slice)).count();
+
         let mut refused = Vec::new();
         for &slice in wanted.iter().filter(|slice| !target.contains(slice)) {
             let is_spare = sound >= protected_minimum(self.view, pg.pool, Planted::none());
             let percent = if is_spare { spare_percent } else { self.view.settings().backfillfull_percent };
             let bytes = self.arriving_bytes(pg, slice);
 
-            let is_vital = sound + suspects < pg.pool.min_copies.into();
+            // A member that is down is not missing yet, but a PG with a vacancy cannot wait for it.
+            let ends_outage = (1..pg.pool.min_copies.into()).contains(&serving) && self.serves(slice);
+            let is_vital = ends_outage || sound + suspects < pg.pool.min_copies.into();
             if is_vital || bytes == 0 || !self.would_reach(slice, bytes, percent) {
                 sound += 1;
+                serving += usize::from(self.serves(slice));
             } else {
                 refused.push(slice);
             }
