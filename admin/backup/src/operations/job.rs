@@ -85,7 +85,7 @@ pub struct CreateJob {
     /// Pull at most this many bytes per second, like 200MiB [default: none].
     #[arg(long, value_name = "RATE|none")]
     pub bandwidth: Option<OrNone<ByteRate>>,
-    /// Take the place of the job of this name, with all settings given anew. Its copies stay.
+    /// Take the place of the job of this name, with all settings given again. Its copies stay.
     #[arg(long)]
     #[serde(default)]
     pub replace: bool,
