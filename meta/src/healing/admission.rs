@@ -80,7 +80,6 @@ impl Ledger<'_> {
             .iter()
             .filter(|slice| is_missing(self.view, self.room, **slice) && self.serves(**slice))
             .count();
-
         let mut serving = target.iter().filter(|slice| self.serves(**slice)).count();
 
         let mut refused = Vec::new();

@@ -103,6 +103,17 @@ fn a_copy_without_which_a_pg_cannot_serve_is_admitted_however_full_its_slice_is(
 }
 
 #[test]
+fn withheld_copies_are_made_when_the_host_of_another_member_goes_down() {
+    let mut cluster = after_loss(THREE_COPIES, 57);
+    assert!(cluster.heal().degraded_pgs > 0);
+
+    cluster.stop(1);
+    assert!(cluster.records().iter().any(|record| record.in_sync.len() == 1));
+    cluster.heal();
+    assert!(cluster.records().iter().all(|record| record.in_sync.len() == 2));
+}
+
+#[test]
 fn withheld_copies_are_made_when_a_disk_is_added_or_data_is_removed() {
     let remedies: [fn(&mut Cluster); 2] =
         [|cluster| cluster.add_disk(3, DISK_BYTES), |cluster| cluster.fill(40)];
