@@ -263,7 +263,7 @@ pub fn replace(
 ) -> Result<Option<String>, Error> {
     Retire::ROLE.check(cluster)?;
     let current = ClusterState::read(cluster)?;
-    let old = retirement::resolve_disk(&current, &going.disk, going.node)?;
+    let old = disk_to_replace(&current, going, args)?;
     let usual = if args.is_hard_disk() { 1 } else { old.disk.slices.len() };
     let slices = args.slices.map_or(usual, |slices| slices as usize);
     let with_new = pretend(&current, old.node, args, slices, Some(old.disk.uuid))?;
@@ -340,19 +340,40 @@ pub fn replace(
     Ok(Some(format!("{name} is retired, disk {disk} on {path} takes its place {when}. {edit}{loss}")))
 }
 
+/// Hosts that are alike have the same paths. The command runs where the new disk is, so a path means the disk of this host's node first.
+fn disk_to_replace(current: &ClusterState, going: &Retire, args: &NewDisk) -> Result<ResolvedDisk, Error> {
+    let resolve = |node| retirement::resolve_disk(current, &going.disk, node);
+    let own_node = going.node.or_else(|| node_of(args).ok());
+    Ok(resolve(own_node).or_else(|_| resolve(going.node))?)
+}
+
 /// The request for the very disk that was found: its path may lead to another one by then.
 fn exactly(request: &Retire, old: &ResolvedDisk, replaced_by: Option<DiskUuid>) -> Retire {
     Retire { disk: old.disk.uuid.to_string(), replaced_by, ..*request }
 }
 
-/// Has a running node take a prepared disk.
+/// Has a running node take a prepared disk. It succeeds too if somebody else was faster: a node looks by itself under the paths that it
+/// misses, so it may find a replacement as soon as that is prepared.
 pub(crate) fn take_up(
     cluster: &mut Cluster,
     node: NodeId,
     disk: DiskUuid,
     path: &Path,
 ) -> Result<(), admin::Error> {
-    Add { node, disk, path: path.to_owned() }.run(cluster, &Unattended).map(drop)
+    let request = Add { node, disk, path: path.to_owned() };
+    let Err(error) = request.run(cluster, &Unattended) else { return Ok(()) };
+
+    let is_taken = matches!(error, admin::Error::Refused { .. }) && is_served(cluster, &request)?;
+    if is_taken { Ok(()) } else { Err(error) }
+}
+
+/// Whether the node serves from this very drive, and not from another copy of the disk.
+fn is_served(cluster: &mut Cluster, request: &Add) -> Result<bool, admin::Error> {
+    let serves = |status: &DiskStatus| {
+        let is_same = status.disk == request.disk && is_same_path(status.path.as_ref(), &request.path);
+        is_same && status.node == request.node && status.up && status.slices_failed == 0
+    };
+    Ok(ClusterState::read(cluster)?.disks().iter().any(serves))
 }
 
 /// A disk that leaves its node's configuration.

@@ -3,13 +3,11 @@
 //! The same goes for a mapping that is opened late, and for a drive that hung at the start.
 
 use crate::disks::pairs::{self, Search};
+use crate::drives::take_up;
 use crate::error::DiskProblem;
 use crate::mapper::{is_drive_name, unclaimed_drives};
 use crate::{Error, disks};
 use admin::cluster::Cluster;
-use admin::context::Unattended;
-use admin::operations::Operation;
-use admin::operations::disk::Add;
 use collections::SortedMap;
 use placement::{Live, Node, key};
 use std::net::SocketAddr;
@@ -123,7 +121,7 @@ fn take(path: &Path, node: NodeId, control: SocketAddr, search: Search) -> Resul
     let engine_store::DiskSuper { disk, fast, .. } = disks::peek(path)?;
     fast.map(|fast| pairs::find(path, &fast, &[], search)).transpose()?;
     tracing::info!(path = %path.display(), %disk, "a disk that was missing at the start is there");
-    Ok(Add { node, disk, path: path.to_owned() }.run(&mut Cluster::at(&[control])?, &Unattended).map(drop)?)
+    Ok(take_up(&mut Cluster::at(&[control])?, node, disk, path)?)
 }
 
 /// Whether it is worth trying again: the disk is not there or not readable yet, or the metadata does not answer.

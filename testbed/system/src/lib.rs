@@ -31,6 +31,7 @@ pub mod sending;
 mod settling;
 pub mod sites;
 pub mod stalled;
+pub mod stepwise;
 mod test_dir;
 pub mod trees;
 

@@ -4,4 +4,3 @@
 
 mod drill;
 mod faults;
-mod stepwise;

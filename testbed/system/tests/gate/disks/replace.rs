@@ -4,6 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use support_os::ports::free_ports;
 use testbed_system::disk_rig::*;
+use testbed_system::hosts::{Host, isolated};
+use testbed_system::stepwise::Stepwise;
 use testbed_system::{DISK_BYTES, TestCluster, failure, sparse_copy, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
@@ -357,6 +359,33 @@ fn a_running_node_takes_a_further_disk_and_fills_it_and_has_it_after_a_restart()
 }
 
 #[test]
+fn a_replacement_succeeds_if_the_node_finds_it_first_under_the_path_that_it_misses() {
+    use_short_leases();
+    let mut cluster = cluster();
+    let path = cluster.fleet.nodes[1].disk.clone();
+    let old = identity(&cluster, &path);
+    cluster.fleet.stop(1).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    cluster.fleet.spawn(1).unwrap();
+    cluster.fleet.wait_ready(1).unwrap();
+    wait_for_problem(&cluster, &["is not there"]);
+
+    // The command stops itself before each transaction, and has prepared the disk before the first.
+    let prepared = cluster.dir.path().join("prepared");
+    let line = format!("disk replace {old} {} --create {DISK_BYTES} --yes", prepared.display());
+    let mut command = Stepwise::start(&cluster, &line);
+    assert!(command.advance());
+    let new = identity(&cluster, &prepared);
+    std::os::unix::fs::symlink(&prepared, &path).unwrap();
+    wait_until("the node to take the disk", || cluster.ok(&["disk", "ls"]).contains(&new));
+
+    assert!(command.finish());
+    assert!(!cluster.ok(&["disk", "ls"]).contains(&old));
+    let status = cluster.settle();
+    assert!(status.problems.is_empty(), "{:?}", status.problems);
+}
+
+#[test]
 fn disks_that_a_running_node_must_not_take_are_refused_with_the_reason() {
     let cluster = cluster();
     let at = |name: &str| cluster.dir.path().join(name).to_str().unwrap().to_owned();
@@ -386,4 +415,25 @@ fn disks_that_a_running_node_must_not_take_are_refused_with_the_reason() {
     let wishes = cluster.admin().range(placement::key::NEW_DISKS).unwrap();
     assert!(wishes.is_empty(), "{wishes:?}");
     cluster.settle();
+}
+
+#[test]
+fn a_path_that_all_hosts_have_names_the_disk_of_the_host_that_replaces_it() {
+    // Each host's programs run in a directory of their own.
+    const PATH: &str = "/proc/self/cwd/a";
+
+    use_short_leases();
+    isolated(|| {
+        let mut hosts = [Host::new(1), Host::new(2)];
+        let token = hosts[0].create(&format!("--voters 1 --disk {PATH}"));
+        hosts[0].start();
+        hosts[1].ok(&hosts[1].join(&token, &format!("--disk {PATH}")));
+        hosts[1].start();
+        let [kept, replaced] = [0, 1].map(|index| hosts[index].json("disk info a")[0]["disk"].to_string());
+
+        hosts[1].refuses(&format!("disk retire {PATH} --force --yes"), "several disks");
+        hosts[1].ok(&format!("disk replace {PATH} b --force --yes"));
+        let listed = hosts[0].json("disk ls").to_string();
+        assert!(listed.contains(&kept) && !listed.contains(&replaced), "{listed}");
+    });
 }

@@ -5,12 +5,12 @@
 //!
 //! `DRYSTONE_STEP_STRIDE=8` tries only every eighth step, and `DRYSTONE_FAULTS=CutLine,Fill` only those faults.
 
-use super::stepwise::Stepwise;
 use drystone::OpenMode;
 use meta::backup::{PROMOTION, Promotion};
 use testbed_system::hosts::isolated;
 use testbed_system::sending::{MIB, script, snapshots};
 use testbed_system::sites::{create_job, points, site};
+use testbed_system::stepwise::Stepwise;
 use testbed_system::{TestCluster, pattern, wait_until};
 
 const GROUP: [&str; 2] = ["db-data", "db-log"];
@@ -173,7 +173,7 @@ impl Trial {
                 self.seed += 1;
                 let data = pattern(self.seed, MIB as usize / 2);
 
-                // A pool that was full a moment ago may still refuse a write, which then has to succeed soon.
+                // A core remembers for three seconds that another core's slice was full, and the probe of `make_room` has asked only some.
                 wait_until("room for a write", || {
                     open.write_at(offset + self.seed % 16 * 4096, &data).is_ok()
                 });
@@ -199,7 +199,7 @@ impl Trial {
         if self.is_full {
             fill(own);
         }
-        let mut command = Stepwise::start(own, line);
+        let mut command = Stepwise::start_in_own_group(own, line);
         self.has_struck = (0..self.step).all(|_| command.advance());
 
         let has_succeeded = match self.fault {

@@ -1,5 +1,10 @@
 //! A command that advances one step at a time, and a line that can be cut for it alone.
 
+#![allow(clippy::disallowed_methods, reason = "the logs of programs go to files")]
+
+use crate::hosts::run;
+use crate::sending::words;
+use crate::{TestCluster, wait_until};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -8,17 +13,14 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use support_os::overrides::STEPWISE_VARIABLE;
 use support_os::process::run_to_end;
-use testbed_system::hosts::run;
-use testbed_system::sending::words;
-use testbed_system::{TestCluster, wait_until};
 
-/// Each command runs in a group of its own, by which nftables knows its packets.
+/// nftables knows the packets of a command by its group.
 static NEXT_GROUP: AtomicU32 = AtomicU32::new(40_000);
 
 /// Dropping it kills the command.
 pub struct Stepwise {
     child: Child,
-    group: u32,
+    group: Option<u32>,
     log: PathBuf,
     /// It has stopped itself before a step.
     is_waiting: bool,
@@ -26,15 +28,22 @@ pub struct Stepwise {
 
 impl Stepwise {
     pub fn start(site: &TestCluster, line: &str) -> Self {
-        let group = NEXT_GROUP.fetch_add(1, Ordering::Relaxed);
+        Self::start_in(None, site, line)
+    }
+
+    /// Starts a command whose line can be cut. This needs root.
+    pub fn start_in_own_group(site: &TestCluster, line: &str) -> Self {
+        Self::start_in(Some(NEXT_GROUP.fetch_add(1, Ordering::Relaxed)), site, line)
+    }
+
+    fn start_in(group: Option<u32>, site: &TestCluster, line: &str) -> Self {
         let log = site.dir.path().join("command.log");
 
         let mut command = site.command(&words(line));
-        command
-            .env(STEPWISE_VARIABLE, "1")
-            .gid(group)
-            .stdout(Stdio::null())
-            .stderr(File::create(&log).unwrap());
+        command.env(STEPWISE_VARIABLE, "1").stdout(Stdio::null()).stderr(File::create(&log).unwrap());
+        if let Some(group) = group {
+            command.gid(group);
+        }
         Self { child: command.spawn().unwrap(), group, log, is_waiting: false }
     }
 
@@ -88,11 +97,12 @@ impl Stepwise {
         let addresses = node.cores.iter().chain([&site.fleet.nodes[0].control]);
         let ports = Vec::from_iter(addresses.map(|address| address.port().to_string())).join(", ");
 
-        let table = format!("inet line{}", self.group);
+        let group = self.group.expect("a command in a group of its own");
+        let table = format!("inet line{group}");
         let rules = [
             format!("add table {table}"),
             format!("add chain {table} out {{ type filter hook output priority 0; }}"),
-            format!("add rule {table} out meta skgid {} tcp dport {{ {ports} }} counter drop", self.group),
+            format!("add rule {table} out meta skgid {group} tcp dport {{ {ports} }} counter drop"),
         ];
         run_to_end(Command::new("nft").arg(rules.join("; "))).unwrap();
 
