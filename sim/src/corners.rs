@@ -124,7 +124,8 @@ impl Options {
             Focus::Rot => {
                 (options.copies, options.gentle, options.near) = (3, true, true);
                 (options.op_blocks_max, options.hot_ppm, options.read_ppm) = (32, 0, 900_000);
-                options.fault_every_ns = 100 * MS;
+                // Only blocks that have lain still decay. In a small image those would all be stale ones.
+                (options.image_bytes, options.zero_ppm, options.fault_every_ns) = (4096 * 4096, 0, 20 * MS);
                 FaultWeights { damage: 20, ..FaultWeights::default() }
             }
             Focus::Lying => {

@@ -425,6 +425,7 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
         Focus::Pauses,
         Focus::Power,
         Focus::Decay,
+        Focus::Rot,
         Focus::Lying,
         Focus::Past,
         Focus::Tombstones,
