@@ -292,6 +292,7 @@ impl Supervisor {
     }
 
     fn on_changes(&mut self, changes: &[Change], election: &mut Election) {
+        let leader_count = self.view.files.leaders.len();
         for change in changes {
             self.are_keys_stale |= matches!(self.view.apply(change), ViewChange::Access);
             let (name, item) = key_and_item(change);
@@ -301,6 +302,10 @@ impl Supervisor {
         if !self.has_metadata {
             self.has_metadata = true;
             // The first record needs the address that routes to the cluster.
+            self.refresh_at = Mono(0);
+        }
+        // An endpoint sheds requests for as long as it takes its store for leaderless.
+        if self.view.files.leaders.len() > leader_count {
             self.refresh_at = Mono(0);
         }
         self.update_keyring();

@@ -66,7 +66,14 @@ fn busy_connections_are_all_served() {
         s3.put("/box/k").body(&data).with("x-amz-content-sha256", UNSIGNED).with("expect", "100-continue");
 
     let mut connections = open_all(&s3, &put, CONNECTIONS);
-    assert!(connections.iter_mut().all(|connection| connection.head().status == 100));
+    for (index, connection) in connections.iter_mut().enumerate() {
+        let head = connection.head();
+        assert!(
+            head.status == 100,
+            "upload {index}: {}",
+            String::from_utf8_lossy(&connection.rest(head).body)
+        );
+    }
     assert_eq!(s3.get("/box").code(), "SlowDown");
     assert_eq!(s3.get("/_health").send().status, 503);
 
