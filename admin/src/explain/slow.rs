@@ -60,9 +60,11 @@ impl Explainer<'_> {
 
     fn report_recovery_load(&mut self) {
         let forecast = self.state.forecast();
-        if self.state.recovery_waits_for_space() {
+        let is_blocked = self.state.recovery_waits_for_space();
+        if is_blocked || forecast.lacking_room > 0 {
             self.report("recovery cannot end before there is more room: see `drystone explain full`");
-        } else if forecast.copies > 0 {
+        }
+        if !is_blocked && forecast.copies > 0 {
             self.report(format!("recovery takes its share beside clients: {}", describe_forecast(&forecast)));
             self.advise("wait for it; `drystone set norebalance` pauses moves that add no redundancy");
         }

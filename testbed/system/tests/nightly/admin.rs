@@ -69,9 +69,9 @@ fn a_dead_node_is_named_and_then_its_copies_and_its_vote_move() {
     run(&cluster, "unset noout");
     wait_for_voters(&cluster, &[1, 2, 4]);
     wait_for_problem(&cluster, &["waits for space"]);
-    wait_until("an explanation", || run(&cluster, "explain pg").contains("backfillfull"));
+    wait_until("an explanation", || run(&cluster, "explain pg").contains("the room that clients need"));
     has(&run(&cluster, "explain full"), "put node 3 (host3) back");
-    has(&run(&cluster, "explain slow"), "recovery takes its share");
+    has(&run(&cluster, "explain slow"), "recovery cannot end before there is more room");
     run(&cluster, "unset backfillfull");
     cluster.settle();
     kill(&mut cluster, 2);
