@@ -1,4 +1,4 @@
-//! Clusters on modelled hard disks: under all faults, and without any for the figures of `docs/operate/hard-disks.md`.
+//! Clusters on modelled hard disks: under all faults, and without any for the figures of `docs/internals/measurements.md`.
 
 use crate::options::Options;
 use placement::layout::DiskTraits;

@@ -1,7 +1,7 @@
 //! What operations on a coded pool wait for: round trips, and reads and writes of devices.
 //!
 //! One client works on a quiet cluster. Every frame about its object, and every device operation, carries the longest chain of
-//! such waits that led to it. The chain of the last answer must be what `docs/operate/erasure.md` says.
+//! such waits that led to it. The chain of the last answer must be what `docs/internals/measurements.md` says.
 
 use crate::check::history::{BlockAddress, recognise};
 use crate::options::Options;

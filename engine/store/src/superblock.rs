@@ -65,6 +65,7 @@
 //! | 2016 | 20 | the blocks of both copies of the `parity_map`, or 0, and its checksum |
 //! | 2040 | 8 | with `FEATURE_PAIR`: block of the count's spare, or 0 |
 //! | 2048 | 8 each | up to 127 blocks of the `spare_catalog` |
+//! | 3584 | 8 each | the cuts of 15 earlier incarnations, the newest first, each plus 1; 0 = unknown |
 
 use crate::anchor::Anchor;
 use crate::compat::InlineParity;

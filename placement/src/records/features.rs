@@ -1,6 +1,6 @@
 //! The table of features: what a node of an earlier release may lack, and how that is recognised.
 //!
-//! Nothing else compares versions. A new feature is an announced row of a new release. The feature bits of disks and the formats of
+//! Nothing else decides that by versions. A new feature is an announced row of a new release. The feature bits of disks and the formats of
 //! volumes are not here: they describe data, not programs.
 
 use serde::{Deserialize, Serialize};
