@@ -4,13 +4,15 @@ use crate::CONTENTS;
 use volume::lost::Probe;
 use volume::{Device, Findings, Soundness};
 
-const FILE_SYSTEM: Soundness = Soundness {
+/// The queries by which a file system is checked and compared.
+pub const FILE_SYSTEM: Soundness = Soundness {
     contents: &CONTENTS,
     rules: &RULES,
     // Removed files that are only retained do not count.
     counts: "SELECT sum(kind != 2), sum(kind = 2), sum(used) FROM inodes
         WHERE links OR EXISTS (SELECT 1 FROM opens WHERE inode = id AND client != 0)",
     owned_ranges: "SELECT address, address + room, 0 FROM extents",
+    housekeeping: &["clients", "opens", "locks", "shares", "holders", "leaving", "hot"],
 };
 
 /// In these queries kind 1 is a regular file, kind 2 a directory, and inode 1 the root. Bits 16 and 17 of a mode announce ACLs.

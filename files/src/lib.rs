@@ -45,7 +45,7 @@ mod silence;
 mod space_grants;
 mod state;
 
-pub use check::{check, check_with_probe};
+pub use check::{FILE_SYSTEM, check, check_with_probe};
 pub use extract::EXTRACTOR;
 pub use leader::{FileSystemVolume, Leader, Request};
 pub use planted::Bug;

@@ -7,7 +7,8 @@ use s3_protocol::{Bucket, POLICY};
 use volume::lost::Probe;
 use volume::{Database, Device, Findings, Soundness};
 
-const STORE: Soundness = Soundness {
+/// The queries by which a store is checked and compared.
+pub const STORE: Soundness = Soundness {
     contents: &crate::CONTENTS,
     rules: &[
         "SELECT format('bucket %d counts %d objects, %d bytes, %d uploads and %d bytes of uploads too many', id, sum(objects),
@@ -37,6 +38,7 @@ const STORE: Soundness = Soundness {
     ],
     counts: "SELECT coalesce(sum(objects), 0), count(*), coalesce(sum(bytes), 0) FROM buckets",
     owned_ranges: concat!("SELECT start / 4096 * 4096, (stop + 4095) / 4096 * 4096, 2 FROM (", all_extents!(), ")"),
+    housekeeping: &["periods", "walks", "completed"],
 };
 
 /// Compares the table `shared` with the extents.

@@ -34,7 +34,7 @@ mod state;
 mod stored;
 mod uploads;
 
-pub use check::{check, check_with_policies};
+pub use check::{STORE, check, check_with_policies};
 pub use encryption::{read_store_keys, store_keys_on};
 pub use extract::EXTRACTOR;
 pub use leader::{Leader, Request, StoreStats, StoreVolume};

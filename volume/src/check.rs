@@ -84,6 +84,8 @@ pub struct Soundness {
     /// Returns the start and the end of each range of addresses that the contents own. The third column is 0, or 2 if the range may
     /// overlap others with a 2, which the kind then has to account for.
     pub owned_ranges: &'static str,
+    /// The tables of leases and of background work, which change while no client changes anything.
+    pub housekeeping: &'static [&'static str],
 }
 
 impl Soundness {

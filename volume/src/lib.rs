@@ -17,6 +17,7 @@
 mod check;
 mod chunks;
 pub mod codec;
+mod comparison;
 mod database;
 mod device;
 mod disk;

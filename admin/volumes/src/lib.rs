@@ -8,6 +8,7 @@
 pub mod access_keys;
 pub mod buckets;
 pub mod check;
+pub mod comparison;
 pub mod first_user;
 pub mod grants;
 pub mod key_removal;

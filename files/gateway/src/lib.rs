@@ -18,6 +18,7 @@ mod write;
 
 pub use cache::{Cache, CacheMiss, OutOfStep};
 pub use direct::{DirectEnv, DirectWrite, WriteKind};
+pub use files::FILE_SYSTEM;
 pub use gateway::Gateway;
 pub use protocol::FilesProtocol;
 pub use revival::call_reviving;
