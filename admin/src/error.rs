@@ -189,6 +189,10 @@ pub enum Error {
     #[error(transparent)]
     Stream(#[from] StreamError),
 
+    /// A request to another site has failed. The usual hints would be taken for advice about this one.
+    #[error("{message}")]
+    OtherSite { kind: Kind, message: String, hint: Option<String> },
+
     /// A system call failed.
     #[error("cannot {what}: {source}")]
     Io { what: String, source: std::io::Error },

@@ -155,8 +155,8 @@ pub enum AdminError {
     /// The image is being removed.
     #[error("image is being removed")]
     Removing,
-    /// The image's data is still to come, or its import was cut off.
-    #[error("image is being imported, or its import was cut off")]
+    /// The image is a standby, its data is still to come, or its import was cut off.
+    #[error("image is a standby that is not promoted, or it is being imported, or its import was cut off")]
     Importing,
     /// Another client has the image for itself.
     #[error("{}", compat::held_by(.program, *.pid, .host))]

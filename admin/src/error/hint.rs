@@ -19,6 +19,7 @@ pub(super) fn of(error: &Error) -> Option<String> {
         Error::Plan(refusal) => plan_hint(refusal),
         Error::InUse { why, .. } => in_use_hint(why),
         Error::Stream(problem) => problem.hint(),
+        Error::OtherSite { hint, .. } => hint.clone(),
         Error::NotFound { kind, .. } => not_found_hint(kind),
         Error::NotRaw { convert, format, .. } => {
             let direct = format.direct_conversion().map(|way| format!("{way}; ")).unwrap_or_default();
@@ -98,7 +99,9 @@ fn request_hint(error: &RequestError) -> Option<&'static str> {
              `drystone meta rebuild` makes it again from the disks"
         }
         RequestError::Removing => "`drystone image rm` again finishes the removal",
-        RequestError::Importing => IMPORTING,
+        RequestError::Importing => {
+            "`drystone image ls` shows which it is, and what to do about an import. For a standby, see `drystone backup promote --help`"
+        }
         _ => return None,
     })
 }

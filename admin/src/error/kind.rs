@@ -55,6 +55,7 @@ pub(super) fn of(error: &Error) -> Kind {
         Error::Admin { source, .. } if source.denial().is_some() => Kind::Denied,
         Error::Changed { .. } => Kind::Busy,
         Error::Stream(problem) => problem.kind(),
+        Error::OtherSite { kind, .. } => *kind,
         Error::Voters { problem, .. } => problem.kind(),
         Error::Refused { .. }
         | Error::Length { .. }

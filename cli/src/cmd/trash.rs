@@ -26,7 +26,7 @@ pub enum TrashCommand {
   drystone trash move-tenant acme --dry-run
   drystone trash move-tenant acme --expires 30d
 
-`drystone key rm acme` comes first.")]
+`drystone key rm acme --revoke-access` comes first.")]
     MoveTenant(WithConsent<MoveTenant>),
     /// List the images in the trash
     #[command(alias = "list")]

@@ -53,7 +53,9 @@ pub enum AccessRefusal {
         "key {0} is a tenant's: its role is user or client, and its patterns are those that --tenant gives it"
     )]
     TenantPatterns(String),
-    #[error("tenant {0} still has its key: `drystone key rm {0}` removes that")]
+    #[error(
+        "tenant {0} still has its key: `drystone key rm {0} --revoke-access` removes that, with its exports and access keys"
+    )]
     TenantHasKey(String),
     /// Limits were given with another role.
     #[error(

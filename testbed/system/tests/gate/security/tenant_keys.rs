@@ -408,7 +408,11 @@ fn a_removed_tenant_is_listed_until_one_command_has_moved_all_its_data_to_the_tr
     );
     rig.open("acme", "acme.vm", OpenMode::ReadWrite).write_at(0, &pattern(1, 4096)).unwrap();
 
-    rig.refuses("root", "trash move-tenant acme", "still has its key");
+    rig.refuses(
+        "root",
+        "trash move-tenant acme",
+        "still has its key: `drystone key rm acme --revoke-access`",
+    );
     rig.refuses("root", "trash move-tenant nobody", "removed tenant");
     assert_says(&rig.ok("root", "key rm acme; key ls"), "removed tenant");
     assert_eq!(rig.json("key ls --removed")[0]["name"], "acme");
