@@ -216,7 +216,9 @@ fn a_backup_or_its_clone_is_restored_over_the_damaged_disk_only_on_request() {
     assert_eq!(send(there, here, "fixed --parents")["transfers"][0]["data_bytes"], 4096);
     assert!(here.export("i") == damaged);
 
+    script(here, "image label i owner=anna");
     let report = send(there, here, &format!("{last} --restore"));
+    assert_eq!(info(here, "i")["labels"], json!({"owner": "anna"}), "the image keeps its own settings");
     assert_eq!(report["transfers"][0]["data_bytes"], 0);
     assert!(here.export("i") == *last_bytes);
     assert!(here.export(&format!("i@{}", report["kept_as"].as_str().unwrap())) == damaged);
