@@ -11,7 +11,7 @@ mod transfer;
 mod upkeep;
 
 use crate::site::{Entry, Site};
-use crate::source::{JobSource, change_status};
+use crate::source::{JobSource, OtherSite, change_status};
 use crate::{accounts, promotion};
 use admin::cluster::{Cluster, Contact};
 use admin::cluster_lock::ClusterLock;
@@ -132,18 +132,20 @@ pub fn run(
         return Ok(RunReport::default());
     }
 
-    let result = run_locked(cluster, &job, scope, &lock, started_ms, stop);
-    if let Err(error) = &result
-        && !matches!(error, Error::Interrupted)
-    {
-        let now_ms = cluster.clock()?.date_ms;
-        change_status(cluster, name, |status| {
-            status.error = Some(printable(&error.to_string()));
-            status.finished_ms = Some(now_ms);
-            status.next_run_ms = next_period_ms(&job.job, now_ms).min(now_ms + RETRY_MS);
-        })?;
-    }
-    result
+    let error = match run_locked(cluster, &job, scope, &lock, started_ms, stop) {
+        Err(error) if !matches!(error, Error::Interrupted) => error,
+        result => return result,
+    };
+
+    // This cluster answers, so one that does not is the source.
+    let now_ms = cluster.clock()?.date_ms;
+    let error = if error.kind() == Kind::Unreachable { OtherSite::Source.explain(error) } else { error };
+    change_status(cluster, name, |status| {
+        status.error = Some(printable(&error.to_string()));
+        status.finished_ms = Some(now_ms);
+        status.next_run_ms = next_period_ms(&job.job, now_ms).min(now_ms + RETRY_MS);
+    })?;
+    Err(error)
 }
 
 fn period_of(job: &Job) -> Period {
@@ -284,7 +286,8 @@ impl Run<'_> {
     /// Passes on an error that ends the run, and returns any other, which is that of one image.
     fn triage(&self, image: &Entry, error: Error) -> Result<Error, Error> {
         match (&error, error.kind()) {
-            (Error::Interrupted, _) | (Error::Admin { .. }, Kind::Unreachable | Kind::Denied) => {
+            (Error::Interrupted, _)
+            | (Error::Admin { .. } | Error::OtherSite { .. }, Kind::Unreachable | Kind::Denied) => {
                 return Err(error);
             }
             (_, Kind::Unreachable) => drop(self.tally().silent_pools.insert(image.image.pool)),

@@ -1,12 +1,12 @@
 //! A job's record, and the way to its source.
 
-use admin::Error;
 use admin::cluster::{Cluster, Contact};
+use admin::{Error, Failure as _, Kind};
 use drystone::KeySource;
 use meta::backup::{Job, JobStatus, puller_name, source_key_key};
 use meta::txn::backup::jobs;
 use wire::ClusterId;
-use wire::access::{Key, KeyRole};
+use wire::access::{Denial, Key, KeyRole};
 
 /// A job with all that it takes to reach its source.
 pub(crate) struct JobSource {
@@ -63,10 +63,61 @@ pub(crate) fn contact_of(addresses: &str, key: Option<Key>) -> Contact {
     Contact { cluster: Some(addresses.to_owned()), key, ..Contact::default() }
 }
 
+/// The site that a command reaches besides its own.
+#[derive(Clone, Copy)]
+pub(crate) enum OtherSite {
+    Source,
+    /// That of a restore.
+    Destination,
+}
+
+impl OtherSite {
+    /// Says that an error is that site's, and replaces the advice that is about this host's node and key.
+    pub fn explain(self, error: Error) -> Error {
+        let (site, key_hint) = match self {
+            Self::Source => (
+                "the source",
+                "a job needs a key of its source with the role backup: `drystone backup create --from-key-file FILE` gives it one",
+            ),
+            Self::Destination => (
+                "the destination",
+                "--to-key-file names the file with an administrator's key of that cluster",
+            ),
+        };
+
+        let kind = error.kind();
+        let (message, hint) = match (&error, admin::access::denial_of(&error)) {
+            (_, Some(Denial::OpenCluster)) => {
+                (Denial::OpenCluster.to_string(), Some("leave the key file out".to_owned()))
+            }
+            (_, Some(denial)) => (denial.to_string(), Some(key_hint.to_owned())),
+            (Error::Admin { .. }, None) if kind == Kind::Unreachable => {
+                (error.to_string(), Some(self.unreachable_hint().to_owned()))
+            }
+            (Error::InUse { .. }, None) => {
+                (error.to_string(), error.hint().map(|hint| format!("at {site}: {hint}")))
+            }
+            _ => return error,
+        };
+        Error::OtherSite { kind, message: format!("at {site}: {message}"), hint }
+    }
+
+    fn unreachable_hint(self) -> &'static str {
+        match self {
+            Self::Source => {
+                "do the source's nodes run, and does a firewall let their ports through? If that site is lost, see `drystone backup promote --help`"
+            }
+            Self::Destination => {
+                "do its nodes run, is this their control address, and does a firewall let their ports through?"
+            }
+        }
+    }
+}
+
 /// The ID of a source. A key must have the role `backup`: a lesser one would hide images, and a greater one would let the site
 /// that keeps the backups destroy the originals, too.
 pub(crate) fn identify(source: &mut Cluster) -> Result<ClusterId, Error> {
-    let id = source.id()?;
+    let id = source.id().map_err(|error| OtherSite::Source.explain(error))?;
     let has_key = source.contact.key.now(Some(id)).is_some();
     if has_key && source.rights()?.role != KeyRole::Backup {
         let why = "its role is not backup: make one at the source with `drystone key create NAME --role backup --output FILE`";

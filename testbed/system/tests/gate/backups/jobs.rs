@@ -166,6 +166,9 @@ fn an_image_that_is_merely_absent_is_not_taken_for_removed() {
     let contents = sites.first.export("a");
 
     sites.first.fleet.stop_all().unwrap();
+    let refusal = sites.second.fails(&["backup", "run", "j"]);
+    assert!(refusal.contains("backup promote") && !refusal.contains("start drystone"), "{refusal}");
+
     let empty = testbed_system::sites::site();
     create_job(&sites.second, &empty, "--replace --yes");
     assert!(sites.run()["retired"].as_array().unwrap().is_empty());
