@@ -9,7 +9,7 @@
 //! | `/backups/pullers/JOB@CLUSTER` | [`PullerReport`] | is pulled from: the *source* |
 //! | `/backups/promotion` | [`Promotion`], until it is finished | promotes |
 //! | `/backups/role-changes` | how often images were promoted or demoted | promotes or demotes |
-//! | `/replicas/IMAGE` | [`Replica`] | has a standby, or an image that has been one |
+//! | `/replicas/IMAGE` | [`Replica`] | has a standby, or an image that has been one. That of a promoted image outlasts it, as a tombstone |
 
 use crate::s3_endpoint::EndpointSettings;
 use collections::SortedMap;
@@ -283,6 +283,13 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Whether it is the record of a promotion from a job. If its image is removed, it stays as a tombstone, which tells the other site to
+    /// give up its older state. So there is at most one for each image that was promoted, and the job removes it when the sites agree.
+    pub fn is_of_promotion(&self) -> bool {
+        let is_copy = self.source.is_some() || self.point_ms.is_some() || self.retired_ms.is_some();
+        self.term > 0 && self.job.is_some() && !is_copy
+    }
+
     /// Whether no cluster has given data up since its last snapshot. The counts are the source's and this cluster's.
     pub fn is_trusted(&self, [source_losses, own_losses]: [u64; 2]) -> bool {
         self.own_losses == Some(own_losses) && self.source_losses.is_none_or(|count| count == source_losses)

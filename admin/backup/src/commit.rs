@@ -1,10 +1,13 @@
 //! Commits a step for each of many images, in as few transactions as they fit into. One that is refused stops no other.
 
+use crate::site::Entry;
 use admin::Error;
 use admin::cluster::Cluster;
 use meta::txn::backup::{BackupRefusal, Batch, standby};
 use meta::txn::snapshots::GROUP_MAX;
-use meta::txn::{AdminError, Keys};
+use meta::txn::{AdminError, Keys, store_addresses};
+use placement::files::Kind;
+use placement::key;
 use wire::ImageId;
 use wire::control::MetaRequest;
 
@@ -52,6 +55,24 @@ pub(crate) fn commit_to_images<I>(
 ) -> Result<Vec<Result<(), AdminError>>, Error> {
     let reads = |items: &[I]| standby::reads(&Vec::from_iter(items.iter().map(&image_of)));
     commit_each(cluster, items, reads, |keys, item| Ok(((), plan(keys, item)?)))
+}
+
+/// Like [`commit_to_images`], for steps that each give an image a name.
+pub(crate) fn commit_with_names(
+    cluster: &mut Cluster,
+    items: &[(&Entry, String)],
+    plan: impl Fn(&Keys, ImageId, &str) -> Result<MetaRequest, AdminError>,
+) -> Result<Vec<Result<(), AdminError>>, Error> {
+    let reads = |some: &[(&Entry, String)]| {
+        let mut reads = standby::reads(&Vec::from_iter(some.iter().map(|(entry, _)| entry.id())));
+        reads.extend(some.iter().map(|(_, name)| key::image_name(name)));
+        // A store that was demoted brings its port back from the trash.
+        if some.iter().any(|(_, name)| Kind::of(name) == Some(Kind::Store)) {
+            reads.extend(store_addresses::reads());
+        }
+        reads
+    };
+    commit_each(cluster, items, reads, |keys, (entry, name)| Ok(((), plan(keys, entry.id(), name)?)))
 }
 
 /// Waits until all nodes act on the last snapshots and rollbacks of these images, whichever process has made them.

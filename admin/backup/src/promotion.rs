@@ -1,7 +1,7 @@
 //! Finishes the promotion that is on record. The command does, and a service if the command dies. Several may at once.
 
 use crate::accounts::{self, Activations};
-use crate::commit::{commit_each, commit_to_images, settle_images};
+use crate::commit::{commit_each, commit_to_images, commit_with_names, settle_images};
 use crate::points::{Choice, Chosen};
 use crate::site::{Entry, Site};
 use admin::Error;
@@ -37,7 +37,22 @@ pub(crate) fn is_unowned(entry: &Entry, jobs: &SortedSet<String>) -> bool {
     entry.replica.job.as_ref().is_none_or(|job| !jobs.contains(job))
 }
 
-/// The standbys that a promotion is about, whatever its patterns are.
+/// The copies in the trash whose sources were removed after the time that a promotion goes back to, as an intruder would remove them.
+/// Returns those that can have their names back, and the others.
+pub(crate) fn retired_since<'a>(site: &'a Site, promotion: &Promotion) -> (Vec<&'a Entry>, Vec<&'a Entry>) {
+    let Some((job, at_ms)) = promotion.job.as_ref().zip(promotion.at_ms) else {
+        return (Vec::new(), Vec::new());
+    };
+    let retired = site.images.values().filter(|entry| {
+        entry.belongs_to(job) && entry.is_retired() && entry.replica.retired_ms > Some(at_ms)
+    });
+
+    // Of several with one name, the oldest has had it then.
+    let mut names = SortedSet::from_iter(site.live().map(Entry::name));
+    retired.partition(|entry| site.find_live(entry.identity()).is_none() && names.insert(entry.name()))
+}
+
+/// The copies that a promotion is about, whatever its patterns are.
 pub(crate) fn candidates<'a>(
     site: &'a Site,
     promotion: &Promotion,
@@ -47,7 +62,8 @@ pub(crate) fn candidates<'a>(
         promotion.job.as_ref().is_some_and(|job| entry.belongs_to(job))
             || (promotion.includes_unowned && is_unowned(entry, jobs))
     };
-    site.standbys().filter(is_candidate).collect()
+    let (revivable, _) = retired_since(site, promotion);
+    site.standbys().filter(is_candidate).chain(revivable).collect()
 }
 
 /// The dormant accounts that go with these images: with all of a job's, all do.
@@ -82,6 +98,7 @@ pub fn finish(cluster: &mut Cluster) -> Result<PromotionReport, Error> {
     standbys.retain(|entry| entry.matches(&promotion.images));
     let choice = Choice::read(cluster, &standbys, promotion.at_ms)?;
 
+    revive(cluster, &promotion, &choice, &mut report)?;
     let prepared = prepare(cluster, &promotion, &choice, &mut report)?;
     if let Some(job) = &promotion.job {
         // A suspension has to be in force before its tenant's images open.
@@ -100,6 +117,27 @@ pub fn finish(cluster: &mut Cluster) -> Result<PromotionReport, Error> {
 
     cluster.apply("the promotion", &roles::reads(), |keys| roles::end_promotion(keys, promotion.id))?;
     Ok(report)
+}
+
+/// Makes standbys of the chosen copies that are in the trash.
+fn revive(
+    cluster: &mut Cluster,
+    promotion: &Promotion,
+    choice: &Choice<'_>,
+    report: &mut PromotionReport,
+) -> Result<(), Error> {
+    let retired = choice.all().map(|chosen| chosen.entry).filter(|entry| entry.is_retired());
+    let retired = Vec::from_iter(retired.map(|entry| (entry, entry.name().to_owned())));
+    let results = commit_with_names(cluster, &retired, |keys, image, name| {
+        roles::revive(keys, image, promotion.id, name)
+    })?;
+
+    for ((_, name), result) in retired.iter().zip(results) {
+        if let Err(error) = result {
+            report.failures.push(format!("{name}: {error}"));
+        }
+    }
+    Ok(())
 }
 
 /// Rolls all standbys back. Returns the members of the groups in which that has succeeded for all.

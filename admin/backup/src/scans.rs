@@ -2,16 +2,20 @@
 
 use admin::Error;
 use admin::cluster::{Cluster, OpenImage};
+use admin_volumes::comparison::has_same_contents;
 use client::{ImageScan, OpenMode, Question, ScanWindow};
 use collections::SortedMap;
 use placement::Image;
 use placement::layers::Snapshot;
 use std::time::Duration;
+use support_os::Stop;
 use support_os::deadline::Deadline;
 use wire::PoolId;
 
 /// How long a scan waits for placement groups that are down.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long the databases of two snapshots of a volume are read.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// It must be used with one connection only, and be ended with `close`.
 pub(crate) struct Scanner<'a> {
@@ -69,6 +73,31 @@ impl<'a> Scanner<'a> {
 
         let result = result?;
         Ok(result.next_object().is_none() && result.blocks().all(|(_, changed, _)| changed == 0))
+    }
+
+    /// Whether the snapshot of a demotion holds nothing that `base` lacks. What only a volume's leader has written does not count.
+    pub fn has_no_writes_since(
+        &mut self,
+        cluster: &mut Cluster,
+        image: &Image,
+        handover: &Snapshot,
+        base: &Snapshot,
+        stop: &Stop,
+    ) -> Result<bool, Error> {
+        if self.is_equal(cluster, image, Some(handover), base)? {
+            return Ok(true);
+        }
+
+        let deadline = Deadline::after(COMPARISON_TIMEOUT);
+        let signal = stop.clone();
+        let is_cancelled = move || signal.is_requested() || deadline.passed();
+        let is_same = has_same_contents(cluster, image, handover, base, stop, is_cancelled);
+        stop.check()?;
+
+        // A volume that cannot be read keeps its snapshot, and its failback goes on.
+        let is_same =
+            is_same.inspect_err(|error| tracing::warn!("{} counts as written: {error}", image.name));
+        Ok(is_same.unwrap_or(false))
     }
 
     pub fn close(self, cluster: &mut Cluster) {

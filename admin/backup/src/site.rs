@@ -9,7 +9,8 @@ use meta::selection::{NUMBERS_MAX, of_numbers};
 use meta::txn::backup::standby;
 use meta::txn::disks::LOSSES;
 use meta::txn::snapshots::LayerError;
-use meta::txn::{AdminError, Keys};
+use meta::txn::{AdminError, Keys, last_word};
+use placement::files::Kind;
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::restored::RESTORED;
 use placement::tenants::{TENANTS, tenant_in};
@@ -62,6 +63,13 @@ impl Entry {
         self.replica.job.as_deref() == Some(job)
     }
 
+    /// The command that frees its name, and destroys nothing. A file system with exports takes `--force`.
+    pub fn trash_command(&self) -> String {
+        let is_exported = Kind::of(self.name()) == Some(Kind::FileSystem) && self.options.fs.is_exported();
+        let force = if is_exported { "--force " } else { "" };
+        format!("`drystone trash move {force}{}`", last_word(self.name()))
+    }
+
     /// Whether its name fits one of these patterns, which are those of keys. No patterns mean all names.
     pub fn matches(&self, patterns: &[String]) -> bool {
         let rights = Rights { images: patterns.to_vec(), ..Rights::default() };
@@ -80,6 +88,8 @@ pub(crate) struct Site {
     pub tenants: SortedSet<String>,
     /// Each identity's image: the live one, or else the newest in the trash.
     by_identity: SortedMap<String, ImageId>,
+    /// The records of promoted images that were removed or are in the trash, by identity. See `Replica::is_of_promotion`.
+    pub tombstones: SortedMap<String, Replica>,
     is_restored: bool,
 }
 
@@ -114,6 +124,7 @@ impl Site {
                 .map(str::to_owned)
                 .collect(),
             by_identity: SortedMap::new(),
+            tombstones: SortedMap::new(),
             is_restored: cluster.range(RESTORED)?.iter().any(|item| item.key == RESTORED),
         };
         for image in records {
@@ -123,6 +134,11 @@ impl Site {
             let replica = replicas.remove(&image.id);
             site.add(image, options, replica);
         }
+
+        let trashed = site.images.values().filter(|entry| entry.options.trashed.is_some());
+        let gone = replicas.into_values().chain(trashed.map(|entry| entry.replica.clone()));
+        let tombstones = gone.filter(Replica::is_of_promotion);
+        site.tombstones = tombstones.map(|replica| (replica.identity.clone(), replica)).collect();
         Ok(site)
     }
 
@@ -156,6 +172,14 @@ impl Site {
 
     pub fn find_live(&self, identity: &str) -> Option<&Entry> {
         self.find(identity).filter(|entry| entry.is_live())
+    }
+
+    /// The tombstone which says that the other site's image was promoted here later, and then removed.
+    pub fn tombstone_of(&self, theirs: &Entry) -> Option<&Replica> {
+        let tombstone = self.tombstones.get(theirs.identity())?;
+        let is_superseded =
+            tombstone.term > theirs.replica.term && self.find_live(theirs.identity()).is_none();
+        is_superseded.then_some(tombstone)
     }
 
     pub fn live(&self) -> impl Iterator<Item = &Entry> {

@@ -209,8 +209,19 @@ impl Operation for Purge {
         writable.retain(|entry| rights.to_image(&entry.pool_name, former_name(entry)) == Right::Write);
 
         // Only the leader knows when an entry has expired, and removes it then.
-        let (purged, kept): (Vec<_>, Vec<_>) =
+        let (due, kept): (Vec<_>, Vec<_>) =
             writable.into_iter().partition(|entry| self.all || expires_ms(entry).is_none());
+
+        // Only a backup job brings a protected snapshot here: one with writes that the other site has never got.
+        let mut purged = Vec::new();
+        let mut protected = Vec::new();
+        for entry in due {
+            if cluster.snapshots(entry.image.id)?.iter().any(|snapshot| snapshot.protected) {
+                protected.push(entry);
+            } else {
+                purged.push(entry);
+            }
+        }
 
         let effect = format!(
             "these are destroyed with their snapshots; that cannot be undone: {}",
@@ -220,6 +231,12 @@ impl Operation for Purge {
         let has_store = purged.iter().any(|entry| Kind::of(former_name(entry)) == Some(Kind::Store));
         if has_store {
             plan.warn(OBJECT_LOCK_WARNING);
+        }
+        if !protected.is_empty() {
+            plan.warn(format_args!(
+                "these have a protected snapshot, and stay: {}",
+                describe_entries(&protected)
+            ));
         }
         Ok(Planned::Confirm(PlannedPurge { purged, kept: kept.len() }, plan))
     }

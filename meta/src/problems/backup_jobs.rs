@@ -4,6 +4,7 @@ use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::backup::{BackupSummary, Excerpt, JobStatus, Side};
 use crate::txn::{counted, format_seconds, last_word, plural, some_of};
 use crate::view::View;
+use placement::ImageState;
 use placement::layers::Snapshot;
 use wire::ImageId;
 
@@ -124,8 +125,14 @@ pub(super) fn unsent(view: &View) -> Vec<Problem> {
         let what =
             format!("had writes that never reached the other site: snapshot {} keeps them", snapshot.name);
         let spec = last_word(&format!("{}@{}", image.name, snapshot.name));
-        let remedy =
-            format!("clone the snapshot to look at them; `drystone snap unprotect {spec}` ends this warning");
+        let remedy = if image.state() == ImageState::Trashed {
+            format!(
+                "the other site has removed the image: `drystone trash restore {}` brings it back",
+                image.name
+            )
+        } else {
+            format!("clone the snapshot to look at them; `drystone snap unprotect {spec}` ends this warning")
+        };
         problems.push(Problem::of_image(view, ProblemKind::BackupUnsent, image.id, &what, remedy));
     }
     problems

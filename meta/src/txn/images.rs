@@ -6,7 +6,7 @@ use super::{
     AdminError, Keys, TxnBuilder, finish_remove_image, image_of, layers_of, name_taken, require_ready,
     store_addresses,
 };
-use crate::backup::{REPLICAS, replica_key};
+use crate::backup::{REPLICAS, Replica, replica_key};
 use crate::date::months;
 use crate::key::SEND_HISTORY;
 use placement::layers::{self, ImageOptions, Layers, SNAPSHOTS_MAX, Snapshot, Trashed, key_of};
@@ -164,10 +164,18 @@ pub fn trash(
 
 /// Removes an image with its snapshots. The cluster frees what no clone needs.
 pub fn remove(keys: &Keys, id: ImageId) -> Result<MetaRequest, AdminError> {
-    remove_records(keys, removable(keys, id)?)
+    let mut txn = TxnBuilder::new(keys);
+    txn.include(remove_records(keys, removable(keys, id)?)?);
+
+    let replica = keys.get::<Replica>(&replica_key(id)).ok().flatten();
+    let is_tombstone = replica.is_some_and(|replica| replica.is_of_promotion());
+    if keys.contains(&replica_key(id)) && !is_tombstone {
+        txn.delete(replica_key(id));
+    }
+    Ok(txn.finish())
 }
 
-/// Like [`remove`], whether or not snapshots are protected.
+/// Like [`remove`], whether or not snapshots are protected. It leaves the image's [`Replica`] to the caller.
 pub(super) fn remove_records(keys: &Keys, image: Image) -> Result<MetaRequest, AdminError> {
     let id = image.id;
     let mut txn = TxnBuilder::new(keys);
@@ -176,10 +184,8 @@ pub(super) fn remove_records(keys: &Keys, image: Image) -> Result<MetaRequest, A
 
     txn.delete(key_of(layers::OPTIONS, id));
     txn.delete(key_of(layers::FLATTENING, id));
-    for key in [key_of(SEND_HISTORY, id), replica_key(id)] {
-        if keys.contains(&key) {
-            txn.delete(key);
-        }
+    if keys.contains(&key_of(SEND_HISTORY, id)) {
+        txn.delete(key_of(SEND_HISTORY, id));
     }
 
     if let Some(record) = layers_of(keys, id)? {

@@ -198,6 +198,7 @@ fn switch_over(
         txn.put(key_of(SEND_HISTORY, staging.id), &history)?;
     }
     if let Some(replica) = keys.get::<Replica>(&replica_key(source.id))? {
+        txn.delete(replica_key(source.id));
         txn.put(replica_key(staging.id), &Replica { image: staging.id, ..replica })?;
     }
 

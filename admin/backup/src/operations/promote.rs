@@ -4,7 +4,7 @@ use super::{matching, require_no_failures, require_whole_groups, time_of, warnin
 use crate::accounts::{self, Activations};
 use crate::commit::commit_to_images;
 use crate::points::Choice;
-use crate::promotion::{self, accounts_for, candidates, is_unowned, job_names};
+use crate::promotion::{self, accounts_for, candidates, is_unowned, job_names, retired_since};
 use crate::run::{self, RunScope};
 use crate::site::{Entry, Site, Snapshots};
 use crate::source::JobSource;
@@ -67,18 +67,14 @@ impl Promote {
         Ok(choice)
     }
 
-    /// Names the images that may have existed at the time of `--at`, and that the source has removed since, as an intruder would.
+    /// Names the copies that `--at` cannot take out of the trash.
     fn describe_retired(&self, site: &Site, promotion: &Promotion) -> Option<String> {
-        let job = self.job.as_ref()?;
-        let at_ms = promotion.at_ms?;
-
-        let retired = site.images.values().filter(|entry| entry.belongs_to(job) && entry.is_retired());
-        let missed =
-            retired.filter(|entry| entry.replica.retired_ms > Some(at_ms) && entry.matches(&self.images));
-        let names = Vec::from_iter(missed.map(Entry::name));
+        let (_, blocked) = retired_since(site, promotion);
+        let names =
+            Vec::from_iter(blocked.into_iter().filter(|entry| entry.matches(&self.images)).map(Entry::name));
         (!names.is_empty()).then(|| {
             format!(
-                "the source has removed these since, so they are in the trash here, and are left out: {}. `drystone trash restore` brings one back, with its points as snapshots",
+                "the source has removed these since, and other images have taken their place, so they stay in the trash here: {}. `drystone trash restore` brings one back under another name, with its points as snapshots",
                 some_of(&names)
             )
         })
@@ -97,6 +93,15 @@ impl Promote {
 
         let what = format!("promote {}", choice.describe(cluster.clock()?.date_ms));
         let mut plan = Plan::with(what, ["they become writable, with the settings of their sources"]);
+        let retired = choice.all().map(|chosen| chosen.entry).filter(|entry| entry.is_retired());
+        let retired = Vec::from_iter(retired.map(Entry::name));
+        if !retired.is_empty() {
+            plan.extend([format!(
+                "these return from the trash, as the source has removed them since: {}",
+                some_of(&retired)
+            )]);
+        }
+
         plan.warn("what the source has written since is not here; if it still runs, both sites take writes until it is demoted");
         if choice.all().any(|chosen| Kind::of(chosen.entry.name()) == Some(Kind::Store)) {
             plan.warn("the access keys and policies of S3 stores are as old as their points: what was revoked since is valid again");
@@ -203,7 +208,7 @@ impl Promote {
         let is_missing = |theirs: &&Entry| {
             let is_wanted =
                 theirs.is_demoted() && theirs.matches(&self.images) && theirs.matches(&job.job.images);
-            is_wanted && local.find_live(theirs.identity()).is_none()
+            is_wanted && local.find_live(theirs.identity()).is_none() && local.tombstone_of(theirs).is_none()
         };
         behind.extend(remote.live().filter(is_missing).map(Entry::name));
 

@@ -350,7 +350,8 @@ impl<'a> BatchWork<'a> {
         let Some(snapshot) = self.task(index).snapshot.clone() else { return Ok(None) };
         let image = &self.task(index).member.remote.image;
         let own = standby.snapshots()?;
-        let (local_cluster, remote_cluster) = (self.local_cluster, self.run.remote.cluster);
+        let local_cluster = self.local_cluster;
+        let remote_cluster = self.run.remote.cluster;
         let counterpart = |own: &Snapshot| {
             let wanted = identity(local_cluster, own);
             theirs.iter().find(|their| identity(remote_cluster, their) == wanted)
@@ -360,9 +361,13 @@ impl<'a> BatchWork<'a> {
             let is_their_point = |own: &&Snapshot| counterpart(own).is_some_and(Snapshot::is_point);
             self.task_mut(index).has_handover = match own.iter().rfind(is_their_point) {
                 Some(point) if point == handover => true,
-                Some(point) => {
-                    of_local.is_equal(&mut self.puller.local, &standby.image, Some(handover), point)?
-                }
+                Some(point) => of_local.has_no_writes_since(
+                    &mut self.puller.local,
+                    &standby.image,
+                    handover,
+                    point,
+                    self.run.stop,
+                )?,
                 None => false,
             };
         }
@@ -409,7 +414,8 @@ impl<'a> BatchWork<'a> {
         let mut unchanged = self.open_tasks();
         unchanged.retain(|index| matches!(self.task(*index).progress, Progress::Unchanged { .. }));
 
-        let (remote_cluster, time_ms) = (self.run.remote.cluster, self.time_ms);
+        let remote_cluster = self.run.remote.cluster;
+        let time_ms = self.time_ms;
         let results = self.commit(&unchanged, |task, standby| match (task.progress, &task.snapshot) {
             (Progress::Unchanged { base, .. }, Some(snapshot)) => {
                 standby.add_unchanged(base, &snapshot.name, &identity(remote_cluster, snapshot), time_ms)
@@ -457,7 +463,7 @@ impl<'a> BatchWork<'a> {
         {
             return Err(Error::refused(
                 "make its standby",
-                "another image has that name here: rename or remove that one",
+                "another image has that name here: rename that one, or see `drystone trash move --help`",
             ));
         }
 
@@ -520,7 +526,9 @@ impl<'a> BatchWork<'a> {
             }
         }
 
-        let (run, units, time_ms) = (self.run, &self.units, self.time_ms);
+        let run = self.run;
+        let units = &self.units;
+        let time_ms = self.time_ms;
         let reads = |some: &[usize]| {
             standby::reads(&Vec::from_iter(
                 some.iter().flat_map(|unit| &units[*unit].tasks).filter_map(|task| task.standby),

@@ -85,6 +85,7 @@ impl<'a> Selection<'a> {
                     selection.ahead.push(primary.name().to_owned())
                 }
                 Some(primary) => selection.behind.push(primary.name().to_owned()),
+                None if local.tombstone_of(remote).is_some() => selection.add_removed(remote),
                 None if is_wanted(run, remote) => selection.members.push(Member { remote, local: None }),
                 None => {}
             }
@@ -110,6 +111,15 @@ impl<'a> Selection<'a> {
         }
     }
 
+    /// A pull would bring back an image that was removed after its promotion. Once it is demoted, the source's job retires it.
+    fn add_removed(&mut self, remote: &Entry) {
+        if !remote.image.standby {
+            let name = remote.name();
+            self.refusals
+                .push(format!("{name}: it was promoted and removed here, and the source has not demoted it"));
+        }
+    }
+
     pub fn due_units(&self, run: &Run<'_>) -> Vec<Unit<'a>> {
         // The label of a demoted image is still in place.
         let group_of = |member: &Member<'_>| run.remote.group_of(member.remote);
@@ -122,7 +132,7 @@ impl<'a> Selection<'a> {
 
 /// Whether an image without a standby is to get one.
 fn is_wanted(run: &Run<'_>, remote: &Entry) -> bool {
-    // A demoted image may have been promoted and removed here. And one that is being imported has no contents yet.
+    // Only a promotion asks for a demoted image. And one that is being imported has no contents yet.
     let is_offered = match run.scope {
         RunScope::Demoted(_) if remote.is_demoted() => true,
         _ => remote.image.state() != ImageState::Importing,

@@ -2,8 +2,9 @@
 
 use super::Run;
 use super::selection::Selection;
-use crate::commit::{commit_each, commit_to_images, settle_images};
+use crate::commit::{commit_to_images, commit_with_names, settle_images};
 use crate::points::retired_for_s;
+use crate::promotion::is_unowned;
 use crate::scans::Scanner;
 use crate::site::{Entry, Site, Snapshots};
 use crate::source::{JobSource, change_status};
@@ -11,10 +12,12 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::words::dated_name;
 use collections::SortedSet;
+use meta::backup::Replica;
 use meta::date::later;
 use meta::txn::Keys;
 use meta::txn::backup::pull::PullEdit;
-use meta::txn::backup::standby::{self, Standby};
+use meta::txn::backup::roles;
+use meta::txn::backup::standby::{self, Retirement, Standby};
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::GROUP_MAX;
 use placement::key;
@@ -66,13 +69,14 @@ pub(super) fn keep_writes_of_restored_standbys(
     change_status(cluster, &job.job.name, |status| status.metadata_group.clone_from(&group))
 }
 
-/// Follows the source's removals, renames and returns from the trash. Returns whether any standby has changed.
+/// Follows the source's removals, renames and returns from the trash. Returns whether anything has changed here.
 pub(super) fn follow_source(
     run: &Run<'_>,
     cluster: &mut Cluster,
     source: &mut Cluster,
     local: &Site,
 ) -> Result<bool, Error> {
+    let had_tombstones = remove_tombstones(run, cluster, local)?;
     let removed = find_removed(run, source, local)?;
     retire(run, cluster, &removed)?;
 
@@ -86,24 +90,66 @@ pub(super) fn follow_source(
     let returned =
         new.filter_map(|member| Some((local.find(member.remote.identity())?, member.name().to_owned())));
     let returned = Vec::from_iter(returned.filter(|(entry, _)| entry.is_retired()));
-    commit_with_names(run, cluster, &returned, standby::revive)?;
+    give_names(run, cluster, &returned, standby::revive)?;
 
-    Ok(!removed.is_empty() || !renamed.is_empty() || !returned.is_empty())
+    Ok(had_tombstones || !removed.is_empty() || !renamed.is_empty() || !returned.is_empty())
+}
+
+/// Removes the tombstones that no image at the source is waiting for. Returns whether there were any.
+///
+/// A source that goes on writing an image while the sites agree on all others has never given way. That image is pulled again.
+fn remove_tombstones(run: &Run<'_>, cluster: &mut Cluster, local: &Site) -> Result<bool, Error> {
+    let is_split = !Selection::of(run, local).ahead.is_empty();
+    let is_obsolete = |tombstone: &&Replica| {
+        let theirs = run.remote.find_live(&tombstone.identity);
+        match theirs.filter(|theirs| local.tombstone_of(theirs).is_some()) {
+            Some(theirs) if theirs.is_demoted() => false,
+            Some(theirs) if !theirs.image.standby => !is_split,
+            // An image in the trash needs its identity if it returns.
+            _ => tombstone.job.as_deref() == Some(run.name()) && !local.images.contains_key(&tombstone.image),
+        }
+    };
+
+    let obsolete =
+        Vec::from_iter(local.tombstones.values().filter(is_obsolete).map(|tombstone| tombstone.image));
+    for result in commit_to_images(
+        cluster,
+        &obsolete,
+        |image| *image,
+        |keys, image| roles::remove_tombstone(keys, *image),
+    )? {
+        result?;
+    }
+    Ok(!obsolete.is_empty())
+}
+
+/// The number that a standby's original has had at the source, if that site shows it nowhere outside its trash.
+fn missing_original(run: &Run<'_>, remote: &Site, standby: &Entry) -> Option<ImageId> {
+    let is_own = standby.belongs_to(run.name());
+    // A demoted image has not been pulled yet, so only a tombstone says what has become of its copy.
+    if standby.is_demoted()
+        && (is_own || is_unowned(standby, &run.jobs))
+        && let Some(tombstone) = remote.tombstone_of(standby)
+    {
+        return Some(tombstone.image);
+    }
+
+    let origin = standby.replica.source.filter(|origin| is_own && origin.cluster == remote.cluster)?;
+    match remote.find(standby.identity()) {
+        Some(theirs) => theirs.options.trashed.is_some().then(|| theirs.id()),
+        None => Some(origin.image),
+    }
 }
 
 /// The standbys whose source says that it has removed their originals, or has them in its trash. Absence from a list proves nothing.
 fn find_removed<'a>(run: &Run<'_>, source: &mut Cluster, local: &'a Site) -> Result<Vec<&'a Entry>, Error> {
     let mut trashed = Vec::new();
     let mut absent = Vec::new();
-    for standby in local.standbys().filter(|standby| standby.belongs_to(run.name())) {
-        let Some(origin) = standby.replica.source.filter(|origin| origin.cluster == run.remote.cluster)
-        else {
-            continue;
-        };
-        match run.remote.find(standby.identity()) {
-            Some(remote) if remote.options.trashed.is_some() => trashed.push(standby),
-            Some(_) => {}
-            None => absent.push((standby, origin.image)),
+    for standby in local.standbys() {
+        match missing_original(run, run.remote, standby) {
+            Some(original) if run.remote.images.contains_key(&original) => trashed.push(standby),
+            Some(original) => absent.push((standby, original)),
+            None => {}
         }
     }
 
@@ -118,13 +164,43 @@ fn find_removed<'a>(run: &Run<'_>, source: &mut Cluster, local: &'a Site) -> Res
     if !absent.is_empty() {
         let remote = Site::read(source)?;
         run.job.check(source)?;
-        absent.retain(|(standby, _)| remote.find(standby.identity()).is_none());
+        absent.retain(|(standby, _)| missing_original(run, &remote, standby).is_some());
     }
     Ok(trashed.into_iter().chain(absent.into_iter().map(|(standby, _)| standby)).collect())
 }
 
-/// Moves standbys to the trash, each as it was at its last point. One that has never got a snapshot is removed.
+/// Those of the demoted images that nobody has written since a backup that the other site has had.
+fn find_unwritten(
+    run: &Run<'_>,
+    cluster: &mut Cluster,
+    removed: &[&Entry],
+) -> Result<SortedSet<ImageId>, Error> {
+    let should_stop = || run.is_stopped();
+    let mut scanner = Scanner::new(&should_stop);
+    let mut unwritten = SortedSet::new();
+
+    for entry in removed.iter().filter(|entry| entry.is_demoted()) {
+        let snapshots = Snapshots::read(cluster, &[entry.id()])?;
+        let own = snapshots.of(entry.id());
+        let handover = own.iter().find(|snapshot| Some(snapshot.lineage.layer) == entry.replica.handover);
+
+        // That site can no longer say what it has had. Its job keeps the snapshot of its last point, and any later one may not have arrived.
+        let mut backups = own.iter().filter(|snapshot| roles::is_former_backup(snapshot, entry.identity()));
+        let base = backups.clone().rfind(|snapshot| snapshot.is_point()).or(backups.next());
+        if let Some((handover, base)) = handover.zip(base)
+            && scanner.has_no_writes_since(cluster, &entry.image, handover, base, run.stop)?
+        {
+            unwritten.insert(entry.id());
+        }
+    }
+
+    scanner.close(cluster);
+    Ok(unwritten)
+}
+
+/// Moves standbys to the trash, each as it was at its last point or its demotion. One that has never got a snapshot is removed.
 fn retire(run: &Run<'_>, cluster: &mut Cluster, removed: &[&Entry]) -> Result<(), Error> {
+    let unwritten = find_unwritten(run, cluster, removed)?;
     let rewound = commit_to_images(
         cluster,
         removed,
@@ -150,7 +226,13 @@ fn retire(run: &Run<'_>, cluster: &mut Cluster, removed: &[&Entry]) -> Result<()
             if keys.get::<placement::Image>(&key::image(entry.id()))?.is_none() {
                 return Ok(MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() });
             }
-            Standby::of_job(keys, entry.id())?.retire(now_ms, expires_ms)
+            let has_handover = unwritten.contains(&entry.id());
+            Standby::of_job(keys, entry.id())?.retire(&Retirement {
+                job: run.name(),
+                now_ms,
+                expires_ms,
+                has_handover,
+            })
         },
     )?;
 
@@ -180,30 +262,19 @@ fn rename(
     let finally = Vec::from_iter(renamed.iter().map(|(standby, name)| (*standby, (*name).to_owned())));
 
     for step in [aside, finally] {
-        commit_with_names(run, cluster, &step, |keys, image, name| {
-            Standby::of_job(keys, image)?.rename(name)
-        })?;
+        give_names(run, cluster, &step, |keys, image, name| Standby::of_job(keys, image)?.rename(name))?;
     }
     Ok(())
 }
 
-/// Commits steps that each give an image a name.
-fn commit_with_names(
+/// Commits steps that each give an image a name, and reports those that fail.
+fn give_names(
     run: &Run<'_>,
     cluster: &mut Cluster,
     items: &[(&Entry, String)],
     plan: impl Fn(&Keys, ImageId, &str) -> Result<MetaRequest, meta::txn::AdminError>,
 ) -> Result<(), Error> {
-    let reads = |some: &[(&Entry, String)]| {
-        let names = some.iter().map(|(_, name)| key::image_name(name));
-        standby::reads(&Vec::from_iter(some.iter().map(|(entry, _)| entry.id())))
-            .into_iter()
-            .chain(names)
-            .collect()
-    };
-    let results =
-        commit_each(cluster, items, reads, |keys, (entry, name)| Ok(((), plan(keys, entry.id(), name)?)))?;
-
+    let results = commit_with_names(cluster, items, plan)?;
     for ((entry, name), result) in items.iter().zip(results) {
         if let Err(error) = result {
             run.fail(entry.name(), format_args!("its standby cannot take the name {name}: {error}"));

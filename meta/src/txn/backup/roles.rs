@@ -13,7 +13,7 @@ use crate::txn::{AdminError, Keys, TxnBuilder, generations, image_of, put, requi
 use placement::files::{Kind, is_volume};
 use placement::layers::{self, BackupMark, Snapshot, key_of};
 use placement::restored::RESTORED;
-use placement::{Feature, key};
+use placement::{Feature, Image, ImageState, key};
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer};
 
@@ -142,6 +142,16 @@ fn awaiting(keys: &Keys, id: ImageId, promotion: u64) -> Result<Option<Standby<'
     Standby::read(keys, id).map(Some)
 }
 
+/// Takes a retired copy out of the trash for a promotion, unless another process has. Reads what `standby::revive` does.
+pub fn revive(keys: &Keys, id: ImageId, promotion: u64, name: &str) -> Result<MetaRequest, AdminError> {
+    let mut txn = TxnBuilder::new(keys);
+    if is_current(keys, promotion)? && image_of(keys, id)?.state() == ImageState::Trashed {
+        txn.require_unchanged(PROMOTION.to_owned());
+        txn.include(standby::revive(keys, id, name)?);
+    }
+    Ok(txn.finish())
+}
+
 /// Rolls a standby back to a point, unless the promotion has chosen one for it already. Reads `standby::reads`.
 pub fn prepare(keys: &Keys, id: ImageId, promotion: u64, point: Layer) -> Result<MetaRequest, AdminError> {
     let mut txn = TxnBuilder::new(keys);
@@ -237,5 +247,19 @@ pub fn inherit_identity(
         replica_key(id),
         &Replica { image: id, identity: identity.to_owned(), term, ..Replica::default() },
     )?;
+    Ok(txn.finish())
+}
+
+/// Removes the tombstone of a promoted image that was removed or is in the trash. Reads `standby::reads`.
+pub fn remove_tombstone(keys: &Keys, id: ImageId) -> Result<MetaRequest, AdminError> {
+    let image: Option<Image> = keys.get(&key::image(id))?;
+    let is_gone = image.is_none_or(|image| image.state() == ImageState::Trashed);
+    let replica: Replica = keys.get(&replica_key(id))?.unwrap_or_default();
+
+    let mut txn = TxnBuilder::new(keys);
+    if is_gone && replica.is_of_promotion() {
+        txn.require_unchanged(key::image(id));
+        txn.delete(replica_key(id));
+    }
     Ok(txn.finish())
 }

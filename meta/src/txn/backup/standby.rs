@@ -439,19 +439,49 @@ impl<'a> Standby<'a> {
         Ok(txn.finish())
     }
 
-    /// Moves a standby that has been rewound to the trash, as an ordinary image.
-    pub fn retire(&self, now_ms: u64, expires_ms: u64) -> Result<MetaRequest, AdminError> {
+    /// Moves a standby that has been rewound to the trash, as an ordinary image. Writes that the other site has never got stay in their
+    /// protected snapshot, and such an image does not expire.
+    pub fn retire(&self, retirement: &Retirement<'_>) -> Result<MetaRequest, AdminError> {
         let id = self.image.id;
         if self.settled_at()?.is_none() {
             return Err(BackupRefusal::Unsettled(self.image.name.clone()).into());
         }
 
         let mut txn = self.txn();
-        txn.include(images::trash(&self.opened()?, id, now_ms, Some(expires_ms))?);
+        let mut opened = self.opened()?;
+        let mut has_unsent = false;
+        for mut snapshot in self.snapshots()? {
+            if Some(snapshot.lineage.layer) == self.replica.handover {
+                snapshot = end_handover(&snapshot, retirement.has_handover);
+                txn.put(snapshot.key(), &snapshot)?;
+            } else if snapshot.backup != Some(BackupMark::Unsent) {
+                continue;
+            }
+
+            // Only a user's protection keeps an image out of the trash.
+            has_unsent |= snapshot.protected;
+            opened.items.remove(&snapshot.key());
+        }
+
+        let expires_ms = (!has_unsent).then_some(retirement.expires_ms);
+        txn.include(images::trash(&opened, id, retirement.now_ms, expires_ms)?);
         txn.put(key::hold(id), &next_hold(self.keys.get(&key::hold(id))?, true))?;
-        txn.put(replica_key(id), &Replica { retired_ms: Some(now_ms), ..self.replica.clone() })?;
+
+        let job = Some(retirement.job.to_owned());
+        let replica = Replica { job, retired_ms: Some(retirement.now_ms), ..self.replica.clone() };
+        txn.put(replica_key(id), &replica)?;
         Ok(txn.finish())
     }
+}
+
+/// How a standby goes to the trash.
+pub struct Retirement<'a> {
+    /// The job that has found its source removed.
+    pub job: &'a str,
+    pub now_ms: u64,
+    pub expires_ms: u64,
+    /// See `CompletePoint::has_handover`.
+    pub has_handover: bool,
 }
 
 /// What one member brings to a point.

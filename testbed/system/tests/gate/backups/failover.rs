@@ -1,14 +1,16 @@
 //! Promotion, demotion and the way back.
 
 use drystone::OpenMode;
-use meta::backup::{PROMOTION, Promotion};
+use meta::backup::{PROMOTION, Promotion, REPLICAS};
 use meta::problems::ProblemKind;
 use meta::txn::backup::{roles, standby};
+use placement::layers::BackupMark;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
 use testbed_system::restoring::{lose_metadata, revive};
 use testbed_system::sending::{MIB, script, snapshots, write};
 use testbed_system::sites::{Sites, await_problem, copy_of, create_job, last_point, points, problem, serve};
-use testbed_system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 fn snapshot_named(cluster: &TestCluster, image: &str, prefix: &str) -> Vec<u8> {
     let names = snapshots(cluster, image);
@@ -31,6 +33,8 @@ fn a_planned_change_of_sites_and_back_loses_nothing_and_sends_only_changes() {
 
     first.run("backup demote --yes --force");
     assert!(open.write_at(0, &[9; 4096]).is_err());
+    let refusal = first.client().open("a", OpenMode::ReadWrite).err().unwrap().to_string();
+    assert!(refusal.contains("is a standby"), "{refusal}");
     second.run("backup promote j --yes");
     assert!(["a", "b", "new"].map(|image| second.export(image)) == contents);
 
@@ -224,23 +228,146 @@ fn a_promotion_goes_back_to_an_earlier_point_and_a_drill_disturbs_nothing() {
 }
 
 #[test]
-fn a_promotion_of_an_earlier_time_names_the_images_that_were_removed_since() {
-    let sites = Sites::new(&["a", "gone"], "--keep 9");
+fn a_promotion_of_an_earlier_time_brings_back_the_images_that_were_removed_since() {
+    let sites = Sites::new(&["a", "gone", "replaced"], "--keep 9");
+    sites.first.run("image set gone --iops 5000");
     sites.run();
-    let contents = sites.first.export("gone");
-    let at = meta::date::date(sites.second.admin().clock().unwrap().date_ms)
-        .replace(" UTC", "Z")
-        .replace(' ', "T");
+    let [gone, replaced] = ["gone", "replaced"].map(|image| sites.first.export(image));
+    let mut admin = sites.second.admin();
+    let at_ms = admin.clock().unwrap().date_ms;
+    wait_until("the next second", || admin.clock().unwrap().date_ms / 1000 > at_ms / 1000);
 
-    sites.first.run("image rm gone --yes");
+    write(&sites.first, "gone", 10, 0, 4096);
     sites.run();
+    script(&sites.first, "image rm gone --yes; image rm replaced --yes; image create replaced -p p -s 1M");
+    sites.run();
+
+    let at = meta::date::date(at_ms).replace(" UTC", "Z").replace(' ', "T");
     let promote = format!("backup promote j --force --at {at}");
-    sites.second.refuses(&format!("{promote} --yes --image gone"), "invalid", "in the trash here");
     let plan = sites.second.data(&format!("{promote} --dry-run")).to_string();
-    assert!(plan.contains("in the trash here, and are left out: gone"), "{plan}");
+    assert!(
+        plan.contains("removed them since: gone") && plan.contains("stay in the trash here: replaced"),
+        "{plan}"
+    );
 
-    sites.second.run("trash restore gone");
-    let point = snapshots(&sites.second, "gone").remove(0);
-    script(&sites.second, &format!("snap rollback gone@{point} --yes; image apply-settings gone --yes"));
-    assert!(sites.second.export("gone") == contents);
+    sites.second.run(&format!("{promote} --yes"));
+    assert!(sites.second.export("gone") == gone);
+    assert_eq!(sites.second.data("image info gone")["limits"]["iops"], 5000);
+    assert_eq!(copy_of(&sites.second, "gone")["role"], "promoted");
+    sites.second.run("trash restore replaced former");
+    assert!(sites.second.export("former") == replaced);
+}
+
+#[test]
+fn what_the_promoted_site_has_removed_goes_to_the_trash_of_the_site_that_returns() {
+    let sites = Sites::new(&["a", "unwritten", "written", "trashed", "moved"], "--keep 9");
+    let Sites { first, second } = &sites;
+    sites.run();
+    write(first, "written", 10, MIB, 4096);
+    let [unwritten, written] = ["unwritten", "written"].map(|image| first.export(image));
+
+    script(
+        second,
+        "backup promote j --force --yes; image rm unwritten --yes; image rm written --yes; trash move trashed",
+    );
+    script(second, "pool create q --copies 1 --pgs 4; image move moved --pool q");
+    second.fails(&["backup", "run", "j"]);
+    assert_eq!(second.names("image ls"), ["a", "moved"]);
+
+    first.run("backup demote --yes");
+    sites.run();
+    create_job(first, second, "--keep 9");
+    assert_eq!(first.data("backup run j")["retired"], json!(["trashed", "unwritten", "written"]));
+
+    second.run("trash restore trashed");
+    assert_eq!(first.data("backup run j")["data_bytes"], 0);
+    second.run("backup demote --yes");
+    first.run("backup promote j --yes");
+    sites.run();
+    for site in [first, second] {
+        let mut names = site.names("image ls");
+        names.sort();
+        assert_eq!(names, ["a", "moved", "trashed"]);
+    }
+    assert_eq!(second.admin().range(REPLICAS).unwrap().len(), 3, "a tombstone is left");
+
+    assert!(await_problem(first, ProblemKind::BackupUnsent).contains("trash restore"));
+    first.run("trash restore unwritten");
+    assert!(first.export("unwritten") == unwritten);
+    script(first, "trash purge --all --yes; trash restore written");
+    assert!(first.export("written") == written && snapshot_named(first, "written", "demoted-") == written);
+    assert_eq!(unsent(first), ["written"]);
+}
+
+#[test]
+fn an_image_that_was_promoted_by_mistake_and_removed_is_pulled_again() {
+    let sites = Sites::new(&["a", "b"], "--keep 9");
+    let Sites { first, second } = &sites;
+    script(
+        second,
+        "backup run j; backup promote j --force --yes; image rm a --yes; trash move b; backup run j",
+    );
+    sites.assert_backed_up(&["a", "b"]);
+
+    create_job(first, second, "--keep 9");
+    first.run("backup demote --yes");
+    assert_eq!(first.data("backup run j")["retired"], json!([]));
+    second.run("backup promote j --yes");
+    assert_eq!(second.names("image ls"), ["a", "b"]);
+}
+
+/// The images with a snapshot of unsent writes.
+fn unsent(site: &TestCluster) -> Vec<String> {
+    let mut admin = site.admin();
+    let mut images = admin.images().unwrap();
+    images.retain(|image| {
+        admin.snapshots(image.id).unwrap().iter().any(|snapshot| snapshot.backup == Some(BackupMark::Unsent))
+    });
+    images.into_iter().map(|image| image.name).collect()
+}
+
+#[test]
+fn a_volume_has_unsent_writes_only_if_a_client_has_made_them() {
+    let Sites { first, second } = Sites::new(&[], "--keep 9");
+    let rig = serve(first, None);
+    let file = rig.cluster.dir.path().join("object").display().to_string();
+    std::fs::write(&file, pattern(1, 65536)).unwrap();
+    for store in ["idle", "named", "written", "zeroed"] {
+        script(
+            &rig.cluster,
+            &format!(
+                "s3 create {store} --port none; s3 key create anna --store {store}; \
+                 s3 bucket create photos --owner anna --store {store}; s3 object put {file} photos cat --store {store}"
+            ),
+        );
+    }
+    script(
+        &rig.cluster,
+        "fs create idle; fs quota set idle --user 7 --quota 1G; fs create named; fs quota set named --user 7 --quota 1G",
+    );
+    second.run("backup run j");
+    second.run("backup promote j --force --yes");
+
+    // Each new leader commits, and gives up the addresses that its predecessor has reserved.
+    script(
+        &rig.cluster,
+        "s3 stop idle --yes; s3 start idle; s3 stop zeroed --yes; fs stop idle --yes; fs start idle",
+    );
+    script(&rig.cluster, "s3 bucket ls --store idle; fs quota ls idle");
+    script(
+        &rig.cluster,
+        &format!(
+            "s3 key create bob --store named; s3 object put {file} photos dog --store written; fs quota set named --user 7 --quota 2G"
+        ),
+    );
+    // This stands for zeroes over a file's data, of which the database need not know yet.
+    let zeroed = rig.cluster.client().open("s3/zeroed", OpenMode::ReadWrite).unwrap();
+    zeroed.discard(placement::files::DATA_AT, 4096).unwrap();
+    drop(zeroed);
+
+    let first = &rig.cluster;
+    first.run("backup demote --yes");
+    create_job(first, &second, "--keep 9");
+    first.run("backup run j");
+    assert_eq!(unsent(first), ["s3/named", "s3/written", "s3/zeroed", "fs/named"]);
 }
