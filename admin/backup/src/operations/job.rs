@@ -3,7 +3,7 @@
 use super::{contact_of, key_of, require_no_failures, warning_notes};
 use crate::points::kept_max;
 use crate::run::{self, RunReport, RunScope};
-use crate::site::{Site, Snapshots};
+use crate::site::{Entry, Site, Snapshots};
 use crate::source::{JobSource, identify};
 use admin::Error;
 use admin::cluster::Cluster;
@@ -15,8 +15,8 @@ use admin::operations::{
 use admin::plan::Plan;
 use admin::units::{ByteRate, ByteSize, Lifetime, TimeOfDay};
 use clap::Args;
-use collections::SortedMap;
-use meta::backup::{Job, PULLERS};
+use collections::{SortedMap, SortedSet};
+use meta::backup::{Excerpt, Job, PULLERS};
 use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
 use meta::txn::backup::jobs;
 use meta::txn::backup::pull::{PullEdit, snapshot_owner};
@@ -133,10 +133,38 @@ fn check_room(cluster: &mut Cluster, job: &Job, images: usize) -> Result<(), Err
     }
 }
 
+/// Says what to type if images here have the names that new standbys need, as those of two `drystone start` do.
+fn describe_taken_names(local: &Site, remote: &Site, job: &Job) -> Option<String> {
+    let is_new = |entry: &&Entry| {
+        entry.matches(&job.images)
+            && !entry.image.standby
+            && !entry.is_drill()
+            && local.find_live(entry.identity()).is_none()
+    };
+    let wanted = SortedSet::from_iter(remote.live().filter(is_new).map(Entry::name));
+
+    // A run frees the names of its own standbys.
+    let in_the_way = local.live().filter(|entry| !entry.image.standby && wanted.contains(entry.name()));
+    let commands = Vec::from_iter(in_the_way.map(Entry::trash_command));
+    (!commands.is_empty()).then(|| {
+        format!(
+            "images of the source are not copied while others have their names here. If those are not needed, this frees the names: {}",
+            Excerpt::of(&commands).joined(", ")
+        )
+    })
+}
+
+pub struct PlannedJob {
+    job: Job,
+    /// The text of its key.
+    key: Option<String>,
+    /// The warnings of a plan that is not shown.
+    warnings: Vec<String>,
+}
+
 impl Operation for CreateJob {
     const ROLE: RequiredRole = RequiredRole::Administrator;
-    /// The job, and the text of its key.
-    type Subject = (Job, Option<String>);
+    type Subject = PlannedJob;
     type Reply = Job;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
@@ -188,6 +216,9 @@ impl Operation for CreateJob {
                 ));
             }
         }
+        if let Some(warning) = describe_taken_names(&Site::read(cluster)?, &remote, &job) {
+            plan.warn(warning);
+        }
         if key_text.is_none() {
             plan.warn("the source is open, so the connection is not encrypted");
         }
@@ -203,18 +234,19 @@ impl Operation for CreateJob {
 
         if crate::promotion::job_names(cluster)?.contains(&job.name) {
             plan.warn("the next run prunes the points that the new rules do not keep");
-            return Ok(Planned::Confirm((job, key_text), plan));
+            return Ok(Planned::Confirm(PlannedJob { job, key: key_text, warnings: Vec::new() }, plan));
         }
-        Ok(Planned::Proceed((job, key_text), plan))
+        Ok(Planned::Proceed(PlannedJob { job, key: key_text, warnings: plan.warnings.clone() }, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (job, key): Self::Subject) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, planned: PlannedJob) -> ApplyResult<Self> {
+        let PlannedJob { job, key, warnings } = planned;
         let reads = jobs::reads(&job.name);
         cluster
             .apply("the backup job", &reads, |keys| jobs::create(keys, &job, key.as_deref(), self.replace))?;
 
         let text = format!("created backup job {}: `drystone backup ls` shows how far it is", job.name);
-        Ok(Outcome::new(job, text))
+        Ok(Outcome { notes: warnings, reply: job, text })
     }
 }
 

@@ -6,6 +6,7 @@ use crate::points::{Choice, Chosen};
 use crate::promotion::adopt_s3_endpoint;
 use crate::scans::Scanner;
 use crate::site::{Entry, Site};
+use crate::source::OtherSite;
 use admin::audit::Since;
 use admin::cluster::{Cluster, Contact};
 use admin::context::{Context, ProgressEvent};
@@ -17,10 +18,10 @@ use admin::data::transfer::TransferOptions;
 use admin::operations::fields::SecretText;
 use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
 use admin::plan::Plan;
-use admin::{Error, Failure as _, Kind};
+use admin::{Error, Failure as _, Kind, users};
 use clap::Args;
 use collections::{SortedMap, SortedSet};
-use meta::backup::{GROUP_LABEL, replica_key};
+use meta::backup::{Excerpt, GROUP_LABEL, replica_key};
 use meta::txn::backup::accounts::{self as rules, AccountState, Activation, DormantAccount};
 use meta::txn::backup::{Batch, jobs, pull, roles};
 use meta::txn::backups::identity;
@@ -141,6 +142,46 @@ fn occupant_of(
     Ok(if is_unwritten? { occupant } else { Occupant::Other })
 }
 
+/// Whether the image at the destination is the standby's original, or a copy of either. No stream overwrites any other, whose exports
+/// and keys are not meant for the standby's data.
+fn is_related(
+    cluster: &mut Cluster,
+    destination: &mut Cluster,
+    there: &Entry,
+    standby: &Entry,
+) -> Result<bool, Error> {
+    let cluster_id = cluster.id()?;
+    let sender = source_identity(cluster_id, &standby.image, &standby.options);
+    if there.image.importing || there.options.copy_of.as_ref().is_some_and(|copy| copy.source == sender) {
+        return Ok(true);
+    }
+
+    let destination_id = destination.id()?;
+    let original = source_identity(destination_id, &there.image, &there.options);
+    let theirs = destination.snapshots(there.id())?;
+    let theirs = SortedSet::from_iter(theirs.iter().map(|snapshot| identity(destination_id, snapshot)));
+
+    let mut own = cluster.snapshots(standby.id())?;
+    own.extend(parents::ancestors(cluster, standby.id())?.into_iter().map(|ancestor| ancestor.snapshot));
+    Ok(own.iter().any(|snapshot| {
+        snapshot.sent_from.as_ref() == Some(&original) || theirs.contains(&identity(cluster_id, snapshot))
+    }))
+}
+
+/// Gives the destination these accounts. One whose name another key has there stays as it is.
+fn activate(
+    destination: &mut Cluster,
+    accounts: &SortedMap<String, AccountState>,
+) -> Result<Activations, Error> {
+    let names = Vec::from_iter(accounts.keys().cloned());
+    Activations::commit(destination, &names, &rules::reads_own(), |keys, name| {
+        match accounts.get(name).and_then(|state| DormantAccount::unfollowed(keys, name, state)) {
+            Some(account) => rules::apply(keys, name, &account),
+            None => Ok((Activation::Unneeded, Batch::default().finish())),
+        }
+    })
+}
+
 impl RestoreImages {
     /// Returns the steps, parents first, and the names that are taken at the destination.
     fn steps(
@@ -155,19 +196,34 @@ impl RestoreImages {
 
         let mut steps = Vec::new();
         let mut taken = Vec::new();
+        let mut unrelated = Vec::new();
         for chosen in choice.all() {
             let Chosen { entry, point } = chosen;
             let name = self.name.as_deref().unwrap_or(entry.name()).to_owned();
-            let occupant = match by_name.get(name.as_str()) {
+            let there = by_name.get(name.as_str());
+            let occupant = match there {
                 Some(there) => occupant_of(cluster, destination, there, chosen)?,
                 None => Occupant::None,
             };
             if occupant == Occupant::Other {
                 taken.push(name.clone());
             }
+            if let Some(there) = there.filter(|_| occupant == Occupant::Other && self.overwrite)
+                && !is_related(cluster, destination, there, entry)?
+            {
+                unrelated.push(there.trash_command());
+            }
             if occupant != Occupant::Other || self.overwrite {
                 steps.push(Step { image: entry.id(), point: point.clone(), name, occupant });
             }
+        }
+
+        if !unrelated.is_empty() {
+            let why = format!(
+                "rename those at the destination, or free their names there, and repeat this command: {}",
+                Excerpt::of(&unrelated).joined(", ")
+            );
+            return Err(Error::refused("overwrite images that only have the names of the originals", why));
         }
 
         steps.sort_by_key(|step| step.image);
@@ -229,8 +285,8 @@ impl Operation for RestoreImages {
 
         let contact = contact_of(&self.to, key_of(self.to_key_file.as_deref(), self.to_key.as_ref())?)?;
         let mut destination = contact.connect()?;
+        let destination_id = destination.id().map_err(|error| OtherSite::Destination.explain(error))?;
         RequiredRole::Administrator.check(&mut destination)?;
-        let destination_id = destination.id()?;
         require(
             destination_id != site.cluster,
             "restore into this very cluster",
@@ -277,6 +333,16 @@ impl Operation for RestoreImages {
         ))
     }
 
+    fn check(&self, _: &mut Cluster, planned: &PlannedRestore) -> Result<(), Error> {
+        let mut destination = planned.destination.connect()?;
+        for step in planned.steps.iter().filter(|step| step.occupant == Occupant::Other) {
+            let image = destination.image(&step.name)?;
+            users::check_importable(&mut destination, &image)
+                .map_err(|error| OtherSite::Destination.explain(error))?;
+        }
+        Ok(())
+    }
+
     fn apply(
         &self,
         cluster: &mut Cluster,
@@ -285,20 +351,16 @@ impl Operation for RestoreImages {
     ) -> ApplyResult<Self> {
         let mut destination = planned.destination.connect()?;
 
-        // A suspension has to be in force before its tenant's images arrive.
-        let names = Vec::from_iter(planned.accounts.keys().cloned());
-        let activations =
-            Activations::commit(&mut destination, &names, &rules::reads_own(), |keys, name| {
-                match planned
-                    .accounts
-                    .get(name)
-                    .and_then(|state| DormantAccount::unfollowed(keys, name, state))
-                {
-                    Some(account) => rules::apply(keys, name, &account),
-                    None => Ok((Activation::Unneeded, Batch::default().finish())),
-                }
-            })?;
-        let mut warnings = activations.warnings();
+        // A suspension has to be in force before its tenant's images arrive. But a quota would refuse what its tenant has beyond it, so it
+        // comes after them, and so does its key.
+        let mut early = planned.accounts.clone();
+        for state in early.values_mut().filter(|state| state.quota.is_some()) {
+            state.key = None;
+            state.quota = None;
+        }
+        activate(&mut destination, &early)?;
+
+        let mut warnings = Vec::new();
         if planned.is_successor
             && planned.steps.iter().any(|step| files::Kind::of(&step.name) == Some(files::Kind::Store))
         {
@@ -317,6 +379,7 @@ impl Operation for RestoreImages {
                 Err(error) => failures.push(format!("{}: {error}", step.name)),
             }
         }
+        warnings.extend(activate(&mut restorer.destination, &planned.accounts)?.warnings());
         require_no_failures("restore", &failures)?;
 
         let mut outcome =

@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 use wire::{ImageId, Layer};
 
 /// A snapshot that an image inherits from.
-pub(super) struct Ancestor {
+pub struct Ancestor {
     /// `None` if the image was removed, and stays only for its clones.
     pub image: Option<Image>,
     pub snapshot: Snapshot,
 }
 
 /// An image's ancestors as far as the caller sees them, the nearest first.
-pub(super) fn ancestors(cluster: &mut Cluster, image: ImageId) -> Result<Vec<Ancestor>, Error> {
+pub fn ancestors(cluster: &mut Cluster, image: ImageId) -> Result<Vec<Ancestor>, Error> {
     let mut found = Vec::new();
     for parent in cluster.ancestors(image)? {
         let Some(snapshot) = cluster.snapshot_at(parent.image, parent.layer)? else { break };

@@ -62,6 +62,11 @@ fn neither_site_has_a_key_that_could_harm_the_other() {
         "role is not backup",
     );
 
+    let foreign = create_key(second, "foreign", "--role backup");
+    let refusal =
+        second.fails(&words(&format!("backup create k --from {from} --from-key-file {}", foreign.display())));
+    assert!(refusal.contains("--from-key-file") && !refusal.contains("DRYSTONE_KEY_FILE"), "{refusal}");
+
     // The source loses everything, and its last backups stay.
     first.run("image rm a --yes");
     assert_eq!(sites.run()["retired"][0], "a");
@@ -184,6 +189,34 @@ fn a_tenant_fits_its_quota_whatever_points_either_site_keeps() {
         overwrite(second, seed);
         assert_eq!(first.data("backup run j")["data_bytes"], 4 * MIB);
     }
+}
+
+#[test]
+fn a_tenant_that_is_over_its_quota_gets_all_its_images_back_and_then_its_quota() {
+    let (sites, ..) = closed_sites("--keep 9");
+    let anna = create_key(&sites.first, "anna", "--tenant --pool p");
+    for name in ["anna.one", "anna.two"] {
+        sites.first.import(name, &pattern(1, 8192));
+    }
+    sites.first.run("key edit anna --max-images 1 --yes");
+    sites.run();
+
+    let (new, _) = closed_site();
+    let boss = create_key(&new, "boss", "--role admin");
+    let restore = format!("backup restore j --yes --to {} --to-key-file", new.fleet.cluster_flag());
+    let refusal = sites.second.fails(&words(&format!("{restore} {}", anna.display())));
+    assert!(refusal.contains("--to-key-file") && !refusal.contains("DRYSTONE_KEY_FILE"), "{refusal}");
+
+    // A repetition finds the key in place.
+    for _ in 0..2 {
+        let output = sites.second.command(&words(&format!("{restore} {}", boss.display()))).output().unwrap();
+        assert!(output.status.success() && !said(&output).contains("warning"), "{}", said(&output));
+    }
+    assert!(
+        succeeds(&new, &anna, "image export anna.one -") && succeeds(&new, &anna, "image export anna.two -")
+    );
+    let refusal = said(&with_key(&new, &anna, "image create anna.three -p p -s 1M").output().unwrap());
+    assert!(refusal.contains("quota"), "{refusal}");
 }
 
 /// Passes connections on to `target`, and adds all that it sends to `heard`. Returns its own address.

@@ -32,6 +32,21 @@ fn one_image_returns_beside_its_original_or_in_its_place() {
 }
 
 #[test]
+fn an_image_that_only_has_the_originals_name_is_not_overwritten_and_the_plan_says_what_to_type() {
+    let sites = Sites::new(&["a"], "--keep 9");
+    sites.run();
+    let contents = sites.first.export("a");
+    script(&sites.first, "image rm a --yes; image create a -p p -s 1M");
+
+    let restore = format!("backup restore j a --overwrite --to {}", sites.first.fleet.cluster_flag());
+    sites.second.refuses(&format!("{restore} --dry-run"), "invalid", "`drystone trash move a`");
+    sites.first.run("trash move a");
+    sites.second.run(&format!("{restore} --yes"));
+    assert!(sites.first.export("a") == contents);
+    assert_eq!(sites.run()["data_bytes"], 0);
+}
+
+#[test]
 fn an_earlier_point_replaces_an_unchanged_image_only_on_request_and_its_contents_are_kept() {
     let sites = Sites::new(&["a"], "--keep 9");
     sites.run();
@@ -145,6 +160,11 @@ fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     ));
     assert_eq!(first.cluster.data("fs info old")["state"], "stopped");
     first.cluster.run("fs rm old --yes --force");
+
+    let overwrite =
+        format!("backup restore j s3/main --overwrite --yes --to {}", first.cluster.fleet.cluster_flag());
+    let refusal = second.fails(&words(&overwrite));
+    assert!(refusal.contains("at the destination: `drystone s3 stop main`"), "{refusal}");
 
     let third = serve(site(), None);
     second.run(&format!("backup restore j --yes --to {}", third.cluster.fleet.cluster_flag()));

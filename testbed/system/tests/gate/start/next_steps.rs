@@ -37,6 +37,28 @@ fn hints_name_the_directory_and_its_services() {
 }
 
 #[test]
+fn one_started_site_backs_up_another_after_the_commands_that_the_plan_names() {
+    let [main, backup] = [(); 2].map(|()| User::new());
+    let _main = main.start("data $FLAGS");
+    let running = backup.start("data $FLAGS");
+    main.ok(". data/env; drystone key create offsite --role backup --output offsite.key");
+    std::fs::write(backup.path("offsite.key"), std::fs::read(main.path("offsite.key")).unwrap()).unwrap();
+
+    let create = format!("backup create main --from 127.0.0.1:{} --from-key-file offsite.key", main.ports[0]);
+    let said = backup.ok(&format!(". data/env; drystone {create} 2>&1"));
+    let commands = Vec::from_iter(said.split('`').filter(|text| text.starts_with("drystone trash move")));
+    assert_eq!(commands.len(), 3, "{said}");
+    for command in commands {
+        backup.ok(&format!(". data/env; {command} --yes"));
+    }
+    assert_advises(&backup, "backup run main", "backed up 3 images");
+
+    running.interrupt();
+    let _running = backup.start("data");
+    backup.ok(". data/env; drystone backup promote main --force --yes; drystone s3 bucket ls | grep bucket1");
+}
+
+#[test]
 #[allow(clippy::disallowed_methods, reason = "stands for another program")]
 fn the_ports_of_other_programs_are_skipped_or_named() {
     let user = User::new();
