@@ -313,7 +313,7 @@ fn an_image_that_was_promoted_by_mistake_and_removed_is_pulled_again() {
     first.run("backup demote --yes");
     assert_eq!(first.data("backup run j")["retired"], json!([]));
     second.run("backup promote j --yes");
-    assert_eq!(second.names("image ls"), ["a", "b"]);
+    assert_eq!(["a", "b"].map(|image| copy_of(second, image)["role"].clone()), ["promoted"; 2]);
 }
 
 /// The images with a snapshot of unsent writes.
