@@ -1,6 +1,6 @@
 //! Disks of the configuration that were not there when the node started: kernels find drives in their own time. The node
 //! takes each when it comes, in the way of `disk add`: under its configured path, or by its identity under any name in `/dev`.
-//! The same goes for a mapping that is opened late, and for a drive that hung at the start.
+//! The same goes for a mapping that is opened late, for a drive that hung at the start, and for one that was still locked.
 
 use crate::disks::pairs::{self, Search};
 use crate::drives::take_up;
@@ -10,6 +10,7 @@ use crate::{Error, disks};
 use admin::cluster::Cluster;
 use collections::SortedMap;
 use placement::{Live, Node, key};
+use reactor::backend::{DiskFile, DiskOpenError};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -29,6 +30,8 @@ pub struct MissingDisk {
     pub path: PathBuf,
     /// The thread that still waits for the drive, if that has hung.
     pub hung_access: Option<JoinHandle<()>>,
+    /// Another process has it. On a busy host, the kernel takes seconds to release the disks of a node that was killed.
+    pub is_in_use: bool,
 }
 
 /// Looks for each disk until it is there, in a thread of its own, because a drive may hang. `control` is the node's own
@@ -46,13 +49,17 @@ pub fn look_for(disks: impl IntoIterator<Item = MissingDisk>, node: NodeId, cont
             }
         });
     }
-    for MissingDisk { path, hung_access } in disks {
+    for MissingDisk { path, hung_access, is_in_use } in disks {
         let look = move || {
             // A second access would hang too, or meet the lock of the first.
             if let Some(thread) = hung_access
                 && thread.join().is_err()
             {
                 return;
+            }
+
+            while is_in_use && matches!(DiskFile::open(&path), Err(DiskOpenError::InUse(_))) {
+                std::thread::sleep(LOOK_PAUSE);
             }
 
             let mut searches = (0..NEAR_LOOKS).map(|_| Search::Near).chain([Search::Everywhere]).cycle();

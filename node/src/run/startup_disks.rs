@@ -179,8 +179,9 @@ impl StartupDisks {
         // A name in /dev may have gone to another drive.
         let is_absent =
             matches!(error, Error::DiskOpen(DiskOpenError::Missing(_))) || crate::mapper::is_drive_name(path);
-        if is_absent || cause != StartupCause::Other {
-            self.missing.push(MissingDisk { path: path.to_owned(), hung_access });
+        let is_in_use = matches!(error, Error::DiskOpen(DiskOpenError::InUse(_)));
+        if is_absent || is_in_use || cause != StartupCause::Other {
+            self.missing.push(MissingDisk { path: path.to_owned(), hung_access, is_in_use });
         }
         error
     }

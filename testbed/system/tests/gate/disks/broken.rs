@@ -1,5 +1,6 @@
 //! Disks that break under running nodes: their slices go, their nodes and all clients go on.
 
+use reactor::backend::DiskFile;
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -170,6 +171,21 @@ fn a_node_starts_without_the_disk_that_is_no_longer_its_own_and_says_so() {
     cluster.fleet.wait_ready(1).unwrap();
     wait_for_problem(&cluster, &["node 2", "belongs to cluster 00000000000000000000000000000abc"]);
     goes_out(cluster, load, &disk, "is not there");
+}
+
+#[test]
+fn a_disk_that_is_still_locked_at_the_start_is_taken_when_it_is_released() {
+    use_short_leases();
+    let mut cluster = cluster_with(ordinary, &[]);
+    cluster.fleet.stop(1).unwrap();
+    let lock = DiskFile::open(&cluster.fleet.nodes[1].disk).unwrap();
+    cluster.start_node(1);
+    wait_for_problem(&cluster, &["node 2", "in use by another process"]);
+
+    drop(lock);
+    wait_until("the disk to serve", || !cluster.ok(&["disk", "ls"]).contains("FAILED"));
+    let status = cluster.settle();
+    assert!(status.problems.is_empty(), "{:?}", status.problems);
 }
 
 #[test]

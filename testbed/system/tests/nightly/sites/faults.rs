@@ -7,6 +7,7 @@
 
 use drystone::OpenMode;
 use meta::backup::{PROMOTION, Promotion};
+use reactor::backend::DiskFile;
 use testbed_system::hosts::isolated;
 use testbed_system::sending::{MIB, script, snapshots};
 use testbed_system::sites::{create_job, points, site};
@@ -85,6 +86,14 @@ fn fill(site: &TestCluster) {
 fn make_room(site: &TestCluster) {
     script(site, "unset full; unset backfillfull; unset nearfull");
     await_fullness(site, false);
+}
+
+/// Starts a node that was killed. Beside all these clusters the kernel may keep its disks locked for longer than a start waits, which
+/// systemd would then repeat.
+fn restart(site: &mut TestCluster) {
+    let disk = &site.fleet.nodes[0].disk;
+    wait_until("the disk's lock", || DiskFile::open(disk).is_ok());
+    site.start_node(0);
 }
 
 fn contents(site: &TestCluster) -> Contents {
@@ -211,14 +220,14 @@ impl Trial {
             Fault::KillOwnSite => {
                 own.fleet.kill(0).unwrap();
                 drop(command);
-                own.start_node(0);
+                restart(own);
                 own.settle();
                 false
             }
             Fault::KillOtherSite => {
                 other.fleet.kill(0).unwrap();
                 command.resume();
-                other.start_node(0);
+                restart(other);
                 let has_succeeded = command.finish();
                 other.settle();
                 has_succeeded
