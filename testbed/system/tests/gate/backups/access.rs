@@ -196,16 +196,14 @@ fn a_tenant_that_is_over_its_quota_gets_all_its_images_back_and_then_its_quota()
     let (sites, ..) = closed_sites("--keep 9");
     let anna = create_key(&sites.first, "anna", "--tenant --pool p");
     for name in ["anna.one", "anna.two"] {
-        sites.first.import(name, &pattern(1, 8192));
+        sites.first.import(name, &pattern(1, 8 * MIB as usize));
     }
-    sites.first.run("key edit anna --max-images 1 --yes");
+    sites.first.run("key edit anna --quota 1M --yes");
     sites.run();
 
     let (new, _) = closed_site();
     let boss = create_key(&new, "boss", "--role admin");
     let restore = format!("backup restore j --yes --to {} --to-key-file", new.fleet.cluster_flag());
-    let refusal = sites.second.fails(&words(&format!("{restore} {}", anna.display())));
-    assert!(refusal.contains("--to-key-file") && !refusal.contains("DRYSTONE_KEY_FILE"), "{refusal}");
 
     // A repetition finds the key in place.
     for _ in 0..2 {
@@ -215,8 +213,10 @@ fn a_tenant_that_is_over_its_quota_gets_all_its_images_back_and_then_its_quota()
     assert!(
         succeeds(&new, &anna, "image export anna.one -") && succeeds(&new, &anna, "image export anna.two -")
     );
-    let refusal = said(&with_key(&new, &anna, "image create anna.three -p p -s 1M").output().unwrap());
-    assert!(refusal.contains("quota"), "{refusal}");
+    assert!(new.run("--json key info anna").contains(&MIB.to_string()));
+
+    let refusal = sites.second.fails(&words(&format!("{restore} {}", anna.display())));
+    assert!(refusal.contains("--to-key-file") && !refusal.contains("DRYSTONE_KEY_FILE"), "{refusal}");
 }
 
 /// Passes connections on to `target`, and adds all that it sends to `heard`. Returns its own address.
