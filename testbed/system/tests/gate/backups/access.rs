@@ -193,7 +193,7 @@ fn a_tenant_fits_its_quota_whatever_points_either_site_keeps() {
 
 #[test]
 fn a_tenant_that_is_over_its_quota_gets_all_its_images_back_and_then_its_quota() {
-    let (sites, ..) = closed_sites("--keep 9");
+    let (sites, offsite, _) = closed_sites("--keep 9");
     let anna = create_key(&sites.first, "anna", "--tenant --pool p");
     for name in ["anna.one", "anna.two"] {
         sites.first.import(name, &pattern(1, 8 * MIB as usize));
@@ -213,9 +213,18 @@ fn a_tenant_that_is_over_its_quota_gets_all_its_images_back_and_then_its_quota()
     assert!(
         succeeds(&new, &anna, "image export anna.one -") && succeeds(&new, &anna, "image export anna.two -")
     );
-    assert!(new.run("--json key info anna").contains(&MIB.to_string()));
 
-    let refusal = sites.second.fails(&words(&format!("{restore} {}", anna.display())));
+    // Usage is counted with a delay, so a small restore may also get past a quota that comes first.
+    let key = KeySource::file(&boss);
+    let contact = Contact { cluster: Some(new.fleet.cluster_flag()), key, ..Contact::default() };
+    let mut admin = contact.connect().unwrap();
+    let mut last_change = |prefix| admin.range(prefix).unwrap().iter().map(|item| item.mod_revision).max();
+    assert!(
+        last_change(placement::quotas::KEY_QUOTAS) > last_change(key::IMAGES),
+        "the quota has come first"
+    );
+
+    let refusal = sites.second.fails(&words(&format!("{restore} {}", offsite.display())));
     assert!(refusal.contains("--to-key-file") && !refusal.contains("DRYSTONE_KEY_FILE"), "{refusal}");
 }
 
