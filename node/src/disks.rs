@@ -19,7 +19,8 @@ use engine_store::{DiskLabel, DiskPlan, DiskSuper, SliceSuper, SuperError};
 use pairs::Search;
 use reactor::DiskIndex;
 use reactor::backend::{DiskFile, DiskOpenError};
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -32,6 +33,17 @@ use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId, SliceId};
 pub const DEFAULT_SLICES: usize = 8;
 /// Smaller slices lose too much to their reserve, and fill too unevenly.
 const DEFAULT_SLICE_BYTES_MIN: u64 = 256 << 20;
+
+/// Has the file system set aside all the space of a file; what is in the file stays. Costs next to nothing where that was
+/// done before.
+pub(crate) fn take_space(file: &File, bytes: u64) -> std::io::Result<()> {
+    loop {
+        match fallocate(file, FallocateFlags::empty(), 0, bytes) {
+            Err(Errno::INTR) => {}
+            done => return Ok(done?),
+        }
+    }
+}
 
 /// An open, locked disk with its superblock.
 pub struct OwnDisk {

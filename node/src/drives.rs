@@ -5,9 +5,8 @@
 use crate::Error;
 use crate::config::{self, ConfigFile, edit, is_same_path};
 use crate::disks::pairs::{self, FastOptions, Pairing};
-use crate::disks::{self, Existing, Prepared};
+use crate::disks::{self, Existing, Prepared, take_space};
 use crate::error::DiskProblem;
-use crate::run::take_space;
 use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
 use admin::disk_status::DiskStatus;

@@ -34,7 +34,6 @@ use engine::ToControl;
 use engine_control::{Awaited, Phase, StatusInner};
 use late::Opener;
 use reactor::backend::{LaunchError, Running, open_files};
-pub use region::take_space;
 use stamp::Stamper;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};

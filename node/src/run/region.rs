@@ -1,30 +1,20 @@
-//! Space for files that must not find their file system full later, and a start where the metadata region has none.
+//! Space for the metadata region, which must not find its file system full later, and a start where it has none.
 
 use super::meta_file;
 use crate::Error;
 use crate::config::NodeConfig;
+use crate::disks::take_space;
 use admin::units::ByteSize;
 use reactor::backend::{DiskFile, DiskOpenError};
-use rustix::fs::{FallocateFlags, fallocate, fstatfs};
+use rustix::fs::fstatfs;
 use rustix::io::Errno;
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 /// `statfs` types of btrfs, ZFS and bcachefs: they write to new places, so space set aside serves only once.
 const COPY_ON_WRITE: [u32; 3] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e];
-
-/// Has the file system set aside all the space of a file; what is in the file stays. Costs next to nothing where that was
-/// done before.
-pub fn take_space(file: &File, bytes: u64) -> io::Result<()> {
-    loop {
-        match fallocate(file, FallocateFlags::empty(), 0, bytes) {
-            Err(Errno::INTR) => {}
-            done => return Ok(done?),
-        }
-    }
-}
 
 /// Whether a file system is full or has broken down, as opposed to a mistake in the configuration.
 fn cannot_write(error: &Error) -> bool {
