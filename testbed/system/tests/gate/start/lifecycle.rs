@@ -3,6 +3,7 @@
 use super::rig::{LAST_LINE, Running, User};
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
+use std::io::Read;
 use testbed_system::{LIMIT, wait_until};
 
 #[test]
@@ -92,8 +93,10 @@ fn a_service_that_dies_is_restarted_but_not_for_ever() {
         kill_process(running.service(name).unwrap(), Signal::KILL).unwrap();
         running = running.until(&format!("the {name} service has ended"));
     }
+    // The socket of a killed service takes connections until the kernel has closed its ring, but only a living one greets.
     wait_until("the services to listen", || {
-        std::os::unix::net::UnixStream::connect(user.path("data/run/nbd.sock")).is_ok()
+        let nbd = std::os::unix::net::UnixStream::connect(user.path("data/run/nbd.sock"));
+        nbd.and_then(|mut nbd| nbd.read_exact(&mut [0])).is_ok()
             && std::net::TcpStream::connect_timeout(&([127, 0, 0, 1], user.ports[2]).into(), LIMIT).is_ok()
     });
     user.compare(&running);
