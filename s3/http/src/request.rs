@@ -51,10 +51,10 @@ pub(crate) fn parse_query(query: &str) -> Result<Vec<(String, String)>> {
     Ok(parameters)
 }
 
-/// The name in a `Host` header, in lower case and without the port.
+/// The name in a `Host` header, in lower case, and without the port and the final dot of an absolute name.
 pub fn host_name(authority: &str) -> String {
     let (host, _port) = authority.rsplit_once(':').unwrap_or((authority, ""));
-    host.to_ascii_lowercase()
+    host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase()
 }
 
 pub(crate) fn check_key(key: &str) -> Result<()> {

@@ -318,6 +318,7 @@ fn a_form_from_an_allowed_page_stores_only_what_its_policy_says_also_by_the_buck
     let stored = post("in/${filename}", &policy, &file, end);
     assert_eq!((stored.status, stored.header("access-control-allow-origin")), (204, "https://page.test"));
     assert!(s3.get("/in/f").with("host", "box.s3.test").ok().text() == file);
+    assert!(s3.get("/in/f").with("host", "box.s3.test.").ok().text() == file);
 }
 
 #[test]
