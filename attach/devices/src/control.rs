@@ -7,10 +7,11 @@ use crate::workers::Workers;
 use attach_nbd::Attach;
 use attach_nbd::routes::{Route, Routes};
 use client::{
-    AdminDone, AdminError, ClientCore, FencingToken, ImageHandle, ImageInfo, OpenMode, UserHistory,
+    AdminDone, AdminError, AdminTicket, ClientCore, FencingToken, ImageHandle, ImageInfo, OpenMode,
+    UserHistory,
 };
-use reactor::Service;
 use reactor::backend::{CoreError, ForeignCore};
+use reactor::{Env, Service};
 use std::any::Any;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -111,12 +112,32 @@ impl IoThreads {
         history: UserHistory,
         stop: &AtomicBool,
     ) -> Result<OpenImage, CallError> {
+        self.open_by(name, stop, move |client, env, name| client.reopen_private(env, name, mode, history))
+    }
+
+    /// The same for a user that shares its hold with the service's NBD clients.
+    pub fn open_shared(
+        &self,
+        name: &str,
+        mode: OpenMode,
+        history: UserHistory,
+        stop: &AtomicBool,
+    ) -> Result<OpenImage, CallError> {
+        self.open_by(name, stop, move |client, env, name| client.reopen(env, name, mode, history))
+    }
+
+    fn open_by(
+        &self,
+        name: &str,
+        stop: &AtomicBool,
+        start: impl FnOnce(&mut ClientCore, &mut dyn Env, &str) -> AdminTicket + Send + 'static,
+    ) -> Result<OpenImage, CallError> {
         let thread = self.thread_of(name);
         let (sender, opened) = channel();
 
         let name = name.to_owned();
         thread.clone().post(move |scope| {
-            let ticket = scope.client.reopen_private(scope.env, &name, mode, history);
+            let ticket = start(scope.client, scope.env, &name);
             let on_result = move |client: &ClientCore, done| {
                 if let AdminDone::Opened { result, .. } = done {
                     // An image for which nobody waits any more is dropped, and so closed.
@@ -236,6 +257,12 @@ impl OpenImage {
         });
     }
 
+    /// See [`ClientCore::expect_reopening`].
+    pub fn expect_reopening(&self) {
+        let handle = self.handle;
+        self.thread.post(move |scope| scope.client.expect_reopening(handle));
+    }
+
     /// Closes the image, and waits briefly until others can use it. False while operations are still in flight.
     pub fn give_back(&self) -> Result<bool, CallError> {
         self.close();
@@ -249,7 +276,7 @@ impl OpenImage {
     }
 
     /// Leaves the image held until its thread ends, as its user waits for the next service of this host.
-    pub(crate) fn leave_held(mut self) {
+    pub fn leave_held(mut self) {
         self.stays_held = true;
     }
 

@@ -1,8 +1,9 @@
 //! The service behind `drystone attach`: images for programs that speak NBD, and in `machines` for vhost-user. `pages` is what it
-//! says of itself, and `threads` what it runs on. `socket`, `tokens` and `stored` are how one service follows another.
+//! says of itself, and `threads` what it runs on. `socket`, `tokens`, `stored` and `reclaim` are how one service follows another.
 
 mod machines;
 mod pages;
+mod reclaim;
 mod socket;
 mod stored;
 mod threads;
@@ -27,6 +28,7 @@ use net_tcp::TcpTransport;
 use pages::{Front, METRICS, PAGES};
 use reactor::backend::{CoreError, CoreOptions, ForeignCore};
 use reactor::{Framing, Service};
+use reclaim::Reclaims;
 use socket::Claimed;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -246,14 +248,21 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         });
         places.push(bound.map_err(|error| refused(at.to_string(), error))?.to_string());
     }
+
+    let stop_machines = Arc::default();
+    let reclaims = match mode {
+        OpenMode::Exclusive => Reclaims::start(&tokens, &threads.for_devices(), &stop_machines)?,
+        _ => Reclaims::default(),
+    };
     let setup = Setup {
         addresses: cluster,
-        tokens,
+        tokens: tokens.for_machines(),
+        reclaims,
         hosting: Hosting { transport: choice, ..Hosting::default() }.for_event_fd(),
         threads: threads.for_devices(),
         // No older release has sockets on demand, so an upgrade gives no machine a feature that keeps it from migrating.
         event_index: args.event_index || args.vhost_user.is_none(),
-        stop: Arc::default(),
+        stop: stop_machines,
     };
     let machines = Machines::start(requests, vhost_user_offer(args)?, setup)?;
     Notifier::default().report_serving(&[]);

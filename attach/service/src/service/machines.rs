@@ -9,6 +9,7 @@ mod sockets;
 
 pub use requests::Requests;
 
+use super::reclaim::Reclaims;
 use super::tokens::TokenFiles;
 use crate::protocol::{Description, Request, SocketError};
 use crate::record::escaped;
@@ -95,6 +96,7 @@ pub struct Machines {
 pub struct Setup {
     pub addresses: NodeAddresses,
     pub tokens: TokenFiles,
+    pub reclaims: Reclaims,
     pub hosting: Hosting,
     pub threads: IoThreads,
     pub event_index: bool,
@@ -181,7 +183,10 @@ impl Setup {
         let origin = pid.map_or(Origin::Address(Ipv4Addr::UNSPECIFIED.into()), Origin::Process);
         let user = User { origin, image: name.to_owned() };
         let history = self.tokens.history(&user);
-        let opened = own_image::open(&self.threads, name, OpenMode::Exclusive, history, &self.stop);
+        let opened = self
+            .reclaims
+            .hand_over(&user)
+            .and_then(|()| own_image::open(&self.threads, name, OpenMode::Exclusive, history, &self.stop));
         match opened.and_then(|image| Ok((serial(&image, name)?, image))) {
             Ok((serial, image)) => {
                 tracing::info!(name, "a virtual machine uses it");

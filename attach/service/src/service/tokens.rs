@@ -6,10 +6,13 @@
 use crate::Error;
 use crate::own_image::{boot_id, is_over};
 use attach_nbd::tokens::{Origin, TokenStore, User};
-use client::{FencingToken, Pin};
+use client::{FencingToken, OpenMode, Pin};
+use collections::SortedMap;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 use std::{fs, io};
 use support_os::paths::{with_suffix, write_atomically, write_durably};
 use wire::block_crc;
@@ -23,6 +26,41 @@ struct TokenFile {
     #[serde(flatten)]
     token: FencingToken,
     boot_id: Option<String>,
+    /// The user's name for the image. Releases before 0.14.0 did not keep it.
+    export: Option<String>,
+    /// The user came by vhost-user.
+    #[serde(default)]
+    is_machine: bool,
+}
+
+/// A process that has had an image from an earlier service, and has not closed it.
+pub(crate) struct FormerUser {
+    pub user: User,
+    pub token: FencingToken,
+    /// It came by vhost-user.
+    pub is_machine: bool,
+    process: Pid,
+    path: PathBuf,
+    modified: SystemTime,
+}
+
+impl FormerUser {
+    fn read(entry: &fs::DirEntry) -> Option<Self> {
+        let process = process_of(entry).filter(|process| !is_over(*process))?;
+        let path = entry.path();
+        let modified = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
+        let file: TokenFile = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
+
+        let origin = Origin::Process(process.as_raw_nonzero().get().unsigned_abs());
+        let user = User { origin, image: file.export.filter(|_| file.boot_id == boot_id())? };
+        Some(Self { user, token: file.token, is_machine: file.is_machine, process, path, modified })
+    }
+
+    /// Whether it still runs, and has not opened the image again, which writes its file anew.
+    pub fn is_away(&self) -> bool {
+        let modified = fs::metadata(&self.path).and_then(|metadata| metadata.modified());
+        modified.is_ok_and(|modified| modified == self.modified) && !is_over(self.process)
+    }
 }
 
 /// How the files of an image's users begin, if those are known only by their addresses.
@@ -48,6 +86,7 @@ pub struct TokenFiles {
     fence_addresses: bool,
     fence_dir_link: PathBuf,
     has_fence_dir: bool,
+    is_for_machines: bool,
 }
 
 impl TokenFiles {
@@ -58,7 +97,13 @@ impl TokenFiles {
             fence_addresses: false,
             fence_dir_link: with_suffix(socket, ".fence-dir"),
             has_fence_dir: false,
+            is_for_machines: false,
         }
+    }
+
+    /// The same files, for users that come by vhost-user.
+    pub(crate) fn for_machines(self) -> Self {
+        Self { is_for_machines: true, ..self }
     }
 
     /// Whether users that are known only by their addresses have tokens too. Their successors then need `unfence`.
@@ -137,6 +182,26 @@ impl TokenFiles {
         })
     }
 
+    /// The processes that may come back to write. NBD clients share an image, but a machine has it alone: so a machine has replaced
+    /// all earlier users, and any later user has replaced it.
+    pub(crate) fn former_users(&self) -> Vec<FormerUser> {
+        let files = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let mut users = Vec::from_iter(files.filter_map(|file| FormerUser::read(&file)));
+        // A file that a crash has left half done has another name.
+        users.retain(|former| former.path == self.path(&former.user));
+        users.retain(|former| OpenMode::Exclusive.for_name(&former.user.image) == OpenMode::Exclusive);
+        users.sort_by_key(|former| Reverse(former.modified));
+
+        let mut has_had_machine = SortedMap::new();
+        users.retain(|former| {
+            let (image, _) = Pin::split(&former.user.image);
+            let later = has_had_machine.get(image).copied();
+            has_had_machine.insert(image.to_owned(), former.is_machine || later == Some(true));
+            later.is_none_or(|later_machine| !later_machine && !former.is_machine)
+        });
+        users
+    }
+
     /// An image's name may be too long for a file's.
     fn path(&self, user: &User) -> PathBuf {
         let origin = match user.origin {
@@ -163,7 +228,9 @@ impl TokenFiles {
             return Err(io::Error::other("the folder has too many files"));
         }
 
-        let bytes = serde_json::to_vec(&TokenFile { token, boot_id: boot_id() })?;
+        let export = Some(user.image.clone());
+        let file = TokenFile { token, boot_id: boot_id(), export, is_machine: self.is_for_machines };
+        let bytes = serde_json::to_vec(&file)?;
         if self.is_durable(user) {
             write_durably(&path, &bytes, FILE_MODE, |_| Ok(()))
         } else {

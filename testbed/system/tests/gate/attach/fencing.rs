@@ -3,22 +3,53 @@
 use super::reconnecting::{assert_refused, choose, connect, service};
 use drystone::OpenMode;
 use placement::{Hold, key};
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
+use support_os::child::Child;
 use testbed_system::nbd::{Attached, Raw, answer, run, serving, spawn};
 use testbed_system::{TestCluster, binary, wait_until};
 use testbed_vhost_front::Front;
 
 const FENCED: &str = "stop the program and start it again";
 
+/// QEMU with the image open by NBD. After a restart of the service, it reconnects only with its next request.
+struct Qemu {
+    child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Qemu {
+    fn start(served: &Attached) -> Self {
+        let socket = served.socket.display();
+        let disk = format!("driver=nbd,server.type=unix,server.path={socket},export=i,reconnect-delay=10");
+        let mut command = Command::new("qemu-io");
+        command.args(["--image-opts", &disk]).stdin(Stdio::piped()).stdout(Stdio::piped());
+
+        let mut child = Child(command.spawn().unwrap());
+        let lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
+        Self { child, lines }
+    }
+
+    fn writes(&mut self) -> bool {
+        self.child.0.stdin.as_mut().unwrap().write_all(b"write -P 1 0 4k\n").unwrap();
+        let mut lines = self.lines.by_ref().map(Result::unwrap);
+        lines.find(|line| line.contains("wrote") || line.contains("failed")).unwrap().contains("wrote")
+    }
+}
+
+/// Whether a program at this service may write to the image.
+fn can_write(served: &Attached) -> bool {
+    let mut write = Command::new("qemu-io");
+    write.args(["-f", "raw", "-c", "write -P 2 0 4k", &served.uri("i")]);
+    write.output().unwrap().status.success()
+}
+
 /// While the service is away another host writes to the image, and gives it back.
 fn lose_the_image(cluster: &TestCluster, served: &mut Attached) {
     served.end();
     let mut other = Attached::elsewhere(cluster);
-    let mut write = Command::new("qemu-io");
-    write.args(["-f", "raw", "-c", "write -P 2 0 4k", &other.uri("i")]);
-    wait_until("the image to be free", || write.output().unwrap().status.success());
+    wait_until("the image to be free", || can_write(&other));
     other.end();
     served.replace(cluster);
 }
@@ -32,31 +63,16 @@ fn nothing_of_a_stopped_holder_lands_once_it_is_replaced() {
 fn qemu_reconnects_by_nbd_unless_it_was_fenced() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     let mut served = Attached::start(&cluster);
-    let disk = format!(
-        "driver=nbd,server.type=unix,server.path={},export=i,reconnect-delay=10",
-        served.socket.display()
-    );
-    let mut qemu = Command::new("qemu-io")
-        .args(["--image-opts", &disk])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut lines = BufReader::new(qemu.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let mut writes = || {
-        qemu.stdin.as_mut().unwrap().write_all(b"write -P 1 0 4k\n").unwrap();
-        lines.find(|line| line.contains("wrote") || line.contains("failed")).unwrap().contains("wrote")
-    };
-    assert!(writes());
+    let mut qemu = Qemu::start(&served);
+    assert!(qemu.writes());
     served.replace(&cluster);
-    assert!(writes(), "a restart alone fences nobody");
+    assert!(qemu.writes(), "a restart alone fences nobody");
     lose_the_image(&cluster, &mut served);
     // Not even beside a new user, for whom the service holds the image again.
     let mut beside = Raw::connect(&served.socket, "i");
-    assert!(!writes());
+    assert!(!qemu.writes());
     assert_eq!(beside.read(0, 4096), Ok(vec![2; 4096]));
     run("qemu-io", &["-f", "raw", "-c", "write 0 4k", &served.uri("i")]);
-    qemu.kill().and_then(|()| qemu.wait()).unwrap();
 }
 
 #[test]
@@ -81,6 +97,89 @@ fn a_machine_reconnects_by_vhost_user_unless_it_was_fenced() {
     let socket = served.dir.path().join("i.sock");
     wait_until("the image's socket", || socket.exists());
     assert!(front.connect(&socket).is_err());
+}
+
+/// Restarts a service by its signal or by a crash, and waits until the new one holds the image.
+fn restart(cluster: &TestCluster, served: &mut Attached, crashes: bool) {
+    if crashes {
+        served.child.kill().and_then(|()| served.child.wait()).unwrap();
+    }
+    served.replace(cluster);
+
+    let mut admin = cluster.admin();
+    let hold_key = key::hold(admin.image("i").unwrap().id);
+    wait_until("the new service to hold the image", || {
+        admin
+            .value::<Hold>(&hold_key)
+            .unwrap()
+            .is_some_and(|hold| hold.program.pid == served.child.id() && !hold.free)
+    });
+}
+
+#[test]
+fn an_idle_nbd_client_keeps_its_image_through_restarts_until_it_ends() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let mut served = Attached::start(&cluster);
+    let other = Attached::elsewhere(&cluster);
+
+    let mut qemu = Qemu::start(&served);
+    assert!(qemu.writes());
+    for crashes in [false, true] {
+        restart(&cluster, &mut served, crashes);
+        assert!(!can_write(&other));
+    }
+    assert!(can_write(&served), "the programs of one host share an image");
+    assert!(!can_write(&other));
+    assert!(qemu.writes());
+
+    restart(&cluster, &mut served, false);
+    drop(qemu);
+    wait_until("the image to be free", || can_write(&other));
+}
+
+#[test]
+fn an_nbd_client_that_has_come_back_frees_its_image_by_closing_it() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let mut served = Attached::start(&cluster);
+    let other = Attached::elsewhere(&cluster);
+
+    let _before = Raw::connect(&served.socket, "i");
+    restart(&cluster, &mut served, true);
+    drop(Raw::connect(&served.socket, "i"));
+    wait_until("the image to be free", || can_write(&other));
+}
+
+#[test]
+fn a_machine_keeps_its_vhost_user_disk_from_all_others_until_it_has_come_back() {
+    const ASK_FOR_FEATURES: &str = "import socket, struct, sys, time
+machine = socket.socket(socket.AF_UNIX)
+while machine.connect_ex(sys.argv[1]):
+    time.sleep(0.01)
+try:
+    machine.send(struct.pack('III', 1, 1, 0))
+    print(len(machine.recv(20)))
+except ConnectionError:
+    print(0)";
+
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let mut served = Attached::for_machines(&cluster);
+    let other = Attached::elsewhere(&cluster);
+    let socket = served.dir.path().join("i.sock");
+    let serves_a_second_machine =
+        || run("python3", &["-c", ASK_FOR_FEATURES, socket.to_str().unwrap()]).trim() != "0";
+
+    let mut front = Front::new().unwrap();
+    let _before = served.plug(&mut front);
+    restart(&cluster, &mut served, true);
+    assert!(!can_write(&served) && !can_write(&other));
+    assert!(!serves_a_second_machine());
+
+    let connection = served.plug(&mut front);
+    front.submit(0, 0, Some(1));
+    assert!(answer(&mut front, &connection).1.is_some());
+
+    drop(connection);
+    wait_until("a second machine to get the disk", serves_a_second_machine);
 }
 
 /// Starts a service in namespaces of its own, after a line of shell.

@@ -1,0 +1,148 @@
+//! Holds images for the programs of the former service, until they reconnect or end.
+//!
+//! QEMU reconnects over NBD only with its next request, which on an idle disk can be hours away. Meanwhile another host could take the
+//! image, which fences a machine that is alive. And another machine of this host could take its vhost-user socket, which nothing fences.
+
+use super::tokens::{FormerUser, TokenFiles};
+use crate::Error;
+use attach_devices::{CallError, IoThreads, OpenImage};
+use attach_nbd::tokens::User;
+use client::{AdminError, OpenMode, UserHistory};
+use placement::key;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use support_os::process::spawn_thread;
+use wire::control::{MetaReply, MetaRequest};
+
+/// How long an image may stay held after its program has ended, or has come back and closed it.
+const LOOK: Duration = Duration::from_millis(250);
+/// The pause between two attempts to hold an image.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The hold for one program, which a thread of its own keeps.
+struct Reclaim {
+    user: User,
+    /// Tells the thread that the program is about to open the image itself.
+    is_back: Arc<AtomicBool>,
+    thread: JoinHandle<()>,
+}
+
+/// The holds for all programs that have not come back. Clones share them.
+#[derive(Clone, Default)]
+pub struct Reclaims(Arc<Mutex<Vec<Reclaim>>>);
+
+/// What the thread of a [`Reclaim`] works with.
+struct Holder {
+    former: FormerUser,
+    threads: IoThreads,
+    is_back: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
+}
+
+impl Reclaims {
+    /// Begins to open the images. Once `stop` is set, they are left held for the next service.
+    pub fn start(tokens: &TokenFiles, threads: &IoThreads, stop: &Arc<AtomicBool>) -> Result<Self, Error> {
+        let reclaims = Self::default();
+        for former in tokens.former_users() {
+            let user = former.user.clone();
+            let is_back = Arc::<AtomicBool>::default();
+            let holder =
+                Holder { former, threads: threads.clone(), is_back: is_back.clone(), stop: stop.clone() };
+
+            let thread = spawn_thread("reclaim", move || holder.run())?;
+            reclaims.lock().push(Reclaim { user, is_back, thread });
+        }
+        Ok(reclaims)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Reclaim>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Clears the way for a machine, which shares its hold with nobody. Fails if the image is held for another program.
+    pub fn hand_over(&self, user: &User) -> Result<(), Error> {
+        let mut reclaims = self.lock();
+        reclaims.retain(|reclaim| !reclaim.thread.is_finished());
+        if reclaims.iter().any(|reclaim| reclaim.user.image == user.image && reclaim.user != *user) {
+            return Err(Error::refused(
+                format!("use image '{}'", user.image),
+                "another program of this host has had it since before the service's restart, and still runs",
+            ));
+        }
+
+        let own = reclaims.extract_if(.., |reclaim| reclaim.user == *user).next();
+        drop(reclaims);
+        if let Some(Reclaim { is_back, thread, .. }) = own {
+            is_back.store(true, Ordering::Relaxed);
+            thread.thread().unpark();
+            // A thread that has panicked has dropped its image too.
+            let _ = thread.join();
+        }
+        Ok(())
+    }
+}
+
+impl Holder {
+    fn is_needed(&self) -> bool {
+        !self.is_back.load(Ordering::Relaxed) && !self.stop.load(Ordering::Relaxed) && self.former.is_away()
+    }
+
+    fn run(&self) {
+        let Some(image) = self.open() else { return };
+        while self.is_needed() {
+            std::thread::park_timeout(LOOK);
+        }
+
+        if self.stop.load(Ordering::Relaxed) {
+            return image.leave_held();
+        }
+        if self.is_back.load(Ordering::Relaxed) {
+            image.expect_reopening();
+        }
+        // If that fails, the service is ending.
+        let _ = image.give_back();
+    }
+
+    /// Waits out a migration, and a cluster that does not answer. Gives nothing for a program that would be refused itself.
+    fn open(&self) -> Option<OpenImage> {
+        let User { image: name, origin } = &self.former.user;
+
+        // An attempt is not called off for `is_back`, since its hold would arrive later, and be in the machine's way.
+        while self.is_needed() {
+            match self.try_open() {
+                Ok(Some(image)) => {
+                    tracing::info!(name, ?origin, "it is held until its program reconnects or ends");
+                    return Some(image);
+                }
+                Ok(None)
+                | Err(CallError::Cluster(
+                    AdminError::Unreachable { .. } | AdminError::NoAnswer { .. } | AdminError::OutcomeUnknown,
+                )) => std::thread::park_timeout(RETRY),
+                Err(error) => {
+                    tracing::info!(name, ?origin, "it is not held for its former program: {error}");
+                    return None;
+                }
+            }
+        }
+        None
+    }
+
+    /// Gives nothing during a migration. Its destination then keeps all new programs out, whereas those of this host could share a hold.
+    fn try_open(&self) -> Result<Option<OpenImage>, CallError> {
+        let FormerUser { user, token, is_machine, .. } = &self.former;
+        let history = UserHistory::Returning(*token);
+
+        let reader = self.threads.open_shared(&user.image, OpenMode::ReadOnly, history, &self.stop)?;
+        let admission_key = key::successor(reader.info.id);
+        let reply = reader.meta(MetaRequest::Range { prefix: admission_key.clone(), limit: 1 })?;
+        if matches!(reply, MetaReply::Range { items, .. } if items.iter().any(|item| item.key == admission_key))
+        {
+            return Ok(None);
+        }
+
+        let open = if *is_machine { IoThreads::open } else { IoThreads::open_shared };
+        open(&self.threads, &user.image, OpenMode::Exclusive, history, &self.stop).map(Some)
+    }
+}
