@@ -54,19 +54,24 @@ pub enum TenantPorts {
     /// No port at all.
     None,
     /// The ports of a range.
-    Range {
-        /// The lowest port.
-        first: u16,
-        /// The highest port.
-        last: u16,
-    },
+    Range(PortRange),
+}
+
+// It has a name of its own, because generators of clients fail on an anonymous object inside a variant.
+/// Consecutive ports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PortRange {
+    /// The lowest port.
+    pub first: u16,
+    /// The highest port.
+    pub last: u16,
 }
 
 impl TenantPorts {
     /// The range, if one is set.
     pub fn range(self) -> Option<RangeInclusive<u16>> {
         match self {
-            Self::Range { first, last } => Some(first..=last),
+            Self::Range(PortRange { first, last }) => Some(first..=last),
             Self::Any | Self::None => None,
         }
     }
@@ -81,7 +86,7 @@ impl std::fmt::Display for TenantPorts {
         match self {
             Self::Any => f.write_str("any"),
             Self::None => f.write_str("none"),
-            Self::Range { first, last } => write!(f, "{first}-{last}"),
+            Self::Range(PortRange { first, last }) => write!(f, "{first}-{last}"),
         }
     }
 }

@@ -11,7 +11,9 @@ use crate::plan::Plan;
 use crate::units::typed;
 use clap::Args;
 use meta::problems::why_shared_port_unanswered;
-use meta::s3_endpoint::{EndpointSettings, LABEL_BYTES_MAX, ProxyAddress, S3_ENDPOINT, TenantPorts};
+use meta::s3_endpoint::{
+    EndpointSettings, LABEL_BYTES_MAX, PortRange, ProxyAddress, S3_ENDPOINT, TenantPorts,
+};
 use meta::services::Record;
 use meta::txn::files::{DOMAIN_BYTES_MAX, FilesRefusal, USER_PORT_MIN, is_host_name};
 use meta::txn::{some_of, store_addresses};
@@ -103,7 +105,7 @@ fn parse_tenant_ports(text: &str) -> Option<TenantPorts> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let first = parse_port(first).filter(|first| *first >= USER_PORT_MIN)?;
     let last = parse_port(last).filter(|last| *last >= first)?;
-    Some(TenantPorts::Range { first, last })
+    Some(TenantPorts::Range(PortRange { first, last }))
 }
 
 /// Reads a value or `none`. `expected` says what else would have been right.
