@@ -187,7 +187,7 @@ fn allow_unknown_fields(schema: &mut Value) {
 }
 
 /// Rewrites each `oneOf` of string constants, which schemars makes of documented variants, as an `enum`. Generators of clients
-/// fail on the former. The variants' descriptions move into that of the whole.
+/// fail on the former. The variants' descriptions move into that of the whole. Beside variants of other types, the `enum` is one variant.
 fn simplify_enums(schema: &mut Value) {
     match schema {
         Value::Array(all) => all.iter_mut().for_each(simplify_enums),
@@ -197,6 +197,7 @@ fn simplify_enums(schema: &mut Value) {
 
     let Some(variants) = schema["oneOf"].as_array() else { return };
     let mut values = Vec::new();
+    let mut others = Vec::new();
     let mut lines = Vec::from_iter(schema["description"].as_str().map(str::to_owned));
     for variant in variants {
         match (&variant["const"], &variant["enum"]) {
@@ -205,8 +206,18 @@ fn simplify_enums(schema: &mut Value) {
                 lines.extend(variant["description"].as_str().map(|text| format!("- `{value}`: {text}")));
             }
             (_, Value::Array(all)) if variant["type"] == "string" => values.extend_from_slice(all),
-            _ => return,
+            _ => others.push(variant.clone()),
         }
+    }
+    if values.is_empty() {
+        return;
+    }
+
+    schema["description"] = lines.join("\n").into();
+    if !others.is_empty() {
+        others.insert(0, json!({ "type": "string", "enum": values }));
+        schema["oneOf"] = others.into();
+        return;
     }
 
     if let Some(keywords) = schema.as_object_mut() {
@@ -214,7 +225,6 @@ fn simplify_enums(schema: &mut Value) {
     }
     schema["type"] = "string".into();
     schema["enum"] = values.into();
-    schema["description"] = lines.join("\n").into();
 }
 
 /// Gives each route and each schema a line.
