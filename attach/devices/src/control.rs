@@ -7,11 +7,10 @@ use crate::workers::Workers;
 use attach_nbd::Attach;
 use attach_nbd::routes::{Route, Routes};
 use client::{
-    AdminDone, AdminError, AdminTicket, ClientCore, FencingToken, ImageHandle, ImageInfo, OpenMode,
-    UserHistory,
+    AdminDone, AdminError, ClientCore, FencingToken, ImageHandle, ImageInfo, OpenMode, UserHistory,
 };
+use reactor::Service;
 use reactor::backend::{CoreError, ForeignCore};
-use reactor::{Env, Service};
 use std::any::Any;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -50,6 +49,15 @@ pub(crate) fn wait_briefly(mut holds: impl FnMut() -> Result<bool, CallError>) -
         std::thread::park_timeout(LOOK);
     }
     Ok(false)
+}
+
+/// Whether the user of an image shares its hold with the service's NBD clients.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HoldSharing {
+    /// They are its rivals, as those of another host are.
+    Private,
+    /// They may use the image beside it.
+    Shared,
 }
 
 /// The I/O threads of a process for one cluster. It is cheap to clone.
@@ -110,34 +118,18 @@ impl IoThreads {
         name: &str,
         mode: OpenMode,
         history: UserHistory,
+        sharing: HoldSharing,
         stop: &AtomicBool,
-    ) -> Result<OpenImage, CallError> {
-        self.open_by(name, stop, move |client, env, name| client.reopen_private(env, name, mode, history))
-    }
-
-    /// The same for a user that shares its hold with the service's NBD clients.
-    pub fn open_shared(
-        &self,
-        name: &str,
-        mode: OpenMode,
-        history: UserHistory,
-        stop: &AtomicBool,
-    ) -> Result<OpenImage, CallError> {
-        self.open_by(name, stop, move |client, env, name| client.reopen(env, name, mode, history))
-    }
-
-    fn open_by(
-        &self,
-        name: &str,
-        stop: &AtomicBool,
-        start: impl FnOnce(&mut ClientCore, &mut dyn Env, &str) -> AdminTicket + Send + 'static,
     ) -> Result<OpenImage, CallError> {
         let thread = self.thread_of(name);
         let (sender, opened) = channel();
 
         let name = name.to_owned();
         thread.clone().post(move |scope| {
-            let ticket = start(scope.client, scope.env, &name);
+            let ticket = match sharing {
+                HoldSharing::Private => scope.client.reopen_private(scope.env, &name, mode, history),
+                HoldSharing::Shared => scope.client.reopen(scope.env, &name, mode, history),
+            };
             let on_result = move |client: &ClientCore, done| {
                 if let AdminDone::Opened { result, .. } = done {
                     // An image for which nobody waits any more is dropped, and so closed.

@@ -22,7 +22,7 @@ mod usage;
 pub mod vhost;
 mod workers;
 
-pub use control::{CallError, IoThreads, OpenImage};
+pub use control::{CallError, HoldSharing, IoThreads, OpenImage};
 pub use io_thread::{Commands, IoLoop};
 pub use memory::Mapping;
 pub use usage::{Meter, usages};

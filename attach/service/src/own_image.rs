@@ -1,7 +1,7 @@
 //! An image that a service of this host opens for one of its devices.
 
 use crate::Error;
-use attach_devices::{CallError, IoThreads, OpenImage};
+use attach_devices::{CallError, HoldSharing, IoThreads, OpenImage};
 use attach_nbd::tokens::why_refused;
 use client::{AdminError, UserHistory};
 use drystone::OpenMode;
@@ -44,7 +44,7 @@ pub fn open(
     history: UserHistory,
     stop: &AtomicBool,
 ) -> Result<OpenImage, Error> {
-    threads.open(name, mode.for_name(name), history, stop).map_err(|error| {
+    threads.open(name, mode.for_name(name), history, HoldSharing::Private, stop).map_err(|error| {
         let stale = match &error {
             CallError::Cluster(error) => history.token().and(why_refused(error)),
             CallError::ThreadEnded | CallError::Stopping => None,

@@ -5,7 +5,7 @@
 
 use super::tokens::{FormerUser, TokenFiles};
 use crate::Error;
-use attach_devices::{CallError, IoThreads, OpenImage};
+use attach_devices::{CallError, HoldSharing, IoThreads, OpenImage};
 use attach_nbd::tokens::User;
 use client::{AdminError, OpenMode, UserHistory};
 use placement::key;
@@ -133,8 +133,9 @@ impl Holder {
     fn try_open(&self) -> Result<Option<OpenImage>, CallError> {
         let FormerUser { user, token, is_machine, .. } = &self.former;
         let history = UserHistory::Returning(*token);
+        let open = |mode, sharing| self.threads.open(&user.image, mode, history, sharing, &self.stop);
 
-        let reader = self.threads.open_shared(&user.image, OpenMode::ReadOnly, history, &self.stop)?;
+        let reader = open(OpenMode::ReadOnly, HoldSharing::Shared)?;
         let admission_key = key::successor(reader.info.id);
         let reply = reader.meta(MetaRequest::Range { prefix: admission_key.clone(), limit: 1 })?;
         if matches!(reply, MetaReply::Range { items, .. } if items.iter().any(|item| item.key == admission_key))
@@ -142,7 +143,7 @@ impl Holder {
             return Ok(None);
         }
 
-        let open = if *is_machine { IoThreads::open } else { IoThreads::open_shared };
-        open(&self.threads, &user.image, OpenMode::Exclusive, history, &self.stop).map(Some)
+        let sharing = if *is_machine { HoldSharing::Private } else { HoldSharing::Shared };
+        open(OpenMode::Exclusive, sharing).map(Some)
     }
 }

@@ -56,7 +56,7 @@ impl FormerUser {
         Some(Self { user, token: file.token, is_machine: file.is_machine, process, path, modified })
     }
 
-    /// Whether it still runs, and has not opened the image again, which writes its file anew.
+    /// Whether it still runs, and has not opened the image again, which would rewrite its file.
     pub fn is_away(&self) -> bool {
         let modified = fs::metadata(&self.path).and_then(|metadata| metadata.modified());
         modified.is_ok_and(|modified| modified == self.modified) && !is_over(self.process)
