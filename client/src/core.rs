@@ -257,6 +257,11 @@ impl ClientCore {
         self.image(image).map_or(HoldNumber(0), |image| image.fence.number())
     }
 
+    /// Whether this client still holds an image, as far as it knows, and the image has been neither removed nor replaced.
+    pub fn is_holder(&self, handle: ImageHandle) -> bool {
+        self.image(handle).is_some_and(|image| image.fence.is_held() && !image.is_stale())
+    }
+
     /// Until when this client surely holds a volume; `None` when it has lost it, or never held it.
     #[doc(hidden)]
     pub fn held_until(&self, handle: ImageHandle) -> Option<Mono> {

@@ -249,6 +249,12 @@ impl OpenImage {
         });
     }
 
+    /// See [`ClientCore::is_holder`].
+    pub fn is_held(&self) -> bool {
+        let handle = self.handle;
+        self.thread.call(move |scope| scope.client.is_holder(handle)).unwrap_or(false)
+    }
+
     /// See [`ClientCore::expect_reopening`].
     pub fn expect_reopening(&self) {
         let handle = self.handle;

@@ -1,6 +1,7 @@
 //! The back end's own channel to QEMU, for the one message that says that the disk's configuration has changed. The crate `vhost`
 //! cannot send that message and keeps the channel to itself, so a copy of its descriptor is taken before the crate reads it.
 
+use rustix::io::retry_on_intr;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlags, recvmsg, send};
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -22,7 +23,8 @@ pub fn receive(stream: &UnixStream, flags: RecvFlags) -> io::Result<([u8; HEADER
     let (mut header, mut space) =
         ([0; HEADER_BYTES], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
     let mut beside = RecvAncillaryBuffer::new(&mut space);
-    recvmsg(stream, &mut [IoSliceMut::new(&mut header)], &mut beside, flags | RecvFlags::CMSG_CLOEXEC)?;
+    let flags = flags | RecvFlags::CMSG_CLOEXEC;
+    retry_on_intr(|| recvmsg(stream, &mut [IoSliceMut::new(&mut header)], &mut beside, flags))?;
     let file = beside.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,

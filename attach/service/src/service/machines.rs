@@ -183,10 +183,8 @@ impl Setup {
         let origin = pid.map_or(Origin::Address(Ipv4Addr::UNSPECIFIED.into()), Origin::Process);
         let user = User { origin, image: name.to_owned() };
         let history = self.tokens.history(&user);
-        let opened = self
-            .reclaims
-            .hand_over(&user)
-            .and_then(|()| own_image::open(&self.threads, name, OpenMode::Exclusive, history, &self.stop));
+        let open = || own_image::open(&self.threads, name, OpenMode::Exclusive, history, &self.stop);
+        let opened = self.reclaims.hand_over(&user).and_then(|held| held.map_or_else(open, Ok));
         match opened.and_then(|image| Ok((serial(&image, name)?, image))) {
             Ok((serial, image)) => {
                 tracing::info!(name, "a virtual machine uses it");

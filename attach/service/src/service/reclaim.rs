@@ -9,6 +9,7 @@ use attach_devices::{CallError, HoldSharing, IoThreads, OpenImage};
 use attach_nbd::tokens::User;
 use client::{AdminError, OpenMode, UserHistory};
 use placement::key;
+use rustix::process::Pid;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -24,9 +25,11 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The hold for one program, which a thread of its own keeps.
 struct Reclaim {
     user: User,
-    /// Tells the thread that the program is about to open the image itself.
+    process: Pid,
+    /// Tells the thread that the program is back as a machine.
     is_back: Arc<AtomicBool>,
-    thread: JoinHandle<()>,
+    /// It ends with the image if the machine is to have it.
+    thread: JoinHandle<Option<OpenImage>>,
 }
 
 /// The holds for all programs that have not come back. Clones share them.
@@ -47,12 +50,13 @@ impl Reclaims {
         let reclaims = Self::default();
         for former in tokens.former_users() {
             let user = former.user.clone();
+            let process = former.process;
             let is_back = Arc::<AtomicBool>::default();
             let holder =
                 Holder { former, threads: threads.clone(), is_back: is_back.clone(), stop: stop.clone() };
 
             let thread = spawn_thread("reclaim", move || holder.run())?;
-            reclaims.lock().push(Reclaim { user, is_back, thread });
+            reclaims.lock().push(Reclaim { user, process, is_back, thread });
         }
         Ok(reclaims)
     }
@@ -61,26 +65,28 @@ impl Reclaims {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Clears the way for a machine, which shares its hold with nobody. Fails if the image is held for another program.
-    pub fn hand_over(&self, user: &User) -> Result<(), Error> {
+    /// Gives a machine the image that is held for it, so that no other host can take it in between. Without one, the machine has to
+    /// open the image itself. Fails if the image is held for another program.
+    pub fn hand_over(&self, user: &User) -> Result<Option<OpenImage>, Error> {
         let mut reclaims = self.lock();
         reclaims.retain(|reclaim| !reclaim.thread.is_finished());
-        if reclaims.iter().any(|reclaim| reclaim.user.image == user.image && reclaim.user != *user) {
-            return Err(Error::refused(
-                format!("use image '{}'", user.image),
-                "another program of this host has had it since before the service's restart, and still runs",
-            ));
+        let is_rival = |reclaim: &&Reclaim| reclaim.user.image == user.image && reclaim.user != *user;
+        if let Some(rival) = reclaims.iter().find(is_rival) {
+            let why = format!(
+                "process {} of this host has had it since before the service's restart, and still runs",
+                rival.process
+            );
+            return Err(Error::refused(format!("use image '{}'", user.image), why));
         }
 
         let own = reclaims.extract_if(.., |reclaim| reclaim.user == *user).next();
         drop(reclaims);
-        if let Some(Reclaim { is_back, thread, .. }) = own {
-            is_back.store(true, Ordering::Relaxed);
-            thread.thread().unpark();
-            // A thread that has panicked has dropped its image too.
-            let _ = thread.join();
-        }
-        Ok(())
+        let Some(Reclaim { is_back, thread, .. }) = own else { return Ok(None) };
+
+        is_back.store(true, Ordering::Relaxed);
+        thread.thread().unpark();
+        // A thread that has panicked has dropped its image too.
+        Ok(thread.join().ok().flatten())
     }
 }
 
@@ -89,20 +95,27 @@ impl Holder {
         !self.is_back.load(Ordering::Relaxed) && !self.stop.load(Ordering::Relaxed) && self.former.is_away()
     }
 
-    fn run(&self) {
-        let Some(image) = self.open() else { return };
-        while self.is_needed() {
+    fn run(&self) -> Option<OpenImage> {
+        let image = self.open()?;
+        while self.is_needed() && image.is_held() {
             std::thread::park_timeout(LOOK);
         }
 
         if self.stop.load(Ordering::Relaxed) {
-            return image.leave_held();
+            image.leave_held();
+            return None;
         }
         if self.is_back.load(Ordering::Relaxed) {
+            // A hold that was taken for an NBD client is shared, and a machine shares its hold with nobody.
+            if self.former.is_machine && image.is_held() {
+                return Some(image);
+            }
             image.expect_reopening();
         }
+
         // If that fails, the service is ending.
         let _ = image.give_back();
+        None
     }
 
     /// Waits out a migration, and a cluster that does not answer. Gives nothing for a program that would be refused itself.

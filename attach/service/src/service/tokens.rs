@@ -39,7 +39,7 @@ pub(crate) struct FormerUser {
     pub token: FencingToken,
     /// It came by vhost-user.
     pub is_machine: bool,
-    process: Pid,
+    pub process: Pid,
     path: PathBuf,
     modified: SystemTime,
 }

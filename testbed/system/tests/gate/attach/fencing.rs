@@ -99,6 +99,12 @@ fn a_machine_reconnects_by_vhost_user_unless_it_was_fenced() {
     assert!(front.connect(&socket).is_err());
 }
 
+fn hold_record(cluster: &TestCluster) -> Hold {
+    let mut admin = cluster.admin();
+    let hold_key = key::hold(admin.image("i").unwrap().id);
+    admin.value(&hold_key).unwrap().unwrap()
+}
+
 /// Restarts a service by its signal or by a crash, and waits until the new one holds the image.
 fn restart(cluster: &TestCluster, served: &mut Attached, crashes: bool) {
     if crashes {
@@ -106,13 +112,9 @@ fn restart(cluster: &TestCluster, served: &mut Attached, crashes: bool) {
     }
     served.replace(cluster);
 
-    let mut admin = cluster.admin();
-    let hold_key = key::hold(admin.image("i").unwrap().id);
     wait_until("the new service to hold the image", || {
-        admin
-            .value::<Hold>(&hold_key)
-            .unwrap()
-            .is_some_and(|hold| hold.program.pid == served.child.id() && !hold.free)
+        let hold = hold_record(cluster);
+        hold.program.pid == served.child.id() && !hold.free
     });
 }
 
@@ -174,12 +176,38 @@ except ConnectionError:
     assert!(!can_write(&served) && !can_write(&other));
     assert!(!serves_a_second_machine());
 
+    let held = hold_record(&cluster);
     let connection = served.plug(&mut front);
     front.submit(0, 0, Some(1));
     assert!(answer(&mut front, &connection).1.is_some());
+    assert_eq!(hold_record(&cluster).number, held.number, "the image was not free for a moment");
 
     drop(connection);
     wait_until("a second machine to get the disk", serves_a_second_machine);
+}
+
+#[test]
+fn a_hold_for_a_machine_that_is_away_ends_when_its_image_is_taken_or_rolled_back() {
+    for is_taken in [true, false] {
+        let cluster = TestCluster::with_image(1, 1 << 20);
+        let mut served = Attached::for_machines(&cluster);
+        let other = Attached::elsewhere(&cluster);
+        cluster.ok(&["snap", "create", "i@before"]);
+
+        let mut front = Front::new().unwrap();
+        let _before = served.plug(&mut front);
+        restart(&cluster, &mut served, true);
+        if is_taken {
+            drop(cluster.client().open("i", OpenMode::TakeOver).unwrap());
+        } else {
+            cluster.ok(&["snap", "rollback", "i@before", "--force"]);
+        }
+
+        let mut remove = cluster.command(&["image", "rm", "i", "--dry-run"]);
+        wait_until("the image to be unused", || remove.output().unwrap().status.success());
+        assert!(front.connect(&served.dir.path().join("i.sock")).is_err());
+        wait_until("the image to be free", || can_write(&other));
+    }
 }
 
 /// Starts a service in namespaces of its own, after a line of shell.
