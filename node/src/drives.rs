@@ -24,6 +24,7 @@ use meta::txn::{counted, put};
 use placement::{Disk, Live, Node, Slice, key, layout};
 use rustix::fs::{Access, access};
 use std::fs::OpenOptions;
+use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use support_os::paths::{absolute, directory_of};
 use wire::control::MetaRequest;
@@ -142,6 +143,56 @@ impl NewDisk {
         Some(self.kept()?.fast?.ssd)
     }
 
+    /// Refuses a drive that is not there, which a plan would take for one without space.
+    fn check_exists(&self) -> Result<(), Error> {
+        if self.file.create.is_some() || self.disk.exists() {
+            return Ok(());
+        }
+        disks::lock(&self.disk).map(drop)
+    }
+
+    /// Refuses a drive of this host for a running node of another, which could not open it. Returns a warning where that may yet work:
+    /// hosts can share a file, and a drive can be carried to a host that is down.
+    fn check_host(
+        &self,
+        cluster: &mut Cluster,
+        current: &ClusterState,
+        node: NodeId,
+    ) -> Result<Option<String>, Error> {
+        let Some((own, other)) = self.differing_hosts(cluster.id()?, current, node) else { return Ok(None) };
+        let path = self.disk.display();
+        let fact = format!("node {node} runs on {other}, and this is {own}");
+
+        let is_file = self.disk.is_file() || self.file.create.is_some();
+        if is_file || !is_up(cluster, node)? {
+            return Ok(Some(format!("{fact}: {other} has to find this very disk at {path}")));
+        }
+        Err(Error::refused(
+            format!("give {path} to node {node}"),
+            format!("{fact}: run this command on {other}"),
+        ))
+    }
+
+    /// The hosts of the configured node and of `node`, if the latter surely runs elsewhere.
+    fn differing_hosts<'a>(
+        &self,
+        cluster: ClusterId,
+        current: &'a ClusterState,
+        node: NodeId,
+    ) -> Option<(&'a str, &'a str)> {
+        let config = self.read_config().filter(|config| config.cluster.id == Some(cluster))?;
+        let own = current.view.nodes().get(&config.node.id?)?;
+        let other = current.view.nodes().get(&node)?;
+
+        // The nodes of a trial on one machine have different host names.
+        let has_address = UdpSocket::bind((other.control.ip(), 0)).is_ok();
+        (own.host != other.host && !has_address).then_some((&own.host, &other.host))
+    }
+
+    fn read_config(&self) -> Option<ConfigFile> {
+        ConfigFile::read(&config::find(self.config.as_deref())?).ok()
+    }
+
     /// Refuses what preparing it at `path` would refuse, and writes nothing. The shares of the disks `freed` count as free.
     /// Returns the identity that it has, or one like that which it gets.
     fn foresee(
@@ -215,7 +266,12 @@ pub fn add(
         return Err(Error::refused(what(), why));
     }
     let current = ClusterState::read(cluster)?;
+    let host_warning = args.check_host(cluster, &current, node)?;
+    args.check_exists()?;
     let (mut plan, after) = Plan::of(what(), &current, &pretend(&current, node, args, args.slices(), None)?)?;
+    if let Some(warning) = host_warning {
+        plan.warn(warning);
+    }
     let known = admin::layout::placement_notes(&current);
     plan.effects
         .extend(admin::layout::placement_notes(&after).into_iter().filter(|note| !known.contains(note)));
@@ -263,12 +319,18 @@ pub fn replace(
     Retire::ROLE.check(cluster)?;
     let current = ClusterState::read(cluster)?;
     let old = disk_to_replace(&current, going, args)?;
+    check_for_namesake(&current, going, &old)?;
+    let host_warning = args.check_host(cluster, &current, old.node)?;
+    args.check_exists()?;
     let usual = if args.is_hard_disk() { 1 } else { old.disk.slices.len() };
     let slices = args.slices.map_or(usual, |slices| slices as usize);
     let with_new = pretend(&current, old.node, args, slices, Some(old.disk.uuid))?;
     let mut plan = going
         .plan_on(&ClusterState::from_keys(current.keys.after(&with_new), current.roster.clone())?, &old)?;
     plan.what = format!("replace {} by {}", old.name(), args.disk.display());
+    if let Some(warning) = host_warning {
+        plan.warn(warning);
+    }
     plan.effects
         .extend(args.overwrite.then(|| format!("whatever is on {} is destroyed", args.disk.display())));
     let behind = current.view.layout.disks.get(&old.disk.uuid).and_then(|traits| traits.behind);
@@ -344,6 +406,23 @@ fn disk_to_replace(current: &ClusterState, going: &Retire, args: &NewDisk) -> Re
     let resolve = |node| retirement::resolve_disk(current, &going.disk, node);
     let own_node = going.node.or_else(|| node_of(args).ok());
     Ok(resolve(own_node).or_else(|_| resolve(going.node))?)
+}
+
+/// A good disk is refused anyway. If another host has one under the same path that does not serve, `--force` alone would be bad advice.
+fn check_for_namesake(current: &ClusterState, going: &Retire, old: &ResolvedDisk) -> Result<(), Error> {
+    if !old.is_in_service || going.force {
+        return Ok(());
+    }
+
+    let is_namesake = |disk: &DiskStatus| disk.path == going.disk && (!disk.up || disk.slices_failed > 0);
+    let Some(DiskStatus { disk, host, .. }) = current.disks().into_iter().find(is_namesake) else {
+        return Ok(());
+    };
+    let why = format!(
+        "it serves; --force gives up its copies although they are good. If you mean disk {disk} on {host}, which has the \
+         same path and does not serve, run this command there"
+    );
+    Err(Error::refused(format!("retire {}", old.name()), why))
 }
 
 /// The request for the very disk that was found: its path may lead to another one by then.
@@ -424,8 +503,7 @@ fn pretend(
 }
 
 fn node_of(args: &NewDisk) -> Result<NodeId, Error> {
-    let configured = || ConfigFile::read(&config::find(args.config.as_deref())?).ok()?.node.id;
-    configured().ok_or_else(|| {
+    args.read_config().and_then(|config| config.node.id).ok_or_else(|| {
         Error::refused(format!("add {}", args.disk.display()), "to which node? Give --node or --config")
     })
 }

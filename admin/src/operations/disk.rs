@@ -114,7 +114,7 @@ fn wait_until_opened(
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Retire {
-    /// The disk: its identity, or its path on its node, as `disk ls` shows them.
+    /// The disk: its whole identity, its path or HOST:PATH, as `disk ls` shows them.
     pub disk: String,
     /// The disk's node, when a path alone says too little.
     #[arg(long, value_name = "ID")]

@@ -38,7 +38,7 @@ pub(super) const OPERATIONS: &[Definition] = &[
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcceptDisk {
-    /// The disk: its identity, or its path on its node, as `disk ls` shows them.
+    /// The disk: its whole identity, its path or HOST:PATH, as `disk ls` shows them.
     pub disk: String,
     /// The disk's node, when a path alone says too little.
     #[arg(long, value_name = "ID")]

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use support_os::ports::free_ports;
 use testbed_system::disk_rig::*;
-use testbed_system::hosts::{Host, isolated};
+use testbed_system::hosts::{Host, assert_says, in_network, isolated, run};
 use testbed_system::stepwise::Stepwise;
 use testbed_system::{DISK_BYTES, TestCluster, failure, sparse_copy, use_short_leases, wait_until};
 
@@ -435,5 +435,68 @@ fn a_path_that_all_hosts_have_names_the_disk_of_the_host_that_replaces_it() {
         hosts[1].ok(&format!("disk replace {PATH} b --force --yes"));
         let listed = hosts[0].json("disk ls").to_string();
         assert!(listed.contains(&kept) && !listed.contains(&replaced), "{listed}");
+    });
+}
+
+/// Two running hosts of one cluster, each in a network namespace with its index as name, and with a disk at this path.
+fn hosts_apart(path: &str) -> [Host; 2] {
+    for line in ["mount -t tmpfs none /run", "ip netns add 0", "ip netns add 1"] {
+        run(line);
+    }
+    run("ip link add eth0 netns 0 type veth peer name eth0 netns 1");
+
+    let mut hosts = [Host::new(1), Host::new(2)];
+    for (index, host) in hosts.iter_mut().enumerate() {
+        host.address = format!("192.0.2.{}", index + 1);
+        for line in
+            ["link set lo up", "link set eth0 up", &format!("address add {}/24 dev eth0", host.address)]
+        {
+            run(&format!("ip -n {index} {line}"));
+        }
+    }
+
+    let [first, second] = &mut hosts;
+    let token = in_network(0, || first.create(&format!("--voters 1 --disk {path}")));
+    in_network(0, || first.start());
+    let join = second.setup(&format!("join {} --token {token} --disk {path}", first.address));
+    in_network(1, || second.ok(&join));
+    in_network(1, || second.start());
+    hosts
+}
+
+#[test]
+fn a_drive_for_the_node_of_another_host_is_refused_before_anything_changes() {
+    // Each host's programs run in a directory of their own.
+    const PATH: &str = "/proc/self/cwd/a";
+    const DRIVE: &str = "/dev/disk/by-id/nvme-ONLY-ON-H2";
+    const WARNING: &str = "WARNING: node 2 runs on h2, and this is h1";
+
+    use_short_leases();
+    isolated(|| {
+        let [first, mut second] = hosts_apart(PATH);
+        let other = second.json("disk info a")[0]["disk"].as_str().unwrap().to_owned();
+
+        in_network(0, || {
+            first.refuses(&format!("disk replace {other} {DRIVE} --force --yes"), "run this command on h2");
+            first.refuses(&format!("disk add {DRIVE} --node 2 --yes"), "run this command on h2");
+            assert_says(&first.ok("disk ls"), &other);
+
+            // Hosts may share a file system.
+            assert_says(&first.ok("disk add b --node 2 --dry-run"), WARNING);
+
+            for line in
+                [format!("disk replace {PATH} {DRIVE} --force --yes"), format!("disk add {DRIVE} --yes")]
+            {
+                let said = failure(first.command(&line));
+                assert!(said.contains("does not exist") && !said.contains("plan:"), "{said}");
+            }
+        });
+
+        in_network(1, || second.stop());
+        in_network(0, || {
+            wait_until("the node to be down", || first.json("disk ls").to_string().contains("\"up\":false"));
+            assert_says(&first.ok(&format!("disk replace {other} b --dry-run")), WARNING);
+            first.refuses(&format!("disk replace {PATH} b --yes"), &format!("disk {other} on h2"));
+        });
     });
 }
