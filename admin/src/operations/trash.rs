@@ -167,8 +167,14 @@ impl Operation for Remove {
     type Reply = Removal;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
-        let name = find(cluster, &self.entry)?.image.name;
-        image::Remove { name, force: true }.plan(cluster, context)
+        let entry = find(cluster, &self.entry)?;
+        let remove = image::Remove { name: entry.image.name.clone(), force: true };
+
+        let mut planned = remove.plan(cluster, context)?;
+        let (Planned::Proceed(_, plan) | Planned::Confirm(_, plan) | Planned::Finished(_, plan)) =
+            &mut planned;
+        plan.extend([format!("its name was {}", former_name(&entry))]);
+        Ok(planned)
     }
 
     fn apply(

@@ -183,6 +183,15 @@ fn activate(
 }
 
 impl RestoreImages {
+    /// A volume's prefix says what it is, so its new name needs the same one.
+    fn check_name(&self, entry: &Entry) -> Result<(), Error> {
+        let Some(name) = self.name.as_deref().filter(|name| !name.contains('/')) else { return Ok(()) };
+        let Some(kind) = files::Kind::of(entry.name()) else { return Ok(()) };
+
+        let why = format!("that is a disk's name: give --as {}{name}", kind.prefix());
+        Err(Error::refused(format!("restore {} as {name}", entry.name()), why))
+    }
+
     /// Returns the steps, parents first, and the names that are taken at the destination.
     fn steps(
         &self,
@@ -282,6 +291,7 @@ impl Operation for RestoreImages {
             "there is no standby with such a point: see `drystone backup ls`",
         )?;
         require(self.name.is_none() || count == 1, "give several images one name", "name one image")?;
+        choice.all().try_for_each(|chosen| self.check_name(chosen.entry))?;
 
         let contact = contact_of(&self.to, key_of(self.to_key_file.as_deref(), self.to_key.as_ref())?)?;
         let mut destination = contact.connect()?;

@@ -154,10 +154,9 @@ fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     second.run("backup run j");
     assert_eq!(second.data("status")["health"], "ok");
 
-    second.run(&format!(
-        "backup restore j fs/home --as fs/old --yes --to {}",
-        first.cluster.fleet.cluster_flag()
-    ));
+    let restore = format!("backup restore j fs/home --to {}", first.cluster.fleet.cluster_flag());
+    second.refuses(&format!("{restore} --as old --dry-run"), "invalid", "--as fs/old");
+    second.run(&format!("{restore} --as fs/old --yes"));
     assert_eq!(first.cluster.data("fs info old")["state"], "stopped");
     first.cluster.run("fs rm old --yes --force");
 

@@ -168,6 +168,7 @@ fn labels_and_snapshots_follow_an_image_through_renaming_and_the_trash() {
     assert_eq!(cluster.data("trash restore a back")["labels"], json!({"owner": "bo"}));
     cluster.assert_holds("back@two", &pattern(1, MIB));
     cluster.run("trash mv back");
+    assert_says(&cluster.run("trash rm back --dry-run"), "its name was back");
     cluster.run("trash rm back");
     wait_until("all records to go", || cluster.records().is_empty());
 }
