@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 from browser import act, button, confirm, open_dialog, region, snippet, upload, visit
-from rig import MARKUP, fetch
+from rig import MARKUP, fetch, until
 
 MIB = 1 << 20
 
@@ -73,7 +73,8 @@ def test_a_volume_is_cloned_rolled_back_and_restored(page, cluster, kind):
     confirm(dialog, "snap rollback", destroys=name)
     confirm(dialog, f"{kind} start")
     expect(dialog).to_be_hidden()
-    assert states()[name] == "served"
+    # `fs start` returns before a service has taken the lead.
+    until(lambda: states()[name] == "served")
 
     act(page, "Stop", f"{kind} stop")
     expect(page.locator("main")).to_contain_text("It is stopped")
