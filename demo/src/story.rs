@@ -20,7 +20,7 @@ use admin::health::ClusterStatus;
 use admin::scrape::{NodeAddresses, data_core_sum, scrape};
 use admin::units::ByteSize;
 use meta::txn::PoolSpec;
-use reactor::backend::Backend;
+use reactor::backend::{Backend, DiskFile, DiskOpenError};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -375,6 +375,24 @@ impl<'a> Demo<'a> {
         })
     }
 
+    /// The kernel keeps a killed process's locks until its last I/O has ended. On a busy machine that takes longer than a starting
+    /// node waits, and here no systemd starts the node once more.
+    fn wait_for_victims_locks(&self) -> Result<(), Error> {
+        let node = self.fleet.nodes.get(VICTIM).ok_or(Error::NoCluster)?;
+        let deadline = Deadline::after(STEP_LIMIT);
+
+        for path in [&node.disk, &node.dir.join("meta")] {
+            // Each attempt waits a moment by itself.
+            while matches!(DiskFile::open(path), Err(DiskOpenError::InUse(_))) {
+                self.stop.check()?;
+                if deadline.passed() {
+                    return Err(Error::timed_out(format!("the lock on {}", path.display()), STEP_LIMIT));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// The longest operation while it died.
     fn death_of_a_node(&mut self) -> Result<Duration, Error> {
         let coded = self.begin_coded_writes()?;
@@ -393,6 +411,7 @@ impl<'a> Demo<'a> {
             }
             if !restarted && elapsed >= RESTART_AFTER {
                 restarted = true;
+                demo.wait_for_victims_locks()?;
                 demo.fleet.spawn(VICTIM)?;
                 demo.say(&format!("      node {victim} started again"))?;
             }

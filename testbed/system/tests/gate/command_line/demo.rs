@@ -2,8 +2,11 @@
 //! with all its figures is what `make demo` shows in every CI run.)
 
 use rustix::process::{Pid, Signal, kill_process};
+use std::fs::File;
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::process::wait_for_exit;
 use testbed_system::kept_demo::{KeptDemo, nothing_is_left, processes_about};
@@ -33,10 +36,36 @@ fn interrupted_at(at: &str, signal: Signal) -> String {
     last
 }
 
+/// Keeps the disk of the demonstration's victim locked after its death, as the kernel of a busy machine does.
+#[allow(clippy::disallowed_methods, reason = "the delay is the fault")]
+fn delay_release_of_disk(base: &Path) {
+    /// Longer than the demonstration's pause and the node's own patience together.
+    const DELAY: Duration = Duration::from_secs(6);
+
+    let locked_by_node = || {
+        let node = base.read_dir().ok()?.next()?.ok()?.path().join("node2");
+        let disk = File::open(node.join("disk")).ok().filter(|_| node.join("log").exists())?;
+        disk.try_lock().is_err().then_some(disk)
+    };
+    let mut disk = None;
+    wait_until("the node to lock its disk", || {
+        disk = locked_by_node();
+        disk.is_some()
+    });
+
+    let disk = disk.unwrap();
+    disk.lock().unwrap();
+    std::thread::sleep(DELAY);
+}
+
 #[test]
 fn a_kept_cluster_that_is_ended_in_order_is_no_failure() {
     let dir = temp_dir();
+    let base = dir.path().to_owned();
+    let delay = std::thread::spawn(move || delay_release_of_disk(&base));
     let kept = KeptDemo::start(dir.path());
+    delay.join().unwrap();
+
     for words in [
         "on the 2+1 pool: 16384 operations, all verified",
         "rebuilt shards: 8192 blocks verified",
