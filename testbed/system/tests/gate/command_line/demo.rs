@@ -61,10 +61,10 @@ fn delay_release_of_disk(base: &Path) {
 #[test]
 fn a_kept_cluster_that_is_ended_in_order_is_no_failure() {
     let dir = temp_dir();
-    let base = dir.path().to_owned();
-    let delay = std::thread::spawn(move || delay_release_of_disk(&base));
-    let kept = KeptDemo::start(dir.path());
-    delay.join().unwrap();
+    let kept = std::thread::scope(|scope| {
+        scope.spawn(|| delay_release_of_disk(dir.path()));
+        KeptDemo::start(dir.path())
+    });
 
     for words in [
         "on the 2+1 pool: 16384 operations, all verified",
