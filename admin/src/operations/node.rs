@@ -38,6 +38,10 @@ pub struct Drain {
     #[arg(long)]
     #[serde(default)]
     pub primaries_only: bool,
+    /// Move what fits, even if the node cannot become empty. It must not be taken away then.
+    #[arg(long, conflicts_with_all = ["primaries_only", "wait"])]
+    #[serde(default)]
+    pub partial: bool,
     /// Return when the node has given everything away, or fail after this time, like 10m.
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = fields::DRAIN_WAIT)]
     pub wait: Option<Wait>,
@@ -83,7 +87,6 @@ impl Drain {
         let drain =
             placement::Drain { scope, since_ms: wall_ms(), downtime_s: self.downtime.map(|time| time.0) };
 
-        // Scripts drain before a restart, also where copies have nowhere to go. Only `--wait` asks for an empty node.
         // Any other error comes up again when the transaction is built below.
         let shortfall = match nodes::drain(&current.keys, node, &drain) {
             Err(why @ (AdminError::NoRoom { .. } | AdminError::TooFull { .. })) if self.wait.is_none() => {
@@ -93,6 +96,12 @@ impl Drain {
         };
 
         if let Some(why) = &shortfall {
+            if !self.partial {
+                let advice =
+                    format!("{why}. Before a restart, give --primaries-only; --partial moves what fits");
+                return Err(Error::refused(format!("empty node {node}"), advice));
+            }
+
             context.note(&format!(
                 "WARNING: {why}\nWARNING: node {node} will not become empty, and must not be taken away"
             ));

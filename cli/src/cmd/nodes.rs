@@ -35,7 +35,7 @@ pub enum NodeCommand {
   drystone node drain --rack r1 --downtime 4h --wait    before a whole rack is switched off
 
 Clients notice nothing. A drain of everything also moves the node's vote. Where the other nodes have no room
-it is refused with --wait, and moves what fits without. A drain continues without this command: `drystone tasks`
+it is refused, unless --partial moves what fits. A drain continues without this command: `drystone tasks`
 shows it, `drystone node undrain` ends it.")]
     Drain(WithConsent<NodeOrDomain<node::Drain>>),
     /// End a drain: the node gets its share of primaries and copies again

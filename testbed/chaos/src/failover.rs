@@ -124,8 +124,8 @@ impl Bench {
             Kind::Cut => self.rig.net.cut(victim)?,
             Kind::Stop => self.rig.stop_node(victim)?,
             Kind::Drain => {
-                // Of three nodes none can take the copies of another: its primaries go all the same.
-                self.rig.command(&["node", "drain", &(victim + 1).to_string()])?;
+                // Of three nodes none can take the copies of another.
+                self.rig.command(&["node", "drain", &(victim + 1).to_string(), "--primaries-only"])?;
             }
             Kind::Power => {
                 for index in 0..self.rig.nodes() {

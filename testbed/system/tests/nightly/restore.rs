@@ -48,7 +48,7 @@ fn go_on(cluster: &TestCluster, contents: &mut Contents) {
     fill(cluster, contents, "b", 4 << 20);
     cluster.ok(&["image", "rm", "gone"]);
     contents.remove("gone");
-    cluster.ok(&["node", "drain", "3"]);
+    cluster.ok(&["node", "drain", "3", "--partial"]);
     wait_until("the copies of pool two to leave node 3", || {
         let slices = cluster.ok(&["--json", "meta", "get", "/nodes/0000000003"]);
         let ids: Vec<serde_json::Value> = serde_json::from_str(&slices).unwrap();

@@ -74,7 +74,7 @@ impl Year {
         let node = self.any(&hosts);
         let disk = view.nodes()[&NodeId(node)].disks.first().map(|disk| disk.uuid).unwrap_or_default();
         match kind {
-            0 => format!("node drain {node}"),
+            0 => format!("node drain {node} --partial"),
             1 => format!("node drain {node} --primaries-only"),
             2 | 3 => format!(
                 "node undrain {}",

@@ -31,7 +31,7 @@ fn a_request_with_the_same_key_takes_effect_once() {
 #[test]
 fn an_answer_has_the_warnings_of_the_command() {
     let rig = ApiRig::closed(1);
-    let answer = rig.admin().post("node/drain", json!({"node": 1}));
+    let answer = rig.admin().post("node/drain", json!({"node": 1, "partial": true}));
     assert!(
         answer.status == 200 && answer.head.contains("drystone-note: warning: cannot drain"),
         "{}",

@@ -137,12 +137,13 @@ fn a_drain_that_has_no_room_is_refused_and_leaves_no_mark() {
     let limit = LIMIT.as_secs().to_string();
     let said = cluster.fails(&["node", "drain", "1", "--wait", &limit]);
     assert!(said.contains("pool p keeps its copies there: 3 copies need 3 different hosts"), "{said}");
+    assert!(cluster.fails(&["node", "drain", "1"]).contains("--partial moves what fits"));
     assert_eq!(node(&cluster, 1)["drain"], Value::Null);
-    cluster.ok(&["node", "drain", "1"]);
+    cluster.ok(&["node", "drain", "1", "--partial"]);
     assert_eq!(node(&cluster, 1)["drain"]["scope"], "primaries");
     // Beside a pool that can leave the node, whoever waits is told of the one that cannot.
     cluster.ok(&["pool", "create", "q", "--copies", "1", "--pgs", "8"]);
-    cluster.ok(&["node", "drain", "1"]);
+    cluster.ok(&["node", "drain", "1", "--partial"]);
     assert!(
         cluster.fails(&["node", "drain", "1", "--wait", &limit]).contains("pool p keeps its copies there")
     );
