@@ -88,6 +88,10 @@ pub struct SendImage {
     #[arg(long)]
     #[serde(default)]
     pub verify: bool,
+    /// Succeed even if the backup lacks data or names that the file system or store has lost.
+    #[arg(long)]
+    #[serde(default)]
+    pub skip_lost: bool,
     /// Make the target's image equal to what is sent, and keep its present contents in a snapshot. A new image gets its settings.
     #[arg(long)]
     #[serde(default)]
@@ -223,7 +227,14 @@ impl Operation for SendImage {
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, send: PlannedSend) -> ApplyResult<Self> {
-        run_jobs(cluster, context, &send.jobs)
+        let outcome = run_jobs(cluster, context, &send.jobs)?;
+
+        // What can be read is worth saving, so the run ends first. But a script must not take it for a whole backup.
+        if outcome.reply.is_incomplete && !self.skip_lost {
+            let why = "all that can be read was sent, but the source has lost data or names. Repair it, or give --skip-lost";
+            return Err(Error::refused(format!("make a whole backup of {}", self.image), why));
+        }
+        Ok(outcome)
     }
 }
 
@@ -259,6 +270,7 @@ fn run_jobs(
         let earlier = std::mem::replace(&mut report, result?);
         report.transfers.splice(..0, earlier.transfers);
         report.warnings.splice(..0, earlier.warnings);
+        report.is_incomplete |= earlier.is_incomplete;
     }
 
     for warning in &report.warnings {

@@ -405,6 +405,7 @@ impl<'a> SendSession<'a> {
         }
 
         if self.target_state.is_damaged && !self.job.dry_run {
+            self.report.is_incomplete = true;
             self.warn("the newest backup lacks data or names that its source has lost: the last backup from before the loss, if there is one, is not pruned");
         }
 
@@ -612,6 +613,8 @@ impl<'a> SendSession<'a> {
         if lost_bytes > 0
             && let Some((kind, name)) = meta::txn::files::split_volume_name(&self.image.name)
         {
+            self.report.is_incomplete = true;
+
             let check = format!("drystone {} check {}", kind.command(), meta::txn::last_word(name));
             self.warn(format!("{} cannot be read, and reading them fails in this backup too: `{check}` lists what is damaged", ByteSize(lost_bytes)));
         }

@@ -125,4 +125,7 @@ pub struct SendReport {
     pub kept_as: Option<String>,
     /// Conditions that need an administrator's attention.
     pub warnings: Vec<String>,
+    /// The backup lacks data or names that its source has lost.
+    #[serde(skip)]
+    pub is_incomplete: bool,
 }

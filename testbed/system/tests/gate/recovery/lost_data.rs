@@ -17,13 +17,16 @@ use testbed_system::trees::{BLOCK, MIB};
 use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 fn send(cluster: &TestCluster) -> Value {
-    cluster.data(&format!("image send fs/home --as fs/copy --to {}", cluster.fleet.cluster_flag()))
+    cluster
+        .data(&format!("image send fs/home --as fs/copy --skip-lost --to {}", cluster.fleet.cluster_flag()))
 }
 
 /// Returns the name of the new backup.
 fn backup_keeping_one(cluster: &TestCluster) -> String {
-    let sent = cluster
-        .data(&format!("image send fs/home --as fs/copy --keep 1 --to {}", cluster.fleet.cluster_flag()));
+    let sent = cluster.data(&format!(
+        "image send fs/home --as fs/copy --keep 1 --skip-lost --to {}",
+        cluster.fleet.cluster_flag()
+    ));
     format!("copy@{}", sent["transfers"][0]["snapshot"].as_str().unwrap())
 }
 
@@ -58,11 +61,14 @@ fn files_in_given_up_groups_fail_until_they_are_written_again() {
     rig.cluster.settle();
     let to = rig.cluster.fleet.cluster_flag();
     script(&rig.cluster, &format!("pool set p --pgs {} --yes; image clone fs/home@before fs/clone", 2 * PGS));
-    script(
-        &rig.cluster,
-        &format!("image flatten fs/clone; image send fs/home@before --as fs/copy --to {to}; fs start copy"),
+    rig.cluster.run("image flatten fs/clone");
+    rig.cluster.refuses(
+        &format!("image send fs/home@before --as fs/copy --to {to}"),
+        "invalid",
+        "--skip-lost",
     );
-    let again = rig.cluster.data(&format!("image send fs/home@before --as fs/second --to {to}"));
+    rig.cluster.run("fs start copy");
+    let again = rig.cluster.data(&format!("image send fs/home@before --as fs/second --skip-lost --to {to}"));
     assert!(again["warnings"].to_string().contains("lacks data or names"), "{again}");
 
     for name in ["home@before", "clone", "copy"] {
