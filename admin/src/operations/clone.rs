@@ -121,6 +121,7 @@ impl Operation for Create {
         let (source, snapshot) = cluster.snapshot(&self.snapshot)?;
         let pool = self.to.pool(cluster, &source)?;
         let new = self.to.new_clone(cluster, &snapshot, pool)?;
+        check_inherited_pools(context, cluster, &source, &new)?;
 
         let what = format!("clone {} to {} in pool {}", self.snapshot, display_name(&new.name), new.pool);
         let plan = Plan::with(what, ["it is usable at once, and takes space only for what is written to it"]);
@@ -133,7 +134,6 @@ impl Operation for Create {
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edit: Edit) -> ApplyResult<Self> {
         let image: Image = cluster.edit(edit)?;
-        warn_of_fewer_copies(context, cluster, &image)?;
         warn_if_inaccessible(cluster, context, image.id, &image.name);
 
         let size = if is_volume(&image.name) {
@@ -433,29 +433,39 @@ impl Operation for CancelFlatten {
     }
 }
 
-/// What a clone inherits is only as safe as the pool that it lies in.
-fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Image) -> Result<(), Error> {
+/// What a clone inherits is only as safe as the pool that it lies in. Refuses a clone that would only seem to be redundant.
+fn check_inherited_pools(
+    context: &dyn Context,
+    cluster: &mut Cluster,
+    source: &Image,
+    clone: &NewClone,
+) -> Result<(), Error> {
     let pools = cluster.pools()?;
-    let ancestors = cluster.ancestors(clone.id)?;
-    let Some(own) = pools.iter().find(|pool| pool.id == clone.pool) else { return Ok(()) };
+    // The edit refuses a pool that does not exist.
+    let Some(own) = pools.iter().find(|pool| pool.name == clone.pool) else { return Ok(()) };
 
+    let ancestors = cluster.ancestors(source.id)?;
+    let is_inherited = |pool: &&Pool| {
+        source.pools().contains(pool.id) || ancestors.iter().any(|parent| parent.pools().contains(pool.id))
+    };
     let survived = |pool: &Pool| meta::txn::codes::Protection::of(pool).failures_survived;
-    let inherited = pools.iter().filter(|pool| {
-        ancestors.iter().any(|parent| parent.pools().contains(pool.id) && !clone.pools().contains(pool.id))
-    });
-    let Some(weakest) = inherited.min_by_key(|pool| survived(pool)) else { return Ok(()) };
+    let weakest = pools.iter().filter(is_inherited).min_by_key(|pool| survived(pool));
+    let Some(weakest) = weakest.filter(|weakest| survived(weakest) < survived(own)) else { return Ok(()) };
 
-    if survived(weakest) < survived(own) {
-        context.note(&format!(
-            "warning: pool {} keeps {}, but what the clone inherits stays in pool {}, which keeps {}. \
-             `drystone image flatten {}` copies it over",
-            own.name,
-            own.kept(),
-            weakest.name,
-            weakest.kept(),
-            last_word(&clone.name)
-        ));
+    let risk = format!(
+        "pool {} keeps {}, but what the clone inherits stays in pool {}, which keeps {}",
+        own.name,
+        own.kept(),
+        weakest.name,
+        weakest.kept()
+    );
+    if survived(weakest) == 0 {
+        let why = format!("{risk}. `drystone image copy` takes the same arguments, and copies it over");
+        return Err(Error::refused(format!("clone into pool {}", own.name), why));
     }
+
+    context
+        .note(&format!("note: {risk}. `drystone image flatten {}` copies it over", last_word(&clone.name)));
     Ok(())
 }
 

@@ -44,8 +44,10 @@ pub(super) fn creation_plan(
     let Some(data) = named(pool) else { return Ok(plan) };
 
     if let Some(names) = names_pool {
-        if let Some(risk) = named(names).and_then(|names| risk(data, names)) {
-            context.note(&format!("warning: {risk}"));
+        if let Some(names) = named(names)
+            && let Some(risk) = check(data, names)?
+        {
+            context.note(&format!("note: {risk}"));
         }
         return Ok(plan);
     }
@@ -59,8 +61,18 @@ pub(super) fn creation_plan(
     Ok(plan)
 }
 
+/// Refuses names without redundancy for data that has some. Returns any lesser risk.
+pub(super) fn check(data: &Pool, names: &Pool) -> Result<Option<String>, Error> {
+    match risk(data, names) {
+        Some(risk) if Protection::of(names).failures_survived == 0 => {
+            Err(Error::refused(format!("keep names in pool {}", names.name), risk))
+        }
+        lesser => Ok(lesser),
+    }
+}
+
 /// Says so if names would be lost sooner than their data.
-pub(super) fn risk(data: &Pool, names: &Pool) -> Option<String> {
+fn risk(data: &Pool, names: &Pool) -> Option<String> {
     if Protection::of(names).failures_survived >= Protection::of(data).failures_survived {
         return None;
     }

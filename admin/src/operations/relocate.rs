@@ -94,7 +94,7 @@ impl MoveImage {
             plan.extend(["its data is copied too, although it stays in its pool"]);
         }
         if let Some(names) = &self.names_pool
-            && let Some(risk) = names_pool::risk(pool, &cluster.pool(names)?)
+            && let Some(risk) = names_pool::check(pool, &cluster.pool(names)?)?
         {
             plan.warn(risk);
         }

@@ -66,7 +66,7 @@ fn both_kinds_are_served_with_coded_data_and_replicated_names() {
     let notes = |line: &str| said(&cluster.command(&words(line)).output().unwrap());
     assert!(notes("s3 create main --pool p --dry-run").contains("--names-pool=ssd"));
     assert!(!notes("fs create home --pool ssd --dry-run").contains("--names-pool"));
-    assert!(notes("fs create home --pool p --names-pool one --dry-run").contains("no use without its names"));
+    refused(&cluster, "fs create home --pool p --names-pool one", "invalid", "no use without its names");
     refused(&cluster, "fs create home --pool p --names-pool none", "not_found", "none");
 
     run(&cluster, &format!("{CREATE}; s3 create main --pool p --names-pool ssd --port none"));

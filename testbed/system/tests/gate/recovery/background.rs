@@ -199,7 +199,9 @@ fn a_clone_is_told_of_a_weaker_parent_which_is_no_image_once_it_is_removed() {
     cluster.settle();
     assert_eq!(asides(&cluster, "image clone i@s c --pool one"), "");
     cluster.run("snap create c@s");
-    assert_has(&asides(&cluster, "image clone c@s p/d"), "stays in pool one, which keeps 1");
+    cluster.refuses("image clone c@s p/d", "invalid", "stays in pool one, which keeps 1");
+    cluster.run("pool set one --copies 2");
+    assert_has(&asides(&cluster, "image clone c@s p/d"), "stays in pool one, which keeps 2");
     cluster.run("image rm c");
     let status = cluster.data("status");
     assert_eq!(
