@@ -615,6 +615,10 @@ pub fn interval(secs: u64) -> String {
 pub struct Remove {
     /// Its name.
     pub name: String,
+    /// Although keys name it, and will have the same rights to any later pool of this name.
+    #[arg(long)]
+    #[serde(default)]
+    pub keep_key_rights: bool,
 }
 
 impl Operation for Remove {
@@ -631,7 +635,12 @@ impl Operation for Remove {
         let names =
             Vec::from_iter(txn::access::keys_of_pool(&keys, &self.name).into_iter().map(|key| key.name));
         if !names.is_empty() {
-            plan.warn(format!("these keys hold for any later pool of this name: {}", txn::some_of(&names)));
+            let risk = format!("these keys hold for any later pool of this name: {}", txn::some_of(&names));
+            if !self.keep_key_rights {
+                let remedy = "Take the pool from them with `drystone key edit`, remove them, or give --keep-key-rights";
+                return Err(Error::refused(plan.what, format!("{risk}. {remedy}")));
+            }
+            plan.warn(risk);
         }
         Ok(Planned::Confirm((), plan))
     }

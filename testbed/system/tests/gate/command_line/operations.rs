@@ -46,7 +46,10 @@ fn limits_hold_in_the_transaction() {
         .change("the settings", &reads_settings(), |keys| change_settings(keys, over_100))
         .unwrap_err();
     assert!(matches!(error, Error::Plan(AdminError::Thresholds { .. })), "{error}");
-    assert_eq!(refusal(&cluster, pool::Remove { name: "p".into() }).kind(), Kind::InUse);
+    assert_eq!(
+        refusal(&cluster, pool::Remove { name: "p".into(), keep_key_rights: false }).kind(),
+        Kind::InUse
+    );
 }
 
 #[test]

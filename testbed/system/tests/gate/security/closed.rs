@@ -451,7 +451,9 @@ fn keys_follow_a_renamed_pool_and_not_its_old_name() {
     assert!(closed.open(&controls, &file, "i2").is_err());
     closed.root(&["pool", "create", "r", "--copies", "3", "--pgs", "8"]);
     closed.key("tenant", &["--pool", "r"]);
-    let said = closed.root(&["pool", "rm", "r", "--dry-run"]);
+    let said = closed.cluster.fails(&["pool", "rm", "r", "--key-file", closed.secret.to_str().unwrap()]);
+    assert!(said.contains("--keep-key-rights"), "{said}");
+    let said = closed.root(&["pool", "rm", "r", "--keep-key-rights", "--dry-run"]);
     assert!(said.contains("any later pool of this name: tenant"), "{said}");
 }
 

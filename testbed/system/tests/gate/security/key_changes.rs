@@ -121,7 +121,7 @@ fn an_edit_changes_only_what_it_names_and_growth_is_warned_of_and_recorded() {
     let rig = ApiRig::closed(1);
     root(
         &rig,
-        "pool create q --copies 1 --pgs 1; key create k --pool p --pool q --image a* --iops 50; pool rm q",
+        "pool create q --copies 1 --pgs 1; key create k --pool p --pool q --image a* --iops 50; pool rm q --keep-key-rights",
     );
     let mut expected = listed(&rig, "key ls", "k");
     for (flags, field, value, grows) in [
