@@ -9,7 +9,7 @@ use crate::access::{
 };
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::plan::{Effect, Plan, warning};
+use crate::plan::{Plan, warning};
 use crate::units::Wait;
 use clap::{Args, ValueEnum};
 use meta::txn::access::{self, AccessRefusal, reads_access, reads_policy, unfinished_change};
@@ -145,22 +145,23 @@ fn request_first_secret(cluster: &mut Cluster) -> Result<bool, Error> {
     }
 }
 
-/// A warning if services run, and none on a node's host. Only there can one read the secret, which it needs to lead.
-fn no_leader_warning(cluster: &mut Cluster) -> Result<Option<Effect>, Error> {
+/// Fails if services run, and none on a node's host. Only there can one read the secret, which it needs to lead.
+fn check_leaders_remain(cluster: &mut Cluster, what: &str) -> Result<(), Error> {
     let nodes = cluster.list::<placement::Node>(key::NODES)?;
     let services = crate::files::Services::read(cluster)?.services;
     let hosts = Vec::from_iter(services.iter().map(|service| &service.host));
 
     let runs_on_node = nodes.iter().any(|node| hosts.contains(&&node.host));
     if hosts.is_empty() || runs_on_node {
-        return Ok(None);
+        return Ok(());
     }
 
-    Ok(Some(warning(format!(
-        "no service ({}) runs on a node's host, so none can lead file systems and stores afterwards: \
+    let why = format!(
+        "no service ({}) runs on a node's host, so none could lead file systems and stores afterwards: \
          run `systemctl enable --now drystone-serve` there first",
         some_of(&hosts)
-    ))))
+    );
+    Err(Error::refused(what, why))
 }
 
 /// Lists the clients without a key. An open cluster gets a secret first, which only the command can do.
@@ -199,8 +200,8 @@ impl Operation for Secure {
             "no node can go back to a version without keys",
         ];
 
-        let mut plan = Plan::with("give the cluster a secret".into(), effects);
-        plan.extend(no_leader_warning(cluster)?);
+        let plan = Plan::with("give the cluster a secret".into(), effects);
+        check_leaders_remain(cluster, &plan.what)?;
         Ok(Planned::Confirm(true, plan))
     }
 
