@@ -69,9 +69,10 @@ pub struct AttachArgs {
     #[arg(long, requires = "shared")]
     pub at_most_once: bool,
     /// Keep TCP clients fenced through a restart, by their addresses. A new program there then needs `attach unfence`
-    #[arg(long)]
+    #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value_t = true, default_missing_value = "true")]
     pub fence_addresses: bool,
-    /// Like --fence-addresses, and also through a reboot, by files in this directory
+    /// Keep them fenced through a reboot too, by files in this directory
     #[arg(long, env = "DRYSTONE_ATTACH_FENCE_DIR", value_name = "DIR")]
     pub fence_dir: Option<PathBuf>,
     /// Take the place of the service that runs at this socket: an upgrade without systemd. Clients see a pause

@@ -262,7 +262,7 @@ impl TokenStore for TokenFiles {
         if !self.covers(user) {
             tracing::warn!(
                 ?user,
-                "this client is known only by its address, so its fencing will not survive a restart without --fence-addresses"
+                "this client is known only by its address, so its fencing will not survive a restart with --fence-addresses=false"
             );
         } else if let Err(error) = self.write(user, token) {
             tracing::warn!(?user, %error, folder = %self.folder_of(user).display(), "fencing will not survive a restart");

@@ -231,7 +231,7 @@ fn an_address_stays_fenced_until_it_is_unfenced() {
     let open = |at: &str| choose(TcpStream::connect(at).unwrap(), "i");
     let start = |served: &mut Attached| {
         let at = free_address();
-        served.child = spawn(&cluster, &served.socket, &["--listen", &at, "--fence-addresses"]);
+        served.child = spawn(&cluster, &served.socket, &["--listen", &at]);
         at
     };
     let at = free_address();
@@ -257,8 +257,8 @@ fn an_address_stays_fenced_until_it_is_unfenced() {
 
     served.end();
     let at = free_address();
-    served.child = spawn(&cluster, &served.socket, &["--listen", &at]);
-    open(&at).expect("without the flag, each connection is a new program's");
+    served.child = spawn(&cluster, &served.socket, &["--listen", &at, "--fence-addresses=false"]);
+    open(&at).expect("without fences, each connection is a new program's");
 }
 
 #[test]
@@ -303,8 +303,7 @@ fn a_client_outside_the_pid_namespace_stays_fenced() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     let dir = testbed_system::temp_dir();
     let socket = dir.path().join("nbd.sock");
-    let start =
-        || spawn_apart(&cluster, &socket, &["--pid", "--kill-child"], "set -- \"$@\" --fence-addresses");
+    let start = || spawn_apart(&cluster, &socket, &["--pid", "--kill-child"], "true");
     let mut served = Attached { child: start(), socket: socket.clone(), dir };
     let _user = connect(&socket, "i").unwrap();
     served.child.kill().and_then(|()| served.child.wait()).unwrap();
