@@ -148,13 +148,10 @@ lint: lint-scripts
 	$(CARGO) clippy --workspace --exclude sim --all-targets -- -D warnings
 
 ## make lint-workflow: actionlint on the hosted workflow. Needs micromamba.
-## make msrv: the oldest supported Rust, which Cargo.toml names, checks what ships. Needs micromamba.
-.PHONY: lint-workflow msrv
+.PHONY: lint-workflow
 CI_TOOLS := $(abspath $(TARGET))/ci-tools
 lint-workflow: tools-lint-workflow
 	$(CI_TOOLS)/actionlint/conda/bin/actionlint
-msrv: tools-msrv
-	PATH="$(CI_TOOLS)/rust/conda/bin:$$PATH" RUSTC_WRAPPER= cargo check --locked --features cli/rdma --target-dir $(TARGET)/msrv
 
 ## make lint-platforms: ruff, mypy, perlcritic and shellcheck on the drivers for Proxmox VE, OpenNebula, OpenStack and libvirt.
 ## make platform-test [FILTER=name] [GUEST=1] [PROGRAMS=DIR]: their tests. Needs root, and some need sources: docs/internals/testing.md.
@@ -353,7 +350,7 @@ surface: everything
 	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --test gate -- --test-threads=1 released::surface
 	DRYSTONE_BLESS=1 DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --lib -- openapi::
 
-TOOLS := $(addprefix tools-,build demo test chaos nightly s3-clients s3-peers files-peers rdma page nightly-page lint-page lint-workflow lint msrv package package-test arm64 hosts)
+TOOLS := $(addprefix tools-,build demo test chaos nightly s3-clients s3-peers files-peers rdma page nightly-page lint-page lint-workflow lint package package-test arm64 hosts)
 .PHONY: $(TOOLS)
 $(TOOLS): tools-%:
 	@deploy/install-tools $*

@@ -24,7 +24,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests need io_uring, loop devices, FUSE and namespaces, and an init that reaps the processes which they orphan.
       options: --privileged --init --shm-size 4g
     steps:
@@ -34,6 +34,9 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - run: cargo install --locked cargo-nextest@0.9.143
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: .ci/run
 
   parts:
@@ -59,7 +62,7 @@ jobs:
       matrix:
         part: ${{ fromJSON(needs.parts.outputs.names) }}
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 4g
       # Tests mount overlays in /var/tmp, which the container's own overlay cannot hold.
       volumes: [/var/tmp]
@@ -72,6 +75,9 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - run: cargo install --locked cargo-nextest@0.9.143
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -32,7 +32,7 @@ jobs:
     timeout-minutes: 180
     container:
       # Programs that are built on Debian 12 run on every supported system.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The training for the profile needs io_uring and FUSE, and the packages' test runs the image.
       options: --privileged --init --shm-size 4g
       # That test mounts overlays in /var/tmp, which the container's own overlay cannot hold.

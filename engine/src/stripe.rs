@@ -163,8 +163,9 @@ impl BlockMap {
             crc
         };
         // Collecting many checksums is cheaper than pushing them one by one.
+        let (targets, _) = data.as_mut_slice()?.as_chunks_mut::<BLOCK_BYTES>();
         let crcs =
-            data.as_mut_slice()?.chunks_exact_mut(BLOCK_BYTES).zip(blocks(mask)).map(copy_block).collect();
+            targets.iter_mut().map(|target| &mut target[..]).zip(blocks(mask)).map(copy_block).collect();
         Some(PackedBlocks { mask, data: Some(data), crcs })
     }
 
@@ -293,7 +294,8 @@ impl BlockMap {
 
         let mut data = alloc_buffer(env, mask.count_ones() as usize * BLOCK_BYTES)?;
         let mut crcs = BlockCrcs::default();
-        for (target, block) in data.as_mut_slice()?.chunks_exact_mut(BLOCK_BYTES).zip(blocks(mask)) {
+        let (targets, _) = data.as_mut_slice()?.as_chunks_mut::<BLOCK_BYTES>();
+        for (target, block) in targets.iter_mut().zip(blocks(mask)) {
             let mut sources = [(Position(0), &[][..]); WIDTH_MAX];
             let known = self.known_in_row(code, block - first, data_blocks, parity);
             for (slot, source) in sources.iter_mut().zip(known) {

@@ -280,10 +280,7 @@ impl Leases {
         }
 
         self.note_contention(inode, access);
-        if self.planted.has(Bug::AnswerBeforeReturn) {
-            return false;
-        }
-        true
+        !self.planted.has(Bug::AnswerBeforeReturn)
     }
 
     pub(crate) fn recall(&mut self, gateway: u64, lease: Lease) {

@@ -171,7 +171,7 @@ impl Header {
 pub fn runs(mut mask: u32) -> impl Iterator<Item = (u32, u32)> {
     std::iter::from_fn(move || {
         // Adding the lowest bit carries through the lowest run, and so clears exactly that run.
-        let lowest_bit = mask & mask.wrapping_neg();
+        let lowest_bit = mask.isolate_lowest_one();
         let run = mask & !mask.wrapping_add(lowest_bit);
         mask &= !run;
         (run != 0).then(|| (run.trailing_zeros(), run))

@@ -44,7 +44,8 @@ pub fn compressed(msg: &ControlMsg) -> Option<Frame> {
         return None;
     }
 
-    let packed = (bytes.len() >= COMPRESSED_BYTES_MIN).then(|| lz4_flex::compress_prepend_size(&bytes));
+    let packed =
+        (bytes.len() >= COMPRESSED_BYTES_MIN).then(|| lz4_flex::block::compress_prepend_size(&bytes));
     let Some(packed) = packed.filter(|packed| packed.len() < bytes.len()) else {
         return frames::attach(header, &bytes);
     };
@@ -55,7 +56,7 @@ pub fn compressed(msg: &ControlMsg) -> Option<Frame> {
 fn decompress(packed: &[u8]) -> Result<Vec<u8>, BadFrame> {
     match lz4_flex::block::uncompressed_size(packed) {
         Ok((length @ ..=CONTROL_PAYLOAD_BYTES_MAX, block)) => {
-            lz4_flex::decompress(block, length).map_err(|_| BadFrame::Malformed)
+            lz4_flex::block::decompress(block, length).map_err(|_| BadFrame::Malformed)
         }
         _ => Err(BadFrame::Malformed),
     }

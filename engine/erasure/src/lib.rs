@@ -231,7 +231,8 @@ impl Weights {
         };
 
         let mut sum = [0; SUM_BYTES];
-        let result = self.0.apply(block.chunks_exact(SUM_BYTES), &mut [&mut sum]);
+        let (pieces, _) = block.as_chunks::<SUM_BYTES>();
+        let result = self.0.apply(pieces.iter().map(|piece| &piece[..]), &mut [&mut sum]);
         debug_assert!(result.is_ok(), "a block has as many pieces as there are weights");
         sum
     }

@@ -159,13 +159,8 @@ impl<T: Copy + Default> Places<T> {
         let Some(word) = self.free.get_mut(at) else { return };
         *word |= 1 << (place % 64);
         let is_free = |words: &[u64]| words.iter().all(|word| *word == u64::MAX);
-        if *word == u64::MAX
-            && self
-                .free
-                .chunks_exact(Self::WORDS_PER_CHUNK)
-                .nth(at / Self::WORDS_PER_CHUNK)
-                .is_some_and(is_free)
-        {
+        let first = at - at % Self::WORDS_PER_CHUNK;
+        if *word == u64::MAX && self.free.get(first..first + Self::WORDS_PER_CHUNK).is_some_and(is_free) {
             self.elements.release(place as usize);
         }
     }

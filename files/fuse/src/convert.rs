@@ -2,11 +2,9 @@
 
 use files_gateway::mount::{self, AccessMode};
 use files_protocol::{Attr, ExtendedMode, FileKind, Handle, SetTime, Time};
-use fuser::{Errno, FileAttr, FileType, INodeNo, OpenAccMode, OpenFlags, TimeOrNow};
+use fuser::{Errno, FileAttr, FileType, INodeNo, Mode, OpenAccMode, OpenFlags, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The bits of a mode other than the file's type.
-pub const MODE_BITS: u32 = 0o7777;
 /// The kernel's end of a lock that has no end.
 pub const OFFSET_MAX: u64 = i64::MAX as u64;
 /// The kernel adds this to the flags of an open for `execve`.
@@ -94,15 +92,19 @@ fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-/// The kind of file that `mknod` creates for a mode.
-pub fn kind_of(mode: u32) -> FileKind {
-    match mode & libc::S_IFMT {
-        libc::S_IFBLK => FileKind::BlockDevice,
-        libc::S_IFCHR => FileKind::CharDevice,
-        libc::S_IFSOCK => FileKind::Socket,
-        libc::S_IFIFO => FileKind::Fifo,
-        _ => FileKind::File,
+/// The kind of file that `mknod` creates.
+pub fn kind_of(kind: FileType) -> FileKind {
+    match kind {
+        FileType::BlockDevice => FileKind::BlockDevice,
+        FileType::CharDevice => FileKind::CharDevice,
+        FileType::Socket => FileKind::Socket,
+        FileType::NamedPipe => FileKind::Fifo,
+        FileType::RegularFile | FileType::Directory | FileType::Symlink => FileKind::File,
     }
+}
+
+pub fn creation_mode(mode: Mode, umask: Mode) -> ExtendedMode {
+    ExtendedMode::with_umask(mode.bits().into(), umask.bits().into())
 }
 
 /// Whether writes with these flags are exempt from write-back. `O_SYNC` includes `O_DSYNC`.

@@ -1,7 +1,8 @@
 //! The thread that reads the kernel's requests. It hands each to the gateway's thread, which answers it.
 
 use crate::convert::{
-    MODE_BITS, NodeIds, OFFSET_MAX, decode_dev, from_time_or_now, is_sync, kind_of, open_flags, to_fuse_errno,
+    NodeIds, OFFSET_MAX, creation_mode, decode_dev, from_time_or_now, is_sync, kind_of, open_flags,
+    to_fuse_errno,
 };
 use crate::env::RequestContext;
 use crate::mount_point::{XATTR_NAME_CACHING, XATTR_NAME_SYNC};
@@ -10,14 +11,15 @@ use files_gateway::mount::{
     self, IoPath, KernelResult, LockRequest, Opened, OwnerId, WriteRequest, abort_on, errno,
 };
 use files_protocol::{
-    AclKind, AttrChanges, Create, Credentials, ExtendedMode, FileKind, IO_BYTES_MAX, Lock, LockKind, Op,
-    RemoveMode, RenameMode, SetTime, XattrMode,
+    AclKind, AttrChanges, Create, Credentials, FileKind, IO_BYTES_MAX, Lock, LockKind, Op, RemoveMode,
+    RenameMode, SetTime, XattrMode,
 };
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen,
-    ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
+    CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, INodeNo,
+    InitFlags, KernelConfig, LockOwner, LockType, Mode, OpenAccMode, OpenFlags, RenameFlags, ReplyAttr,
+    ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    SecurityContext, SetAttr, Whence, WriteFlags, XattrFlags,
 };
 use reactor::IoBuf;
 use reactor::backend::Poster;
@@ -25,7 +27,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::pin::Pin;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use support_os::Stop;
 
 /// The most read-aheads, asynchronous writes and releases in flight.
@@ -148,18 +150,15 @@ impl RequestReader {
         request: &Request,
         target: Target,
         work: impl AsyncFnOnce(&RequestContext) -> KernelResult<u32> + Send + 'static,
-        reply: ReplyWrite,
+        respond: impl FnOnce(FuseResult<u32>) + Send + 'static,
     ) {
         self.spawn(request, target, async move |cx| {
             let killed = cx.interrupt.wait_for_kill(&cx.client.env, cx.thread);
-            match abort_on(killed, work(&cx)).await {
-                Some(Ok(len)) => reply.written(len),
-                Some(Err(error)) => reply.error(to_fuse_errno(error)),
-                None => {
-                    cx.client.abandon_write(cx.handle);
-                    reply.error(Errno::EINTR);
-                }
+            let result = abort_on(killed, work(&cx)).await;
+            if result.is_none() {
+                cx.client.abandon_write(cx.handle);
             }
+            respond(result.unwrap_or(Err(mount::Errno::INTR)).map_err(to_fuse_errno));
         });
     }
 
@@ -212,11 +211,11 @@ fn cache_flags(capabilities: InitFlags, flags: OpenFlags) -> FopenFlags {
     }
 }
 
-fn lock_of(owner: LockOwner, kind: i32, first: u64, last: u64, pid: u32) -> Lock {
+fn lock_of(owner: LockOwner, kind: LockType, first: u64, last: u64, pid: u32) -> Lock {
     let kind = match kind {
-        libc::F_RDLCK => LockKind::Read,
-        libc::F_WRLCK => LockKind::Write,
-        _ => LockKind::None,
+        LockType::Read => LockKind::Read,
+        LockType::Write => LockKind::Write,
+        LockType::Unlock => LockKind::None,
     };
     let last = if last >= OFFSET_MAX { u64::MAX } else { last };
 
@@ -282,18 +281,8 @@ impl Filesystem for RequestReader {
         &self,
         request: &Request,
         node: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        SetAttr { mode, uid, gid, size, atime, mtime, .. }: SetAttr,
         fh: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
@@ -304,7 +293,7 @@ impl Filesystem for RequestReader {
             mtime = Some(SetTime::Now);
         }
 
-        let changes = AttrChanges { mode: mode.map(|mode| mode & MODE_BITS), uid, gid, size, atime, mtime };
+        let changes = AttrChanges { mode: mode.map(|mode| mode.bits().into()), uid, gid, size, atime, mtime };
         let op = Op::SetAttr { changes, ctime: None };
         let work = async |cx: &RequestContext| cx.call_for_attr(op).await;
         self.spawn_killable(request, Target::new(node, fh), work, reply::attr(reply, self.nodes));
@@ -324,13 +313,15 @@ impl Filesystem for RequestReader {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         _: fuser::Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let create = Create::new(name.as_bytes(), kind_of(mode), ExtendedMode::with_umask(mode, umask).0);
+        let create = Create::new(name.as_bytes(), kind_of(kind), creation_mode(mode, umask).0);
         self.spawn_create(request, parent, Create { device: decode_dev(rdev), ..create }, reply);
     }
 
@@ -339,15 +330,16 @@ impl Filesystem for RequestReader {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         _: fuser::Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         self.spawn_create(
             request,
             parent,
-            Create::new(name.as_bytes(), FileKind::Directory, ExtendedMode::with_umask(mode, umask).0),
+            Create::new(name.as_bytes(), FileKind::Directory, creation_mode(mode, umask).0),
             reply,
         );
     }
@@ -359,6 +351,7 @@ impl Filesystem for RequestReader {
         name: &OsStr,
         target: &Path,
         _: fuser::Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let create = Create::new(name.as_bytes(), FileKind::Symlink, 0o777);
@@ -439,16 +432,16 @@ impl Filesystem for RequestReader {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _: bool,
         _: fuser::Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let name = bytes(name);
-        let mode = ExtendedMode::with_umask(mode, umask);
-        let flags = OpenFlags(flags);
+        let mode = creation_mode(mode, umask);
         let respond = reply::created(reply, self.nodes, cache_flags(self.capabilities, flags));
 
         let work = async move |cx: &RequestContext| cx.create(&name, mode, open_flags(flags)).await;
@@ -498,7 +491,7 @@ impl Filesystem for RequestReader {
         };
 
         let work = async move |cx: &RequestContext| cx.write(&write).await;
-        self.spawn_write(request, Target::open(node, fh), work, reply);
+        self.spawn_write(request, Target::open(node, fh), work, reply::written(reply));
     }
 
     fn copy_file_range(
@@ -512,13 +505,13 @@ impl Filesystem for RequestReader {
         offset: u64,
         len: u64,
         _: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let work = async move |cx: &RequestContext| {
             let source = cx.for_open(cx.client.env.nodes.handle(source), mount::FileHandle(source_fh.0));
             cx.copy_from(&source, source_offset, offset, len).await
         };
-        self.spawn_write(request, Target::open(node, fh), work, reply);
+        self.spawn_write(request, Target::open(node, fh), work, reply::copied(reply));
     }
 
     fn flush(&self, request: &Request, node: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
@@ -582,8 +575,9 @@ impl Filesystem for RequestReader {
         node: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let name = bytes(name);
@@ -595,9 +589,9 @@ impl Filesystem for RequestReader {
         }
 
         let mode = match flags {
-            0 => XattrMode::Any,
-            libc::XATTR_CREATE => XattrMode::Create,
-            libc::XATTR_REPLACE => XattrMode::Replace,
+            XattrFlags::XATTR_CREATE => XattrMode::Create,
+            XattrFlags::XATTR_REPLACE => XattrMode::Replace,
+            _ if flags.is_empty() => XattrMode::Any,
             _ => return reply.error(Errno::EINVAL),
         };
         self.spawn_change(request, node, Op::SetXattr { name, value: value.to_vec(), mode }, reply);
@@ -652,11 +646,11 @@ impl Filesystem for RequestReader {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
-        pid: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
-        let lock = lock_of(owner, kind, first, last, pid);
+        // A test of a lock names no process.
+        let lock = lock_of(owner, kind, first, last, 0);
         let work = async |cx: &RequestContext| cx.test_lock(lock).await;
         self.spawn_killable(request, Target::open(node, fh), work, reply::conflict(reply, first, last));
     }
@@ -669,7 +663,7 @@ impl Filesystem for RequestReader {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -689,7 +683,7 @@ impl Filesystem for RequestReader {
         node: INodeNo,
         fh: FileHandle,
         owner: LockOwner,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -710,10 +704,10 @@ impl Filesystem for RequestReader {
         fh: FileHandle,
         offset: u64,
         len: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let work = async move |cx: &RequestContext| cx.allocate(offset, len, mode).await;
+        let work = async move |cx: &RequestContext| cx.allocate(offset, len, mode.bits()).await;
         self.spawn_killable(request, Target::open(node, fh), work, reply::empty(reply));
     }
 
@@ -722,13 +716,11 @@ impl Filesystem for RequestReader {
         request: &Request,
         node: INodeNo,
         fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
-        let op = Op::Seek { offset, hole: whence == libc::SEEK_HOLE };
-
+        let op = Op::Seek { offset, hole: whence == Whence::Hole };
         let work = async |cx: &RequestContext| cx.call_for_body(op).await;
         self.spawn_killable(request, Target::open(node, fh), work, reply::offset(reply));
     }

@@ -4,8 +4,9 @@ use crate::convert::{NodeIds, OFFSET_MAX};
 use files_gateway::mount::{DirEntry, Lookup, OpenedEntry, TimedAttr};
 use files_protocol::{Body, Lock, LockKind, NAME_BYTES_MAX};
 use fuser::{
-    Errno, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyStatfs, ReplyXattr,
+    Errno, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, LockType, ReplyAttr, ReplyCopyFileRange,
+    ReplyCreate, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
+    ReplyStatfs, ReplyWrite, ReplyXattr,
 };
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -21,6 +22,20 @@ pub type FuseResult<T> = Result<T, Errno>;
 pub fn empty<T>(reply: ReplyEmpty) -> impl FnOnce(FuseResult<T>) + Send {
     move |result| match result {
         Ok(_) => reply.ok(),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn written(reply: ReplyWrite) -> impl FnOnce(FuseResult<u32>) + Send {
+    move |result| match result {
+        Ok(len) => reply.written(len),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn copied(reply: ReplyCopyFileRange) -> impl FnOnce(FuseResult<u32>) + Send {
+    move |result| match result {
+        Ok(len) => reply.copied(len.into()),
         Err(error) => reply.error(error),
     }
 }
@@ -103,15 +118,8 @@ pub fn directory_plus(
             for DirEntry { cookie, name, file: TimedAttr { attr, attr_timeout, name_timeout } } in entries {
                 let attr = nodes.stat(&attr);
                 let name = OsStr::from_bytes(&name);
-                let is_full = reply.add_with_ttls(
-                    attr.ino,
-                    cookie,
-                    name,
-                    &attr_timeout,
-                    &name_timeout,
-                    &attr,
-                    GENERATION,
-                );
+                let is_full =
+                    reply.add_with_ttls(cookie, name, &attr_timeout, &name_timeout, &attr, GENERATION);
                 reactor::invariant::holds(!is_full);
             }
             reply.ok();
@@ -146,17 +154,17 @@ pub fn statfs(reply: ReplyStatfs) -> impl FnOnce(FuseResult<Body>) + Send {
 pub fn conflict(reply: ReplyLock, first: u64, last: u64) -> impl FnOnce(FuseResult<Option<Lock>>) + Send {
     move |result| match result {
         Ok(Some(lock)) => {
-            let kind = if lock.kind == LockKind::Read { libc::F_RDLCK } else { libc::F_WRLCK };
+            let kind = if lock.kind == LockKind::Read { LockType::Read } else { LockType::Write };
             reply.locked(lock.first.min(OFFSET_MAX), lock.last.min(OFFSET_MAX), kind, lock.pid);
         }
-        Ok(None) => reply.locked(first, last, libc::F_UNLCK, 0),
+        Ok(None) => reply.locked(first, last, LockType::Unlock, 0),
         Err(error) => reply.error(error),
     }
 }
 
 pub fn offset(reply: ReplyLseek) -> impl FnOnce(FuseResult<Body>) + Send {
     move |result| match result {
-        Ok(Body::Offset(offset)) => reply.offset(offset as i64),
+        Ok(Body::Offset(offset)) => reply.offset(offset),
         Ok(_) => reply.error(Errno::EIO),
         Err(error) => reply.error(error),
     }

@@ -10,8 +10,8 @@ impl RandomStream {
         let mut seed = [0u8; 32];
         getrandom::fill(&mut seed)?;
         let mut state = [0u64; 4];
-        for (word, bytes) in state.iter_mut().zip(seed.chunks_exact(8)) {
-            *word = bytes.iter().fold(0, |acc, byte| acc << 8 | u64::from(*byte));
+        for (word, bytes) in state.iter_mut().zip(seed.as_chunks().0) {
+            *word = u64::from_be_bytes(*bytes);
         }
         // The all-zero state is the generator's only fixed point.
         state[0] |= 1;

@@ -115,7 +115,7 @@ impl End {
         let Ok(payload) = payload else { return };
         header.payload_len = len as u32;
         let crcs = BlockCrcs::of(payload.as_slice());
-        let _ = self.link.push(Frame { header, crcs, payload: Some(payload).filter(|_| len > 0) });
+        let _ = self.link.push(Frame { header, crcs, payload: (len > 0).then_some(payload) });
     }
 }
 

@@ -56,7 +56,7 @@ impl Page {
     /// Fills a block.
     pub fn write(&self, into: &mut [u8]) {
         let all = sum((0..SUM_AT).map(|at| self.word(at)));
-        for (at, bytes) in into.chunks_exact_mut(8).enumerate() {
+        for (at, bytes) in into.as_chunks_mut::<8>().0.iter_mut().enumerate() {
             let word = if at == SUM_AT { all } else { self.word(at) };
             bytes.copy_from_slice(&word.to_le_bytes());
         }
@@ -65,7 +65,7 @@ impl Page {
 
 /// Looks at a block.
 pub fn look(block: &[u8]) -> Seen {
-    let words = || block.chunks_exact(8).filter_map(|word| Some(u64::from_le_bytes(word.try_into().ok()?)));
+    let words = || block.as_chunks::<8>().0.iter().copied().map(u64::from_le_bytes);
     if block.len() != BLOCK_BYTES {
         return Seen::Garbage;
     }

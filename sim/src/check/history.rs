@@ -20,7 +20,7 @@ pub fn fill(value: Value, place: BlockAddress, into: &mut [u8]) {
         return into.fill(0);
     }
     let salt = place.salt();
-    for (at, word) in into.chunks_exact_mut(8).enumerate() {
+    for (at, word) in into.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         let bits = match at {
             0 => value,
             1 => DATA_MARKER,
@@ -39,10 +39,12 @@ pub fn recognise(place: BlockAddress, block: &[u8]) -> Option<Value> {
     let salt = place.salt();
     let right = block.len() == place.unit()
         && block
-            .chunks_exact(8)
+            .as_chunks::<8>()
+            .0
+            .iter()
             .enumerate()
             .skip(2)
-            .all(|(at, word)| word == mix(value ^ salt, at as u64).to_le_bytes())
+            .all(|(at, word)| *word == mix(value ^ salt, at as u64).to_le_bytes())
         && block.get(8..16) == Some(&DATA_MARKER.to_le_bytes());
     right.then_some(value)
 }

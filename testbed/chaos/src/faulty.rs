@@ -263,7 +263,7 @@ impl Filesystem for Files {
         _: FileHandle,
         offset: u64,
         len: u64,
-        _: i32,
+        _: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
         self.take(Job::Punch { offset, len, reply });

@@ -170,7 +170,7 @@ impl Timeline {
 /// Fills a block.
 fn fill(block: &mut [u8], stamp: Stamp, number: u64) {
     let mut filler = Rng::new(stamp.0 ^ number.rotate_left(40), "");
-    for (index, word) in block.chunks_exact_mut(8).enumerate() {
+    for (index, word) in block.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         let value = match index {
             0 => MAGIC,
             1 => stamp.0,
@@ -362,7 +362,7 @@ impl Worker {
         if access == Access::Write {
             stamp = Stamp(self.timeline.stamps.fetch_add(1, Ordering::Relaxed) + 1);
             let bytes = buf.as_mut_slice().unwrap_or(&mut []);
-            for (number, block) in (first..).zip(bytes.chunks_exact_mut(BLOCK as usize)) {
+            for (number, block) in (first..).zip(bytes.as_chunks_mut::<{ BLOCK as usize }>().0.iter_mut()) {
                 fill(block, stamp, number);
             }
         }
@@ -420,7 +420,7 @@ impl Worker {
 }
 
 fn remember_read(events: &mut Vec<Event>, op: &Pending, end: u64, bytes: &[u8]) -> Result<(), ChaosError> {
-    for (number, block) in (op.first..).zip(bytes.chunks_exact(BLOCK as usize)) {
+    for (number, block) in (op.first..).zip(bytes.as_chunks::<{ BLOCK as usize }>().0.iter()) {
         let Some(stamp) = recognise(block, number) else {
             let head: Vec<String> = block.iter().take(32).map(|byte| format!("{byte:02x}")).collect();
             return Err(ChaosError::Demand(format!(

@@ -7,7 +7,7 @@
 //! `machine` with an image as its disk: `migrate` moves one to and fro, and `debian` boots a whole system. So does
 //! the test `luks`.
 //!
-//! This room may know the parts of `cli` that start nodes, and the client. Start reading at `run`.
+//! This room may know the parts of `demo` that start nodes, and the client. Start reading at `run`.
 
 mod apt;
 mod boot;

@@ -368,7 +368,7 @@ mod tests {
         for round in 0..400_usize {
             for key in [round * 7 % 41, round * 13 % 43] {
                 let value = (round % 9 + 1).to_string().repeat(STEP_BYTES / 8);
-                rig.set(&format!("/k/{key}"), Some(value).filter(|_| round % 5 != 0));
+                rig.set(&format!("/k/{key}"), (round % 5 != 0).then_some(value));
             }
             rig.step(PAUSE_MS / 5 + 1);
         }

@@ -122,7 +122,7 @@ impl Assembly {
     }
 
     pub(crate) fn extract(&self, mask: u32) -> AssembledBlocks {
-        let stored = self.data.chunks_exact(BLOCK_BYTES).zip(self.crcs.as_slice());
+        let stored = self.data.as_chunks::<BLOCK_BYTES>().0.iter().zip(self.crcs.as_slice());
 
         let mut extracted = AssembledBlocks::default();
         for (block, (bytes, crc)) in blocks(self.written).zip(stored) {

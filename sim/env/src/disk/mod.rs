@@ -584,8 +584,8 @@ impl SimDisk {
     /// Puts bytes on the medium, durable, without an operation: how a tool prepared it beforehand. The range
     /// must be aligned and lie on the disk.
     pub fn preload(&mut self, offset: u64, bytes: &[u8]) {
-        for (at, chunk) in bytes.chunks_exact(BLOCK_BYTES).enumerate() {
-            let cell = Cell { seq: self.next_seq, data: Some(Rc::from(chunk)) };
+        for (at, chunk) in bytes.as_chunks::<BLOCK_BYTES>().0.iter().enumerate() {
+            let cell = Cell { seq: self.next_seq, data: Some(Rc::from(&chunk[..])) };
             self.next_seq += 1;
             self.visible.insert(offset / BLOCK + at as u64, cell.clone());
             self.durable.insert(offset / BLOCK + at as u64, cell);

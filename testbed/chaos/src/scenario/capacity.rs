@@ -66,7 +66,11 @@ fn fill(stage: &mut Stage, image: &str) -> Result<u64, ChaosError> {
     let mut buf = IoBuf::heap(FILL_BYTES as usize)
         .map_err(|error| ChaosError::Demand(format!("no memory to fill the pool with: {error}")))?;
     let noise = buf.as_mut_slice().unwrap_or(&mut []);
-    noise.chunks_exact_mut(8).for_each(|word| word.copy_from_slice(&stage.rng.bits().to_le_bytes()));
+    noise
+        .as_chunks_mut::<8>()
+        .0
+        .iter_mut()
+        .for_each(|word| word.copy_from_slice(&stage.rng.bits().to_le_bytes()));
     for offset in (0..FILLER_BYTES).step_by(FILL_BYTES as usize) {
         stage.rig.check()?;
         let op = Op::Write { offset, buf: buf.clone() };

@@ -249,7 +249,9 @@ fn write_cold(stage: &mut Stage, name: &str) -> Result<[u8; 8], ChaosError> {
         let mut buf = IoBuf::heap(BLOCK as usize).map_err(no_memory)?;
         buf.as_mut_slice()
             .unwrap_or(&mut [])
-            .chunks_exact_mut(8)
+            .as_chunks_mut::<8>()
+            .0
+            .iter_mut()
             .for_each(|word| word.copy_from_slice(&mark));
         let offset = object * object_bytes + object * BLOCK % object_bytes;
         let refused = |(error, _)| ChaosError::Demand(format!("write image {name}: {error}"));

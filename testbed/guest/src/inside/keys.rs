@@ -65,7 +65,7 @@ impl Attack {
 
 /// The object's own bytes have come: those of the checksums, and among them what the load has written.
 fn is_the_object(lent: &Lent, bytes: &[u8]) -> bool {
-    let blocks = || (0..).zip(bytes.chunks_exact(pattern::BLOCK));
+    let blocks = || (0..).zip(bytes.as_chunks::<{ pattern::BLOCK }>().0.iter());
     BlockCrcs::of(bytes) == lent.crcs
         && blocks().any(|(number, block)| matches!(pattern::recognise(block, number), BlockContent::Write(_)))
 }

@@ -147,7 +147,7 @@ impl Writer {
             let io = self.next()?;
             io.result.map_err(|error| GuestError::Demand(format!("read of block {first}: {error}")))?;
             let buf = io.buf.ok_or_else(|| GuestError::Demand("a read without a buffer".into()))?;
-            for (number, bytes) in (first..).zip(buf.as_slice().chunks_exact(BLOCK)) {
+            for (number, bytes) in (first..).zip(buf.as_slice().as_chunks::<BLOCK>().0.iter()) {
                 let (found, acked) = (pattern::recognise(bytes, number), last.get(&number).copied());
                 if !may_hold(found, acked) {
                     wrong.push((number, found, acked));

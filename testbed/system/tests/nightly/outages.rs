@@ -30,13 +30,13 @@ const OUTAGES: [(&str, Outage); 3] = [("quorum", lose_quorum), ("power", cut_pow
 
 /// Two of the three nodes are killed. All services run on.
 fn lose_quorum(network: &mut Network, length: Duration) {
-    for index in 1..CLUSTER_HOSTS {
-        in_network(index, || network.hosts[index].kill());
+    for (index, host) in network.hosts.iter_mut().enumerate().take(CLUSTER_HOSTS).skip(1) {
+        in_network(index, || host.kill());
     }
     let_pass(length);
 
-    for index in 1..CLUSTER_HOSTS {
-        in_network(index, || network.hosts[index].start());
+    for (index, host) in network.hosts.iter_mut().enumerate().take(CLUSTER_HOSTS).skip(1) {
+        in_network(index, || host.start());
     }
 }
 

@@ -23,7 +23,7 @@ fn odd_names() -> Vec<String> {
 #[test]
 fn host_names_that_look_like_numbers_or_nothing_are_only_names() {
     let names = odd_names();
-    for three in names.chunks_exact(3) {
+    for three in names.as_chunks::<3>().0.iter() {
         let mut cluster = TestCluster::prepared(3);
         for (node, name) in cluster.fleet.nodes.iter_mut().zip(three) {
             node.host.clone_from(name);

@@ -4,21 +4,9 @@
 use super::MIB;
 use drystone::OpenMode;
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use testbed_system::{TestCluster, pattern, temp_dir, wait_until};
-
-/// The directory of `libdrystone.so` that belongs to this test binary. Which of the two places cargo has renewed
-/// depends on what else it was told to build: an older one would be tested in vain.
-fn library_dir() -> PathBuf {
-    let exe = std::env::current_exe().unwrap();
-    let deps = exe.parent().unwrap();
-    let made =
-        |dir: &&Path| std::fs::metadata(dir.join("libdrystone.so")).and_then(|file| file.modified()).ok();
-    let newest =
-        [deps.parent().unwrap(), deps].into_iter().filter(|dir| made(dir).is_some()).max_by_key(made);
-    newest.unwrap_or_else(|| panic!("no libdrystone.so near {}", exe.display())).to_owned()
-}
 
 /// Folders with a `drystone.h`, from this crate's.
 const HEADER_OF_TODAY: &str = "../../client/native/include";
@@ -33,7 +21,7 @@ fn smoke(dir: &Path, header: &str, args: &[&str]) -> Command {
 fn compile(dir: &Path, file: &str, header: &str, args: &[&str]) -> Command {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let program = dir.join("program");
-    let library = library_dir();
+    let library = testbed_system::build_dir();
     // The loader looks for the SONAME, and cargo makes no file of that name.
     std::os::unix::fs::symlink(library.join("libdrystone.so"), dir.join("libdrystone.so.1")).unwrap();
     // In its own folder it would find the released header first.
