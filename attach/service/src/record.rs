@@ -40,6 +40,7 @@ const DEV: &str = "dev";
 const LINKS: &str = "drystone";
 /// The settings of the service, which name the cluster.
 const SERVICE: &str = "etc/drystone/attach.env";
+const SETTINGS_BYTES_MAX: u64 = 1 << 20;
 /// Locked by `drystone map watch`.
 const WATCHED: &str = ".watched";
 /// That program's process number, and what it has counted.
@@ -555,8 +556,12 @@ impl Store {
     }
 
     fn service_setting(&self, name: &str) -> Option<String> {
-        let text = std::fs::read_to_string(self.root.join(SERVICE)).ok()?;
-        let setting = value(&text, name)?.trim().trim_matches(['"', '\'']);
+        let text = read_text(&self.root.join(SERVICE), SETTINGS_BYTES_MAX).ok()?;
+
+        // As in systemd, blanks around a name or a value do not count, and the last line wins.
+        let mut assignments = text.lines().rev().filter_map(|line| line.split_once('='));
+        let (_, setting) = assignments.find(|(variable, _)| variable.trim() == name)?;
+        let setting = setting.trim().trim_matches(['"', '\'']);
         (!setting.is_empty()).then(|| setting.to_owned())
     }
 }

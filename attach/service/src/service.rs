@@ -32,7 +32,7 @@ use reclaim::Reclaims;
 use socket::Claimed;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::notify::{self, Notifier};
@@ -69,8 +69,8 @@ pub struct Settings {
     pub metrics_token_file: Option<PathBuf>,
     /// How images are opened.
     pub mode: OpenMode,
-    /// See `ClientCore::enable_at_most_once`.
-    pub at_most_once: bool,
+    /// Clients beyond loopback are served although `tls_psk` is not given.
+    pub without_tls: bool,
     /// Keep clients that are known only by their addresses fenced through a restart.
     pub fence_addresses: bool,
     /// Where those fences outlast a reboot.
@@ -161,8 +161,21 @@ pub(crate) fn core_for<S: Service>(
     ForeignCore::new(options, transport, service).map_err(|error| failed(&error))
 }
 
+/// NBD has no password, so without TLS the port would give the service's rights to whoever reaches it.
+fn check_exposure(args: &Settings) -> Result<(), Error> {
+    let exposed = args.listen.filter(|at| !at.ip().to_canonical().is_loopback());
+    match exposed {
+        Some(at) if args.tls_psk.is_none() && !args.without_tls => {
+            let why = "whoever reaches it could use all images of this service. Give --tls-psk FILE, or --without-tls on a trusted network";
+            Err(Error::refused(format!("listen at {at}"), why))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Serves until the context stops it.
 pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Result<(), Error> {
+    check_exposure(args)?;
     let inherited = stored::take();
     // Only mapped images need it, and anybody may serve virtual machines.
     process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
@@ -174,21 +187,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
 
     let key = drystone::KeySource::default();
     key.check().map_err(|error| admin::Error::refused("use the key", error.to_string()))?;
-    let exposed = args.listen.filter(|at| tls.is_none() && !at.ip().to_canonical().is_loopback());
-    // Warns at the start, or later: a node's secret counts only once the cluster has named itself.
-    let warning = Arc::new(Once::new());
-    let key_of = move |cluster| {
-        let key = key.now(cluster);
-        if let Some(at) = exposed.filter(|_| key.is_some()) {
-            warning.call_once(|| {
-                tracing::warn!(
-                    "whoever reaches {at} can use all images that this service's key opens: see --tls-psk"
-                );
-            });
-        }
-        key
-    };
-    key_of(None);
+    let key_of = move |cluster| key.now(cluster);
 
     let mut tokens = TokenFiles::beside(&args.socket).fence_addresses(args.fence_addresses);
     if let Some(dir) = &args.fence_dir {
@@ -196,7 +195,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     }
 
     let choice = contact.transport.unwrap_or_else(net_rdma::Choice::from_environment);
-    let Settings { mode, at_most_once, threading, register_memory, .. } = *args;
+    let Settings { mode, threading, register_memory, .. } = *args;
     let make_core = {
         let cluster = cluster.clone();
         let tokens = tokens.clone();
@@ -205,7 +204,8 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
             service.client().set_program(this_program());
             service.client().set_key(key_of.clone());
             service.client().set_former(own_image::has_ended());
-            if at_most_once {
+            // Another host may have written the same blocks since, which a repeated write would undo.
+            if mode == OpenMode::ReadWrite {
                 service.client().enable_at_most_once();
             }
             service.set_token_store(tokens.clone());

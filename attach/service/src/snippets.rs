@@ -1,5 +1,6 @@
 //! What to paste so that a program uses an image: flags for QEMU, XML for libvirt, a command for fio, an address.
 
+mod libvirt_version;
 pub mod names;
 pub mod qemu;
 
@@ -7,6 +8,7 @@ use crate::service::{SOCKET_PATH_MAX, socket_of};
 use admin::Error;
 use attach_devices::vhost::QUEUES;
 use client::Pin;
+pub use libvirt_version::check_libvirt;
 use meta::txn::quoted;
 use qemu::Qemu;
 use serde::Serialize;
@@ -14,8 +16,8 @@ use serde_json::{Value, json};
 use std::fmt::Write;
 use std::path::Path;
 
-/// Seconds for which a virtual machine's requests wait for the service to come back before they fail.
-const RECONNECT_S: u32 = 300;
+/// Seconds for which a virtual machine's requests wait for the service to come back. QEMU cannot be told "for ever", so it is ten years.
+const RECONNECT_S: u32 = 315_360_000;
 /// Seconds for which a virtual machine that starts waits for the service: a host's first minute.
 const OPEN_S: u32 = 60;
 /// Longest name of a block node in QEMU.

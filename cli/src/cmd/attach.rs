@@ -37,12 +37,15 @@ pub struct AttachArgs {
     /// The unix socket at which clients connect
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
-    /// Also listen on TCP. Without --tls-psk there is no encryption and no password: for a network of trusted hosts only
+    /// Also listen on TCP. Beyond loopback that needs --tls-psk or --without-tls
     #[arg(long, env = "DRYSTONE_ATTACH_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
     pub listen: Option<SocketAddr>,
     /// Clients over TCP must use TLS with a key of this file, which has lines of USER:HEXKEY. Changes count within a second
     #[arg(long, env = "DRYSTONE_TLS_PSK", value_name = "FILE")]
     pub tls_psk: Option<PathBuf>,
+    /// Serve whoever reaches the port of --listen, without encryption or a password: for a network of trusted hosts only
+    #[arg(long, env = "DRYSTONE_ATTACH_WITHOUT_TLS", value_parser = clap::builder::BoolishValueParser::new())]
+    pub without_tls: bool,
     /// Make a vhost-user socket for each image, in this folder [default: on demand, see `drystone attach socket`]
     #[arg(long, env = "DRYSTONE_ATTACH_VHOST_USER", value_name = "DIR", num_args = 0..=1, default_missing_value = MACHINES, require_equals = true)]
     #[arg(conflicts_with_all = ["read_only", "shared"])]
@@ -65,7 +68,7 @@ pub struct AttachArgs {
     /// Let other hosts change an image at the same time: for cluster file systems
     #[arg(long, conflicts_with = "read_only")]
     pub shared: bool,
-    /// With --shared: fail a write rather than repeat it over another host's, as after a power cut of the whole cluster
+    /// Implied by --shared: a write fails rather than being repeated over another host's, as after a power cut of the whole cluster
     #[arg(long, requires = "shared")]
     pub at_most_once: bool,
     /// Keep TCP clients fenced through a restart, by their addresses. A new program there then needs `attach unfence`
@@ -187,7 +190,7 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
                 metrics: args.metrics,
                 metrics_token_file: args.metrics_token_file.clone(),
                 mode,
-                at_most_once: args.at_most_once,
+                without_tls: args.without_tls,
                 replace: args.replace,
                 threading: args.threads.threading(),
                 register_memory: args.register_memory,

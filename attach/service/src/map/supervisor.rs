@@ -58,7 +58,7 @@ impl Supervisor {
         // A service outlives a crash of the process that has started it.
         command.args(["attach", "--replace", "--socket"]).arg(socket);
         if service.mode == OpenMode::ReadWrite {
-            command.args(["--shared", "--at-most-once"]);
+            command.arg("--shared");
         } else if service.mode == OpenMode::ReadOnly {
             command.arg("--read-only");
         }

@@ -3,6 +3,7 @@
 use crate::record::Store;
 use attach_nbd::Attach;
 use client::{ImageUsage, Usage, Work, class_end_ns};
+use drystone::KeySource;
 use prometheus::TextEncoder;
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 use reactor::{ConnId, Env, Event, Service, Token};
@@ -20,12 +21,13 @@ pub struct Front {
     /// The service itself.
     pub attach: Attach,
     http: Http,
+    key: KeySource,
 }
 
 impl Front {
     /// Around a service, with the token that requests over TCP need.
     pub fn new(attach: Attach, token: Option<BearerToken>) -> Self {
-        Self { attach, http: Http::new(token) }
+        Self { attach, http: Http::new(token), key: KeySource::default() }
     }
 
     /// The images in use on this host: by NBD, by vhost-user, and by ublk.
@@ -73,6 +75,8 @@ impl Service for Front {
             Event::Accepted { conn, token: PAGES, .. } => self.http.accept_trusted(env, conn),
             Event::Accepted { conn, token: METRICS, .. } => self.http.accept(env, conn),
             Event::Bytes { conn, bytes } if self.http.has(conn) => {
+                let key = self.key.now(self.attach.client().cluster());
+                self.http.set_secret(key.map(|key| key.secret()));
                 if let Some(wanted) = self.http.bytes(env, conn, bytes.as_slice()) {
                     self.answer(env, conn, wanted);
                 }

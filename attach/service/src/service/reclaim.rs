@@ -9,7 +9,6 @@ use attach_devices::{CallError, HoldSharing, IoThreads, OpenImage};
 use attach_nbd::tokens::User;
 use client::{AdminError, OpenMode, UserHistory};
 use placement::key;
-use rustix::process::Pid;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -24,12 +23,19 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// The hold for one program, which a thread of its own keeps.
 struct Reclaim {
-    user: User,
-    process: Pid,
     /// Tells the thread that the program is back as a machine.
     is_back: Arc<AtomicBool>,
     /// It ends with the image if the machine is to have it.
     thread: JoinHandle<Option<OpenImage>>,
+    former: Arc<FormerUser>,
+    /// Somebody has taken the image meanwhile. The cluster remembers that only if it was another host.
+    is_lost: Arc<AtomicBool>,
+}
+
+impl Reclaim {
+    fn is_lost(&self) -> bool {
+        self.is_lost.load(Ordering::Relaxed) && self.former.is_away()
+    }
 }
 
 /// The holds for all programs that have not come back. Clones share them.
@@ -38,9 +44,10 @@ pub struct Reclaims(Arc<Mutex<Vec<Reclaim>>>);
 
 /// What the thread of a [`Reclaim`] works with.
 struct Holder {
-    former: FormerUser,
+    former: Arc<FormerUser>,
     threads: IoThreads,
     is_back: Arc<AtomicBool>,
+    is_lost: Arc<AtomicBool>,
     stop: Arc<AtomicBool>,
 }
 
@@ -49,14 +56,19 @@ impl Reclaims {
     pub fn start(tokens: &TokenFiles, threads: &IoThreads, stop: &Arc<AtomicBool>) -> Result<Self, Error> {
         let reclaims = Self::default();
         for former in tokens.former_users() {
-            let user = former.user.clone();
-            let process = former.process;
+            let former = Arc::new(former);
             let is_back = Arc::<AtomicBool>::default();
-            let holder =
-                Holder { former, threads: threads.clone(), is_back: is_back.clone(), stop: stop.clone() };
+            let is_lost = Arc::<AtomicBool>::default();
+            let holder = Holder {
+                former: former.clone(),
+                threads: threads.clone(),
+                is_back: is_back.clone(),
+                is_lost: is_lost.clone(),
+                stop: stop.clone(),
+            };
 
             let thread = spawn_thread("reclaim", move || holder.run())?;
-            reclaims.lock().push(Reclaim { user, process, is_back, thread });
+            reclaims.lock().push(Reclaim { is_back, thread, former, is_lost });
         }
         Ok(reclaims)
     }
@@ -69,17 +81,25 @@ impl Reclaims {
     /// open the image itself. Fails if the image is held for another program.
     pub fn hand_over(&self, user: &User) -> Result<Option<OpenImage>, Error> {
         let mut reclaims = self.lock();
-        reclaims.retain(|reclaim| !reclaim.thread.is_finished());
-        let is_rival = |reclaim: &&Reclaim| reclaim.user.image == user.image && reclaim.user != *user;
+        reclaims.retain(|reclaim| !reclaim.thread.is_finished() || reclaim.is_lost());
+        if reclaims.iter().any(|reclaim| reclaim.former.user == *user && reclaim.is_lost()) {
+            let why = "another program has taken it since this machine had it: stop the machine, and start it again";
+            return Err(Error::refused(format!("use image '{}'", user.image), why));
+        }
+
+        let is_rival = |reclaim: &&Reclaim| {
+            let other = &reclaim.former.user;
+            other.image == user.image && other != user && !reclaim.is_lost()
+        };
         if let Some(rival) = reclaims.iter().find(is_rival) {
             let why = format!(
                 "process {} of this host has had it since before the service's restart, and still runs",
-                rival.process
+                rival.former.process
             );
             return Err(Error::refused(format!("use image '{}'", user.image), why));
         }
 
-        let own = reclaims.extract_if(.., |reclaim| reclaim.user == *user).next();
+        let own = reclaims.extract_if(.., |reclaim| reclaim.former.user == *user).next();
         drop(reclaims);
         let Some(Reclaim { is_back, thread, .. }) = own else { return Ok(None) };
 
@@ -101,6 +121,7 @@ impl Holder {
             std::thread::park_timeout(LOOK);
         }
 
+        self.is_lost.store(!image.is_held(), Ordering::Relaxed);
         if self.stop.load(Ordering::Relaxed) {
             image.leave_held();
             return None;
@@ -144,7 +165,7 @@ impl Holder {
 
     /// Gives nothing during a migration. Its destination then keeps all new programs out, whereas those of this host could share a hold.
     fn try_open(&self) -> Result<Option<OpenImage>, CallError> {
-        let FormerUser { user, token, is_machine, .. } = &self.former;
+        let FormerUser { user, token, is_machine, .. } = &*self.former;
         let history = UserHistory::Returning(*token);
         let open = |mode, sharing| self.threads.open(&user.image, mode, history, sharing, &self.stop);
 

@@ -24,6 +24,9 @@ For vhost-user it asks the service for the image's socket, as `drystone attach s
 pub struct ShowArgs {
     /// The image's name, or IMAGE@SNAPSHOT
     pub image: String,
+    /// Print NBD's XML also for a libvirt before 9.2, whose guests get I/O errors when the service restarts
+    #[arg(long)]
+    accept_io_errors: bool,
     /// Who is to use it: qemu gets flags, libvirt XML, fio a command that reads, nbd the address that nbdinfo, nbdcopy and
     /// qemu-img take, vhost-user flags for QEMU, libvirt-vhost-user XML [default: the best flags for QEMU]
     #[arg(long = "for", value_name = "PROGRAM")]
@@ -162,7 +165,13 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
             ));
         }
         Program::Qemu => snippets::qemu(export, server, tls.as_ref())?,
-        Program::Libvirt => snippets::libvirt(export, server, &args.target),
+        Program::Libvirt => {
+            // With --tcp, the guest runs under another host's libvirt.
+            if args.tcp.is_none() && !args.accept_io_errors {
+                snippets::check_libvirt(image)?;
+            }
+            snippets::libvirt(export, server, &args.target)
+        }
         Program::LibvirtVhostUser => {
             snippets::libvirt_vhost_user(image, &socket_dir(global, args, image), &args.target)?
         }

@@ -20,6 +20,8 @@ use wire::subscription::{PREFIXES_MAX, key_and_item};
 
 /// The names in a file. Each takes three prefixes of a watch.
 const NAMES_MAX: usize = PREFIXES_MAX / 4;
+/// Room for as many of the longest names, and as much again for blanks.
+const LIST_BYTES_MAX: u64 = (2 * NAMES_MAX * NAME_BYTES_MAX) as u64;
 const FILE_MODE: u32 = 0o640;
 
 #[derive(Default)]
@@ -42,12 +44,13 @@ impl ImageList {
     fn read(&self) -> Result<SortedSet<String>, Error> {
         let refused =
             |why: String| Error::refused(format!("read the images in {}", self.path.display()), why);
-        let text = match std::fs::read_to_string(&self.path) {
+        let text = match support_os::paths::read_text(&self.path, LIST_BYTES_MAX) {
             Err(error) if error.kind() == ErrorKind::NotFound && self.is_on_demand => String::new(),
             read => read.map_err(|error| refused(error.to_string()))?,
         };
 
-        let names = SortedSet::from_iter(text.lines().filter(|line| !line.is_empty()).map(str::to_owned));
+        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+        let names = SortedSet::from_iter(lines.map(str::to_owned));
         if names.len() > NAMES_MAX {
             return Err(refused(format!("it has more than {NAMES_MAX} names")));
         }

@@ -131,3 +131,24 @@ fn what_cannot_be_had_is_refused_in_words(cluster: &TestCluster, served: &Attach
     let shown = ["attach", "show", "nope", "--for", "qemu"];
     assert!(cluster.fails(&shown).contains("no image named 'nope'"));
 }
+
+#[test]
+fn guests_wait_for_years_and_a_libvirt_that_would_drop_that_is_refused() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let show = |version: &str, flags: &[&str]| {
+        let virsh = dir.path().join("virsh");
+        std::fs::write(&virsh, format!("#!/bin/sh\necho {version}\n")).unwrap();
+        std::fs::set_permissions(&virsh, std::fs::Permissions::from_mode(0o755)).unwrap();
+
+        let mut command = cluster.command(&["attach", "show", "i", "--for", "libvirt"]);
+        let output = command.args(flags).env("PATH", dir.path()).output().unwrap();
+        output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+    };
+
+    assert!(show("9.0.0", &[]).is_none());
+    assert!(show("9.0.0", &["--accept-io-errors"]).is_some());
+    assert!(show("10.0.0", &[]).unwrap().contains("315360000"));
+}

@@ -257,19 +257,29 @@ fn a_service_with_unusable_keys_does_not_start_and_repeats_none() {
 }
 
 #[test]
-fn a_service_with_a_cluster_key_warns_once_beyond_loopback_unless_it_has_tls() {
+fn beyond_loopback_a_service_listens_only_with_tls_or_when_told_to_go_without() {
     let key = Key::new(ClusterId(7), Secret::new([7; 32])).reveal();
-    let warnings = |listen: &str, key: &str, has_tls: bool| {
-        let (dir, mut command) = (temp_dir(), Command::new("unshare"));
+    let service = |listen: &str| {
+        let mut command = Command::new("unshare");
         // A network of its own, in which nobody is reached.
         command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
         command.args(["--net", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]).arg(binary());
         command.env("DRYSTONE_CLUSTER", "127.0.0.1:7700").env("DRYSTONE_ATTACH_LISTEN", listen);
-        command.env("DRYSTONE_KEY", key);
-        std::fs::write(dir.path().join("keys.psk"), ANNA).unwrap();
-        command.envs(has_tls.then(|| ("DRYSTONE_TLS_PSK", dir.path().join("keys.psk"))));
-        Listening::start(command, dir).log().matches("see --tls-psk").count()
+        command.env("DRYSTONE_KEY", &key);
+        command
     };
-    assert_eq!((warnings("0.0.0.0:0", &key, false), warnings("0.0.0.0:0", "", false)), (1, 0));
-    assert_eq!((warnings("0.0.0.0:0", &key, true), warnings("127.0.0.1:0", &key, false)), (0, 0));
+
+    let dir = temp_dir();
+    let mut exposed = service("0.0.0.0:0");
+    exposed.args(["attach", "--socket"]).arg(dir.path().join("nbd"));
+    assert!(testbed_system::failure(exposed).contains("--without-tls"));
+
+    std::fs::write(dir.path().join("keys.psk"), ANNA).unwrap();
+    let keys = dir.path().join("keys.psk").into_os_string();
+    for variable in [("DRYSTONE_TLS_PSK", keys), ("DRYSTONE_ATTACH_WITHOUT_TLS", "yes".into())] {
+        let mut command = service("0.0.0.0:0");
+        command.envs([variable]);
+        Listening::start(command, temp_dir());
+    }
+    Listening::start(service("127.0.0.1:0"), temp_dir());
 }
