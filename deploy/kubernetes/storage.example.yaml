@@ -3,7 +3,6 @@ kind: Cluster
 metadata: {name: main}
 spec:
   image: IMAGE
-  closed: true
   config: {cores: 1}
   resources: {requests: {cpu: "1", memory: 4Gi}}
   serve:

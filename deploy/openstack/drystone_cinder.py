@@ -32,7 +32,7 @@ OPTIONS = [
     cfg.ListOpt(
         "drystone_allowed_hosts",
         default=[],
-        help="The hosts to which the driver may log in: names, with wildcards, and networks. Default: any host.",
+        help="The hosts to which the driver may log in: names, with wildcards, and networks. Required.",
     ),
 ]
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
@@ -61,6 +61,12 @@ def _translated(busy: Exception | None = None) -> Iterator[None]:
         if error.kind is Kind.INVALID:
             raise exception.InvalidInput(reason=str(error)) from error
         raise exception.VolumeBackendAPIException(data=str(error)) from error
+
+
+# The fields of a snapshot that is removed already, or that a schedule has taken.
+AUTOMATIC_MARKS = ("hidden", "period_s")
+# How this driver, exports, copies and backups name the snapshots that they take for their own use.
+OWN_SNAPSHOTS = ("glance-", "for-glance", "export-", "copy-", "send-", "backup-")
 
 
 def _spec(snapshot: Snapshot) -> str:
@@ -216,8 +222,21 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
         self._limit(volume.name, qos.limits_of(new_type["id"], volume.size))
         return True
 
+    def _foreign_snapshots(self, image: str) -> list[str]:
+        """Those that neither this driver, a schedule nor a backup has taken for its own use."""
+        with tolerating(Kind.NOT_FOUND):
+            listed = [each for each in self._cluster.call("snap", "ls", image) if each["image"] == image]
+            taken = [each for each in listed if not any(each.get(mark) for mark in AUTOMATIC_MARKS)]
+            return [each["name"] for each in taken if not each["name"].startswith(OWN_SNAPSHOTS)]
+        return []
+
     def delete_volume(self, volume: Volume) -> None:
         with _translated(exception.VolumeIsBusy(volume_name=volume.name)):
+            # Cinder has deleted the snapshots that it manages, so any that a person has taken would be lost unseen.
+            if foreign := self._foreign_snapshots(volume.name):
+                LOG.error("Volume %s has snapshots that Cinder does not manage: %s", volume.name, ", ".join(foreign))
+                raise exception.VolumeIsBusy(volume_name=volume.name)
+
             # A device that an older driver mapped holds its image. Others go by themselves once it is removed.
             self._hosts.unmap_stale(volume.name, set())
             self._cluster.remove(volume.name)

@@ -101,9 +101,12 @@ def _instance_on(volume: Volume, host: str) -> str | None:
 
 
 class AllowList:
-    """Patterns of host names, and networks. An empty list allows every host."""
+    """Patterns of host names, and networks. It must not be empty: the owner of a volume can name any host."""
 
     def __init__(self, entries: Sequence[str]) -> None:
+        if not entries:
+            raise exception.InvalidConfigurationValue(option="drystone_allowed_hosts", value="")
+
         self._patterns: list[str] = []
         self._networks: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
         for entry in entries:
@@ -118,8 +121,7 @@ class AllowList:
         with suppress(ValueError):
             if any(ipaddress.ip_address(target) in network for network in self._networks):
                 return True
-        is_empty = not (self._patterns or self._networks)
-        return is_empty or any(fnmatchcase(target.lower(), pattern) for pattern in self._patterns)
+        return any(fnmatchcase(target.lower(), pattern) for pattern in self._patterns)
 
 
 class Hosts:

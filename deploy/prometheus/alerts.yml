@@ -48,7 +48,7 @@ groups:
         expr: |
           max by (kind, subject) (drystone_problem{
             severity="note",
-            kind!~"access_open|overcommitted|without_io_uring",
+            kind!~"access_open|data_unencrypted|overcommitted|without_io_uring",
             kind!~"single_voter|no_redundancy|scrub_disabled|pool_beyond_safe_level"
           })
         for: 1h

@@ -5,15 +5,15 @@ rule_files:
 scrape_configs:
   - job_name: drystone
     scrape_interval: 5s
-    # For nodes with `node.metrics_token_file`:
-    # authorization:
-    #   credentials_file: /etc/prometheus/drystone.token
+    # What `drystone cluster metrics-token` prints; the role writes it. Without it, a closed cluster's pages have no names.
+    authorization:
+      credentials_file: drystone.token
     file_sd_configs:
       - files: [drystone-targets.json]
   # The `--metrics` addresses of `drystone serve` (drystone_prometheus_serve_targets). In the job above they would count as nodes.
   - job_name: drystone-serve
     scrape_interval: 5s
-    # authorization:
-    #   credentials_file: /etc/prometheus/drystone.token
+    authorization:
+      credentials_file: drystone.token
     file_sd_configs:
       - files: [drystone-serve-targets.json]

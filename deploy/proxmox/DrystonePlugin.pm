@@ -32,7 +32,7 @@ my $REQUEST_LIMIT_S = 25;
 my $LOCK_WAIT_S = 120;
 # How long a silent cluster still shows as active.
 my $STALE_LIMIT_S = 300;
-my $RECONNECT_S = 300;
+my $RECONNECT_S = 315_360_000;
 my $OPEN_S = 10;
 my $VOLUME = qr/(vm|base)-(\d+)-[\w.+-]+/a;
 

@@ -21,6 +21,7 @@ lock_path = {home}
 [drystone]
 volume_driver = drystone_cinder.DrystoneDriver
 drystone_pool = ssd
+drystone_allowed_hosts = *
 image_volume_cache_enabled = true
 """
 BACKEND = "a@drystone"

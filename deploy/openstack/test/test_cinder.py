@@ -389,9 +389,23 @@ def test_allowed_hosts(rig: Rig, cloud: Cloud, monkeypatch: pytest.MonkeyPatch) 
     with pytest.raises(cloud.errors.VolumeBackendAPIException, match=r"no route to host 127\.0\.1\.9"):
         driver.initialize_connection(volume, {"host": "c", "ip": "127.0.1.9"})
 
-    monkeypatch.setattr(driver.configuration, "drystone_allowed_hosts", ["10.0.0.0/33"])
-    with pytest.raises(cloud.errors.InvalidConfigurationValue):
-        driver.check_for_setup_error()
+    for invalid in (["10.0.0.0/33"], []):
+        monkeypatch.setattr(driver.configuration, "drystone_allowed_hosts", invalid)
+        with pytest.raises(cloud.errors.InvalidConfigurationValue):
+            driver.check_for_setup_error()
+
+
+def test_a_volume_with_an_unmanaged_snapshot_is_not_deleted(rig: Rig, cloud: Cloud) -> None:
+    volume = cloud.volume()
+    rig.call("snap", "create", f"{volume.name}@monday")
+    with pytest.raises(cloud.errors.VolumeIsBusy):
+        cloud.driver.delete_volume(volume)
+    assert volume.name in rig.images()
+
+    rig.call("snap", "rm", "--yes", f"{volume.name}@monday")
+    rig.call("snap", "schedule", volume.name, "--daily=1")
+    cloud.driver.delete_volume(volume)
+    assert volume.name not in rig.images()
 
 
 def test_extension_of_a_device_that_cannot_grow(rig: Rig, cloud: Cloud, caplog: pytest.LogCaptureFixture) -> None:

@@ -33,9 +33,13 @@ spec:
                   default: 3
                   x-kubernetes-validations: [{rule: self == oldSelf, message: cannot be changed}]
                 closed:
-                  description: Lets nobody in without a key, and keeps the driver's in the Secret NAME-keys. Unsetting it opens nothing.
+                  description: >-
+                    Lets nobody in without a key, and keeps the driver's in the Secret NAME-keys. Unset, a new cluster is closed, and one
+                    that exists stays as it is. False founds an open one, and opens none.
                   type: boolean
-                  default: false
+                encrypt:
+                  description: False founds a closed cluster that does not encrypt data connections, for a trusted network or RDMA.
+                  type: boolean
                 config: {description: Further keys of node.toml., type: object, default: {}, x-kubernetes-preserve-unknown-fields: true}
                 resources:
                   description: Of each node's pod. A node keeps within its limit of memory, or without one within its request.

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 /// The entry that the operator and the driver's controller use.
 pub const CONTROLLER: &str = "controller";
 /// The Secret's entries, with their roles.
-const ENTRIES: [(&str, &str); 2] = [(CONTROLLER, "admin"), ("worker", "user")];
+const ENTRIES: [(&str, &[&str]); 2] = [(CONTROLLER, &["--role=admin"]), ("worker", &["--role=user", "--image=*"])];
 
 /// The keys by their entries.
 pub type Keys = BTreeMap<String, String>;
@@ -49,12 +49,12 @@ pub async fn make(program: PathBuf, Args { secret, cluster }: Args) -> Result<()
     let secrets = Api::default_namespaced(Client::try_default().await?);
     let drystone = Drystone::new(program, cluster, Credentials::Default);
     let mut keys = entries(&secrets, &secret).await?;
-    for (entry, role) in ENTRIES {
+    for (entry, rights) in ENTRIES {
         if !keys.contains_key(entry) {
             let name = format!("kubernetes-{entry}");
             // The cluster may have one that was lost.
-            except(Kind::NotFound, drystone.run(&["key", "rm", &name]).await)?;
-            let Created { key } = drystone.ask(&["key", "create", &name, "--role", role]).await?;
+            except(Kind::NotFound, drystone.run(&["key", "rm", &name, "--keep-access"]).await)?;
+            let Created { key } = drystone.ask(&[&["key", "create", &name], rights].concat()).await?;
             keys.insert(entry.into(), key);
             apply(&secrets, objects::keys(&secret, &keys)).await?;
         }
@@ -65,9 +65,12 @@ pub async fn make(program: PathBuf, Args { secret, cluster }: Args) -> Result<()
 impl Round<'_> {
     /// Takes the next step, if the cluster is to be closed. Succeeds when only keys are let in, and the Secret has them all.
     pub(super) async fn close(&self, health: Result<&Health, &Failure>) -> Result<(), Error> {
-        if !self.cluster.spec.closed {
+        // A cluster that was founded open is closed only on request, since its clients may have no keys.
+        let is_open = health.is_ok_and(|health| health.access.clients != Clients::Keys);
+        if !self.cluster.spec.closed.unwrap_or(!is_open) {
             return Ok(());
         }
+
         match health {
             Ok(health) if health.access.clients == Clients::Open => {
                 self.drystone.run(&["cluster", "secure"]).await?

@@ -117,7 +117,11 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         true => vec!["cluster".into(), "create".into(), format!("--voters={}", cluster.spec.voters)],
         false => vec!["cluster".into(), "join".into(), contacts.into()],
     };
-    setup.extend((cluster.spec.closed && setup[1] == "create").then(|| "--closed".into()));
+    if setup[1] == "create" {
+        let is_open = cluster.spec.closed == Some(false);
+        setup.push(if is_open { "--open" } else { "--closed" }.into());
+        setup.extend((!is_open && cluster.spec.encrypt == Some(false)).then(|| "--encrypt=off".into()));
+    }
     if noted(cluster, "id").is_null() && setup[1] == "join" {
         // The founding reads the error's code.
         setup.push("--json".into());
@@ -163,7 +167,9 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
     let (mut setup, mut serve) =
         (container("setup", json!(setup)), container("node", json!(["node", config])));
     let token = json!({"name": token_name(cluster), "key": "token", "optional": true});
-    setup["env"] = json!([{"name": "DRYSTONE_TOKEN", "valueFrom": {"secretKeyRef": token}}]);
+    // Whoever reads the pod's log could fetch the cluster's secret with a token.
+    let hides_token = json!({"name": "DRYSTONE_NO_TOKEN", "value": "true"});
+    setup["env"] = json!([{"name": "DRYSTONE_TOKEN", "valueFrom": {"secretKeyRef": token}}, hides_token]);
     let mut variables =
         vec![json!({"name": "DRYSTONE_CONFIG", "value": format!("{}/node.toml", own.data_dir)})];
     // A node finds a limit in its cgroup. Without one it would budget half of the host's memory, whatever it has requested.

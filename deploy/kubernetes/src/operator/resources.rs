@@ -30,9 +30,10 @@ pub struct ClusterSpec {
     /// An older definition of the resource has no such field.
     #[serde(default)]
     pub image_pull_secrets: Vec<Value>,
-    /// Nor this one.
-    #[serde(default)]
-    pub closed: bool,
+    /// Unset, a new cluster is closed, and one that exists stays as it is.
+    pub closed: Option<bool>,
+    /// It counts only when the cluster is founded.
+    pub encrypt: Option<bool>,
     pub serve: Option<ServeSpec>,
 }
 

@@ -12,7 +12,7 @@ pub fn cluster(image: &str, cores: Value) -> Value {
         "Cluster",
         "main",
         json!({
-            "image": image, "config": {"cores": cores, "spin_us": 0, "transport": "tcp"},
+            "image": image, "closed": false, "config": {"cores": cores, "spin_us": 0, "transport": "tcp"},
             "imagePullSecrets": [{"name": "registry"}],
         }),
     )
@@ -265,7 +265,7 @@ fn a_closed_cluster_takes_hosts_and_outlives_its_resource_and_its_keys() {
     let plane = &ControlPlane::new();
     the_chart_installs(plane);
     let mut closed = cluster("v1", json!(1));
-    closed["spec"]["closed"] = true.into();
+    closed["spec"].as_object_mut().unwrap().remove("closed");
     let with = |entry: &str, words: &str| {
         let file = plane.files.path(entry);
         let key = plane.kubectl(&format!("get secret/main-keys -ojsonpath={{.data.{entry}}}"));

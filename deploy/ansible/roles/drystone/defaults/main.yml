@@ -39,9 +39,10 @@ drystone_http_port: 7780
 # All further lines of the [node] table of node.toml, such as `cores = 4`.
 drystone_node_extra: ""
 
-# Whether nobody gets in without a key. An open cluster is closed while it serves; false opens none.
-drystone_closed: false
-# Whether a closed cluster encrypts data connections, too. Left empty, that stays as it is.
+# Whether nobody gets in without a key. Left empty, a new cluster is closed, and one that exists stays as it is. With true, an open
+# cluster is closed while it serves. False founds an open one, and opens none.
+drystone_closed: ""
+# Whether a closed cluster encrypts data connections, too. Left empty, a new cluster does, and one that exists stays as it is.
 drystone_encrypt: ""
 # What /metrics asks for: 16 characters or more; keep it in a vault. Left empty, it asks for nothing.
 drystone_metrics_token: ""

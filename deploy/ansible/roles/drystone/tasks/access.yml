@@ -6,7 +6,22 @@
   check_mode: false
   when: drystone_state.member and (drystone_state.serves or not ansible_check_mode)
 
+# Only drystone_closed=true closes a cluster that exists: its clients may have no keys.
+- name: See whether the cluster stays open
+  ansible.builtin.set_fact:
+    drystone_stays_open: >-
+      {{ not drystone_must_close and drystone_state.member
+      and (drystone_status.stdout | default('{}') | from_json).access.clients | default('open') != 'keys' }}
+
+- name: Refuse what an open cluster cannot do
+  ansible.builtin.fail:
+    msg: The cluster is open, so drystone_encrypt and the group drystone_clients need drystone_closed=true
+  when:
+    - drystone_stays_open | bool and drystone_status is not skipped
+    - drystone_client_hosts | length > 0 or drystone_encrypt | default(false, true) | bool
+
 - name: Close the cluster
+  when: not drystone_stays_open | bool
   vars:
     drystone_cluster: "{{ drystone_status.stdout | default('{}') | from_json }}"
     drystone_admitted: "{{ drystone_cluster.access.clients | default('open') }}"

@@ -17,6 +17,12 @@
       changed_when: false
       check_mode: false
 
+    # A key that exists keeps its rights, whatever they are.
+    - name: Make sure that a new key has a scope
+      ansible.builtin.fail:
+        msg: Say which images {{ drystone_client }} may use, as in drystone_key_rights="--pool ssd", or drystone_key_rights="--all-images"
+      when: not drystone_exists and not drystone_rights is search('(^| )(-p|--pool|--image|--tenant|--all-images|--role[ =](admin|monitor|backup))')
+
     - name: Say what changes
       ansible.builtin.debug:
         msg: "{{ drystone_client }} gets a new key, {{ drystone_name }}: {{ drystone_rights }}"

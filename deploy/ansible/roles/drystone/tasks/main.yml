@@ -29,8 +29,8 @@
       holds: "{{ drystone_voter_hosts | length in [0, 1, 3, 5, 7] }}"
       rule: drystone_voter must be true for 1, 3, 5 or 7 hosts, or for none
     - name: closed
-      holds: "{{ drystone_closed | bool or not (drystone_client_hosts or drystone_encrypt | default(false, true) | bool) }}"
-      rule: drystone_encrypt and the group drystone_clients need drystone_closed=true
+      holds: "{{ not drystone_is_open or not (drystone_client_hosts or drystone_encrypt | default(false, true) | bool) }}"
+      rule: drystone_encrypt and the group drystone_clients do not go with drystone_closed=false
     - name: keys
       holds: "{{ (drystone_key_names | default('', true) | string).split() | unique | length == drystone_client_hosts | length }}"
       rule: drystone_key_name must be one word, and differ from host to host
@@ -67,4 +67,8 @@
 
 - name: Close the cluster and hand out keys, after the last host
   ansible.builtin.include_tasks: access.yml
-  when: inventory_hostname == ansible_play_hosts[-1] and drystone_closed | bool
+  when: inventory_hostname == ansible_play_hosts[-1] and not drystone_is_open
+
+- name: Give Prometheus its token, after the last host
+  ansible.builtin.include_tasks: metrics_token.yml
+  when: inventory_hostname == ansible_play_hosts[-1] and drystone_prometheus_targets | length > 0 and not ansible_check_mode

@@ -4,7 +4,7 @@
 - name: Make sure that the program has keys
   ansible.builtin.fail:
     msg: The installed program has no `cluster secure`, which drystone_closed needs.
-  when: drystone_closed | bool and not drystone_state.closes and not ansible_check_mode
+  when: drystone_must_close and not drystone_state.closes and not ansible_check_mode
 
 - name: Give the node the token for its metrics
   ansible.builtin.include_tasks: secret.yml

@@ -8,6 +8,8 @@ drystone_cli: "{{ drystone_program }} --json --cluster {{ drystone_state.address
 drystone_voter_hosts: >-
   {{ groups['drystone'] | zip(groups['drystone'] | map('extract', hostvars) | map(attribute='drystone_voter', default=false)
   | map('bool')) | selectattr(1) | map('first') | list }}
+drystone_must_close: "{{ drystone_closed | default(false, true) | bool }}"
+drystone_is_open: "{{ drystone_closed | string | length > 0 and not drystone_must_close }}"
 # Nodes need no key: they have the cluster's secret.
 drystone_client_hosts: "{{ groups['drystone_clients'] | default([]) | reject('in', groups['drystone']) | list }}"
 drystone_key_names: >-
