@@ -84,7 +84,7 @@ impl AclSettings {
 
         BucketSetting::Document {
             name: ACL.to_owned(),
-            text: Some(text).filter(|_| self != Self::default()),
+            text: (self != Self::default()).then_some(text),
             was: Some(begin_reply.document(ACL).map(str::to_owned)),
         }
     }

@@ -119,7 +119,7 @@ async fn open_source(ctx: &RequestContext) -> Result<Source> {
     Ok(Source {
         endpoint: ctx.endpoint.clone(),
         name: ObjectName::new(bucket.id, key),
-        encryption: Encryption::of_existing(&ctx.request, &COPY_SOURCE_KEY, &object.details)?,
+        encryption: Encryption::of_existing(ctx, &COPY_SOURCE_KEY, &object.details)?,
         range: 0..object.entry.size,
         begin_reply,
         object,

@@ -54,13 +54,15 @@ fn no_kms() -> S3Error {
 }
 
 /// Gives `Encryption::None` if the request has none of these headers.
-fn customer_key(request: &Request, headers: &CustomerHeaders) -> Result<Encryption> {
+fn customer_key(ctx: &RequestContext, headers: &CustomerHeaders) -> Result<Encryption> {
+    let request = &ctx.request;
     let values = [headers.algorithm, headers.key, headers.key_md5].map(|name| request.header(name));
     let [algorithm, key, key_md5] = match values {
         [None, None, None] => return Ok(Encryption::None),
         [Some(algorithm), Some(key), Some(key_md5)] => [algorithm, key, key_md5],
         _ => return Err(invalid("a customer key needs its algorithm, the key and the key's MD5")),
     };
+    ensure(ctx.is_confidential(), ErrorCode::InvalidRequest, "a customer key may only be sent over TLS")?;
     ensure(
         algorithm == ALGORITHM,
         ErrorCode::InvalidEncryptionAlgorithmError,
@@ -96,7 +98,7 @@ impl Encryption {
         let has_kms_key = request.header(KMS_KEY_HEADER).is_some_and(|id| !id.is_empty());
         let algorithm = request.header(SERVER_HEADER).filter(|algorithm| !algorithm.is_empty());
 
-        match (customer_key(request, &OBJECT_KEY)?, algorithm) {
+        match (customer_key(ctx, &OBJECT_KEY)?, algorithm) {
             (Self::Customer { .. }, Some(_)) => {
                 Err(invalid("there is a customer key and another kind of encryption"))
             }
@@ -110,8 +112,8 @@ impl Encryption {
     }
 
     /// That of an object or an upload that exists. The request has to have its key exactly if it is a client's.
-    pub fn of_existing(request: &Request, headers: &CustomerHeaders, details: &Details) -> Result<Self> {
-        let sent = customer_key(request, headers)?;
+    pub fn of_existing(ctx: &RequestContext, headers: &CustomerHeaders, details: &Details) -> Result<Self> {
+        let sent = customer_key(ctx, headers)?;
         let sealed = details.header(Details::SEALED_KEY);
         let sealed_by = sealed.map(SealedBy::of).transpose().map_err(KeyError::from)?;
 
@@ -128,25 +130,25 @@ impl Encryption {
     }
 
     /// The same for a download.
-    pub fn of_download(request: &Request, details: &Details) -> Result<Self> {
-        if request.headers.contains_key(SERVER_HEADER) {
+    pub fn of_download(ctx: &RequestContext, details: &Details) -> Result<Self> {
+        if ctx.request.headers.contains_key(SERVER_HEADER) {
             return Err(invalid("only a request that creates an object can choose its encryption"));
         }
-        Self::of_existing(request, &OBJECT_KEY, details)
+        Self::of_existing(ctx, &OBJECT_KEY, details)
     }
 
     /// The same for a part.
-    pub fn of_upload(request: &Request, details: &Details) -> Result<Self> {
-        let encryption = Self::of_existing(request, &OBJECT_KEY, details)?;
-        if request.headers.contains_key(SERVER_HEADER) && !matches!(encryption, Self::Server) {
+    pub fn of_upload(ctx: &RequestContext, details: &Details) -> Result<Self> {
+        let encryption = Self::of_existing(ctx, &OBJECT_KEY, details)?;
+        if ctx.request.headers.contains_key(SERVER_HEADER) && !matches!(encryption, Self::Server) {
             return Err(invalid("the upload was created with another encryption"));
         }
         Ok(encryption)
     }
 
     /// The same for a completion. That needs no key, and many clients send none.
-    pub fn of_completion(request: &Request, details: &Details) -> Result<Self> {
-        match Self::of_upload(request, details) {
+    pub fn of_completion(ctx: &RequestContext, details: &Details) -> Result<Self> {
+        match Self::of_upload(ctx, details) {
             Err(error) if error == KeyError::NeedsCustomerKey.into() => Ok(Self::None),
             result => result,
         }

@@ -11,7 +11,7 @@ use crate::metrics::EndpointCounters;
 use crate::payload::RequestBody;
 use crate::permissions::access_documents;
 use crate::policy::Policy;
-use crate::proxy::{SourceIpBuckets, TrustedProxies};
+use crate::proxy::{DoubtfulPolicies, TrustedProxies};
 use crate::request::Request;
 use crate::response::{Body, Response};
 use crate::route::{Operation, check_headers, route};
@@ -51,7 +51,7 @@ pub struct Endpoint {
     pub(crate) store: Store,
     pub(crate) config: EndpointConfig,
     pub(crate) counters: Arc<EndpointCounters>,
-    pub(crate) source_ip_buckets: SourceIpBuckets,
+    pub(crate) doubtful_policies: DoubtfulPolicies,
     pub(crate) signing_keys: MemoCache<ring::hmac::Key>,
     pub(crate) policies: MemoCache<Result<Policy>>,
     pub(crate) session_policies: MemoCache<Result<Policy>>,
@@ -85,13 +85,13 @@ impl Endpoint {
         domains: Vec<String>,
         config: EndpointConfig,
         counters: Arc<EndpointCounters>,
-        source_ip_buckets: SourceIpBuckets,
+        doubtful_policies: DoubtfulPolicies,
     ) -> Self {
         Self {
             store,
             config,
             counters,
-            source_ip_buckets,
+            doubtful_policies,
             signing_keys: MemoCache::default(),
             policies: MemoCache::default(),
             session_policies: MemoCache::default(),

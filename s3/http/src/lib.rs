@@ -61,7 +61,7 @@ pub use metrics::{EndpointCounters, EndpointStats};
 pub use permissions::{PUBLIC_ACCESS_BLOCK, access_documents, is_public};
 pub use policy::policy_error;
 pub use presign::{PresignedGet, attachment};
-pub use proxy::{SourceIpBuckets, TrustedProxies};
+pub use proxy::{DoubtfulPolicies, TrustedProxies};
 pub use request::host_name;
 pub use router::{Router, StoreDirectory};
 pub use signature::PRESIGNED_S_MAX;

@@ -321,7 +321,7 @@ pub(crate) async fn complete(ctx: &mut RequestContext) -> Result<Response> {
         return Ok(Response::xml(xml).stored(stored));
     }
 
-    let encryption = Encryption::of_completion(&ctx.request, &upload.details)?;
+    let encryption = Encryption::of_completion(ctx, &upload.details)?;
     let uploaded = ctx.endpoint.store.parts(id).await?;
     let parts = select_parts(&listed, &uploaded)?;
     check_sizes(&ctx.request, &parts)?;

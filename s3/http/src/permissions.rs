@@ -7,6 +7,7 @@ use crate::encryption::header_of_upload;
 use crate::error::{Result, access_denied};
 use crate::lock::{hold_name, mode_name};
 use crate::policy::{AccessRequest, ConditionKey, Effect, NamedVersion, Policy};
+use crate::proxy;
 use crate::request::decode;
 use crate::route::Operation;
 use crate::signature::ALGORITHM;
@@ -122,8 +123,23 @@ impl RequestContext {
     /// Behind a proxy that this gateway does not know of, a policy would take all clients for that proxy.
     pub fn note_policy(&self, bucket: &str, policy: &Policy) {
         if self.endpoint.config.trusted_proxies.is_none() && policy.tests_source_ip() {
-            self.endpoint.source_ip_buckets.note(bucket);
+            self.endpoint.doubtful_policies.source_ip.note(bucket);
         }
+        if policy.repeated_key.is_some() {
+            self.endpoint.doubtful_policies.repeated_key.note(bucket);
+        }
+    }
+
+    /// Whether the peer is a proxy that this gateway was not told of, so that nothing is known about the client.
+    fn is_from_undeclared_proxy(&self) -> bool {
+        let proxies = self.endpoint.config.trusted_proxies.as_ref();
+        proxy::is_forwarded(&self.request) && !proxies.is_some_and(|proxies| proxies.contains(self.link.peer))
+    }
+
+    /// Whether no network has carried the request in clear text.
+    pub fn is_confidential(&self) -> bool {
+        let is_local = self.link.peer.is_loopback() && !proxy::is_forwarded(&self.request);
+        is_local || self.is_secure_transport()
     }
 
     /// The address of the client, which may be behind trusted proxies.
@@ -223,6 +239,7 @@ impl RequestContext {
         };
 
         let value = match key {
+            ConditionKey::SourceIp if self.is_from_undeclared_proxy() => None,
             ConditionKey::SourceIp => self.client_address().map(|address| address.to_string()),
             ConditionKey::SecureTransport => Some(self.is_secure_transport().to_string()),
             ConditionKey::Time => Some((target.begin_reply.now_ms / 1000).to_string()),

@@ -4,6 +4,7 @@ mod action;
 mod condition;
 mod minio;
 mod pattern;
+mod repeated_keys;
 mod validation;
 
 pub use action::NamedVersion;
@@ -14,6 +15,7 @@ use action::ActionNames;
 use condition::Condition;
 use pattern::{Pattern, USER_VARIABLE, has_unknown_variable, wildcard_match};
 use placement::files::PolicyDialect;
+use repeated_keys::RepeatedKey;
 use serde_json::{Map, Value};
 
 const ARN: &str = "arn:aws:s3:::";
@@ -84,6 +86,8 @@ struct Statement {
 #[derive(Debug)]
 pub struct Policy {
     statements: Vec<Statement>,
+    /// A key of its JSON that stands twice in an object. Only a stored policy can have one, and its last value counts.
+    pub(crate) repeated_key: Option<String>,
 }
 
 fn malformed(why: impl std::fmt::Display) -> S3Error {
@@ -294,7 +298,15 @@ impl Statement {
         };
 
         self.resources.matches(|text| Pattern::of(text, request).is_some_and(is_match))
-            && self.conditions.iter().all(|condition| condition.holds(request))
+            && self.conditions.iter().all(|condition| self.meets(condition, request))
+    }
+
+    /// A client whose address is unknown may be anywhere. So it meets no such condition of an `Allow`, and every one of a `Deny`.
+    fn meets(&self, condition: &Condition, request: &AccessRequest<'_>) -> bool {
+        if condition.key == ConditionKey::SourceIp && (request.values_of)(&condition.key).is_empty() {
+            return self.effect == Effect::Deny;
+        }
+        condition.holds(request)
     }
 }
 
@@ -314,8 +326,9 @@ impl Policy {
     }
 
     fn parse_as(json: &str, kind: PolicyKind) -> Result<Self> {
-        let policy: Value = serde_json::from_str(json)
-            .map_err(|error| malformed(format_args!("the policy is no JSON: {error}")))?;
+        let not_json = |error| malformed(format_args!("the policy is not JSON: {error}"));
+        let policy: Value = serde_json::from_str(json).map_err(not_json)?;
+        let RepeatedKey(repeated_key) = serde_json::from_str(json).map_err(not_json)?;
         check_keys(&policy, &["Version", "Id", "Statement"])?;
 
         if let Some(version) = policy.get("Version")
@@ -328,7 +341,7 @@ impl Policy {
         let statements = policy.get("Statement").ok_or_else(|| malformed("the policy has no Statement"))?;
         let statements =
             as_list(statements).iter().map(|value| Statement::parse(value, kind)).collect::<Result<_>>()?;
-        Ok(Self { statements })
+        Ok(Self { statements, repeated_key })
     }
 
     /// Returns `None` if nothing allows or denies the request. MinIO's dialect only ever takes away from what AWS allows.

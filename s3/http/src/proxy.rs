@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// How many buckets of a store are remembered. One is enough for a warning.
 const BUCKETS_NOTED_MAX: usize = 8;
+const FORWARDING_HEADERS: [&str; 4] = ["x-forwarded-for", "x-forwarded-proto", "x-real-ip", "forwarded"];
 
 /// The proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` are believed. Anybody else can write anything there.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +32,7 @@ fn parse_address(text: &str) -> Option<IpAddr> {
 }
 
 impl TrustedProxies {
-    fn contains(&self, address: IpAddr) -> bool {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|network| network.contains(address))
     }
 
@@ -57,12 +58,32 @@ impl TrustedProxies {
     }
 }
 
-/// The buckets of one store in which a gateway has met a policy with `aws:SourceIp`, while it was not told whether it has proxies.
-/// Clones refer to the same set.
-#[derive(Clone, Default)]
-pub struct SourceIpBuckets(Arc<Mutex<SortedSet<String>>>);
+/// Whether a request says that a proxy has passed it on.
+pub(crate) fn is_forwarded(request: &Request) -> bool {
+    FORWARDING_HEADERS.iter().any(|name| request.headers.contains_key(*name))
+}
 
-impl SourceIpBuckets {
+/// The buckets of one store in which a gateway has met a policy that `status` should name. Clones refer to the same sets.
+#[derive(Clone, Default)]
+pub struct DoubtfulPolicies {
+    /// They test `aws:SourceIp`, and the gateway was not told whether it has proxies. Not every proxy says that it is one.
+    pub source_ip: NotedBuckets,
+    /// They repeat a key of their JSON.
+    pub repeated_key: NotedBuckets,
+}
+
+impl DoubtfulPolicies {
+    /// Forgets the buckets that no longer have such a policy.
+    pub async fn recheck(&self, store: &Store) {
+        self.source_ip.recheck(store, Policy::tests_source_ip).await;
+        self.repeated_key.recheck(store, |policy| policy.repeated_key.is_some()).await;
+    }
+}
+
+#[derive(Clone, Default)]
+pub struct NotedBuckets(Arc<Mutex<SortedSet<String>>>);
+
+impl NotedBuckets {
     fn names(&self) -> MutexGuard<'_, SortedSet<String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -78,8 +99,8 @@ impl SourceIpBuckets {
         self.names().first().cloned()
     }
 
-    /// Forgets the buckets that no longer have such a policy. Without an answer a bucket stays.
-    pub async fn recheck(&self, store: &Store) {
+    /// Without an answer a bucket stays.
+    async fn recheck(&self, store: &Store, is_doubtful: fn(&Policy) -> bool) {
         let names = self.names().clone();
         for name in names {
             let documents = vec![POLICY.to_owned()];
@@ -87,7 +108,7 @@ impl SourceIpBuckets {
             let Ok(reply) = store.call::<BeginReply>(Op::Begin(begin)).await else { return };
 
             let policy = reply.document(POLICY).and_then(|text| Policy::parse(text).ok());
-            if !policy.is_some_and(|policy| policy.tests_source_ip()) {
+            if !policy.is_some_and(|policy| is_doubtful(&policy)) {
                 self.names().remove(&name);
             }
         }

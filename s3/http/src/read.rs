@@ -243,7 +243,7 @@ pub(crate) async fn get(ctx: &RequestContext) -> Result<Response> {
     let object = ctx.object()?;
     let entry = &object.entry;
 
-    let encryption = Encryption::of_download(request, &object.details)?;
+    let encryption = Encryption::of_download(ctx, &object.details)?;
     let mut response = describe(ctx, object)?.encryption(&encryption);
     if check_preconditions(request, &DOWNLOAD_CONDITIONS, entry)? == Freshness::NotModified {
         response.headers.remove("content-type");
@@ -358,7 +358,7 @@ async fn write_object_parts(
 
 pub(crate) async fn attributes(ctx: &RequestContext) -> Result<Response> {
     let Object { entry, details, .. } = ctx.object()?;
-    Encryption::of_download(&ctx.request, details)?;
+    Encryption::of_download(ctx, details)?;
 
     let mut names = SortedSet::new();
     for line in ctx.request.headers.get_all("x-amz-object-attributes") {

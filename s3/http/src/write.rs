@@ -122,7 +122,7 @@ impl NewPart {
         let (id, upload) = find_open_upload(ctx)?;
 
         let checksum_kind = upload.entry.checksum.as_ref().and_then(ChecksumKind::of);
-        let encryption = Encryption::of_upload(&ctx.request, &upload.details)?;
+        let encryption = Encryption::of_upload(ctx, &upload.details)?;
         let key = encryption.open_key(&ctx.endpoint, &upload.details).await?;
         Ok(Self { upload: id, destination: Destination { encryption, key, part: number }, checksum_kind })
     }

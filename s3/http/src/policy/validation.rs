@@ -161,6 +161,8 @@ impl Statement {
 impl Policy {
     /// Refuses what would not protect this bucket as it seems to.
     pub fn validate(&self, bucket: &str) -> Result<()> {
+        self.validate_keys()?;
+
         let known = known_actions();
         for statement in &self.statements {
             statement.validate_resources(bucket)?;
@@ -171,8 +173,19 @@ impl Policy {
 
     /// The same for a session policy, which may name any bucket.
     pub fn validate_session(&self) -> Result<()> {
+        self.validate_keys()?;
+
         let known = known_actions();
         self.statements.iter().try_for_each(|statement| statement.validate(&known))
+    }
+
+    fn validate_keys(&self) -> Result<()> {
+        match &self.repeated_key {
+            Some(key) => Err(malformed(format_args!(
+                "{key} stands twice in an object, and the first would be ignored"
+            ))),
+            None => Ok(()),
+        }
     }
 }
 

@@ -136,6 +136,33 @@ fn only_a_trusted_proxy_names_the_client_and_status_warns_until_the_service_is_t
 }
 
 #[test]
+fn an_undeclared_proxy_meets_no_address_and_carries_no_customer_key_and_a_repeated_key_is_refused() {
+    let (rig, s3) = start(1);
+    let anybody = S3::new(&rig, 0, None);
+    let local = json!({"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}});
+    s3.put("/box/intranet").ok();
+
+    put_policy(&s3, &[readable_if("intranet", local.clone())]);
+    assert_eq!(anybody.get("/box/intranet").code(), "200");
+    assert_eq!(anybody.get("/box/intranet").with("x-forwarded-for", "127.0.0.1").code(), "AccessDenied");
+
+    let mut denial = readable_if("intranet", json!({"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}));
+    denial["Effect"] = "Deny".into();
+    put_policy(&s3, &[denial]);
+    assert_eq!(s3.get("/box/intranet").code(), "200");
+    assert_eq!(s3.get("/box/intranet").with("forwarded", "for=192.0.2.1").code(), "AccessDenied");
+
+    let forwarded = s3.put("/box/secret").with("x-forwarded-proto", "https");
+    let sealed =
+        super::encryption::CUSTOMER.iter().fold(forwarded, |put, (name, value)| put.with(name, value));
+    assert_eq!(sealed.code(), "InvalidRequest");
+
+    let statement = readable_if("intranet", local);
+    let twice = format!(r#"{{"Statement": [{statement}], "Statement": [{statement}]}}"#);
+    assert_eq!(s3.put("/box?policy").body(twice).code(), "MalformedPolicy");
+}
+
+#[test]
 fn a_user_lists_the_buckets_that_it_owns_or_was_granted_and_acls_show_as_public() {
     let (rig, s3) = start(1);
     let guest = S3::new(&rig, 0, Some(&rig.add_key("guest")));
