@@ -6,6 +6,11 @@ use support_os::Stop;
 
 /// The caller. By default it agrees to everything, and hears nothing.
 pub trait Context {
+    /// Whether `agrees` waits for a person, so that the cluster may change meanwhile.
+    fn asks_person(&self) -> bool {
+        false
+    }
+
     /// Whether a plan is to be carried out.
     fn agrees(&self, _plan: &Plan) -> Result<bool, Error> {
         Ok(!self.is_dry_run())

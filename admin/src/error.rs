@@ -316,6 +316,10 @@ pub fn at<'a>(verb: &'a str, path: &'a std::path::Path) -> impl Fn(std::io::Erro
 }
 
 impl Failure for Error {
+    fn code(&self) -> Option<Code> {
+        matches!(self, Self::Changed { .. }).then_some(Code::Changed)
+    }
+
     fn kind(&self) -> Kind {
         kind::of(self)
     }

@@ -4,6 +4,7 @@
 mod details;
 mod mounting;
 mod names;
+pub(crate) mod offline;
 mod ports;
 mod readiness;
 mod removal;
@@ -23,7 +24,7 @@ pub use names::{check_disk, fs_image_name, strip_volume_prefix, volume_image_nam
 pub use ports::ReservedPorts;
 pub(crate) use ports::check_store_port;
 pub use readiness::{advice_without_leader, wait_until_served};
-pub(crate) use removal::{OBJECT_LOCK_WARNING, check_removable, wait_until_closed, with_volume_stopped};
+pub(crate) use removal::{check_removable, wait_until_closed, with_volume_stopped};
 pub(crate) use services::reads_serving;
 pub use services::{FilesStatus, ServiceDetails, Services};
 pub use stores::StoreDetails;

@@ -32,6 +32,12 @@ pub fn describe_spread(pool: &Pool, spread: &Spread) -> String {
     if let Some(rails) = spread.rails {
         parts.push(format!("{rails} rails"));
     }
+    if !spread.nodes.is_empty() {
+        parts.push(format!("stays on {}", meta::txn::listed(&spread.nodes, "node", "nodes")));
+    }
+    if spread.gains_copies {
+        parts.push("gains copies as hosts join".to_owned());
+    }
     parts.join("; ")
 }
 

@@ -23,6 +23,7 @@ pub mod late;
 pub mod layout;
 mod names_pool;
 pub mod node;
+pub mod object_lock;
 pub mod pool;
 pub mod quota_settings;
 pub mod raw;
@@ -42,7 +43,7 @@ pub mod trash;
 pub mod voters;
 
 use crate::Error;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, ResolvedNames};
 use crate::context::Context;
 use crate::family::{ImageDetails, SnapshotDetails};
 use crate::plan::Plan;
@@ -122,7 +123,12 @@ pub trait Operation {
     ) -> Result<Option<Outcome<Self::Reply>>, Error> {
         Self::ROLE.check(cluster)?;
 
-        let (subject, is_agreed) = match self.plan(cluster, context)? {
+        let planned = if context.asks_person() {
+            plan_until_confirmed(self, cluster, context)?
+        } else {
+            plan_with_stakes(self, cluster, context)?
+        };
+        let (subject, is_agreed) = match planned {
             Planned::Finished(outcome, _) => return Ok(Some(outcome)),
             Planned::Proceed(subject, _) if !context.is_dry_run() => (subject, true),
             Planned::Proceed(subject, plan) | Planned::Confirm(subject, plan) => {
@@ -135,6 +141,42 @@ pub trait Operation {
             return Ok(None);
         }
         self.apply(cluster, context, subject).map(Some)
+    }
+}
+
+fn plan_with_stakes<O: Operation + ?Sized>(
+    request: &O,
+    cluster: &mut Cluster,
+    context: &dyn Context,
+) -> PlanResult<O> {
+    let planned = request.plan(cluster, context)?;
+    if let Planned::Proceed(_, plan) | Planned::Confirm(_, plan) = &planned {
+        cluster.record_stakes(plan.all_stakes())?;
+    }
+    Ok(planned)
+}
+
+/// Plans again after each confirmation. The result proceeds only when it is about the same things as the plan that the person has read.
+fn plan_until_confirmed<O: Operation + ?Sized>(
+    request: &O,
+    cluster: &mut Cluster,
+    context: &dyn Context,
+) -> PlanResult<O> {
+    let mut confirmed = None;
+    loop {
+        let (planned, resolved) = cluster.tracking_names(ResolvedNames::default(), |cluster| {
+            plan_with_stakes(request, cluster, context)
+        })?;
+        let Planned::Confirm(subject, plan) = planned else { return Ok(planned) };
+
+        match confirmed {
+            Some(confirmed) if confirmed == resolved => return Ok(Planned::Proceed(subject, plan)),
+            Some(_) => context.note("nothing was done, because the plan has changed meanwhile"),
+            None => {}
+        }
+
+        require(context.agrees(&plan)?, &plan.what, "not confirmed; nothing was changed")?;
+        confirmed = Some(resolved);
     }
 }
 

@@ -6,7 +6,7 @@ use meta::txn::counted;
 use meta::txn::forecast::Forecast;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::fmt::Display;
+use std::fmt::{Debug, Display};
 use wire::control::MetaRequest;
 
 /// What an operation would do.
@@ -19,6 +19,9 @@ pub struct Plan {
     /// Those of the effects that are warnings.
     #[serde(skip)]
     pub warnings: Vec<String>,
+    /// What it destroys or opens, in terms that change only if that does. A confirmation holds for these alone.
+    #[serde(skip)]
+    stakes: Vec<String>,
     /// The effects in numbers, where placement is concerned.
     pub forecast: Option<Forecast>,
     /// The effects in numbers, where an image's data is copied.
@@ -70,7 +73,14 @@ impl Plan {
 
     /// A plan with several effects.
     pub fn with(what: String, effects: impl IntoIterator<Item = impl Into<Effect>>) -> Self {
-        let mut plan = Self { what, effects: Vec::new(), warnings: Vec::new(), forecast: None, cost: None };
+        let mut plan = Self {
+            what,
+            effects: Vec::new(),
+            warnings: Vec::new(),
+            stakes: Vec::new(),
+            forecast: None,
+            cost: None,
+        };
         plan.extend(effects);
         plan
     }
@@ -91,6 +101,24 @@ impl Plan {
     /// Adds a warning.
     pub fn warn(&mut self, of: impl Display) {
         self.extend([warning(of)]);
+    }
+
+    /// Records something that the operation destroys or opens. If it differs when the plan is confirmed, nothing is done.
+    pub fn stake(&mut self, what: impl Debug) {
+        self.stakes.push(format!("{what:?}"));
+    }
+
+    /// The same plan with the cost of a copy.
+    pub(crate) fn with_cost(self, cost: Cost) -> Self {
+        Self { cost: Some(cost), ..self }
+    }
+
+    /// All that a confirmation stands for: the stakes, and the words of the warnings. Their numbers change by themselves, and so do
+    /// the warnings of a forecast while data moves.
+    pub(crate) fn all_stakes(&self) -> Vec<String> {
+        let warnings = self.warnings.iter().filter(|_| self.forecast.is_none());
+        let words = warnings.map(|warning| warning.replace(|character: char| !character.is_alphabetic(), ""));
+        self.stakes.iter().cloned().chain(words).collect()
     }
 
     /// The plan of a transaction, and the cluster as it leaves it.

@@ -11,6 +11,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use support_os::paths::read_text;
+use wire::access::NodeSecrets;
 use wire::pages::{BearerToken, NEEDS_TOKEN, NotAToken};
 use wire::{ClusterId, NodeId};
 
@@ -34,9 +35,15 @@ pub fn page(http: SocketAddr, path: &str) -> Result<String, Error> {
     result.map_err(|error| Error::io(format!("read http://{http}{path}"), io::Error::other(error)))
 }
 
+/// Reads a file with a token, or derives the token from a node's file of secrets.
 pub fn read_token(path: &Path) -> Result<BearerToken, Error> {
     let action = || format!("use the token in {}", path.display());
     let text = read_text(path, TOKEN_FILE_BYTES_MAX).map_err(|source| Error::io(action(), source))?;
+    let secrets = serde_json::from_str::<NodeSecrets>(&text).ok();
+    if let Some(secret) = secrets.and_then(|secrets| secrets.held.last().copied()) {
+        return Ok(secret.metrics_token());
+    }
+
     text.parse().map_err(|error: NotAToken| Error::refused(action(), error.to_string()))
 }
 

@@ -37,12 +37,81 @@ pub enum SizeError {
     #[error("'{0}' has a comma: write decimals with a point, like 1.5G, and thousands without a separator")]
     Comma(String),
 
+    /// People write it for one value, and programs read it as another.
+    #[error("'{text}' is ambiguous: write {choices}")]
+    Ambiguous { text: String, choices: String },
+
     #[error("'{0}' does not fit 64 bits")]
     TooLarge(String),
 }
 
+impl SizeError {
+    /// The same error for a size that had this sign before it. Without the sign, a suggested spelling would mean another size.
+    pub(crate) fn signed(self, sign: &str) -> Self {
+        let Self::Ambiguous { text, choices } = self else { return self };
+        let with_sign = |word: &str| {
+            if word.starts_with(|first: char| first.is_ascii_digit()) {
+                format!("{sign}{word}")
+            } else {
+                word.to_owned()
+            }
+        };
+        Self::Ambiguous {
+            text: with_sign(&text),
+            choices: Vec::from_iter(choices.split(' ').map(with_sign)).join(" "),
+        }
+    }
+}
+
 /// Further decimals are ignored. Nine keep the arithmetic below 2^50 * 10^9 < 2^80.
 const DECIMALS_MAX: usize = 9;
+
+/// The digits between two separators of thousands.
+const GROUP_DIGITS: usize = 3;
+/// Up to here, a number without a unit that is not a count of whole sectors most likely lacks its unit.
+const SMALL_NUMBER_MAX: u64 = 65_535;
+/// The prefixes of units, each a thousand times the one before it.
+const PREFIXES: &str = "KMGTP";
+const BITS_PER_BYTE: f64 = 8.0;
+
+/// The spellings of both readings, if a size has two: `500` may lack its unit, and the point in `1.500GB` may separate thousands.
+fn size_choices(number: &str, unit: &str, bytes: u64) -> Option<String> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if fraction.len() == GROUP_DIGITS && whole.len() <= GROUP_DIGITS && !whole.starts_with('0') {
+        let short = number.trim_end_matches('0').trim_end_matches('.');
+        let decimal = if short == number { in_whole_units(bytes) } else { format!("{short}{unit}") };
+        return Some(format!(
+            "{decimal} if the point stands before decimals, or {whole}{fraction}{unit} if it separates thousands"
+        ));
+    }
+
+    let is_odd = bytes <= SMALL_NUMBER_MAX && !bytes.is_multiple_of(wire::SECTOR_BYTES as u64);
+    let is_small = (1..wire::BLOCK_BYTES as u64).contains(&bytes) || is_odd;
+    (unit.is_empty() && is_small)
+        .then(|| format!("{number}G for gibibytes, {number}M for mebibytes or {number}B for bytes"))
+}
+
+/// A size in the largest unit that leaves no fraction.
+fn in_whole_units(bytes: u64) -> String {
+    let power = (bytes.trailing_zeros() as usize / 10).min(PREFIXES.len());
+    let unit = power.checked_sub(1).map_or("B", |index| &PREFIXES[index..=index]);
+    format!("{}{unit}", bytes >> (10 * power))
+}
+
+/// The same for a rate. Networks are rated in bits, which are written with a small `b`: `100Mb/s`.
+fn rate_choices(size: &str) -> Option<String> {
+    let (number, unit) = size.split_at(size.find(char::is_alphabetic)?);
+    let number = number.trim();
+    let prefix = unit.trim_end().strip_suffix('b')?;
+    let power = PREFIXES.find(prefix.chars().next()?.to_ascii_uppercase())? + 1;
+    let base: f64 = if prefix.ends_with(['i', 'I']) { 1024.0 } else { 1000.0 };
+
+    let bits = number.parse::<f64>().ok().filter(|bits| *bits > 0.0)? * base.powi(power as i32);
+    Some(format!(
+        "{number}{prefix}B/s for bytes, or {}/s if you mean bits",
+        ByteSize((bits / BITS_PER_BYTE) as u64)
+    ))
+}
 
 /// The power of two that a unit stands for.
 fn unit_shift(unit: &str) -> Result<u32, SizeError> {
@@ -85,7 +154,11 @@ impl FromStr for ByteSize {
             let part = (u128::from(value) << shift) / 10u128.pow(digits.len() as u32);
             bytes = bytes.checked_add(part as u64).ok_or_else(too_large)?;
         }
-        Ok(Self(bytes))
+
+        match size_choices(number, unit.trim(), bytes) {
+            Some(choices) => Err(SizeError::Ambiguous { text: text.to_owned(), choices }),
+            None => Ok(Self(bytes)),
+        }
     }
 }
 
@@ -121,8 +194,13 @@ impl FromStr for ByteRate {
 
     fn from_str(text: &str) -> Result<Self, SizeError> {
         let text = text.trim();
-        let ByteSize(bytes) = text.strip_suffix("/s").unwrap_or(text).parse()?;
-        Ok(Self(bytes))
+        let size = text.strip_suffix("/s").unwrap_or(text);
+        let ByteSize(bytes) = size.parse()?;
+
+        match rate_choices(size) {
+            Some(choices) => Err(SizeError::Ambiguous { text: text.to_owned(), choices }),
+            None => Ok(Self(bytes)),
+        }
     }
 }
 

@@ -33,7 +33,7 @@ impl<T: DeserializeOwned + JsonSchema + Send + 'static> RequestType for T {}
 /// How an operation has ended.
 pub(crate) enum Completion {
     Applied(TaskResult),
-    Planned(Plan),
+    Planned(Box<Plan>),
 }
 
 /// Parses a request's fields into the work that runs it. The outcome's notes go to the context.
@@ -41,7 +41,7 @@ pub(crate) fn prepare(operation: &Definition, fields: &Fields) -> Result<Work<Co
     let request = parse_with(operation.parse, fields)?;
 
     Ok(Box::new(move |cluster, context| match request(cluster, context)? {
-        Response::DryRun(plan) => Ok(Completion::Planned(plan)),
+        Response::DryRun(plan) => Ok(Completion::Planned(Box::new(plan))),
         Response::Applied(Outcome { reply, text, notes }) => {
             for note in &notes {
                 context.note(note);

@@ -1,5 +1,5 @@
 //! A plan and its change are two requests. A *seal* ties them together: it is a digest of what the request's names resolved to
-//! when the plan was made.
+//! when the plan was made, and of what that plan destroys or opens.
 
 use crate::route::Completion;
 use crate::service::Work;
@@ -25,7 +25,7 @@ pub(crate) fn plan_and_seal(dry_run: Work<Completion>) -> Work<Option<SealedPlan
             cluster.tracking_names(ResolvedNames::default(), |cluster| dry_run(cluster, context))?;
         let Completion::Planned(plan) = outcome else { return Ok(None) };
 
-        Ok(Some(SealedPlan { plan, seal: compute_seal(&resolved) }))
+        Ok(Some(SealedPlan { plan: *plan, seal: compute_seal(&resolved) }))
     })
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn verify_and_run(
         let (_, resolved) =
             cluster.tracking_names(ResolvedNames::default(), |cluster| dry_run(cluster, &dry_run_context))?;
         if compute_seal(&resolved) != seal {
-            return Err(Error::Changed { what: "an image or snapshot of the plan".into() });
+            return Err(Error::Changed { what: "what the plan is about".into() });
         }
 
         // The names have to keep their meanings until the change is made.

@@ -50,7 +50,7 @@ pub fn offer(question: &str) -> Result<bool, Error> {
 }
 
 /// Asks whether to go on with `what`, if a person is at the terminal.
-pub fn confirm(what: &str) -> Result<(), Error> {
+fn confirm(what: &str) -> Result<(), Error> {
     if !is_person() {
         return Ok(());
     }

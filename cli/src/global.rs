@@ -141,6 +141,10 @@ fn print_for_person(text: &str, notes: &[String]) -> Result<(), Error> {
 }
 
 impl Context for Global {
+    fn asks_person(&self) -> bool {
+        !self.json && !self.consent.yes && !self.consent.dry_run && crate::consent::is_person()
+    }
+
     fn agrees(&self, plan: &Plan) -> Result<bool, Error> {
         self.consent.given(self.json, plan)
     }

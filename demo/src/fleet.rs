@@ -229,6 +229,8 @@ impl Fleet {
     pub fn command(&self, node: &FleetNode) -> Command {
         let mut command = Command::new(&self.plan.binary);
         command.arg("node").args(["--cluster-id", &self.cluster.to_string()]);
+        // Tests put nodes into network namespaces of their own, whose addresses are not those of loopback.
+        command.env("DRYSTONE_OPEN", "true");
         for voter in self.nodes.iter().filter(|node| node.voter) {
             command.args(["--voter", &format!("{}@{}", voter.id, voter.control)]);
         }

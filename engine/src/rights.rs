@@ -5,9 +5,10 @@ use crate::hash::Table;
 use crate::session::Conn;
 use crate::shared::Shared;
 use collections::SortedSet;
+use placement::FIRST_DATA_OBJECT;
 use reactor::{ConnId, Env};
 use std::sync::Arc;
-use wire::access::{Caller, Denial, Keyring, Right};
+use wire::access::{Caller, Denial, Keyring, Right, Rights};
 use wire::frame::{FLAG_BACKGROUND, FLAG_FULL};
 use wire::layers::Question;
 use wire::{FrameKind, Header, HoldNumber, ImageId, Layer, PoolId, Status};
@@ -42,6 +43,20 @@ pub(crate) type ImageNames = Table<ImageId, Arc<ImageName>>;
 struct Grant {
     pool: PoolId,
     right: Right,
+    /// The objects before this one are closed to the key. They are a store's database, which has the secrets of its access keys.
+    first_object: u64,
+}
+
+impl Grant {
+    fn new(rights: &Rights, named: &ImageName, right: Right) -> Self {
+        let hides_database = rights.hides_secrets_of(&named.pool_name, &named.name);
+        Self { pool: named.pool, right, first_object: if hides_database { FIRST_DATA_OBJECT } else { 0 } }
+    }
+
+    #[inline]
+    fn reaches(&self, header: &Header) -> bool {
+        header.object.index >= self.first_object || header.kind == FrameKind::List
+    }
 }
 
 /// What is known of one connection's rights. It is emptied when a name or a key changes.
@@ -60,6 +75,7 @@ impl RightsCache {
         header.object.image == self.last_image
             && header.object.pool == self.last_grant.pool
             && required_right(header).is_some_and(|needed| needed <= self.last_grant.right)
+            && self.last_grant.reaches(header)
     }
 }
 
@@ -103,10 +119,10 @@ impl Shared {
                         let granted = key.rights.to_image(&named.pool_name, &named.name);
                         let is_closed = named.is_suspended && !key.rights.role.ignores_suspensions();
                         let right = if is_closed { granted.min(Right::See) } else { granted };
-                        Grant { pool: named.pool, right }
+                        Grant::new(&key.rights, named, right)
                     }
                     (None, None) if settings.images.was_removed(image) => return Err(Status::NotFound),
-                    (None, None) => Grant { pool: PoolId(0), right: Right::None },
+                    (None, None) => Grant::default(),
                 };
 
                 // The right to a volume extends to its names.
@@ -122,7 +138,7 @@ impl Shared {
                 let right = inherited.map_or(grant.right, |named| {
                     key.rights.to_image(&named.pool_name, &named.name).min(Right::Read)
                 });
-                if pool == header.object.pool { right } else { Right::None }
+                if pool == header.object.pool && grant.reaches(header) { right } else { Right::None }
             }
             _ => Right::None,
         };

@@ -82,6 +82,8 @@ pub struct ClockReading {
     /// The date if two nodes confirm it, else the earlier of it and the command's own clock. The time left until a given date is
     /// counted from here.
     pub earliest_ms: u64,
+    /// A running node's clock shows the date. After a start of all hosts, the stored date is as old as the outage until then.
+    pub is_current: bool,
     /// Every node would end tokens and admissions by the running time.
     pub counts_down: bool,
 }
@@ -102,11 +104,12 @@ impl ClockReading {
         // A damaged stored time counts as absent: the nodes' reports still give a date.
         let last_ms = keys.get::<ClusterTime>(CLOCK).ok().flatten().map(|time| time.date_ms);
         let date_ms = date_of(&mut reports, nodes.len(), last_ms, own_ms);
-        let is_confirmed = reports.iter().filter(|ms| agree(**ms, date_ms)).count() > 1;
+        let agreeing = reports.iter().filter(|ms| agree(**ms, date_ms)).count();
 
         Ok(Self {
             date_ms,
-            earliest_ms: if is_confirmed { date_ms } else { date_ms.min(own_ms) },
+            earliest_ms: if agreeing > 1 { date_ms } else { date_ms.min(own_ms) },
+            is_current: agreeing > 0,
             counts_down: nodes.iter().all(|node| node.supports(Feature::ClusterClock)),
         })
     }

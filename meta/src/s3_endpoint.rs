@@ -99,7 +99,7 @@ impl EndpointSettings {
 
     /// The shared port, if a store with these options has a host name there.
     pub fn shared_port_of(&self, options: &FsOptions) -> Option<u16> {
-        self.port.filter(|_| self.domain.is_some() || !options.domains.is_empty())
+        self.port.filter(|_| !options.unlisted && (self.domain.is_some() || !options.domains.is_empty()))
     }
 
     /// A port on which a store is offered: its own, or else the shared one.

@@ -54,6 +54,9 @@ pub struct ServiceDetails {
     /// For each store, a bucket whose policy tests the client's address, if the service was not told whether it has proxies.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub source_ip_buckets: SortedMap<ImageId, String>,
+    /// For each store, a bucket whose policy repeats a key of its JSON.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub repeated_key_buckets: SortedMap<ImageId, String>,
     /// The node on its host is excluded, or its own links to most nodes are faulty.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_excluded: bool,

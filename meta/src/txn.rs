@@ -37,6 +37,7 @@ mod pools;
 pub mod quotas;
 pub mod send_history;
 pub mod settings;
+pub mod single_copy;
 pub mod snapshots;
 pub mod split;
 pub mod spread;

@@ -66,7 +66,15 @@ pub fn find(given: Option<&Path>) -> Option<PathBuf> {
 /// Where this host's node has the token for its cluster's pages, if it has one.
 pub fn local_token() -> Option<NodeToken> {
     let ConfigFile { cluster, node } = ConfigFile::read(&default_path()).ok()?;
-    Some(NodeToken { cluster: cluster.id?, file: node.metrics_token_file? })
+    let secret = node.data_dir.map(|dir| crate::secrets::path(&dir)).filter(|file| file.exists());
+    Some(NodeToken { cluster: cluster.id?, file: node.metrics_token_file.or(secret)? })
+}
+
+/// That token itself.
+pub fn read_local_token() -> Result<BearerToken, admin::Error> {
+    let why = "it takes root on a node of a closed cluster. The pages of an open one need no token";
+    let local = local_token().ok_or_else(|| admin::Error::refused("find the token for metrics", why))?;
+    admin::scrape::read_token(&local.file)
 }
 
 /// Parses `IP:PORT`. Nodes take no host names: the name server may be a guest on this very cluster.
@@ -200,7 +208,7 @@ section! {
         /// `Authorization: Bearer TOKEN`, and without it `/healthz` says only whether the node takes part
         /// ([monitoring](../operate/monitoring.md#a-token-for-the-endpoints)). Give all nodes the same. It is read when the node starts.
         #[example = "\"/etc/drystone/metrics.token\""]
-        #[default = "none: the pages are open"]
+        #[default = "none: a closed cluster has a token of its own, without which its pages show no names"]
         metrics_token_file: PathBuf,
         /// Directory of the node's own files: the metadata region (`meta`), empty on a node that is no voter. Made
         /// when missing.

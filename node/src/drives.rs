@@ -23,7 +23,6 @@ use engine_store::DiskSuper;
 use meta::txn::{counted, put};
 use placement::{Disk, Live, Node, Slice, key, layout};
 use rustix::fs::{Access, access};
-use std::fs::OpenOptions;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use support_os::paths::{absolute, directory_of};
@@ -53,7 +52,7 @@ impl NewFile {
     /// Makes that file.
     fn make(&self, path: &Path) -> Result<(), Error> {
         let Some(bytes) = self.missing(path) else { return Ok(()) };
-        let file = OpenOptions::new().write(true).create_new(true).open(path);
+        let file = support_os::paths::create_private(path);
         let made = file.and_then(|file| {
             let sized = file.set_len(bytes);
             let filled = sized.and_then(|()| if self.allocate { take_space(&file, bytes) } else { Ok(()) });

@@ -63,6 +63,24 @@ pub(crate) fn write_region(config: &NodeConfig, beginning: &Bootstrap, replaced:
     Ok(())
 }
 
+/// Refuses a node that would found a cluster without keys at an address that other hosts can reach.
+pub fn check_not_exposed(config: &NodeConfig) -> Result<(), Error> {
+    let is_voter = config.voters.iter().any(|voter| voter.node == config.id);
+    let is_local = [config.control, config.data].iter().all(|address| address.ip().is_loopback());
+    let has_run = config.data_dir.join("meta").exists();
+    if !is_voter || is_local || has_run || own_secret::read(config)?.is_some() {
+        return Ok(());
+    }
+
+    // A disk that knows a cluster keeps its node from founding another.
+    if config.disks.iter().any(|path| matches!(disks::in_use(path), Ok(Some(_)))) {
+        return Ok(());
+    }
+
+    let why = "whoever reaches it could read and remove everything. `drystone cluster create` founds a closed one, and --open accepts that";
+    Err(Error::refused(format!("found an open cluster at {}", config.control.ip()), why))
+}
+
 /// Says what it means that this node founds a cluster without the other voters, or refuses that.
 pub fn plan(config: &NodeConfig) -> Result<String, Error> {
     let what = || format!("found a cluster with node {}", config.id);

@@ -18,8 +18,7 @@ pub use volumes::extract;
 use crate::Error;
 use disks::{LockedDisks, refused};
 use engine_rescue::{Entry, Outcome};
-use std::fs::OpenOptions;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// The images on these disks, and notes on the disks. The SSDs in front of them are among the paths.
@@ -34,7 +33,7 @@ pub fn export(paths: &[PathBuf], image: &str, to: &Path) -> Result<Outcome, Erro
     let disks = LockedDisks::open(paths)?;
 
     // Never over anything: it may be one of the disks.
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to).map_err(failed)?;
+    let file = support_os::paths::create_private(to).map_err(failed)?;
     let finish = |size_bytes| file.set_len(size_bytes).and_then(|()| file.sync_all()).map_err(failed);
     let write = |offset, bytes: &[u8]| file.write_all_at(bytes, offset);
     let outcome = match engine_rescue::export(&disks.all(), &disks.records, image, write) {

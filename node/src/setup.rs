@@ -29,7 +29,7 @@ use placement::{Node, key};
 use std::time::Duration;
 pub use steps::Setup;
 use support_os::deadline::{Deadline, wall_ms};
-use wire::access::{Clients, NodeSecrets};
+use wire::access::{Clients, NodeSecrets, Policy};
 use wire::{ClusterId, NodeId};
 
 /// How long a running node may take to answer, in milliseconds.
@@ -55,10 +55,23 @@ pub struct Founding {
     pub cluster_id: Option<ClusterId>,
     /// How many voters it is to have.
     pub voters: u8,
-    /// Whether only clients with a key are let in, if that was said.
+    /// Whether only clients with a key are let in, if that was said. A new cluster is closed otherwise.
     pub closed: Option<bool>,
-    /// The same otherwise.
-    pub closed_by_default: bool,
+    /// Whether data connections are encrypted, if that was said. Those of a new, closed cluster are otherwise.
+    pub encrypt: Option<bool>,
+    /// Nobody is told a join token, since the output goes to a log.
+    pub hides_token: bool,
+}
+
+/// The RDMA devices of this host.
+const RDMA_DEVICES: &str = "/sys/class/infiniband";
+const RDMA_UNUSED: &str = "this host has an RDMA card, which encrypted connections cannot use: data goes by TCP, with more latency \
+                           and CPU time. On a network that you trust, give --encrypt off";
+const ENCRYPTION_UNCHANGED: &str =
+    "--encrypt does not change a cluster that exists: see `drystone cluster secure --encrypt`";
+
+fn has_rdma_card() -> bool {
+    std::fs::read_dir(RDMA_DEVICES).is_ok_and(|mut devices| devices.next().is_some())
 }
 
 /// What to say to somebody who asks for a closed or an open cluster, and has another kind.
@@ -83,17 +96,24 @@ pub fn create<'a>(
     founding: Founding,
     agree: Agree<'_>,
 ) -> Result<Option<Setup<'a>>, Error> {
-    let Founding { cluster_id, voters, closed, closed_by_default } = founding;
+    let Founding { cluster_id, voters, closed, encrypt, hides_token } = founding;
     if host.file().exists() {
         let mut setup = Setup::again(host, |cluster| cluster_id.is_none_or(|id| id == cluster))?;
-        let own = closed.zip(crate::own_secret::read(setup.config()).ok());
-        let unheeded = own.and_then(|(closed, own)| disagreement(closed, own));
+        let own = crate::own_secret::read(setup.config()).ok();
+        let encrypts = own.as_ref().map(|own| own.as_ref().is_some_and(|own| own.policy.encrypt));
+        let differs = encrypt.zip(encrypts).is_some_and(|(wanted, present)| wanted != present);
+        let unheeded = closed.zip(own).and_then(|(closed, own)| disagreement(closed, own));
+        let unheeded = unheeded.or(differs.then_some(ENCRYPTION_UNCHANGED));
         setup.warnings.extend(unheeded.map(str::to_owned));
         setup.unheeded = unheeded.or(setup.unheeded);
         if !agree(&setup)? {
             return Ok(None);
         }
         setup.carry_out(None)?;
+        if hides_token {
+            return Ok(Some(setup));
+        }
+
         let issued =
             setup.own_node().and_then(|mut node| Ok(IssueToken::default().run(&mut node, &Unattended)?));
         setup.token = issued.ok().flatten().map(|outcome| outcome.reply.token);
@@ -103,12 +123,18 @@ pub fn create<'a>(
     let cluster = cluster_id.or(cut_off).unwrap_or(ClusterId(support_os::overrides::new_identifier()?));
     let (node, identity) = (host.id.unwrap_or(NodeId(1)), host.identity(None)?);
     let document = host.draft(cluster, node, &identity, &[Voter { node, address: identity.control }])?;
-    let is_closed = closed.unwrap_or(closed_by_default);
-    let secret = is_closed.then(new_secret).transpose()?.map(|secret| NodeSecrets::closed(cluster, secret));
+
+    let is_closed = closed.unwrap_or(true);
+    let chosen = Policy { clients: Clients::Keys, encrypt: encrypt.unwrap_or(true) };
+    let secret = is_closed.then(new_secret).transpose()?;
+    let secret = secret.map(|secret| NodeSecrets { policy: chosen, ..NodeSecrets::closed(cluster, secret) });
     let policy = secret
         .as_ref()
         .map(|secret| (placement::access::ACCESS.to_owned(), serde_json::json!(secret.policy).to_string()));
     let mut setup = Setup::first(host, document, true, secret)?;
+    if is_closed && chosen.encrypt && has_rdma_card() {
+        setup.warnings.push(RDMA_UNUSED.to_owned());
+    }
     if !agree(&setup)? {
         return Ok(None);
     }
@@ -128,7 +154,7 @@ pub fn create<'a>(
     let location =
         (!location.is_empty()).then(|| (layout::node_key(node), serde_json::json!(location).to_string()));
     setup.carry_out(Some(keys.into_iter().chain(policy).chain(location).collect()))?;
-    setup.token = Some(token);
+    setup.token = (!hides_token).then_some(token);
     Ok(Some(setup))
 }
 

@@ -56,6 +56,11 @@ pub enum PlacementError {
         /// More advice.
         hint: &'static str,
     },
+    /// The nodes on which a pool's single copy stays can take no data.
+    #[error(
+        "its single copy stays on its former nodes: give it more copies, or let it move with `drystone pool set --spread-single-copy`"
+    )]
+    Confined,
     /// No disk that may take data has any of the pool's classes.
     #[error("no usable disk has the class {class}: {advice}")]
     NoClass {
@@ -129,6 +134,12 @@ impl Rule {
     }
 
     fn why_not(&self, usable: &Topology, room: &Topology) -> PlacementError {
+        if !self.spread.nodes.is_empty()
+            && !usable.spots().iter().any(|spot| self.spread.nodes.contains(&spot.node))
+        {
+            return PlacementError::Confined;
+        }
+
         let (needed, class) = (usize::from(self.copies), self.spread.classes.join(" or "));
         let kind = if self.failure_domain == FailureDomain::Host { "host" } else { "disk" };
         let of_class = usable.only(|spot| self.spread.takes(usable.class(spot)));

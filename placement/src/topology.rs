@@ -144,7 +144,11 @@ impl Topology {
     /// The slices that a pool takes: those of its classes that have a weight, and a label of its level.
     pub fn for_pool(&self, spread: &Spread) -> Self {
         let mut room = self.only(|spot| {
-            spot.weight > Weight::NONE && spot.group(spread).is_some() && spread.takes(self.class(spot))
+            let is_on_own_node = spread.nodes.is_empty() || spread.nodes.contains(&spot.node);
+            is_on_own_node
+                && spot.weight > Weight::NONE
+                && spot.group(spread).is_some()
+                && spread.takes(self.class(spot))
         });
         if let Some(class) = spread.primary_class.as_deref() {
             room.spots.iter_mut().for_each(|spot| spot.preferred = self.class(spot) == Some(class));

@@ -5,7 +5,7 @@ use crate::state::{Outcome, State};
 use s3_protocol::{ACCESS_KEYS_MAX, AccessKey, Error, PAGE_MAX};
 use volume::{Result, Row, params, require};
 
-fn read_access_key(row: &Row<'_>) -> rusqlite::Result<AccessKey> {
+pub(crate) fn read_access_key(row: &Row<'_>) -> rusqlite::Result<AccessKey> {
     let (id, secret, user, may_create_buckets, created_ms) = row.try_into()?;
     Ok(AccessKey { id, secret, user, may_create_buckets, created_ms })
 }

@@ -22,6 +22,7 @@ mod lifecycle;
 mod listing;
 mod lost;
 mod objects;
+pub mod offline;
 mod planted;
 mod quota;
 #[cfg(test)]

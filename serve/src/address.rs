@@ -23,7 +23,7 @@ fn rtnetlink_request(kind: u16, flags: libc::c_int, body: &[u8]) -> io::Result<V
     Socket::routing()?.exchange(kind, flags as u16, body)
 }
 
-fn octets(ip: IpAddr) -> Vec<u8> {
+pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),

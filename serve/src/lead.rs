@@ -141,7 +141,9 @@ impl Lead for s3::Leader {
     const IO_ERROR: s3_protocol::Error = s3_protocol::Error::Io;
 
     fn needs(call: &CallOf<Self>) -> (ImageId, bool) {
-        (call.store, call.op.is_write())
+        // The reply has the access key's secret, with which a reader could write.
+        let wants_secret = matches!(&call.op, s3_protocol::Op::Begin(begin) if begin.access_key.is_some());
+        (call.store, call.op.is_write() || wants_secret)
     }
 
     fn is_administrative(call: &CallOf<Self>) -> bool {

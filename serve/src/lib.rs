@@ -29,6 +29,8 @@ mod supervisor;
 
 pub use s3_server::{BUFFER_BYTES as S3_BUFFER_BYTES, DEFAULT_WORKERS_MAX as S3_DEFAULT_WORKERS_MAX};
 
+pub use nfs::LocalUsers;
+
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
@@ -52,6 +54,8 @@ pub struct Settings {
     pub nfs: Option<SocketAddr>,
     /// The address of the portmapper, which NFSv3 clients ask for the port of NFS.
     pub portmap: Option<SocketAddr>,
+    /// Who on this host may connect to NFS.
+    pub nfs_local_users: LocalUsers,
     /// The address for gateways. Each leader takes the next free port. The default is the address that routes to the cluster.
     pub listen: Option<SocketAddr>,
     /// The address for Prometheus.
@@ -94,6 +98,7 @@ impl Default for Settings {
         Self {
             nfs: Some(SocketAddr::new(wildcard, NFS_PORT)),
             portmap: Some(SocketAddr::new(wildcard, PMAP_PORT)),
+            nfs_local_users: LocalUsers::All,
             listen: None,
             metrics: None,
             metrics_token_file: None,

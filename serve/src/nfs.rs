@@ -4,7 +4,10 @@ mod connection;
 mod groups;
 mod host;
 mod interfaces;
+mod local_users;
 mod rpcbind;
+
+pub use local_users::LocalUsers;
 
 use collections::{SortedMap, SortedSet};
 use connection::{Connection, RequestTask, send_reply};
@@ -59,6 +62,7 @@ struct ConnectionTable {
 struct NfsState {
     gateway: Gateway,
     server: Server<NfsHost>,
+    local_users: LocalUsers,
     table: RefCell<ConnectionTable>,
 }
 
@@ -106,6 +110,7 @@ impl NfsListener {
         gateway: &Gateway,
         nfs: SocketAddr,
         portmap: Option<SocketAddr>,
+        local_users: LocalUsers,
     ) -> Result<Self, admin::Error> {
         let address = listen(gateway, nfs).map_err(|error| {
             let why = format!(
@@ -121,7 +126,8 @@ impl NfsListener {
         };
         let server = Server::new(NfsHost::new(gateway.clone()), address.port(), seed);
 
-        let state = Rc::new(NfsState { gateway: gateway.clone(), server, table: RefCell::default() });
+        let state =
+            Rc::new(NfsState { gateway: gateway.clone(), server, local_users, table: RefCell::default() });
         let ticker = gateway.spawn(state.clone().run_ticker());
         Ok(Self { state, address, ticker, registration })
     }
@@ -206,6 +212,10 @@ impl NfsState {
     /// Checks the bounds on connections. A full table makes room by evicting a host that no export names.
     fn admit(&self, table: &mut ConnectionTable, conn: ConnId, from: SocketAddr) -> Option<Rc<Peer>> {
         let local_address = self.gateway.with_env(|env| env.own_address(conn))?;
+        if !self.local_users.admits(from, local_address) {
+            return None;
+        }
+
         let peer = self.server.accept(from, local_address);
 
         let ip = peer.address().ip();

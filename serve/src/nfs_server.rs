@@ -1,6 +1,7 @@
 //! The thread that is the gateway for NFS.
 
 use crate::leader_thread::LocalGateway;
+use crate::nfs::LocalUsers;
 use crate::nfs::{NfsListener, NfsStats};
 use crate::parts::{PartThread, thread_error};
 use crate::{client_error, locked};
@@ -31,6 +32,7 @@ impl NfsServer {
         setup: ClientConfig,
         address: SocketAddr,
         portmap: Option<SocketAddr>,
+        local_users: LocalUsers,
     ) -> Result<Self, Error> {
         let drain = Stop::never();
         let stop = Stop::never();
@@ -41,6 +43,7 @@ impl NfsServer {
             setup,
             address,
             portmap,
+            local_users,
             stats: stats.clone(),
             drain: drain.clone(),
             stop: stop.clone(),
@@ -87,6 +90,7 @@ struct NfsThread {
     setup: ClientConfig,
     address: SocketAddr,
     portmap: Option<SocketAddr>,
+    local_users: LocalUsers,
     stats: Arc<Mutex<NfsStats>>,
     drain: Stop,
     stop: Stop,
@@ -95,7 +99,7 @@ struct NfsThread {
 impl NfsThread {
     fn run(self, ready: &mpsc::Sender<NfsReady>) -> Result<(), Error> {
         let gateway = Gateway::start(&self.setup).map_err(client_error)?;
-        let mut listener = NfsListener::bind(&gateway, self.address, self.portmap)?;
+        let mut listener = NfsListener::bind(&gateway, self.address, self.portmap, self.local_users)?;
 
         let local = LocalGateway::new(gateway.poster(), gateway.local_answers(), gateway.session());
         ready.send(NfsReady { gateway: local.clone(), address: listener.address() }).map_err(client_error)?;

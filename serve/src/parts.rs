@@ -161,6 +161,11 @@ fn stop_api(server: api::Server) -> Vec<PartThread> {
 }
 
 impl Parts {
+    /// The service's key as it is now. It has none in an open cluster.
+    pub(crate) fn key(&self, cluster: Option<wire::ClusterId>) -> Option<wire::access::Key> {
+        self.contact.key.now(cluster)
+    }
+
     /// Refuses flags that no retry can make right.
     pub(crate) fn new(contact: &Contact, settings: &Settings) -> Result<Self, Error> {
         let mut api_part = Part::new("API");
@@ -207,7 +212,7 @@ impl Parts {
         if let Some(address) = settings.nfs {
             self.nfs.ensure_started(now, || {
                 check_no_node_conflict(view, address)?;
-                NfsServer::start(setup.clone(), address, settings.portmap)
+                NfsServer::start(setup.clone(), address, settings.portmap, settings.nfs_local_users)
             });
         }
 

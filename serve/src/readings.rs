@@ -182,11 +182,18 @@ impl ClusterReadings {
     fn update(&mut self, keys: &Keys, now: Now) {
         let host_ms = now.wall_ms();
         let Ok(reports) = NodeReports::of(keys) else { return };
-        let Ok(ClockReading { date_ms, .. }) = ClockReading::of(keys, host_ms) else { return };
+        let Ok(ClockReading { date_ms, is_current, .. }) = ClockReading::of(keys, host_ms) else { return };
         let Ok(stored) = keys.get::<ClusterTime>(CLOCK) else { return };
 
-        let running = stored.map(|stored| RunningTime { at: now.mono, ms: running_ms(stored, date_ms) });
         self.reports = reports;
+
+        // A date from before an outage would revive links that have expired, and refuse right signatures. A service without a date
+        // leads no store, so requests wait. One that has a date counts on from it.
+        if !is_current {
+            return;
+        }
+
+        let running = stored.map(|stored| RunningTime { at: now.mono, ms: running_ms(stored, date_ms) });
         self.date =
             Some(ClusterDate { read_at: now.mono, date_ms, running, matches_host_clock: date_ms == host_ms });
     }

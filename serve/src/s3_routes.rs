@@ -4,7 +4,7 @@ use crate::master_key::NeededMasterKey;
 use collections::SortedMap;
 use meta::s3_endpoint::DomainOwners;
 use s3_gateway::Gateway;
-use s3_http::{Endpoint, EndpointConfig, EndpointCounters, SourceIpBuckets, StoreDirectory, host_name};
+use s3_http::{DoubtfulPolicies, Endpoint, EndpointConfig, EndpointCounters, StoreDirectory, host_name};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(crate) struct StoreContext {
     pub domains: Vec<String>,
     pub config: EndpointConfig,
     pub needed_master_key: NeededMasterKey,
-    pub source_ip_buckets: SourceIpBuckets,
+    pub doubtful_policies: DoubtfulPolicies,
     pub counts: Arc<EndpointCounters>,
     pub shutdown: Shutdown,
 }
@@ -90,7 +90,7 @@ impl WorkerRoutes {
             store.domains.clone(),
             store.config.clone(),
             store.counts.clone(),
-            store.source_ip_buckets.clone(),
+            store.doubtful_policies.clone(),
         ));
         endpoints.insert(image, endpoint.clone());
         Some(endpoint)

@@ -319,7 +319,7 @@ impl S3Server {
             domains,
             config: EndpointConfig { policy_dialect, condition: Default::default(), ..self.config.clone() },
             needed_master_key: Default::default(),
-            source_ip_buckets: Default::default(),
+            doubtful_policies: Default::default(),
             counts: meter.counters(image),
             shutdown,
         });
@@ -363,7 +363,19 @@ impl S3Server {
     /// For each store, a bucket whose policy may take a proxy's address for the client's.
     pub(crate) fn source_ip_buckets(&self) -> SortedMap<ImageId, String> {
         let stores = self.stores.iter();
-        stores.filter_map(|(image, store)| Some((*image, store.context.source_ip_buckets.first()?))).collect()
+        stores
+            .filter_map(|(image, store)| Some((*image, store.context.doubtful_policies.source_ip.first()?)))
+            .collect()
+    }
+
+    /// For each store, a bucket whose policy repeats a key.
+    pub(crate) fn repeated_key_buckets(&self) -> SortedMap<ImageId, String> {
+        let stores = self.stores.iter();
+        stores
+            .filter_map(|(image, store)| {
+                Some((*image, store.context.doubtful_policies.repeated_key.first()?))
+            })
+            .collect()
     }
 
     pub(crate) fn connections(&self) -> usize {

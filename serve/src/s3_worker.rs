@@ -182,15 +182,15 @@ async fn drive_gateway(gateway: Gateway, local: LocalGateway<StoreProtocol>) -> 
 
 async fn follow_store(store: Store, context: Arc<StoreContext>) {
     let following =
-        join(context.needed_master_key.follow(store.clone()), follow_source_ip_buckets(&store, &context));
+        join(context.needed_master_key.follow(store.clone()), follow_doubtful_policies(&store, &context));
     select(pin!(following), pin!(context.shutdown.clone().wait())).await;
 }
 
-async fn follow_source_ip_buckets(store: &Store, context: &StoreContext) {
+async fn follow_doubtful_policies(store: &Store, context: &StoreContext) {
     loop {
         // An idle store is not woken for this.
         if store.has_leader() && !store.is_closed() {
-            context.source_ip_buckets.recheck(store).await;
+            context.doubtful_policies.recheck(store).await;
         }
         sleep(RECHECK_INTERVAL).await;
     }

@@ -449,6 +449,7 @@ impl Supervisor {
                 .chain(self.meter.failure())
                 .collect(),
             clock_waits: self.clock_waits(),
+            repeated_key_buckets: s3.map(|server| server.repeated_key_buckets()).unwrap_or_default(),
             source_ip_buckets: s3.map(|server| server.source_ip_buckets()).unwrap_or_default(),
             is_excluded: self.is_excluded(),
             leads_on_demand: None,
@@ -699,7 +700,9 @@ impl Supervisor {
             }),
             Event::Bytes { conn, bytes } => {
                 let page = self.collect_metrics().encode();
+                let key = self.parts.key(self.event_loop.client().cluster());
                 self.with_metrics_server(|http, env| {
+                    http.set_secret(key.map(|key| key.secret()));
                     answer_metrics_request(http, env, conn, bytes.as_slice(), page)
                 });
             }

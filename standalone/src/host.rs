@@ -17,7 +17,8 @@ use support_os::deadline::poll_until;
 
 pub const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Hosts that join become voters until there are three.
-const FOUNDING: Founding = Founding { cluster_id: None, voters: 3, closed: None, closed_by_default: true };
+const FOUNDING: Founding =
+    Founding { cluster_id: None, voters: 3, closed: None, encrypt: None, hides_token: false };
 /// The node shares its machine, and each core takes buffers and locked memory.
 const DATA_CORES: u16 = 2;
 /// glommio starts no executor with less.

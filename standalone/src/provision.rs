@@ -101,6 +101,7 @@ pub fn prepare_store_port(cluster: &mut Cluster, host: &Host, options: &Options)
 
 fn create_pool_and_image(cluster: &mut Cluster, host: &Host) -> Result<(), Error> {
     allow_existing(perform::<pool::Create>(cluster, json!({ "name": POOL, "copies": 1 })))?;
+    perform::<pool::Change>(cluster, json!({ "pool": POOL, "gain_copies": true }))?;
 
     let disk_bytes: u64 = host.config.disks.iter().filter_map(|disk| node::disks::size_of(disk)).sum();
     let image_bytes = (disk_bytes / 2).next_multiple_of(MIB).min(IMAGE_BYTES_MAX);

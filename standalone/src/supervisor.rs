@@ -140,6 +140,8 @@ impl<'a> Supervisor<'a> {
         let flags = [
             format!("--nfs={}", host.nfs),
             "--portmap=none".to_owned(),
+            // The exports to this host admit any port, so that the owner needs no root.
+            "--nfs-owner-only".to_owned(),
             format!("--s3={}", host.s3),
             format!("--api={}", host.api),
         ];

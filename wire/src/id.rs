@@ -74,8 +74,8 @@ id!(
 );
 
 id!(
-/// A layer of an image: what was written between two snapshots. A snapshot has the number of its top layer.
-Layer(u32)
+    /// A layer of an image: what was written between two snapshots. A snapshot has the number of its top layer.
+    Layer(u32)
 );
 
 /// Low bits of an object's `image` that are the image's number. The others are its layer.

@@ -18,7 +18,7 @@ const TOKEN_CHARS: RangeInclusive<usize> = 16..=1024;
 
 /// What a request shows to get a page. It has no `Display`, and `Debug` shows nothing of it.
 #[derive(Clone)]
-pub struct BearerToken(String);
+pub struct BearerToken(pub(crate) String);
 
 /// A text is no token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -30,6 +30,11 @@ pub struct BearerToken(String);
 pub struct NotAToken;
 
 impl BearerToken {
+    /// Its text.
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+
     /// The value of the header `Authorization`.
     pub fn authorization(&self) -> String {
         format!("Bearer {}", self.0)

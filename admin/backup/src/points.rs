@@ -4,11 +4,13 @@ use crate::site::{Entry, Snapshots, grouped};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::data::stream::retention::RetentionPolicy;
+use admin::present_access;
 use collections::SortedSet;
 use meta::backup::Job;
 use meta::date::{WEEK_S, date};
 use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{counted, format_seconds, some_of};
+use placement::files::Kind;
 use placement::layers::Snapshot;
 
 /// The copy of a removed image stays in the trash at least this long, however little the job keeps.
@@ -33,6 +35,20 @@ fn choose<'a>(members: &[Vec<&'a Snapshot>], at_ms: Option<u64>) -> Vec<Option<&
         points.iter().rfind(|point| shared_ms.is_none_or(|ms| point.created_ms == ms)).copied()
     };
     early.iter().map(of_member).collect()
+}
+
+/// Names the access keys that a store has with this point, for a plan that cannot learn what its source has revoked since.
+pub(crate) fn describe_returning_keys(cluster: &Cluster, entry: &Entry, point: &Snapshot) -> Option<String> {
+    if Kind::of(entry.name()) != Some(Kind::Store) {
+        return None;
+    }
+
+    let keys = present_access::describe_keys(cluster, &format!("{}@{}", entry.image.name, point.name));
+    let when = date(point.created_ms);
+    Some(format!(
+        "{} has the grants and access keys of {when}, also any that were revoked since: {keys}",
+        entry.name()
+    ))
 }
 
 /// A standby, and the point that it goes back to.

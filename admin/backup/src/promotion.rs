@@ -6,6 +6,7 @@ use crate::points::{Choice, Chosen};
 use crate::site::{Entry, Site};
 use admin::Error;
 use admin::cluster::Cluster;
+use admin::present_access::{self, PlannedAccess};
 use collections::SortedSet;
 use meta::backup::{JOBS, PROMOTION, Promotion};
 use meta::s3_endpoint::EndpointSettings;
@@ -13,6 +14,7 @@ use meta::txn::backup::accounts::{self as rules, AccountState};
 use meta::txn::backup::{jobs, roles, standby};
 use meta::txn::{AdminError, Keys, store_addresses};
 use placement::files::Kind;
+use placement::{Image, key};
 
 /// What has to be said of a finished promotion.
 #[derive(Default)]
@@ -189,7 +191,19 @@ fn open(
             Ok(left_out) => report
                 .warnings
                 .push(format!("{name} lacks what other stores have here: {}", left_out.join(", "))),
-            Err(error) => report.failures.push(format!("{name}: {error}")),
+            Err(error) => {
+                report.failures.push(format!("{name}: {error}"));
+                continue;
+            }
+        }
+
+        // A store that has gone back to an earlier point waits for the access keys of the last one.
+        if Kind::of(name) == Some(Kind::Store)
+            && !chosen.entry.replica.stopped
+            && let Some(store) = cluster.value::<Image>(&key::image(chosen.entry.id()))?
+            && let Err(error) = present_access::start(cluster, &store, PlannedAccess::Present)
+        {
+            report.failures.push(format!("{name}: {error}"));
         }
     }
     Ok(())

@@ -1,18 +1,23 @@
-//! Records what names resolved to. A caller that plans and applies at different times uses this to change only what it has shown.
+//! Records what names resolved to, and what a plan put at stake. A caller that plans and applies at different times uses this to
+//! change only what it has shown.
 
 use super::Cluster;
 use crate::Error;
 use collections::SortedMap;
 use wire::{ImageId, Layer};
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The entry for a plan's stakes. No image has this name.
+const STAKES: &str = "what the plan destroys or opens";
+
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Resolution {
+    Stakes(Vec<String>),
     Image { id: ImageId, disk_bytes: u64 },
     Snapshot(Layer),
 }
 
 /// The images and snapshots that were looked up, as they were the first time.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ResolvedNames(SortedMap<String, Resolution>);
 
 impl ResolvedNames {
@@ -42,6 +47,11 @@ impl Cluster {
             None => ResolvedNames::default(),
         };
         Ok((result?, resolved))
+    }
+
+    /// Fails if other stakes are expected.
+    pub(crate) fn record_stakes(&mut self, stakes: Vec<String>) -> Result<(), Error> {
+        self.record_resolution(STAKES, Resolution::Stakes(stakes))
     }
 
     pub(super) fn record_resolution(&mut self, name: &str, resolution: Resolution) -> Result<(), Error> {

@@ -39,3 +39,16 @@ use meta::txn::backups::identity;
 fn is_same_image(one: &str, other: &str) -> bool {
     one.split(':').take(2).eq(other.split(':').take(2))
 }
+
+/// The image of which the snapshot with this identity was taken, if that is in this cluster.
+pub fn find_original(
+    cluster: &mut crate::cluster::Cluster,
+    snapshot: &str,
+) -> Result<Option<placement::Image>, crate::Error> {
+    let own = format!("{}:", cluster.id()?);
+    let number = snapshot.strip_prefix(&own).and_then(|rest| rest.split(':').next()?.parse().ok());
+    let Some(number) = number else { return Ok(None) };
+
+    let image: Option<placement::Image> = cluster.value(&placement::key::image(wire::ImageId(number)))?;
+    Ok(image.filter(|image| !image.removing))
+}

@@ -37,6 +37,8 @@ pub enum Kind {
 #[serde(rename_all = "snake_case")]
 pub enum Code {
     BlankHost,
+    // What a plan was about has changed since, so nothing was done.
+    Changed,
     #[serde(other)]
     Other,
 }

@@ -83,7 +83,7 @@ pub enum StreamError {
     SnapshotRemoved(String),
 
     /// This image was read without a snapshot, and somebody began to write it.
-    #[error("image {0} was opened for writing during the export, which is therefore not of one instant")]
+    #[error("image {0} was open for writing during the export, which is therefore not of one instant")]
     Disturbed(String),
 
     /// The target's image of this name may hold somebody else's data.

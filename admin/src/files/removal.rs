@@ -13,10 +13,6 @@ use std::time::Duration;
 /// How long the services may take to close a volume. A service that has died is forgotten sooner.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The warning in a plan that destroys a store, or its newer part.
-pub(crate) const OBJECT_LOCK_WARNING: &str =
-    "object lock does not hold against this: locked objects are destroyed, too";
-
 /// Waits until no service has a stopped volume open, and returns its other users.
 pub(crate) fn wait_until_closed(cluster: &mut Cluster, image: &Image) -> Result<Vec<ImageUser>, Error> {
     cluster.wait_until(CLOSE_TIMEOUT, |cluster, timed_out| {

@@ -113,7 +113,8 @@ impl StoreDetails {
         let contested_domains = Vec::from_iter(lost.map(|claim| claim.domain.clone()));
         let own_domain = options.domains.iter().find(|domain| !contested_domains.contains(domain));
         let shared_host = map.s3_endpoint.host_of(id, &volume.name).or(own_domain.cloned());
-        let shared_endpoint = shared_host.and_then(|host| shared_endpoint(map, &host));
+        let shared_endpoint =
+            shared_host.filter(|_| !options.unlisted).and_then(|host| shared_endpoint(map, &host));
 
         let domain = options.domains.first();
         let own_endpoint =

@@ -43,7 +43,7 @@ impl RecoveryStatus {
             status.objects_per_minute = rate;
             status.bytes_per_second = rate * reports.object_bytes() / SECONDS_PER_MINUTE;
             status.seconds_left =
-                Some((due * SECONDS_PER_MINUTE).div_ceil(rate)).filter(|_| !status.waits_for_space);
+                (!status.waits_for_space).then_some((due * SECONDS_PER_MINUTE).div_ceil(rate));
         }
         (status.objects > 0).then_some(status)
     }

@@ -12,11 +12,13 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::compat;
 use crate::context::{Context, ProgressEvent};
-use crate::data::stream::source::{has_writer, take_temporary};
+use crate::data::stream::source::has_writer;
 use crate::family::{ImageDetails, Progress};
 use crate::files::{self, display_name};
 use crate::headroom::JobTarget;
+use crate::own_snapshots::take_temporary;
 use crate::plan::Plan;
+use crate::present_access::{self, PlannedAccess};
 use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
 use clap::Args;
@@ -114,7 +116,7 @@ pub struct Create {
 
 impl Operation for Create {
     const ROLE: RequiredRole = RequiredRole::User;
-    type Subject = Edit;
+    type Subject = (Edit, PlannedAccess);
     type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
@@ -124,16 +126,30 @@ impl Operation for Create {
         check_inherited_pools(context, cluster, &source, &new)?;
 
         let what = format!("clone {} to {} in pool {}", self.snapshot, display_name(&new.name), new.pool);
-        let plan = Plan::with(what, ["it is usable at once, and takes space only for what is written to it"]);
+        let mut plan =
+            Plan::with(what, ["it is usable at once, and takes space only for what is written to it"]);
+        if Kind::of(&new.name) == Some(Kind::Store) {
+            plan.extend(["it answers nowhere until `drystone s3 set` gives it a port or a domain"]);
+        }
 
         let edit =
             Edit::Clone { new, labels: self.to.labels.clone(), flatten: false, remove_snapshot: false };
         validate_in_dry_run(cluster, context, &edit)?;
-        Ok(Planned::Proceed(edit, plan))
+        let access = present_access::plan(cluster, &source, &self.snapshot, &mut plan)?;
+        if !context.is_dry_run() {
+            plan.warnings.iter().for_each(|warning| context.note(warning));
+        }
+        Ok(Planned::Proceed((edit, access), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edit: Edit) -> ApplyResult<Self> {
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        (edit, access): Self::Subject,
+    ) -> ApplyResult<Self> {
         let image: Image = cluster.edit(edit)?;
+        present_access::start_clone(cluster, &image, access)?;
         warn_if_inaccessible(cluster, context, image.id, &image.name);
 
         let size = if is_volume(&image.name) {
@@ -252,6 +268,7 @@ impl Duplicate {
 }
 
 pub struct PlannedCopy {
+    access: PlannedAccess,
     source: Image,
     /// The snapshot that the request names. Without one, a temporary one is taken.
     named: Option<Snapshot>,
@@ -276,7 +293,7 @@ impl Operation for Duplicate {
         // Whoever waits for all data is spared a copy that cannot finish.
         let purpose = if self.no_wait || context.is_dry_run() { Purpose::Advice } else { Purpose::Admission };
         let count = Count { context, source: &source, purpose };
-        let plan =
+        let mut plan =
             cost::plan(cluster, self.what(), count, destination, |scan| scan.readable_bytes(&source, layer))?;
         if named.is_none() && has_writer(cluster, source.id)? {
             context.note(&format!(
@@ -294,7 +311,9 @@ impl Operation for Duplicate {
             };
             cost::require_room_for_names(cluster, &plan.what, (count, layer), destination, names_pool)?;
         }
-        Ok(Planned::Confirm(PlannedCopy { source, named, pool }, plan))
+
+        let access = present_access::plan(cluster, &source, &self.source, &mut plan)?;
+        Ok(Planned::Confirm(PlannedCopy { source, named, pool, access }, plan))
     }
 
     fn apply(
@@ -303,10 +322,12 @@ impl Operation for Duplicate {
         context: &dyn Context,
         subject: Self::Subject,
     ) -> ApplyResult<Self> {
-        let PlannedCopy { source, named, pool } = subject;
+        let PlannedCopy { source, named, pool, access } = subject;
         let omissions = if named.is_none() { describe_omissions(cluster, &source)? } else { None };
 
         let image = self.start_copy(cluster, source.id, named, pool)?;
+        present_access::start_clone(cluster, &image, access)?;
+
         let mut text = format!("{} copied from {}", display_name(&image.name), self.source);
         if self.no_wait {
             text += "; it is usable now, and its data follows: see `drystone tasks`";

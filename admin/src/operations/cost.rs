@@ -79,7 +79,7 @@ pub(super) fn plan(
     }
 
     let cost = Cost { copy_bytes, fits_bytes };
-    let mut plan = Plan { cost: Some(cost), ..Plan::with(what, effects) };
+    let mut plan = Plan::with(what, effects).with_cost(cost);
     if let Some(why) = copy_bytes.and_then(|bytes| headroom.shortfall(bytes)) {
         plan.warn(format!("it does not fit, and copying stops at the limit: {why}"));
     }

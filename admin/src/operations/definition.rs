@@ -118,6 +118,7 @@ fn dry_run<O: Operation>(request: &O, cluster: &mut Cluster, context: &dyn Conte
 
     match request.plan(cluster, context)? {
         Planned::Proceed(subject, plan) | Planned::Confirm(subject, plan) => {
+            cluster.record_stakes(plan.all_stakes())?;
             request.check(cluster, &subject)?;
             Ok(plan)
         }

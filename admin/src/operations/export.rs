@@ -70,7 +70,7 @@ pub enum Exported {
         /// How much.
         #[serde(flatten)]
         moved: TransferStats,
-        /// It is the image as it was at one instant.
+        /// Always true: an export that is not of one instant fails.
         one_instant: bool,
         /// The ranges that could not be read, and are zeroes in the output. Empty without `skip_lost`.
         lost: Vec<LostRange>,
@@ -146,7 +146,7 @@ impl Export {
         let disk_bytes = if self.is_stream() { None } else { Some(cluster.disk_bytes(source.open)) };
         let estimated = OutgoingStream::find(cluster, &source, base, range.from, &stop)
             .and_then(|stream| stream.estimate(cluster, &stop));
-        let estimate = source.finish(context, cluster, estimated)?.value;
+        let estimate = source.finish(cluster, estimated)?;
         if let Some(device) = device {
             device.check_room(disk_bytes.unwrap_or(estimate.stream_bytes))?;
         }
@@ -240,8 +240,7 @@ impl Operation for Export {
         let options = TransferOptions { depth: self.depth.into(), bar: &bar, stop: &stop, timeout: None };
         let written = self.write(cluster, &source, &range, target.sink, target.device.as_ref(), options);
         bar.report(ProgressEvent::End);
-        let read = source.finish(context, cluster, written)?;
-        let (moved, lost) = read.value;
+        let (moved, lost) = source.finish(cluster, written)?;
 
         if let Some(device) = target.device {
             device.file.sync_all().map_err(write_failed)?;
@@ -259,7 +258,7 @@ impl Operation for Export {
         warn_of_losses(context, &self.name, &lost, is_stream);
 
         let text = moved.summary(&format!("image {} exported", self.name));
-        Ok(Outcome::new(Exported::Written { moved, one_instant: read.is_consistent, lost }, text))
+        Ok(Outcome::new(Exported::Written { moved, one_instant: true, lost }, text))
     }
 }
 

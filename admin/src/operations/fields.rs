@@ -46,7 +46,7 @@ impl<T: FromStr<Err: fmt::Display>> FromStr for OrNone<T> {
 
 impl<'de, T: FromStr<Err: fmt::Display>> Deserialize<'de> for OrNone<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        TextOrNumber::deserialize(deserializer)?.0.parse().map_err(de::Error::custom)
+        crate::units::typed::parse(deserializer)
     }
 }
 

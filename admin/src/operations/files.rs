@@ -14,6 +14,7 @@ use crate::files::{
     self, FsDetails, describe_export, describe_fs_quota, display_name, export_flags, fs_image_name,
 };
 use crate::plan::Plan;
+use crate::present_access::{self, PlannedAccess};
 use crate::standalone::loopback_warning;
 use crate::units::{ByteSize, Count, Seconds, typed};
 use crate::words::START_SERVE;
@@ -77,14 +78,23 @@ pub const BACKUP_CHANGES: &str = "it is a copy, and changes from now on: `drysto
                                   its last backup. A clone leaves it as it is";
 
 /// Asks before a volume is started that has come as a copy.
-pub(super) fn plan_start<R>(cluster: &mut Cluster, image: Image) -> Result<Planned<Image, R>, Error> {
-    if meta::txn::files::is_backup(&cluster.options(image.id)?) {
-        let plan = Plan::new(format!("start {}", display_name(&image.name)), BACKUP_CHANGES.to_owned());
-        return Ok(Planned::Confirm(image, plan));
-    }
+pub(super) fn plan_start<R>(
+    cluster: &mut Cluster,
+    image: Image,
+) -> Result<Planned<(Image, PlannedAccess), R>, Error> {
+    let options = cluster.options(image.id)?;
+    let is_backup = meta::txn::files::is_backup(&options);
+    let effect = if is_backup { BACKUP_CHANGES } else { "a service leads it" };
+    let mut plan = Plan::with(format!("start {}", display_name(&image.name)), [effect]);
 
-    let plan = Plan::with(format!("start {}", display_name(&image.name)), ["a service leads it"]);
-    Ok(Planned::Proceed(image, plan))
+    let access = match options.fs.access_from {
+        Some(_) => present_access::plan(cluster, &image, &image.name, &mut plan)?,
+        None => PlannedAccess::Present,
+    };
+    if is_backup || access == PlannedAccess::Former {
+        return Ok(Planned::Confirm((image, access), plan));
+    }
+    Ok(Planned::Proceed((image, access), plan))
 }
 
 /// The limits of a whole file system.
@@ -309,7 +319,7 @@ pub struct Start {
 
 impl Operation for Start {
     const ROLE: RequiredRole = RequiredRole::User;
-    type Subject = Image;
+    type Subject = (Image, PlannedAccess);
     type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
@@ -317,8 +327,13 @@ impl Operation for Start {
         plan_start(cluster, image)
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
-        cluster.change_file_system(image.id, FsChange::Stopped(false))?;
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        _: &dyn Context,
+        (image, access): Self::Subject,
+    ) -> ApplyResult<Self> {
+        present_access::start(cluster, &image, access)?;
         fs_outcome(cluster, image.id, |details| format!("file system {} started", details.name))
     }
 }
@@ -456,7 +471,19 @@ impl Operation for AddExports {
             ));
         }
         let subject = export_subject(&self.name, self.directory.as_ref());
-        Ok(Planned::Proceed(image, Plan::with(format!("export {subject}"), effects)))
+        let mut plan = Plan::with(format!("export {subject}"), effects);
+
+        let options = cluster.options(image.id)?.fs;
+        let beside = options.all_exports().filter(|(directory, _)| *directory == self.directory.as_ref());
+        for (_, old) in beside.filter(|(_, old)| self.to.contains(&old.to) && !self.exports().contains(old)) {
+            plan.extend([format!(
+                "this replaces the export to {}, which has: {}",
+                old.to,
+                export_flags(old).join(", ")
+            )]);
+            plan.stake(old);
+        }
+        Ok(Planned::Proceed(image, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {

@@ -2,6 +2,7 @@
 
 use super::fields::OrNone;
 use super::key::tenant::warn_if_inaccessible;
+use super::object_lock::LockOverride;
 use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, Removal, RequiredRole, done,
     fields, image_outcome, removed, require, validate_in_dry_run,
@@ -349,6 +350,9 @@ pub struct Remove {
     #[arg(long)]
     #[serde(default)]
     pub force: bool,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub locks: LockOverride,
 }
 
 impl Remove {
@@ -380,15 +384,15 @@ impl Operation for Remove {
 
         let effect = format!("all of its {contents} are destroyed at once; that cannot be undone");
         let mut plan = Plan::new(self.what(), effect);
-        if kind == Some(Kind::Store) {
-            plan.warn(files::OBJECT_LOCK_WARNING);
-        }
+        self.locks.check(cluster, &image, None, &plan.what)?;
 
         let keys = cluster.keys(&images::reads_remove(image.id))?;
         // A removal that would be refused fails before the confirmation.
         images::remove(&keys, image.id)?;
 
         let snapshots = keys.all(placement::layers::SNAPSHOTS)?;
+        stake_snapshots(&mut plan, &snapshots);
+
         let mut hidden = Vec::new();
         if !snapshots.is_empty() {
             hidden = CloneGraph::read_for(cluster, &snapshots)?.retained_by_clones(&snapshots);
@@ -432,6 +436,13 @@ impl Operation for Remove {
             context.note("its space is freed in the background: see `drystone tasks`");
         }
         removed(format!("{} removed", display_name(&self.name)), hidden)
+    }
+}
+
+/// Schedules and exports take snapshots by themselves, so only the others make a plan out of date.
+fn stake_snapshots(plan: &mut Plan, snapshots: &[placement::layers::Snapshot]) {
+    for snapshot in snapshots.iter().filter(|it| !it.hidden && !it.temporary && it.period_s.is_none()) {
+        plan.stake(snapshot.lineage.layer);
     }
 }
 

@@ -260,6 +260,10 @@ pub struct Create {
     #[arg(long, conflicts_with = "images")]
     #[serde(default)]
     pub tenant: bool,
+    /// Give it the data that a removed tenant of this name has left. That one's exports and access keys then work again.
+    #[arg(long, requires = "tenant")]
+    #[serde(default)]
+    pub inherit_data: bool,
     #[command(flatten)]
     #[serde(flatten)]
     pub rights: RightsArgs,
@@ -323,6 +327,7 @@ impl Operation for Create {
         if !matches!(new_secret.file_contents(), KeyFileContents::Nothing) {
             return Err(new_secret.overwrite_refusal("it exists"));
         }
+        self.rights.check_scope(&self.name, &rights)?;
 
         let effect = format!("its rights: {rights}");
         let mut plan = Plan::new(format!("create key {}", self.name), effect);
@@ -333,6 +338,10 @@ impl Operation for Create {
             plan.warn(format!("{} its names already", counted(count, "image has one of", "images have")));
         }
         if tenants::is_suspended(&keys, &self.name) {
+            if self.tenant && !self.inherit_data {
+                tenant::check_nothing_remains(cluster, &self.name)?;
+            }
+
             let fate = if self.tenant {
                 "are opened again, with their exports and access keys"
             } else {

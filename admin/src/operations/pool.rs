@@ -182,12 +182,12 @@ impl PoolSettings {
         };
 
         PoolChange {
-            name: None,
             copies: self.copies,
             min_copies: self.min_copies,
             spread,
             light_scrub_secs: scrub_secs(self.light_scrub),
             deep_scrub_secs: scrub_secs(self.deep_scrub),
+            ..PoolChange::default()
         }
     }
 }
@@ -491,6 +491,14 @@ pub struct Change {
     #[arg(long, aliases = ["erasure", "erasure-code"], value_name = "N+K", hide = true)]
     #[serde(skip)]
     pub ec: Option<String>,
+    /// Give it a further copy for each host that joins, up to three. --copies ends that.
+    #[arg(long)]
+    #[serde(default)]
+    pub gain_copies: bool,
+    /// Let a single copy spread over all hosts. The loss of any disk then damages all of its images.
+    #[arg(long)]
+    #[serde(default)]
+    pub spread_single_copy: bool,
     #[command(flatten)]
     #[serde(flatten)]
     pub settings: PoolSettings,
@@ -501,7 +509,12 @@ pub struct Change {
 
 impl Change {
     fn to_change(&self) -> PoolChange {
-        PoolChange { name: self.name.clone(), ..self.settings.to_change() }
+        PoolChange {
+            name: self.name.clone(),
+            gains_copies: self.gain_copies.then_some(true),
+            spreads_single_copy: self.spread_single_copy,
+            ..self.settings.to_change()
+        }
     }
 
     /// Whether the request names nothing but the pool.
@@ -536,7 +549,7 @@ impl Operation for Change {
         );
 
         let (mut plan, after) = Plan::of(what, &current, &request)?;
-        let changes_spread = change.spread != SpreadChange::default();
+        let changes_spread = change.spread != SpreadChange::default() || self.spread_single_copy;
         if changes_spread {
             let spread = after.view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
             plan.effects

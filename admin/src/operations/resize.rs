@@ -37,8 +37,8 @@ impl FromStr for NewSize {
 
     fn from_str(text: &str) -> Result<Self, SizeError> {
         match text.trim().split_at_checked(1) {
-            Some(("+", bytes)) => bytes.parse().map(Self::More),
-            Some(("-", bytes)) => bytes.parse().map(Self::Less),
+            Some((sign @ "+", bytes)) => bytes.parse().map(Self::More).map_err(|error| error.signed(sign)),
+            Some((sign @ "-", bytes)) => bytes.parse().map(Self::Less).map_err(|error| error.signed(sign)),
             _ => text.parse().map(Self::Exactly),
         }
     }

@@ -158,7 +158,7 @@ fn check_leaders_remain(cluster: &mut Cluster, what: &str) -> Result<(), Error> 
 
     let why = format!(
         "no service ({}) runs on a node's host, so none could lead file systems and stores afterwards: \
-         run `systemctl enable --now drystone-serve` there first",
+         run `systemctl enable --now drystone-serve` there first, or give --force",
         some_of(&hosts)
     );
     Err(Error::refused(what, why))
@@ -171,6 +171,10 @@ pub struct Secure {
     /// Fail if the nodes need longer for a secret. The cluster continues all the same [default: 1m].
     #[arg(long, value_name = "TIME")]
     pub wait: Option<Wait>,
+    /// Also if no service runs on a node's host, so that none can lead file systems and stores afterwards.
+    #[arg(long)]
+    #[serde(default)]
+    pub force: bool,
 }
 
 impl Operation for Secure {
@@ -201,7 +205,9 @@ impl Operation for Secure {
         ];
 
         let plan = Plan::with("give the cluster a secret".into(), effects);
-        check_leaders_remain(cluster, &plan.what)?;
+        if !self.force {
+            check_leaders_remain(cluster, &plan.what)?;
+        }
         Ok(Planned::Confirm(true, plan))
     }
 
@@ -285,8 +291,8 @@ fn describe_lockout(cluster: &mut Cluster) -> Result<Option<String>, Error> {
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Close {
-    /// Also while clients without a key are connected: they are cut off.
-    #[arg(long, requires = "finish", conflicts_with_all = ["allow_keyless", "encrypt", "new_secret"])]
+    /// Also while clients without a key are connected: they are cut off. Without --finish: also if no service can lead afterwards.
+    #[arg(long, conflicts_with_all = ["allow_keyless", "encrypt", "new_secret"])]
     #[serde(default)]
     pub force: bool,
 }

@@ -292,7 +292,8 @@ mod tests {
         for (text, bytes) in [("200M", 200 << 20), ("1.5GiB/s", 3 << 29), ("none", 0), ("0", 0)] {
             assert_eq!(parse_rate(text), Ok(ByteSize(bytes)));
         }
-        assert!(parse_rate("200").unwrap_err().contains("200B/s is too slow"));
+        assert!(parse_rate("200").unwrap_err().contains("200M for mebibytes"));
+        assert!(parse_rate("200B").unwrap_err().contains("200B/s is too slow"));
         assert!(parse_rate("10Gbit").unwrap_err().contains("unknown unit"));
     }
 

@@ -1,5 +1,6 @@
 //! Snapshots are taken, named, protected, scheduled and removed, and images are rolled back to them.
 
+use super::object_lock::LockOverride;
 use super::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, Removal, RequiredRole, image_outcome,
     removed, require, validate_in_dry_run,
@@ -8,8 +9,9 @@ use crate::cluster::{Cluster, layers};
 use crate::context::Context;
 use crate::error::InUse;
 use crate::family::{CloneGraph, ImageDetails, ScheduleRule, SnapshotDetails};
-use crate::files::{OBJECT_LOCK_WARNING, display_name};
+use crate::files::display_name;
 use crate::plan::Plan;
+use crate::present_access::{self, PlannedAccess};
 use crate::units::{ByteSize, Lifetime, TimeOfDay};
 use crate::{Error, users};
 use clap::Args;
@@ -353,11 +355,14 @@ pub struct RollBack {
     #[arg(long)]
     #[serde(default)]
     pub force: bool,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub locks: LockOverride,
 }
 
 impl Operation for RollBack {
     const ROLE: RequiredRole = RequiredRole::User;
-    type Subject = (Image, Snapshot);
+    type Subject = (Image, Snapshot, PlannedAccess);
     type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
@@ -377,10 +382,8 @@ impl Operation for RollBack {
             plan.effects.push(format!("its size changes from {current_size} to {snapshot_size}"));
         }
 
-        if placement::files::Kind::of(&image.name) == Some(placement::files::Kind::Store) {
-            plan.warn(OBJECT_LOCK_WARNING);
-            plan.warn("access keys and policies go back, too: a key that was removed since works again");
-        }
+        self.locks.check(cluster, &image, None, &plan.what)?;
+        let access = present_access::plan(cluster, &image, spec, &mut plan)?;
         if cluster.options(image.id)?.fs.is_exported() {
             plan.warn(
                 "NFS 3 clients are not told of it: their programs go on writing to files that have their earlier contents. \
@@ -390,10 +393,10 @@ impl Operation for RollBack {
         if self.force {
             plan.effects.push("whoever has it open gets errors from then on".to_owned());
         }
-        Ok(Planned::Confirm((image, snapshot), plan))
+        Ok(Planned::Confirm((image, snapshot, access), plan))
     }
 
-    fn check(&self, cluster: &mut Cluster, (image, _): &Self::Subject) -> Result<(), Error> {
+    fn check(&self, cluster: &mut Cluster, (image, ..): &Self::Subject) -> Result<(), Error> {
         if self.force {
             return Ok(());
         }
@@ -406,12 +409,22 @@ impl Operation for RollBack {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
-        let (Image { id, name, .. }, snapshot) = subject;
-        let layer = snapshot.lineage.layer;
-        cluster.edit::<()>(Edit::RollBack { image: id, layer, force: self.force })?;
-        cluster.settle(cluster.committed())?;
+        let (image, snapshot, access) = subject;
+        let was_running = present_access::keep(cluster, &image, !self.force)?;
 
-        image_outcome(cluster, id, format!("{} rolled back to {}", display_name(&name), self.snapshot))
+        let layer = snapshot.lineage.layer;
+        let edited = cluster.edit::<()>(Edit::RollBack { image: image.id, layer, force: self.force });
+        let settled = edited.and_then(|()| cluster.settle(cluster.committed()));
+        if was_running {
+            present_access::start(cluster, &image, access)?;
+        }
+        settled?;
+
+        image_outcome(
+            cluster,
+            image.id,
+            format!("{} rolled back to {}", display_name(&image.name), self.snapshot),
+        )
     }
 }
 

@@ -13,6 +13,7 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::files::{StoreDetails, check_store_port, display_name, volume_image_name, with_volume_stopped};
 use crate::plan::Plan;
+use crate::present_access::{self, PlannedAccess};
 use crate::units::{ByteSize, Count, Seconds, typed};
 use clap::Args;
 use collections::SortedMap;
@@ -404,7 +405,7 @@ pub struct Start {
 
 impl Operation for Start {
     const ROLE: RequiredRole = RequiredRole::User;
-    type Subject = Image;
+    type Subject = (Image, PlannedAccess);
     type Reply = StoreDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
@@ -412,8 +413,13 @@ impl Operation for Start {
         plan_start(cluster, image)
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
-        cluster.change_file_system(image.id, FsChange::Stopped(false))?;
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        _: &dyn Context,
+        (image, access): Self::Subject,
+    ) -> ApplyResult<Self> {
+        present_access::start(cluster, &image, access)?;
         wait_until_served(cluster, image.id, "started")
     }
 }

@@ -4,6 +4,7 @@
 //! interrupted and repeated. The tenant's names are closed, so only an administrator's programs can have an image open.
 
 use super::key::read_key;
+use super::object_lock::LockOverride;
 use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
 use crate::Error;
 use crate::audit::escape_controls;
@@ -16,7 +17,6 @@ use clap::Args;
 use meta::date::date;
 use meta::txn::edit::Edit;
 use meta::txn::{counted, images, some_of, tenants};
-use placement::files::Kind;
 use placement::layers::{Snapshot, TRASH};
 use placement::{Image, ImageState};
 use schemars::JsonSchema;
@@ -40,6 +40,9 @@ pub struct MoveTenant {
     #[arg(long)]
     #[serde(default)]
     pub unprotect: bool,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub locks: LockOverride,
 }
 
 /// What has been moved to the trash.
@@ -132,12 +135,6 @@ impl Inventory {
             Some(ms) => format!("they are destroyed after {}", date(ms)),
             None => "they keep their space until somebody removes them".to_owned(),
         }]);
-
-        if self.ready.iter().any(|(image, _)| Kind::of(&image.name) == Some(Kind::Store)) {
-            plan.warn(
-                "object lock does not hold in the trash: locked objects are destroyed when their store is",
-            );
-        }
     }
 }
 
@@ -195,6 +192,13 @@ impl Operation for MoveTenant {
             self.what(),
             format!("it has {} outside the trash", counted(inventory.ready.len(), "image", "images")),
         );
+        for image in inventory.ready.iter().map(|(image, _)| image).chain(&inventory.unexpiring) {
+            if expires_ms.is_some() {
+                self.locks.check(cluster, image, expires_ms, &self.what())?;
+            }
+            plan.stake(image.id);
+        }
+
         if !inventory.ready.is_empty() {
             inventory.describe_moves(expires_ms, &mut plan);
         }

@@ -1,6 +1,7 @@
 //! The trash: removals that can be taken back.
 
 use super::image::{self, ImageRemoval};
+use super::object_lock::LockOverride;
 use super::{
     ApplyResult, Definition, Operation, PlanResult, Planned, Removal, RequiredRole, image_outcome, removed,
     validate_in_dry_run,
@@ -9,8 +10,8 @@ use crate::Error;
 use crate::cluster::{Cluster, Validity};
 use crate::context::Context;
 use crate::family::{CloneGraph, ImageDetails};
-use crate::files::{self, OBJECT_LOCK_WARNING, StoreDetails, display_name};
-use crate::plan::{Plan, warning};
+use crate::files::{self, StoreDetails, display_name};
+use crate::plan::Plan;
 use crate::units::{Expiry, typed};
 use clap::Args;
 use meta::date::date;
@@ -46,6 +47,9 @@ pub struct Move {
     #[arg(long)]
     #[serde(default)]
     pub force: bool,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub locks: LockOverride,
 }
 
 impl Move {
@@ -72,11 +76,14 @@ impl Operation for Move {
             return Ok(Planned::Proceed(image, Plan::with(self.what(), effects)));
         }
 
-        let effects = [
-            "its clients get errors, and another store may take its domains, and its port unless that is held back for its tenant".into(),
-            warning("object lock does not hold in the trash: locked objects are destroyed when the store is"),
-        ];
-        Ok(Planned::Confirm(image, Plan::with(self.what(), effects)))
+        // The cluster destroys what has expired without looking into it.
+        let Validity { expires_ms, .. } = self.expires.validity(cluster.clock()?)?;
+        if expires_ms.is_some() {
+            self.locks.check(cluster, &image, expires_ms, &self.what())?;
+        }
+
+        let effect = "its clients get errors, and another store may take its domains, and its port unless that is held back for its tenant";
+        Ok(Planned::Confirm(image, Plan::with(self.what(), [effect])))
     }
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
@@ -159,6 +166,9 @@ impl Operation for Restore {
 pub struct Remove {
     /// Its former name, or trash/NUMBER.
     pub entry: String,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub locks: LockOverride,
 }
 
 impl Operation for Remove {
@@ -168,7 +178,7 @@ impl Operation for Remove {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let entry = find(cluster, &self.entry)?;
-        let remove = image::Remove { name: entry.image.name.clone(), force: true };
+        let remove = image::Remove { name: entry.image.name.clone(), force: true, locks: self.locks };
 
         let mut planned = remove.plan(cluster, context)?;
         let (Planned::Proceed(_, plan) | Planned::Confirm(_, plan) | Planned::Finished(_, plan)) =
@@ -184,7 +194,7 @@ impl Operation for Remove {
         removal: ImageRemoval,
     ) -> ApplyResult<Self> {
         let name = removal.image.name.clone();
-        image::Remove { name, force: true }.apply(cluster, context, removal)
+        image::Remove { name, force: true, locks: self.locks }.apply(cluster, context, removal)
     }
 }
 
@@ -196,6 +206,9 @@ pub struct Purge {
     #[arg(long)]
     #[serde(default)]
     pub all: bool,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub locks: LockOverride,
 }
 
 pub struct PlannedPurge {
@@ -234,9 +247,10 @@ impl Operation for Purge {
             describe_entries(&purged)
         );
         let mut plan = Plan::new("empty the trash".into(), effect);
-        let has_store = purged.iter().any(|entry| Kind::of(former_name(entry)) == Some(Kind::Store));
-        if has_store {
-            plan.warn(OBJECT_LOCK_WARNING);
+        for entry in &purged {
+            let what = format!("destroy {}", display_name(former_name(entry)));
+            self.locks.check(cluster, &entry.image, None, &what)?;
+            plan.stake(entry.image.id);
         }
         if !protected.is_empty() {
             plan.warn(format_args!(

@@ -203,7 +203,12 @@ fn is_day(digits: &str) -> bool {
     if digits.len() != 8 || !digits.is_ascii() || !digits.starts_with("20") {
         return false;
     }
-    parse_day_ms(&format!("{}-{}-{}", &digits[..4], &digits[4..6], &digits[6..])).is_some()
+    parse_day_ms(&with_hyphens(digits)).is_some()
+}
+
+/// Turns the eight digits 20310405 into 2031-04-05.
+fn with_hyphens(digits: &str) -> String {
+    format!("{}-{}-{}", &digits[..4], &digits[4..6], &digits[6..])
 }
 
 /// When something expires.
@@ -232,6 +237,14 @@ impl Expiry {
     pub fn of_permission(text: &str) -> Result<Self, String> {
         if let Some(expiry) = Self::parse_absolute(text)? {
             return Ok(expiry);
+        }
+
+        let text = text.trim();
+        if is_day(text) {
+            return Err(format!(
+                "'{text}' is ambiguous: write {} for the date, or {text}s for seconds",
+                with_hyphens(text)
+            ));
         }
 
         let Seconds(seconds) = text.parse()?;
@@ -405,7 +418,7 @@ mod tests {
     fn a_lifetime_is_never_guessed() {
         for text in ["7", " 3599 ", "1.5", "3M", "3 M", "1y6M", "20281226"] {
             assert!(Expiry::of_data(text).unwrap_err().contains("ambiguous"), "{text}");
-            assert!(Expiry::of_permission(text).is_ok(), "{text}");
+            assert_eq!(Expiry::of_permission(text).is_ok(), text != "20281226", "{text}");
         }
         for (text, seconds) in [
             ("3600", 3_600),

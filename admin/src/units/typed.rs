@@ -7,6 +7,7 @@ use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
 use std::borrow::Cow;
 use std::fmt;
+use std::str::FromStr;
 
 /// A JSON string, or a JSON number as its digits.
 #[derive(Clone, Debug)]
@@ -20,25 +21,37 @@ impl From<String> for TextOrNumber {
 
 impl<'de> Deserialize<'de> for TextOrNumber {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(TextVisitor)
+        deserializer.deserialize_any(TextVisitor).map(|(typed, _)| typed)
     }
 }
 
+/// Reads a `T` from text or from a number. A number of bytes needs no unit, however small it is.
+pub(crate) fn parse<'de, T: FromStr<Err: fmt::Display>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    let (TextOrNumber(text), is_number) = deserializer.deserialize_any(TextVisitor)?;
+    text.parse().or_else(|error| {
+        let as_bytes = is_number.then(|| format!("{text}B").parse().ok()).flatten();
+        as_bytes.ok_or_else(|| Error::custom(error))
+    })
+}
+
+/// Also tells whether the value was a number.
 struct TextVisitor;
 
 impl Visitor<'_> for TextVisitor {
-    type Value = TextOrNumber;
+    type Value = (TextOrNumber, bool);
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("text, or a whole number that is not negative")
     }
 
-    fn visit_u64<E: Error>(self, value: u64) -> Result<TextOrNumber, E> {
-        Ok(TextOrNumber(value.to_string()))
+    fn visit_u64<E: Error>(self, value: u64) -> Result<Self::Value, E> {
+        Ok((TextOrNumber(value.to_string()), true))
     }
 
-    fn visit_str<E: Error>(self, value: &str) -> Result<TextOrNumber, E> {
-        Ok(TextOrNumber(value.to_owned()))
+    fn visit_str<E: Error>(self, value: &str) -> Result<Self::Value, E> {
+        Ok((TextOrNumber(value.to_owned()), false))
     }
 }
 
@@ -79,9 +92,7 @@ macro_rules! from_text {
     ($type:ty) => {
         impl<'de> serde::Deserialize<'de> for $type {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                let text =
-                    <$crate::units::typed::TextOrNumber as serde::Deserialize>::deserialize(deserializer)?.0;
-                text.parse().map_err(serde::de::Error::custom)
+                $crate::units::typed::parse(deserializer)
             }
         }
 

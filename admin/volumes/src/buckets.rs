@@ -473,6 +473,7 @@ impl Operation for Remove {
             format!("its {contents} are destroyed; that cannot be undone")
         };
         let mut plan = Plan::new(what, effect);
+        plan.stake((bucket.id, usage));
         if usage.uploads > 0 {
             plan.effects.push(format!("its {} aborted", counted(usage.uploads, "upload is", "uploads are")));
         }
@@ -485,7 +486,9 @@ impl Operation for Remove {
         context: &dyn Context,
         (store, bucket): Self::Subject,
     ) -> ApplyResult<Self> {
-        store.call::<()>(Op::DeleteBucket { bucket: bucket.id, with_objects: self.with_objects })?;
+        // A bucket that the plan has called empty is removed only if it still is.
+        let with_objects = self.with_objects && bucket.usage.objects > 0;
+        store.call::<()>(Op::DeleteBucket { bucket: bucket.id, with_objects })?;
 
         let note = Note::new(NoteAction::RemovedBucket)
             .with("bucket", &bucket.name)

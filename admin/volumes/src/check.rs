@@ -6,12 +6,13 @@ use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::data::stream::changes::ImageView;
 use admin::data::stream::lost::LossFinder;
-use admin::data::stream::source::{hold_number, take_temporary};
+use admin::data::stream::source::hold_number;
 use admin::files::{display_name, strip_volume_prefix, volume_image_name};
 use admin::operations::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, fields,
     require,
 };
+use admin::own_snapshots::take_temporary;
 use admin::plan::Plan;
 use admin::units::ByteSize;
 use admin::{Error, Failure as _};

@@ -41,7 +41,7 @@ const WRITE: [&str; 6] = [
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[command(group = ArgGroup::new("whom").required(true))]
 pub struct GrantArgs {
-    /// The bucket, or the objects in it whose keys begin so, as `BUCKET[/PREFIX]`.
+    /// The bucket, or the objects in it whose keys begin so, as `BUCKET[/PREFIX]`. A new grant's prefix ends with / or *.
     #[arg(value_name = "BUCKET[/PREFIX]")]
     pub path: String,
     /// A user who has an access key.
@@ -152,10 +152,11 @@ pub(crate) fn summarize(policy: Option<&str>) -> Result<PolicySummary, Error> {
 }
 
 impl Grant {
-    /// `path` is `BUCKET[/PREFIX]`, which may begin with `s3://`.
+    /// `path` is `BUCKET[/PREFIX]`, which may begin with `s3://` and end with `*`.
     fn new(path: &str, user: Option<String>) -> Self {
         let path = path.strip_prefix("s3://").unwrap_or(path);
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        let prefix = prefix.strip_suffix('*').unwrap_or(prefix);
         Self { bucket: bucket.to_owned(), prefix: prefix.to_owned(), user }
     }
 
@@ -285,6 +286,12 @@ impl Operation for Allow {
         if grant.prefix.contains(['*', '?', '$']) || grant.prefix.len() > KEY_BYTES_MAX {
             let why =
                 format!("a prefix is how keys begin: at most {KEY_BYTES_MAX} bytes, without '*', '?' or '$'");
+            return Err(Error::refused(what, why));
+        }
+
+        let path = &self.grant.path;
+        if !grant.prefix.is_empty() && !path.ends_with(['/', '*']) {
+            let why = format!("write {path}/ for that folder, or '{path}*' for all keys that begin so");
             return Err(Error::refused(what, why));
         }
 

@@ -34,6 +34,10 @@ pub struct Remove {
     #[arg(long)]
     #[serde(default)]
     pub revoke_access: bool,
+    /// Remove it although those exports and access keys stay valid.
+    #[arg(long, conflicts_with = "revoke_access")]
+    #[serde(default)]
+    pub keep_access: bool,
     /// Remove them also where another key owns the volume too, or this one could only read it.
     #[arg(long, requires = "revoke_access")]
     #[serde(default)]
@@ -64,19 +68,37 @@ impl Remove {
         sentences
     }
 
-    /// Suspends the key first, so that it creates no new access, and so that the command can be repeated after a failure.
+    /// A suspended key creates no new access, and its removal can be repeated after a failure.
+    fn suspend(&self, cluster: &mut Cluster, planned: &Rights) -> Result<KeyRecord, Error> {
+        cluster.change("the key", &reads_key(&self.name), |keys| {
+            if find_key(keys, &self.name)?.rights != *planned {
+                return Err(access::AccessRefusal::Changed(self.name.clone()).into());
+            }
+            access::set_rights(keys, &self.name, &Rights { suspended: true, ..planned.clone() })
+        })
+    }
+
+    /// Suspends the key, and fails if its volumes have exports or access keys.
+    fn check_no_access_remains(&self, cluster: &mut Cluster, planned: &Rights) -> Result<(), Error> {
+        let record = self.suspend(cluster, planned)?;
+        let keys = read_key(cluster, &self.name)?;
+        let volumes = owned_volumes(cluster, &keys, &record)?;
+
+        let remaining = self.consequences(cluster, &volumes, LISTING_LIMIT);
+        let why = format!(
+            "it is suspended, but {}. Repeat the command with --revoke-access or --keep-access",
+            some_of(&remaining)
+        );
+        require(remaining.is_empty(), &format!("end all access of key {}", self.name), &why)
+    }
+
     fn end_access(
         &self,
         cluster: &mut Cluster,
         context: &dyn Context,
         planned: &Rights,
     ) -> Result<(), Error> {
-        let record = cluster.change("the key", &reads_key(&self.name), |keys| {
-            if find_key(keys, &self.name)?.rights != *planned {
-                return Err(access::AccessRefusal::Changed(self.name.clone()).into());
-            }
-            access::set_rights(keys, &self.name, &Rights { suspended: true, ..planned.clone() })
-        })?;
+        let record = self.suspend(cluster, planned)?;
 
         self.revoke_all(cluster, context, &record).inspect_err(|_| {
             context.note(&format!("key {} stays suspended until this command succeeds", self.name));
@@ -94,7 +116,7 @@ impl Remove {
         dormant.iter().for_each(|sentence| context.note(sentence));
 
         let why = format!(
-            "{}. --force removes them all the same, and without --revoke-access only the key is removed",
+            "{}. --force removes them all the same, and with --keep-access only the key is removed",
             some_of(&remaining)
         );
         require(remaining.is_empty(), &format!("revoke all access of key {}", self.name), &why)
@@ -116,6 +138,8 @@ impl Remove {
 pub struct PlannedRemoval {
     /// The rights by which more than the key's own access ends, if it does.
     revoked: Option<Rights>,
+    /// The rights by which access may remain that nobody has asked to keep.
+    unsettled: Option<Rights>,
     /// The volumes whose exports or access keys stay.
     remaining: Vec<OwnedVolume>,
 }
@@ -143,14 +167,14 @@ impl Operation for Remove {
         {
             self.plan_for_tenant(cluster, &mut plan)?;
             let revoked = self.revoke_access.then_some(record.rights);
-            let removal = PlannedRemoval { revoked, remaining: Vec::new() };
+            let removal = PlannedRemoval { revoked, ..PlannedRemoval::default() };
             return Ok(Planned::Confirm(removal, plan));
         }
 
         let found = find_key(&keys, &self.name)
             .map_err(Error::from)
             .and_then(|record| Ok((owned_volumes(cluster, &keys, &record)?, record.rights)));
-        let (mut volumes, rights) = match found {
+        let (volumes, rights) = match found {
             Ok(found) => found,
             Err(error) if self.revoke_access => return Err(error),
             // A damaged record must not keep a key valid.
@@ -173,12 +197,22 @@ impl Operation for Remove {
 
         if self.revoke_access {
             plan.extend(["whatever is in the trash keeps its exports and access keys"]);
-            volumes.clear();
         } else if volumes.iter().any(|volume| volume.exemption.is_none()) {
             plan.extend(["--revoke-access removes exports and access keys together with the key"]);
         }
-        let revoked = self.revoke_access.then_some(rights);
-        Ok(Planned::Confirm(PlannedRemoval { revoked, remaining: volumes }, plan))
+
+        let mut removal = PlannedRemoval::default();
+        if self.revoke_access {
+            removal.revoked = Some(rights);
+        } else if self.keep_access {
+            removal.remaining = volumes;
+        } else if !volumes.is_empty() {
+            plan.extend([
+                "while any of them stays, the key is only suspended, unless you give --keep-access",
+            ]);
+            removal.unsettled = Some(rights);
+        }
+        Ok(Planned::Confirm(removal, plan))
     }
 
     fn apply(
@@ -189,6 +223,9 @@ impl Operation for Remove {
     ) -> ApplyResult<Self> {
         if let Some(rights) = &planned.revoked {
             self.end_access(cluster, context, rights)?;
+        }
+        if let Some(rights) = &planned.unsettled {
+            self.check_no_access_remains(cluster, rights)?;
         }
         cluster.apply("the key", &reads_key(&self.name), |keys| access::remove_key(keys, &self.name))?;
 

@@ -40,6 +40,10 @@ pub struct Finish {
     #[arg(long)]
     #[serde(default)]
     pub revoke_access: bool,
+    /// With force, succeed although those exports and access keys stay valid.
+    #[arg(long, conflicts_with = "revoke_access")]
+    #[serde(default)]
+    pub keep_access: bool,
 }
 
 pub struct PlannedFinish {
@@ -227,6 +231,16 @@ impl Operation for Finish {
         if self.revoke_access {
             self.revoke(cluster, context, &record, newest).inspect_err(|_| context.note(&text))?;
             text += ", and its exports and access keys are removed";
+        }
+
+        // A forced rotation is the answer to a theft, and the thief may have made access of its own.
+        if let Some(remaining) = &remaining
+            && self.force
+            && !self.keep_access
+            && record.rights.role != KeyRole::Admin
+        {
+            let why = format!("it has only its newest secret, but {remaining}. --keep-access accepts that");
+            return Err(Error::refused(format!("end all access of the older secrets of key {name}"), why));
         }
 
         let mut outcome = done(text)?;

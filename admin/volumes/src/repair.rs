@@ -11,14 +11,16 @@ use crate::repair_space::{PoolWatch, require_room};
 use admin::cluster::Cluster;
 use admin::context::{Context, ProgressEvent};
 use admin::data::stream::lost::bar_older_programs;
-use admin::data::stream::source::{hold_number, take_snapshot_for, take_temporary};
+use admin::data::stream::source::hold_number;
 use admin::files::repairs::{SNAPSHOT_PREFIX, is_repair_snapshot};
 use admin::files::{display_name, start_command, strip_volume_prefix};
 use admin::operations::files::{BACKUP_CHANGES, stop};
 use admin::operations::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, fields, require,
 };
+use admin::own_snapshots::{take_snapshot_for, take_temporary};
 use admin::plan::Plan;
+use admin::present_access::{self, PlannedAccess};
 use admin::repair_lock::RepairLock;
 use admin::state::ClusterState;
 use admin::units::ByteSize;
@@ -27,10 +29,10 @@ use admin::{Error, Failure as _};
 use clap::Args;
 use files_gateway::repair::{Damage, Progress, RepairRequest, Repairer, Report};
 use meta::txn::edit::{Edit, SnapshotPurpose};
-use meta::txn::files::{FsChange, STOPPED_BY_REPAIR, is_backup};
+use meta::txn::files::{STOPPED_BY_REPAIR, is_backup};
 use meta::txn::{counted, last_word, some_of, with_ancestors};
 use placement::Image;
-use placement::files::{FsOptions, Kind};
+use placement::files::Kind;
 use placement::layers::{ImageOptions, Snapshot};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -512,9 +514,7 @@ impl VolumeRepair {
     }
 
     fn start(&self, cluster: &mut Cluster) -> Result<(), Error> {
-        cluster
-            .edit::<FsOptions>(Edit::FileSystem { image: self.image.id, change: FsChange::Stopped(false) })?;
-        Ok(())
+        present_access::start(cluster, &self.image, PlannedAccess::Present)
     }
 
     /// Stops and fences the volume, and then finds or takes the source. `hold` becomes the number of the fence.

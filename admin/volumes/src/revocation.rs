@@ -13,6 +13,7 @@ use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::files::{FsDetails, VolumeState, display_name};
 use admin::operations::key::read_key;
+use admin::present_access::{self, PlannedAccess};
 use meta::selection::owners_of;
 use meta::txn::edit::Edit;
 use meta::txn::files::FsChange;
@@ -60,7 +61,7 @@ fn retains_access(remaining: &Rights, removed: &Rights) -> bool {
     remaining.role.is_tenant() && !is_reader && !is_platform
 }
 
-/// The volumes of a read-only key are listed too: it may have created access before, and can read the secrets of access keys.
+/// The volumes of a read-only key are listed too: it may have created access before.
 pub(crate) fn owned_volumes(
     cluster: &mut Cluster,
     keys: &Keys,
@@ -171,7 +172,7 @@ impl OwnedVolume {
     fn revoke(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<(), Error> {
         if self.is_store() {
             if self.is_started_by_revocation() {
-                self.change(cluster, [FsChange::Stopped(false)])?;
+                present_access::start(cluster, &self.image, PlannedAccess::Present)?;
             }
 
             let store = Store::to_change(cluster, Some(&self.image.name), "remove the access keys of")?;

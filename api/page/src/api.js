@@ -22,11 +22,12 @@ const ANSWER_LIMIT_MS = 30_000;
 
 /** An error of the API, or one of the kind `offline` if no answer came, or `proxy` if a proxy has refused. */
 export class Failure extends Error {
-  /** @param {{kind: string, message: string, hint?: string | null}} error @param {number} status
+  /** @param {{kind: string, code?: string | null, message: string, hint?: string | null}} error @param {number} status
    * @param {string[]} findings what the service has found out about a cluster that does not answer */
-  constructor({ kind, message, hint }, status = 0, findings = []) {
+  constructor({ kind, code, message, hint }, status = 0, findings = []) {
     super(hint && !message.includes(hint) ? `${message}; ${hint}` : message);
     this.kind = kind;
+    this.code = code;
     this.status = status;
     this.findings = findings;
     /** Of the service or the cluster. A stopped store is `unreachable` too, with another status. */

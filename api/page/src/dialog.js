@@ -214,6 +214,10 @@ export function ask({ title, verb, fields, edits, request, destroys, about, afte
         task.message =
           "No answer came, so the change may have been made. If you try again, the same service does not make it twice.";
       state = isUnsure ? { plan, once, error: task } : { error: task };
+      if (task.code === "changed" && form.isConnected) {
+        toast(notice("warning", "Nothing was done, because the plan has changed meanwhile. Please read it again."));
+        return replan();
+      }
       return form.isConnected ? draw() : toast(notice("error", `${title}: `, prose(task.message)));
     }
 

@@ -44,6 +44,7 @@ const ROLES = [
 
 /** @param {Pick<Key, "role" | "pools" | "images" | "also_read" | "read_only">} key */
 export function describeRights({ role, pools, images, also_read: also, read_only: readOnly }) {
+  if (role === "backup") return "reads all images, and the secrets of their access keys";
   if (!isTenantRole(role)) return role === "admin" ? "may do everything" : "sees the cluster's state";
 
   const all = (/** @type {string} */ words, /** @type {string[]} */ names) => names.length > 0 && [words, names.map(tag)];
@@ -105,6 +106,9 @@ const TENANT_FIELD = {
   when: forTenants,
 };
 
+/** @type {Field} */
+const KEEP_ACCESS_FIELD = { label: "Keep its exports and access keys valid", check: true, when: ({ revoke }) => !revoke };
+
 function createKey() {
   const { role, ...scope } = rightsFields();
   return ask({
@@ -115,6 +119,7 @@ function createKey() {
       role,
       tenant: TENANT_FIELD,
       ...scope,
+      all_images: { label: "Every image, also those of tenants", hint: "Needed if it has no pools and no names.", check: true, when: forTenants },
       quota: { ...sizeLimit("Quota"), when: forTenants },
       read_only: readOnlyField(),
     },
@@ -125,6 +130,7 @@ function createKey() {
         tenant: Boolean(values.tenant),
         pools: linesOf(values.pools),
         images: linesOf(values.images),
+        all_images: Boolean(values.all_images),
         also_read: linesOf(values.also_read),
         read_only: Boolean(values.read_only),
         quota,
@@ -191,8 +197,10 @@ const revokeOldSecrets = (name) =>
     fields: {
       force: { label: "Also while clients use them", check: true },
       revoke: { label: "Also remove its exports and access keys", hint: "Do so if an old secret was stolen.", check: true },
+      keep: KEEP_ACCESS_FIELD,
     },
-    request: ({ force, revoke }) => operation("key/finish", { name, force: Boolean(force), revoke_access: Boolean(revoke) }),
+    request: ({ force, revoke, keep }) =>
+      operation("key/finish", { name, force: Boolean(force), revoke_access: Boolean(revoke), keep_access: Boolean(keep) }),
     destroys: () => name,
   });
 
@@ -204,13 +212,15 @@ const removeKey = ({ name, role, tenant }) =>
     fields: {
       revoke: {
         label: "Also remove its exports and access keys",
-        hint: tenant ? "Otherwise they work again if the tenant is resumed." : "Otherwise NFS and S3 clients keep their access.",
+        hint: tenant ? "Otherwise they work again if the tenant is resumed." : "NFS and S3 clients do not depend on the key.",
         check: true,
         when: () => isTenantRole(role),
       },
+      keep: { ...KEEP_ACCESS_FIELD, when: ({ revoke }) => isTenantRole(role) && !tenant && !revoke },
       force: { label: "Also where another key owns the volume", check: true, when: ({ revoke }) => !tenant && Boolean(revoke) },
     },
-    request: ({ revoke, force }) => operation("key/rm", { name, revoke_access: Boolean(revoke), force: Boolean(force) }),
+    request: ({ revoke, keep, force }) =>
+      operation("key/rm", { name, revoke_access: Boolean(revoke), keep_access: Boolean(keep), force: Boolean(force) }),
     destroys: () => name,
     done: () => go("keys"),
   });

@@ -6,7 +6,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from browser import act, button, log_in, region, snippet, upload, visit
+from browser import act, button, confirm, log_in, open_dialog, region, snippet, upload, visit
 from rig import MARKUP, fetch
 
 HOSTILE = b"<script>alert(localStorage['drystone.session'])</script>"
@@ -144,6 +144,18 @@ def test_an_upload_is_refused_with_the_reason_or_cancelled(tab, cluster, store):
 
     upload(tab, {"late": bytes(12 << 20)})
     expect(uploads.get_by_role("meter")).to_have_attribute("aria-valuenow", re.compile("[1-9]"))
-    cluster.call("key rm uploader")
+    cluster.call("key rm uploader --keep-access")
     expect(tab.get_by_role("status")).to_contain_text("uploads were cancelled")
     assert cluster.call("s3 bucket info tight --store", store)["objects"] == 1
+
+
+@pytest.mark.refused
+def test_a_bucket_that_fills_before_the_click_stays_and_gets_a_new_plan(page, cluster, store):
+    open_bucket(page, cluster, store, "filling")
+    dialog = open_dialog(page, "Remove bucket", with_objects="on")
+    expect(dialog).to_contain_text("no objects")
+
+    cluster.call("s3 object put", __file__, "filling", "late", "--store", store)
+    confirm(dialog, "s3 bucket rm", "filling")
+    expect(dialog).to_contain_text("1 object")
+    assert cluster.call("s3 bucket info filling --store", store)["objects"] == 1

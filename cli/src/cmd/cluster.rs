@@ -8,7 +8,7 @@ use admin::operations::cluster_name::Rename;
 use admin::operations::files::SetAddress;
 use admin::operations::join::IssueToken;
 use admin::operations::layout::LocationArgs;
-use admin::operations::secure::{AllowKeyless, ChangeSecret, Close, Encrypt, Secure};
+use admin::operations::secure::{AllowKeyless, ChangeSecret, Close, Encrypt, Secure, Switch};
 use admin::plan::Plan;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
@@ -42,6 +42,10 @@ A node that has lost the cluster's secret, or was left out when that was changed
   drystone cluster token
   drystone cluster token --expires 2h --uses 1")]
     Token(WithConsent<IssueToken>),
+    /// Print the token with which Prometheus sees the names in a closed cluster's metrics; as root on a node
+    #[command(after_help = "Example:
+  drystone cluster metrics-token > /etc/prometheus/drystone.token")]
+    MetricsToken,
     /// Give the cluster a name, which `status` and the console show
     #[command(after_help = "Example:
   drystone cluster rename production")]
@@ -108,7 +112,7 @@ fn secure(global: &Global, args: SecureArgs) -> Result<(), admin::Error> {
     } else if args.new_secret {
         global.perform(cluster, args.secret)
     } else {
-        global.perform(cluster, Secure { wait: args.secret.wait })
+        global.perform(cluster, Secure { wait: args.secret.wait, force: args.close.force })
     }
 }
 
@@ -121,12 +125,18 @@ pub struct CreateArgs {
     /// The cluster's identity [default: a random one]
     #[arg(long, value_name = "HEX")]
     cluster_id: Option<ClusterId>,
-    /// Let only clients with a key in [default at a terminal]
+    /// Let only clients with a key in [default]
     #[arg(long, conflicts_with = "open")]
     closed: bool,
-    /// Let everybody in who reaches a node [default in scripts]
+    /// Let everybody in who reaches a node, without keys or encryption
     #[arg(long)]
     open: bool,
+    /// Encrypt data connections. `off` is for trusted networks, and allows RDMA [default: on]
+    #[arg(long, conflicts_with = "open")]
+    encrypt: Option<Switch>,
+    /// Print no join token, as where the output goes to a log. `drystone cluster token` makes one
+    #[arg(long, env = "DRYSTONE_NO_TOKEN", value_parser = clap::builder::BoolishValueParser::new())]
+    no_token: bool,
     #[command(flatten)]
     host: HostArgs,
 }
@@ -323,9 +333,10 @@ impl<'a> Dialogue<'a> {
 /// Runs the command.
 pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
     match command {
-        ClusterCommand::Create(CreateArgs { voters, cluster_id, closed, open, host }) => {
+        ClusterCommand::Create(CreateArgs { voters, cluster_id, closed, open, encrypt, no_token, host }) => {
             let closed = (closed || open).then_some(closed);
-            let founding = Founding { cluster_id, voters, closed, closed_by_default: is_person() };
+            let encrypt = encrypt.map(|switch| matches!(switch, Switch::On));
+            let founding = Founding { cluster_id, voters, closed, encrypt, hides_token: no_token };
             let dialogue = Dialogue::begin(global, host)?;
             if let Some(done) = setup::create(&dialogue.options, founding, &|setup| dialogue.agrees(setup))? {
                 dialogue.finish(&done, &done.text())?;
@@ -347,6 +358,10 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
         }
         ClusterCommand::ServiceAddress(change) => service_address(global, &mut global.connect()?, change)?,
         ClusterCommand::Secure(args) => secure(global, args)?,
+        ClusterCommand::MetricsToken => {
+            let token = config::read_local_token()?;
+            global.either(&serde_json::json!({ "token": token.reveal() }), token.reveal())?;
+        }
         ClusterCommand::Rename(change) => global.change(&mut global.connect()?, change)?,
         ClusterCommand::Token(change) => global.change(&mut global.connect()?, change)?,
     }

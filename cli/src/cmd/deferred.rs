@@ -1,6 +1,5 @@
 //! Groups of commands that are defined only when one of them is used. Defining all takes longer than most commands run.
 
-use super::ambiguous::Ambiguities;
 use super::{Cli, help, output, values};
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Subcommand};
 use std::cell::Cell;
@@ -17,10 +16,7 @@ pub fn parse() -> Cli {
     DEFERS.set(false);
 
     let matches = parsed.unwrap_or_else(|_| parse_with_all_commands());
-    let mut cli =
-        Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
-    cli.ambiguities = Ambiguities::of(&matches);
-    cli
+    Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut Cli::command()).exit())
 }
 
 fn parse_with_all_commands() -> ArgMatches {

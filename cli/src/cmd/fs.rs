@@ -188,7 +188,7 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         FsCommand::Address(change) => super::cluster::service_address(global, cluster, change),
         FsCommand::Locks { change, .. } => global.change(cluster, change),
         FsCommand::Rename(change) => volumes.rename(change),
-        FsCommand::Rm { name, force, consent } => volumes.remove(&name, force, consent),
+        FsCommand::Rm { name, force, consent } => volumes.remove(&name, force, Default::default(), consent),
         FsCommand::Snap(command) => volumes.snapshots(command),
         FsCommand::Schedule(change) => volumes.snapshots(SnapCommand::Schedule(change)),
         FsCommand::Clone(change) => volumes.clone_to(change),

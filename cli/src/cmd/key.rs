@@ -65,6 +65,9 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
         /// Also remove all exports and access keys of its file systems and stores, or fail. No data is removed
         #[arg(long, requires = "finish")]
         revoke_access: bool,
+        /// With --force, succeed although those exports and access keys stay valid
+        #[arg(long, requires = "force", conflicts_with = "revoke_access")]
+        keep_access: bool,
     },
     /// Change a key's rights, quotas or limits, or suspend it. What is not named stays as it is
     #[command(after_help = "Examples:
@@ -73,7 +76,7 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
   drystone key edit anna --iops 2000 --bandwidth 200MiB
   drystone key edit anna --suspend")]
     Edit(WithConsent<Edit>),
-    /// Replace all rights of a key: without --pool and --image it gets all images, unless it is a tenant's. Its secrets stay, and its role unless --role is given
+    /// Replace all rights of a key. Its secrets stay, a tenant's patterns, and its role unless --role is given
     #[command(
         alias = "set",
         after_help = "Example:
@@ -105,8 +108,8 @@ pub fn run(global: &Global, command: KeyCommand) -> Result<(), Error> {
             let key = found.ok_or_else(|| Error::not_found(CLIENT_KEY, name))?;
             global.either(&key, &info(&key))
         }
-        KeyCommand::Rotate { change, finish: true, force, revoke_access } => {
-            let finish = Finish { name: change.request.name, force, revoke_access };
+        KeyCommand::Rotate { change, finish: true, force, revoke_access, keep_access } => {
+            let finish = Finish { name: change.request.name, force, revoke_access, keep_access };
             global.asking(change.consent).perform(cluster, finish)
         }
         KeyCommand::Rotate { change, .. } => global.change(cluster, change),

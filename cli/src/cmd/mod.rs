@@ -1,6 +1,5 @@
 //! The command line: global flags, the list of commands, and who runs each.
 
-mod ambiguous;
 pub mod attach;
 mod backup;
 mod bench;
@@ -72,8 +71,6 @@ pub struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
-    #[arg(skip)]
-    ambiguities: ambiguous::Ambiguities,
 }
 
 /// The commands.
@@ -242,12 +239,7 @@ fn usage_error(command: &str, why: &str) -> admin::Error {
 
 /// Runs the command.
 pub fn run(cli: Cli) -> Result<(), Error> {
-    let Cli { mut global, command, ambiguities } = cli;
-    global.remark(&ambiguities.warnings);
-    if ambiguities.needs_consent && !global.json {
-        crate::consent::confirm("set a limit of so few bytes")?;
-    }
-
+    let Cli { mut global, command } = cli;
     let local = local_node(&command);
     // A node has its own secret, whatever the environment says.
     if !matches!(&command, Command::Node(args) if args.command.is_none()) {

@@ -35,6 +35,9 @@ pub struct NodeArgs {
     /// Which node this is
     #[command(flatten)]
     pub local: LocalNode,
+    /// With --voter: found an open cluster beyond loopback addresses. Whoever reaches it may do anything
+    #[arg(long, env = "DRYSTONE_OPEN", value_parser = clap::builder::BoolishValueParser::new())]
+    pub open: bool,
     /// Name of the host, the failure domain [node.host]
     #[arg(long)]
     pub host: Option<String>,
@@ -219,6 +222,10 @@ pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), Error> {
         } else {
             Err(Error::Admin(admin::Error::Reported))
         };
+    }
+
+    if !args.local.voters.is_empty() && !args.open {
+        node::found::check_not_exposed(&config)?;
     }
 
     // Before any thread is started: signals that arrive early must not kill half a node.

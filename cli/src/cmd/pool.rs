@@ -56,6 +56,7 @@ Copies are added and removed in the background while the pool is in use; `drysto
 #[group(required = true, multiple = true, args = [
     "name", "pgs", "ec", "copies", "min_copies", "failure_domain", "per_domain", "class", "primary_class", "rails", "light_scrub",
     "deep_scrub", "quota", "max_images", "max_snapshots", "max_volumes", "max_metadata", "iops", "bandwidth", "burst",
+    "gain_copies", "spread_single_copy",
 ])]
 pub struct SetArgs {
     #[command(flatten)]

@@ -110,7 +110,7 @@ It writes statements into the bucket's policy, and leaves the others there alone
     #[command(after_help = "Example:
   drystone s3 rename main archive")]
     Rename(WithConsent<RenameArgs>),
-    /// Remove a store with all its buckets, keys and snapshots; object lock does not hold against this
+    /// Remove a store with all its buckets, keys and snapshots. It is refused while objects are locked
     #[command(aliases = ["remove", "destroy"])]
     #[command(after_help = "Example:
   drystone s3 rm archive
@@ -122,6 +122,8 @@ It writes statements into the bucket's policy, and leaves the others there alone
         /// Do not wait until services and commands have closed it
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        locks: admin::operations::object_lock::LockOverride,
         #[command(flatten)]
         consent: Consent,
     },
@@ -218,7 +220,7 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
         S3Command::Stop(change) => global.change(cluster, change),
         S3Command::Start(change) => global.change(cluster, change),
         S3Command::Rename(change) => volumes.rename(change),
-        S3Command::Rm { name, force, consent } => volumes.remove(&name, force, consent),
+        S3Command::Rm { name, force, locks, consent } => volumes.remove(&name, force, locks, consent),
         S3Command::Snap(command) => volumes.snapshots(command),
         S3Command::Schedule(change) => volumes.snapshots(SnapCommand::Schedule(change)),
         S3Command::Clone(change) => volumes.clone_to(change),

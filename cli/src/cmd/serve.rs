@@ -27,6 +27,9 @@ pub struct ServeArgs {
     /// Where NFSv3 clients ask for that port, or none [default: port 111 of all addresses]
     #[arg(long, env = "DRYSTONE_SERVE_PORTMAP", value_name = "IP:PORT|none", value_parser = values::address_or_none)]
     portmap: Option<OrNone<SocketAddr>>,
+    /// Of this host's users, let only root and the one who runs the service connect to NFS, whatever the exports say
+    #[arg(long)]
+    nfs_owner_only: bool,
     /// Where S3 clients connect, at the port of each store, or none [default: all addresses]
     #[arg(long, env = "DRYSTONE_SERVE_S3", value_name = "IP|none", value_parser = values::ip_or_none)]
     s3: Option<OrNone<IpAddr>>,
@@ -104,6 +107,9 @@ pub struct ServeArgs {
 pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     let mut settings = serve::Settings::default();
     settings.nfs = args.nfs.map_or(settings.nfs, |given| given.0);
+    if args.nfs_owner_only {
+        settings.nfs_local_users = serve::LocalUsers::Owner;
+    }
     settings.portmap = args.portmap.map_or(settings.portmap, |given| given.0);
     settings.s3 = args.s3.map_or(settings.s3, |given| given.0);
     settings.s3_cert = args.s3_cert;

@@ -1,10 +1,9 @@
 //! `drystone set`: flags and thresholds of the whole cluster.
 
-use super::ambiguous::rate_warnings;
 use super::{Global, Table};
 use crate::consent::WithConsent;
 use admin::Error;
-use admin::operations::settings::{Set, Value, values};
+use admin::operations::settings::{Set, values};
 
 /// Changes a setting, or without a name shows all.
 pub fn set(global: &Global, change: WithConsent<Set>) -> Result<(), Error> {
@@ -13,12 +12,8 @@ pub fn set(global: &Global, change: WithConsent<Set>) -> Result<(), Error> {
     }
 
     // A value that cannot be read is wrong usage, as with any other argument.
-    let value = match change.request.parse_value()? {
-        Ok(value) => value,
-        Err(why) => clap::Error::raw(clap::error::ErrorKind::ValueValidation, why + "\n").exit(),
-    };
-    if let (Value::Rate(_), Some(text)) = (value, &change.request.value) {
-        global.remark(rate_warnings(text));
+    if let Err(why) = change.request.parse_value()? {
+        clap::Error::raw(clap::error::ErrorKind::ValueValidation, why + "\n").exit();
     }
 
     global.change(&mut global.connect()?, change)

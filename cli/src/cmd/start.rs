@@ -1,6 +1,5 @@
 //! `drystone start`: a cluster of one host in a directory, and the lines with which it is used.
 
-use super::ambiguous::secret_warning;
 use super::s3::inside::read_secret;
 use super::{Global, values};
 use admin::Error;
@@ -70,8 +69,8 @@ pub struct StartArgs {
 fn given_credentials(global: &Global, args: &StartArgs) -> Result<Option<Credentials>, Error> {
     let refused = |why: String| Err(Error::refused("use the given S3 key", why));
 
-    let in_variable = std::env::var(SECRET_VARIABLE).ok().filter(|secret| !secret.is_empty());
-    global.remark(in_variable.as_deref().and_then(secret_warning));
+    let in_variable = std::env::var(SECRET_VARIABLE).ok().map(|secret| secret.trim().to_owned());
+    let in_variable = in_variable.filter(|secret| !secret.is_empty());
 
     let secret = match (in_variable, &args.secret_file) {
         (Some(_), Some(_)) => return refused(format!("give either {SECRET_VARIABLE} or --secret-file")),

@@ -7,6 +7,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::{ImageDetails, ScheduleRule};
 use admin::files::{FsDetails, ImageAttributes, StoreDetails, VolumeState, VolumeStatus, volume_image_name};
+use admin::operations::object_lock::LockOverride;
 use admin::operations::{Operation, Outcome, clone, fields, image};
 use admin::units::ByteSize;
 use admin_volumes::check::{CheckedStore, VolumeCheck};
@@ -56,9 +57,9 @@ impl Volumes<'_> {
         self.report(outcome)
     }
 
-    pub fn remove(self, name: &str, force: bool, consent: Consent) -> Result<(), Error> {
+    pub fn remove(self, name: &str, force: bool, locks: LockOverride, consent: Consent) -> Result<(), Error> {
         let name = self.cluster.volume(self.kind, name)?.name;
-        self.global.asking(consent).perform(self.cluster, image::Remove { name, force })
+        self.global.asking(consent).perform(self.cluster, image::Remove { name, force, locks })
     }
 
     pub fn clone_to(self, change: WithConsent<CloneArgs>) -> Result<(), Error> {

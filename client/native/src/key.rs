@@ -1,6 +1,7 @@
 //! Where a client's key comes from.
 
 use std::io::Read;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use thiserror::Error;
@@ -134,6 +135,18 @@ impl KeySource {
     #[doc(hidden)]
     pub fn own_node(path: impl Into<PathBuf>) -> Self {
         Self(KeyLocation::IfThere(Some(path.into()), CLIENT_FILE.into()))
+    }
+
+    /// The default key for the cluster at these addresses. If that is the cluster of this host's node, the node's secret is used
+    /// from the start, as by the command.
+    pub(crate) fn for_cluster_at(self, addresses: &[SocketAddr]) -> Self {
+        let is_default =
+            matches!(&self.0, KeyLocation::IfThere(Some(first), _) if first == Path::new(CLIENT_FILE));
+        if !is_default || self.now(None).is_some() {
+            return self;
+        }
+
+        crate::own_node::secret_file(addresses).map_or(self, Self::own_node)
     }
 
     /// The file that was named, if any.

@@ -16,6 +16,7 @@ mod compat;
 mod errno;
 mod key;
 mod nonblocking;
+mod own_node;
 
 pub use addresses::{AddressError, NodeAddresses};
 pub use client::{

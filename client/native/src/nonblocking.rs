@@ -82,6 +82,7 @@ impl Client {
         key: KeySource,
     ) -> Result<Self, CoreError> {
         key.check().map_err(|error| CoreError::Transport(Box::new(error)))?;
+        let key = key.for_cluster_at(addresses);
         let core = CoreOptions {
             arena_bytes: hosting.arena_bytes,
             // TCP has no use for registered memory, and the memlock limit belongs to the host program.

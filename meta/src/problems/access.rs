@@ -9,6 +9,7 @@ use wire::access::Clients;
 
 pub(super) fn check(&Facts { view, .. }: &Facts) -> Vec<Problem> {
     let mut problems = Vec::from_iter(open_access(view));
+    problems.extend(unencrypted_data(view));
     problems.extend(secret_change(view));
 
     let left_out = view.left_out_by_secret_change();
@@ -27,6 +28,14 @@ fn open_access(view: &View) -> Option<Problem> {
         Some(Clients::Keys) => return None,
     };
     Some(Problem::new(ProblemKind::AccessOpen, Subject::cluster(), sentence, remedy))
+}
+
+fn unencrypted_data(view: &View) -> Option<Problem> {
+    view.access.policy.filter(|(policy, _)| policy.clients == Clients::Keys && !policy.encrypt)?;
+
+    let sentence = "data crosses the network in clear text";
+    let remedy = "`drystone cluster secure --encrypt on` ends that, and the use of RDMA";
+    Some(Problem::new(ProblemKind::DataUnencrypted, Subject::cluster(), sentence, remedy))
 }
 
 fn secret_change(view: &View) -> Option<Problem> {

@@ -170,6 +170,8 @@ kinds! {
     ServicesDiffer = "services_differ", Warning;
     /// A bucket's policy tests the client's address, and a gateway was not told whether it is behind a proxy.
     S3ProxyUndeclared = "s3_proxy_undeclared", Warning;
+    /// A bucket's stored policy repeats a key of its JSON, so that a part of it is ignored.
+    S3PolicyAmbiguous = "s3_policy_ambiguous", Warning;
     /// Nothing expires in a store, because clocks disagree.
     LifecycleWaiting = "lifecycle_waiting", Warning;
     /// A clone inherits from an image in another pool, of which a part does not serve.
@@ -272,6 +274,8 @@ kinds! {
     TenantVolumeNearQuota = "tenant_volume_near_quota", Note;
     /// Clients need no key.
     AccessOpen = "access_open", Note;
+    /// A cluster with keys does not encrypt its data connections.
+    DataUnencrypted = "data_unencrypted", Note;
     /// A change of the cluster's secret is in progress.
     SecretChanging = "secret_changing", Note;
     /// Nodes were left out of the cluster's new secret.

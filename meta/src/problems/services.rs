@@ -61,6 +61,17 @@ fn of_service(view: &View, record: &Record) -> Vec<Problem> {
         let problem = Problem::new(ProblemKind::S3ProxyUndeclared, subject, sentence, remedy);
         problems.push(problem.of_tenant_if(view.is_tenants(*store)));
     }
+    for (store, bucket) in &details.repeated_key_buckets {
+        let subject = Subject::image(view, *store);
+        let name = display_name(&subject.name);
+        let sentence = format!(
+            "{name}: the policy of bucket {bucket} repeats a key, of which only the last value counts"
+        );
+        let remedy =
+            "`drystone s3 check` names the key; have the bucket's owner put the policy again without it";
+        let problem = Problem::new(ProblemKind::S3PolicyAmbiguous, subject, sentence, remedy);
+        problems.push(problem.of_tenant_if(view.is_tenants(*store)));
+    }
     problems
 }
 

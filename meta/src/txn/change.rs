@@ -22,6 +22,10 @@ pub struct PoolChange {
     pub min_copies: Option<u8>,
     /// Its classes, its failure domain and its rails.
     pub spread: SpreadChange,
+    /// Its single copy may lie on all nodes, also on those that join.
+    pub spreads_single_copy: bool,
+    /// Whether it gets further copies as hosts join. A change of `copies` alone ends that.
+    pub gains_copies: Option<bool>,
     /// Seconds between light scrubs; 0: none.
     pub light_scrub_secs: Option<u64>,
     /// Seconds between deep scrubs; 0: none.
@@ -37,6 +41,12 @@ impl PoolChange {
         pool.scrub.deep_secs = self.deep_scrub_secs.unwrap_or(old.scrub.deep_secs);
         let mut spread = self.spread.apply(view, pool, old_spread)?;
         self.spread.apply_rails(view, pool, &mut spread)?;
+
+        spread.gains_copies = self.gains_copies.unwrap_or(spread.gains_copies && self.copies.is_none());
+        spread.spreads_single_copy |= self.spreads_single_copy;
+        if pool.copies > 1 || spread.spreads_single_copy {
+            spread.nodes.clear();
+        }
 
         // A minimum that somebody has chosen stays as long as the number of copies does.
         let follows_domain = Domain::of(pool, &spread) != Domain::of(&old, old_spread)
@@ -61,7 +71,7 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
     if before.removing {
         return Err(AdminError::Removing { kind: "pool", name: before.name });
     }
-    if before.code.is_some() && change.copies.is_some() {
+    if before.code.is_some() && (change.copies.is_some() || change.gains_copies == Some(true)) {
         return Err(CodeRefusal::Fixed { kept: before.kept(), pool: before.name }.into());
     }
 

@@ -1,5 +1,6 @@
 //! Making and flattening clones. A parent is always older than its clone, so there are no cycles.
 
+use super::files::FsChange;
 use super::files::{check_same_kind, kind_of};
 use super::images::options_of;
 use super::snapshots::{self, LayerError};
@@ -8,7 +9,7 @@ use super::{
     reads_create_image, require_ready,
 };
 use crate::selection::ImageSet;
-use placement::files::FsOptions;
+use placement::files::{AccessSource, FsOptions};
 use placement::layers::{self, ANCESTORS_MAX, ImageOptions, Layers, Lineage, Parent, key_of};
 use placement::trouble::Job;
 use placement::{Image, key, restored};
@@ -109,8 +110,14 @@ pub(super) fn create_in(
 
     // The clone has its parent's policies, which would allow more in another dialect.
     let policy_dialect = options_of(keys, source.id)?.fs.policy_dialect;
-    if policy_dialect.is_some() {
-        let fs = FsOptions { policy_dialect, ..FsOptions::default() };
+    if placement::files::Kind::of(&new.name) == Some(placement::files::Kind::Store) {
+        let mut fs = FsOptions { policy_dialect, ..FsOptions::default() };
+
+        // A clone that a stream fills is a copy of another, and gets that one's settings.
+        if matches!(state, InitialState::Ready) {
+            fs.unlisted = true;
+            FsChange::AccessFrom(Some(AccessSource::Store(source.id))).apply(&mut fs);
+        }
         txn.put(
             key_of(layers::OPTIONS, image.id),
             &ImageOptions { image: image.id, fs, ..ImageOptions::default() },

@@ -63,6 +63,8 @@ pub type Labels = Vec<(String, String)>;
 pub enum SnapshotPurpose {
     /// The command removes the snapshot when it is done: see `Snapshot::temporary`.
     Temporary,
+    /// The same for the export of an image at a quota. It counts for no quota, so that the image's user can go on overwriting.
+    ExemptExport,
     /// See `Snapshot::repair`. The snapshot is protected from the start.
     Repair,
     /// For `image send`.
@@ -507,6 +509,10 @@ impl SnapshotPurpose {
     fn mark(&self, snapshot: &mut Snapshot) {
         match self {
             Self::Temporary => snapshot.temporary = true,
+            Self::ExemptExport => {
+                snapshot.temporary = true;
+                snapshot.exempt = true;
+            }
             Self::Repair => {
                 snapshot.repair = true;
                 snapshot.protected = true;

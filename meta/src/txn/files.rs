@@ -4,8 +4,8 @@ use super::images::{change_options, options_of};
 use super::{AdminError, Keys, TxnBuilder, check_name, image_of, store_addresses, unconditional};
 use crate::note::Note;
 use placement::files::{
-    self, EXPORTS_MAX, Export, ExportPath, ExportedDirectory, FsOptions, Kind, Network, PolicyDialect,
-    STORE_PORT, VOLUME_BYTES, is_volume,
+    self, AccessSource, EXPORTS_MAX, Export, ExportPath, ExportedDirectory, FsOptions, Kind, Network,
+    PolicyDialect, STORE_PORT, VOLUME_BYTES, is_volume,
 };
 use placement::layers::ImageOptions;
 use placement::{Image, key};
@@ -65,6 +65,10 @@ pub enum FilesRefusal {
     HasNoSize(String),
     #[error("a file system has at most {EXPORTS_MAX} exports: name larger networks")]
     TooManyExports,
+    #[error("{0} has the access keys of its past: `drystone s3 start` gives it today's")]
+    HasFormerAccess(String),
+    #[error("a store takes its access keys only from an older one")]
+    YoungerOriginal,
     /// A volume of this kind would get a name of another.
     #[error("a {} cannot become {:?}: among images, its name begins with {}", .0.noun(), .1, .0.prefix())]
     ChangesKind(Kind, String),
@@ -200,6 +204,8 @@ pub enum FsChange {
     PolicyDialect(PolicyDialect),
     /// Sets `FsOptions::keep_expired_s`.
     KeepExpired(u64),
+    /// Sets `FsOptions::access_from`. With a source it also stops the store.
+    AccessFrom(Option<AccessSource>),
 }
 
 /// The port that a store is to have.
@@ -256,7 +262,7 @@ impl FsChange {
             Self::KeepExpired(_) if kind != Kind::FileSystem => {
                 Err(FilesRefusal::IsOtherKind(Kind::FileSystem, image_name.to_owned()))
             }
-            Self::Store { .. } | Self::PolicyDialect(_) if kind != Kind::Store => {
+            Self::Store { .. } | Self::PolicyDialect(_) | Self::AccessFrom(_) if kind != Kind::Store => {
                 Err(FilesRefusal::IsOtherKind(Kind::Store, image_name.to_owned()))
             }
             Self::Store { keep_deleted_s: Some(keep_s), .. } if *keep_s > KEEP_DELETED_S_MAX => {
@@ -299,7 +305,8 @@ impl FsChange {
                 options.policy_dialect =
                     Some(*dialect).filter(|dialect| *dialect != PolicyDialect::default());
             }
-            Self::Store { domains, keep_deleted_s, .. } => {
+            Self::Store { port, domains, keep_deleted_s } => {
+                options.unlisted &= port.is_none() && domains.is_none();
                 if let Some(domains) = domains {
                     options.domains = domains.iter().map(|domain| domain.to_ascii_lowercase()).collect();
                 }
@@ -307,6 +314,10 @@ impl FsChange {
             }
             Self::KeepExpired(seconds) => {
                 options.keep_expired_s = Some(*seconds).filter(|seconds| *seconds != files::KEEP_EXPIRED_S);
+            }
+            Self::AccessFrom(source) => {
+                options.stopped |= source.is_some();
+                options.access_from.clone_from(source);
             }
             Self::Note(_) => {}
         }
@@ -350,6 +361,11 @@ pub fn change(
     })?;
     if options.fs.all_exports().count() > EXPORTS_MAX {
         return Err(FilesRefusal::TooManyExports.into());
+    }
+    match options.fs.access_from {
+        Some(_) if !options.fs.stopped => return Err(FilesRefusal::HasFormerAccess(image.name).into()),
+        Some(AccessSource::Store(other)) if other >= id => return Err(FilesRefusal::YoungerOriginal.into()),
+        _ => {}
     }
 
     let mut txn = TxnBuilder::new(keys);

@@ -143,6 +143,7 @@ pub fn admit(
         put(key::joined(node), &applicant.identity)?,
         spend_number(keys, node)?,
     ];
+    writes.extend(super::single_copy::confine(&view, node)?);
     if !applicant.labels.is_empty() {
         // The labels go into the same transaction, so that no pool ever sees the host without them.
         let admitted = keys.after(&unconditional(writes.clone()));
@@ -167,7 +168,7 @@ fn check_token(keys: &Keys, view: &View, token: Token, now_ms: u64) -> Result<Gr
 
     let stored: Option<Grant> = keys.get(&token.key())?;
     let grant = stored.filter(|grant| grant.verifier == token.verifier()).ok_or(JoinError::Unknown)?;
-    if grant.lasts_ms.is_none() && now_ms >= grant.expires_ms {
+    if now_ms >= grant.expires_ms {
         return Err(JoinError::Expired.into());
     }
     Ok(grant)

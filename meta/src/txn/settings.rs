@@ -20,7 +20,7 @@ pub fn of(image: &Image, options: &ImageOptions) -> ImageSettings {
         schedule: options.schedule.iter().map(|(period_s, keep)| (*period_s, *keep)).collect(),
         at_s: options.at_s,
         limits: image.limits,
-        fs: FsOptions { stopped: false, stopped_by_user: false, ..options.fs.clone() },
+        fs: FsOptions { stopped: false, stopped_by_user: false, access_from: None, ..options.fs.clone() },
     }
 }
 
@@ -127,6 +127,8 @@ fn merge_volume_options(present: FsOptions, dormant: FsOptions) -> FsOptions {
         stopped_by_user: present.stopped_by_user,
         port: present.port.or(dormant.port),
         domains: domains.clone(),
+        unlisted: dormant.unlisted && present.port.is_none() && domains.is_empty(),
+        access_from: present.access_from.clone(),
         keep_deleted_s: present.keep_deleted_s.or(dormant.keep_deleted_s),
         keep_expired_s: present.keep_expired_s.or(dormant.keep_expired_s),
         // The dialect has been in effect since it arrived.

@@ -138,7 +138,8 @@ pub enum Search {
 
 /// Finds the SSD of the disk at `path` by its identity, first among `named`.
 pub fn find(path: &Path, fast: &Fast, named: &[PathBuf], search: Search) -> Result<PathBuf, Error> {
-    let (last, dir) = (Path::new(&fast.path), Some(directory_of(path)).filter(|_| path.is_file()));
+    let last = Path::new(&fast.path);
+    let dir = path.is_file().then(|| directory_of(path));
     // Files that were copied or moved together belong together.
     let beside = dir.zip(last.file_name()).map(|(dir, name)| dir.join(name));
     let siblings = dir.into_iter().filter_map(|dir| dir.read_dir().ok()).flatten().flatten();

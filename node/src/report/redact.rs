@@ -61,8 +61,7 @@ impl Redactor {
             token_files.iter().flatten().filter_map(|file| read_text(file, TOKEN_FILE_BYTES_MAX).ok());
         let variables = SECRET_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
 
-        let secrets =
-            tokens.chain(variables).map(|text| text.trim_start_matches('\u{feff}').trim().to_owned());
+        let secrets = tokens.chain(variables).map(|text| text.trim().to_owned());
         Self { known: secrets.filter(|secret| secret.len() >= SECRET_BYTES_MIN).collect() }
     }
 

@@ -166,6 +166,12 @@ pub struct FsOptions {
     /// A store's host names. `BUCKET.NAME` means that bucket.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub domains: Vec<String>,
+    /// The store is a clone that nobody has given a port or a domain yet, so it does not answer on the shared port either.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unlisted: bool,
+    /// The store's contents are of the past. It stays stopped until it has got today's access keys and grants from there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access_from: Option<AccessSource>,
     /// How long a store keeps the data of deleted objects; [`KEEP_DELETED_S`] if not set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_deleted_s: Option<u64>,
@@ -175,6 +181,16 @@ pub struct FsOptions {
     /// How a store's policies are judged. `None` is the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy_dialect: Option<PolicyDialect>,
+}
+
+/// Where a store's present access is.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum AccessSource {
+    /// In its own snapshot of this name.
+    Snapshot(String),
+    /// In the older store from which it was cloned or restored.
+    Store(wire::ImageId),
 }
 
 /// Whose rules a store's policies are judged by.

@@ -138,6 +138,15 @@ pub struct Spread {
     /// The parts of each disk that its PGs keep to, so that a core has few partners. A power of two that divides its number of PGs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rails: Option<u8>,
+    /// The nodes on which a pool with a single copy stays, since others have joined. Without any it takes all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<wire::NodeId>,
+    /// A person has let its single copy spread over the nodes that join.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spreads_single_copy: bool,
+    /// It gets a further copy for each host that joins, up to three.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub gains_copies: bool,
 }
 
 impl Spread {

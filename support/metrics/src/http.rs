@@ -1,8 +1,11 @@
 //! HTTP for people and Prometheus: `GET` or `HEAD` of `/metrics`, `/links`, `/images` and `/healthz`, one request per connection.
-//! With a token, all but `/healthz` need it.
+//! With a configured token, all but `/healthz` need it. Otherwise a program of a closed cluster derives a token from its secret, and
+//! shows no names without that.
 
+use crate::pseudonyms;
 use collections::SortedMap;
 use reactor::{ConnId, Env, IoBuf, Mono};
+use wire::access::Secret;
 use wire::pages::{BearerToken, NEEDS_TOKEN};
 
 /// HTTP connections: a few scrapers.
@@ -47,6 +50,8 @@ struct Session {
     bytes: Vec<u8>,
     /// It has shown the token, or needs none.
     trusted: bool,
+    /// It may read metrics, but the names in them are replaced with the help of this secret.
+    disguise: Option<Secret>,
     answered: bool,
 }
 
@@ -56,6 +61,7 @@ pub struct Http {
     sessions: SortedMap<ConnId, Session>,
     accepted: u64,
     token: Option<BearerToken>,
+    secret: Option<Secret>,
 }
 
 impl Http {
@@ -64,9 +70,14 @@ impl Http {
         Self { token, ..Self::default() }
     }
 
+    /// Gives it the program's present secret or key, which an open cluster lacks. To be called before `bytes`.
+    pub fn set_secret(&mut self, secret: Option<Secret>) {
+        self.secret = secret;
+    }
+
     /// A new connection. If there are too many, it replaces the oldest that has not asked yet, or has not shown the token.
     pub fn accept(&mut self, env: &mut dyn Env, conn: ConnId) {
-        self.add(env, conn, self.token.is_none());
+        self.add(env, conn, false);
     }
 
     /// The same for one that needs no token.
@@ -84,14 +95,20 @@ impl Http {
             env.close(oldest, false);
         }
         self.accepted += 1;
-        let session =
-            Session { nth: self.accepted, since: env.now(), bytes: Vec::new(), trusted, answered: false };
+        let session = Session {
+            nth: self.accepted,
+            since: env.now(),
+            bytes: Vec::new(),
+            trusted,
+            disguise: None,
+            answered: false,
+        };
         self.sessions.insert(conn, session);
     }
 
-    /// Whether a connection may be told more than that the program is well or not.
+    /// Whether a connection may be told more than that the program is well or not. Only a configured token restricts that.
     pub fn trusts(&self, conn: ConnId) -> bool {
-        self.sessions.get(&conn).is_some_and(|session| session.trusted)
+        self.token.is_none() || self.sessions.get(&conn).is_some_and(|session| session.trusted)
     }
 
     /// A connection has ended. False when it is no one's here.
@@ -115,10 +132,18 @@ impl Http {
         session.bytes.extend_from_slice(bytes.get(..room.min(bytes.len())).unwrap_or(&[]));
         match parse(&session.bytes) {
             Parsed::Get(wanted) => {
-                session.trusted |= self.token.as_ref().is_some_and(|token| shows(&session.bytes, token));
+                let token = self.token.clone().or_else(|| self.secret.as_ref().map(Secret::metrics_token));
+                session.trusted |= token.is_none_or(|token| shows(&session.bytes, &token));
                 if session.trusted || wanted == Page::Health {
                     return Some(wanted);
                 }
+
+                // The page of links has only addresses and counters.
+                if self.token.is_none() && wanted != Page::Images {
+                    session.disguise = self.secret.filter(|_| wanted != Page::Links);
+                    return Some(wanted);
+                }
+
                 let text = "this page needs the header `Authorization: Bearer TOKEN`\n";
                 self.answer(env, conn, NEEDS_TOKEN, "text/plain; charset=utf-8", text);
             }
@@ -134,11 +159,15 @@ impl Http {
     /// Answers and ends the connection.
     pub fn answer(&mut self, env: &mut dyn Env, conn: ConnId, code: u16, kind: &str, body: &str) {
         let mut head_only = false;
+        let mut disguised = None;
         if let Some(session) = self.sessions.get_mut(&conn) {
+            disguised = session.disguise.map(|secret| pseudonyms::apply(body, &secret));
             head_only = session.bytes.trim_ascii_start().starts_with(b"HEAD ");
             session.answered = true;
             session.bytes = Vec::new();
         }
+        let body = disguised.as_deref().unwrap_or(body);
+
         let reason = match code {
             200 => "OK",
             400 => "Bad Request",

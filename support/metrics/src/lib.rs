@@ -4,4 +4,5 @@
 
 pub mod family;
 pub mod http;
+mod pseudonyms;
 pub mod summed;

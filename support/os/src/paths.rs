@@ -3,21 +3,36 @@
 use crate::Error;
 use crate::error::at;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+/// The mode of a new file that holds data or secrets.
+pub const PRIVATE_MODE: u32 = 0o600;
+
+/// Creates a file that only its owner can read. It fails if there is one.
+pub fn create_private(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create_new(true).mode(PRIVATE_MODE).open(path)
+}
+
 /// Reads a small text file that a user has written. Errors never quote its contents, which may be a secret.
 pub fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
-    let metadata = path.metadata()?;
-    if !metadata.is_file() {
+    if !path.metadata()?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    if metadata.len() > bytes_max {
+    text_of(OpenOptions::new().read(true).open(path)?, bytes_max)
+}
+
+/// The same for any source, such as a pipe. The byte order mark that some editors write is left out.
+pub fn text_of(source: impl Read, bytes_max: u64) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    source.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max {
         return Err(io::Error::other(format!("it has more than {bytes_max} bytes")));
     }
 
-    String::from_utf8(std::fs::read(path)?).map_err(|_| io::Error::other("it is not text in UTF-8"))
+    let text = str::from_utf8(&bytes).map_err(|_| io::Error::other("it is not text in UTF-8"))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 /// The directory that holds a file.

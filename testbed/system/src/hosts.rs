@@ -145,9 +145,10 @@ impl Host {
         )
     }
 
-    /// Creates a cluster; returns the token in the line that is printed.
+    /// Creates a cluster, which is open unless the flags have `--closed`. Returns the token in the line that is printed.
     pub fn create(&self, flags: &str) -> String {
-        let printed = self.ok(&self.setup(&format!("create {flags}")));
+        let access = if flags.contains("--closed") || flags.contains("--open") { "" } else { "--open" };
+        let printed = self.ok(&self.setup(&format!("create {access} {flags}")));
         let (_, rest) =
             printed.split_once(&format!("drystone cluster join {} --token ", self.address)).unwrap();
         rest.split(' ').next().unwrap().to_owned()

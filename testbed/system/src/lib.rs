@@ -40,6 +40,7 @@ pub use test_dir::{TestDir, temp_dir};
 
 use admin::cluster::Cluster;
 use admin::health::ClusterStatus;
+use admin::scrape::{NodeToken, PageClient};
 use demo::fleet::{Fleet, FleetPlan};
 use drystone::blocking;
 use std::path::{Path, PathBuf};
@@ -63,15 +64,23 @@ pub fn choose_binary(path: PathBuf) {
     CHOSEN_BINARY.set(path).expect("the program to be chosen only once");
 }
 
-/// The program under test. Unless one was chosen, it is of the same build as this test: cargo puts tests into `deps`, and programs
-/// beside that folder.
+/// The folder with the programs and libraries of this test's build. Cargo puts the test itself into `build/CRATE/HASH/out` below it.
+pub fn build_dir() -> PathBuf {
+    let test_program = std::env::current_exe().unwrap();
+    let build = test_program
+        .ancestors()
+        .find(|folder| folder.ends_with("build"))
+        .expect("a test that cargo has built");
+    build.parent().unwrap().to_owned()
+}
+
+/// The program under test. Unless one was chosen, it is of the same build as this test.
 pub fn binary() -> PathBuf {
     if let Some(chosen) = CHOSEN_BINARY.get() {
         return chosen.clone();
     }
 
-    let test_program = std::env::current_exe().unwrap();
-    let path = test_program.parent().unwrap().with_file_name("drystone");
+    let path = build_dir().join("drystone");
     assert!(path.exists(), "{} is missing: `make test` builds it", path.display());
     path
 }
@@ -160,7 +169,10 @@ impl TestCluster {
 
     /// What a node's metrics page says.
     pub fn metrics(&self, index: usize) -> String {
-        admin::scrape::scrape(self.fleet.nodes[index].addresses.as_ref().unwrap().http).unwrap()
+        let node = &self.fleet.nodes[index];
+        let token = NodeToken { cluster: self.fleet.cluster, file: node.dir.join("secret") };
+        let reader = PageClient::new(Some(&token), Some(token.cluster));
+        reader.page(node.addresses.as_ref().unwrap().http, "/metrics", LIMIT).unwrap()
     }
 
     /// Starts a cluster and waits until every node serves.

@@ -1,4 +1,4 @@
-//! Reading the databases of snapshots one after the other, in the calling thread.
+//! Using the databases of volumes without their leaders, one after the other, in the calling thread.
 
 use crate::{ClientConfig, Error, EventLoop, ImageDevice};
 use client::OpenMode;
@@ -25,10 +25,34 @@ impl VolumeReader {
         spec: &str,
         read: impl FnOnce(Box<dyn Device>) -> volume::Result<T>,
     ) -> Result<T, Error> {
-        let should_continue = self.should_continue.clone();
-        let image = self.event_loop.borrow_mut().open(spec, OpenMode::ReadOnly, &*should_continue)?;
+        let is_in_trash = spec.starts_with(placement::layers::TRASH);
+        self.with_device(spec, if is_in_trash { OpenMode::Maintenance } else { OpenMode::ReadOnly }, read)
+    }
 
-        let outcome = read(ImageDevice::boxed(&self.event_loop, image, move || should_continue()));
+    /// Gives `change` the device of `source` for reading, and that of the stopped volume `target`, whose image it holds meanwhile.
+    pub fn change_from<T>(
+        &self,
+        source: &str,
+        target: &str,
+        change: impl FnOnce(Box<dyn Device>, Box<dyn Device>) -> volume::Result<T>,
+    ) -> Result<T, Error> {
+        let outcome = self.read(source, |source| {
+            Ok(self.with_device(target, OpenMode::Exclusive, |target| change(source, target)))
+        });
+        crate::repair::await_release(&mut self.event_loop.borrow_mut())?;
+        outcome?
+    }
+
+    fn with_device<T>(
+        &self,
+        spec: &str,
+        mode: OpenMode,
+        work: impl FnOnce(Box<dyn Device>) -> volume::Result<T>,
+    ) -> Result<T, Error> {
+        let should_continue = self.should_continue.clone();
+        let image = self.event_loop.borrow_mut().open(spec, mode, &*should_continue)?;
+
+        let outcome = work(ImageDevice::boxed(&self.event_loop, image, move || should_continue()));
         self.event_loop.borrow_mut().with(|client, env| client.close(env, image));
 
         // A cancellation makes the device fail, which must not be reported as damage.

@@ -121,13 +121,16 @@ impl Repairer {
     fn release(&self, image: ImageHandle) -> Result<(), Error> {
         let mut event_loop = self.event_loop.borrow_mut();
         event_loop.with(|client, env| client.close(env, image));
-
-        let deadline = event_loop.mono().plus_ms(RELEASE_MS);
-        while (event_loop.client().gives_back() || event_loop.client().is_busy())
-            && event_loop.mono() < deadline
-        {
-            event_loop.poll(CANCEL_CHECK_INTERVAL)?;
-        }
-        Ok(())
+        await_release(&mut event_loop)
     }
+}
+
+/// Waits until the holds of closed images have been given back, so that the next holder need not wait for their end.
+pub(crate) fn await_release(event_loop: &mut EventLoop) -> Result<(), Error> {
+    let deadline = event_loop.mono().plus_ms(RELEASE_MS);
+    while (event_loop.client().gives_back() || event_loop.client().is_busy()) && event_loop.mono() < deadline
+    {
+        event_loop.poll(CANCEL_CHECK_INTERVAL)?;
+    }
+    Ok(())
 }

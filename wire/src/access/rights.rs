@@ -172,6 +172,11 @@ impl Rights {
         }
     }
 
+    /// Whether the image is a store that it may not write, and whose access keys would let it. A backup job has to carry those.
+    pub fn hides_secrets_of(&self, pool: &str, image: &str) -> bool {
+        image.starts_with("s3/") && self.role != KeyRole::Backup && self.to_image(pool, image) < Right::Write
+    }
+
     /// Whether it sees every image of a pool.
     pub fn sees_all_of(&self, pool: &str) -> bool {
         !self.role.is_tenant() || self.images.is_empty() && self.has_pool(pool)

@@ -1,6 +1,7 @@
 //! Secrets, what is derived from them, and a key as text.
 
 use super::NodeSecrets;
+use crate::pages::BearerToken;
 use crate::{ClusterId, SessionId};
 use curve25519_dalek::MontgomeryPoint;
 use ring::hmac;
@@ -81,6 +82,16 @@ impl Secret {
     /// The X25519 key by which the caller proves itself.
     pub fn private_key(&self) -> Bytes {
         derive(&self.0, "drystone private key")
+    }
+
+    /// The token that shows the names in pages of metrics. It gives no other access.
+    pub fn metrics_token(&self) -> BearerToken {
+        BearerToken(hex::encode(derive(&self.0, "drystone-metrics-token")))
+    }
+
+    /// What stands for a name in pages that are read without that token.
+    pub fn pseudonym(&self, name: &str) -> String {
+        format!("hidden-{:016x}", number(derive(&self.0, &format!("drystone-pseudonym {name}"))))
     }
 
     /// What nodes keep of it.

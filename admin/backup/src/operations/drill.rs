@@ -9,6 +9,7 @@ use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
 use admin::plan::Plan;
+use admin::present_access::{self, PlannedAccess};
 use clap::Args;
 use meta::backup::DRILL_LABEL;
 use meta::txn::backup::jobs;
@@ -106,12 +107,18 @@ impl Operation for Drill {
         let mut images = Vec::new();
         for new in &clones {
             match cluster.edit::<Image>(self.edit(new)) {
-                Ok(image) => images.push(image.id),
+                Ok(image) => images.push(image),
                 Err(Error::Plan(refusal)) => failures.push(format!("{}: {refusal}", new.name)),
                 Err(error) => return Err(error),
             }
         }
-        crate::commit::settle_images(cluster, &images)?;
+        crate::commit::settle_images(cluster, &Vec::from_iter(images.iter().map(|image| image.id)))?;
+
+        for image in &images {
+            if let Err(error) = present_access::start_clone(cluster, image, PlannedAccess::Present) {
+                failures.push(format!("{}: {error}", image.name));
+            }
+        }
         require_no_failures("clone", &failures)?;
 
         let names = Vec::from_iter(clones.iter().map(|new| &new.name));

@@ -3,7 +3,7 @@
 use super::{matching, require_no_failures, require_whole_groups, time_of, warning_notes};
 use crate::accounts::{self, Activations};
 use crate::commit::commit_to_images;
-use crate::points::Choice;
+use crate::points::{Choice, describe_returning_keys};
 use crate::promotion::{self, accounts_for, candidates, is_unowned, job_names, retired_since};
 use crate::run::{self, RunScope};
 use crate::site::{Entry, Site, Snapshots};
@@ -21,7 +21,6 @@ use meta::txn::backup::standby::Standby;
 use meta::txn::backup::{accounts as rules, jobs, roles};
 use meta::txn::backups::identity;
 use meta::txn::{counted, some_of};
-use placement::files::Kind;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -103,8 +102,9 @@ impl Promote {
         }
 
         plan.warn("what the source has written since is not here; if it still runs, both sites take writes until it is demoted");
-        if choice.all().any(|chosen| Kind::of(chosen.entry.name()) == Some(Kind::Store)) {
-            plan.warn("the access keys and policies of S3 stores are as old as their points: what was revoked since is valid again");
+        let promoted = Vec::from_iter(choice.all().map(|chosen| chosen.entry));
+        for last in Choice::read(cluster, &promoted, None)?.all() {
+            plan.extend(describe_returning_keys(cluster, last.entry, &last.point).map(admin::plan::warning));
         }
         for warning in choice.warnings().into_iter().chain(in_trash) {
             plan.warn(warning);

@@ -2,7 +2,7 @@
 
 use super::{contact_of, key_of, matching, require_no_failures, time_of, warning_notes};
 use crate::accounts::{self, Activations};
-use crate::points::{Choice, Chosen};
+use crate::points::{Choice, Chosen, describe_returning_keys};
 use crate::promotion::adopt_s3_endpoint;
 use crate::scans::Scanner;
 use crate::site::{Entry, Site};
@@ -18,6 +18,7 @@ use admin::data::transfer::TransferOptions;
 use admin::operations::fields::SecretText;
 use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
 use admin::plan::Plan;
+use admin::present_access::{self, PlannedAccess};
 use admin::{Error, Failure as _, Kind, users};
 use clap::Args;
 use collections::{SortedMap, SortedSet};
@@ -26,9 +27,8 @@ use meta::txn::backup::accounts::{self as rules, AccountState, Activation, Dorma
 use meta::txn::backup::{Batch, jobs, pull, roles};
 use meta::txn::backups::identity;
 use meta::txn::edit::Edit;
-use meta::txn::files::FsChange;
 use meta::txn::{counted, some_of};
-use placement::files::{self, FsOptions, is_volume};
+use placement::files::{self, is_volume};
 use placement::key;
 use placement::layers::Snapshot;
 use schemars::JsonSchema;
@@ -166,6 +166,11 @@ fn is_related(
     Ok(own.iter().any(|snapshot| {
         snapshot.sent_from.as_ref() == Some(&original) || theirs.contains(&identity(cluster_id, snapshot))
     }))
+}
+
+fn has_original(destination: &mut Cluster, point: &Snapshot) -> Result<bool, Error> {
+    let Some(origin) = &point.origin else { return Ok(false) };
+    Ok(admin::data::stream::find_original(destination, origin)?.is_some())
 }
 
 /// Gives the destination these accounts. One whose name another key has there stays as it is.
@@ -333,6 +338,13 @@ impl Operation for RestoreImages {
         } else if !taken.is_empty() {
             plan.warn(format_args!("these exist there, and are left out: {}", some_of(&taken)));
         }
+        for step in steps.iter().filter(|step| step.occupant == Occupant::None) {
+            if let Some(entry) = site.images.get(&step.image)
+                && !has_original(&mut destination, &step.point)?
+            {
+                plan.extend(describe_returning_keys(cluster, entry, &step.point).map(admin::plan::warning));
+            }
+        }
         for warning in choice.warnings().into_iter().chain((!retired.is_empty()).then_some(in_trash)) {
             plan.warn(warning);
         }
@@ -476,8 +488,7 @@ impl<'a> Restorer<'a> {
             self.destination.apply("the image", &reads, inherit)?;
         }
         if is_volume(&step.name) && !entry.replica.stopped {
-            self.destination
-                .edit::<FsOptions>(Edit::FileSystem { image: image.id, change: FsChange::Stopped(false) })?;
+            present_access::start(&mut self.destination, &image, PlannedAccess::Present)?;
         }
         Ok(warnings)
     }

@@ -4,12 +4,13 @@ use super::claim::Claim;
 use super::format::Reader;
 use super::receive;
 use super::send::OutgoingStream;
-use super::source::{ExportSource, temporary_name};
+use super::source::ExportSource;
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
-use crate::context::{Bar, ProgressEvent, Unattended};
+use crate::context::{Bar, ProgressEvent};
 use crate::data::transfer::{InterruptibleReader, OnLost, TransferOptions};
 use crate::error::{StreamError, doing};
+use crate::own_snapshots::temporary_name;
 use crate::periodic::PeriodicThread;
 use client::OpenMode;
 use meta::space::available_below;
@@ -88,7 +89,7 @@ impl LocalStream {
             stream.header.settings = None;
             stream.write(cluster, &mut output, &mut OnLost::Fail, TransferOptions::new(&Bar::hidden(), stop))
         });
-        source.finish(&Unattended, cluster, written)?;
+        source.finish(cluster, written)?;
         Ok(())
     }
 }

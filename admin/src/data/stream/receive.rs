@@ -13,11 +13,13 @@ use crate::cluster::{Cluster, OpenImage};
 use crate::context::Context;
 use crate::data::transfer::{TransferOptions, TransferStats};
 use crate::error::StreamError;
+use crate::present_access;
 use crate::words::dated_name;
 use client::OpenMode;
 use meta::txn::edit::claim;
 use meta::txn::files::FilesRefusal;
 use meta::txn::quoted;
+use placement::files::{FsOptions, Kind};
 use placement::layers::{CopyOf, Receiving, Snapshot, Stage};
 use placement::{Image, ImageState, Pool, key};
 use std::time::Duration;
@@ -39,6 +41,8 @@ pub struct SendInfo<'a> {
     pub is_restore: bool,
     /// The stream takes the place of an unfinished one, whose data is discarded.
     pub frees_space: bool,
+    /// The stream is the present state of an image that is in use, so its access keys are newer than the target's.
+    pub is_present: bool,
 }
 
 /// The prefix of the snapshots that keep what a stream would have destroyed.
@@ -240,6 +244,15 @@ pub fn receive(
     let name = target.name;
     check_kind(header, name)?;
 
+    if let Some(sent) = target.sent.filter(|_| Kind::of(name) == Some(Kind::Store))
+        && let Some(store) = find_image(cluster, name)?.filter(|store| store.state() == ImageState::Ready)
+        && sent.is_restore
+        && !sent.is_present
+    {
+        crate::users::check_importable(cluster, &store)?;
+        present_access::keep(cluster, &store, false)?;
+    }
+
     let mut claim = claim_target(cluster, header, target)?;
     let applied = cluster.open_exactly(&claim.image, OpenMode::Import).and_then(|mut open| {
         let received = apply(cluster, &mut claim, &mut open, changes, target.sent, pace);
@@ -309,8 +322,15 @@ pub(super) fn apply(
     let stale_from = if header.base.is_none() && !is_new { 0 } else { header.size_bytes() };
     let moved = changes.write(ClaimedTarget { cluster, claim, open: *open }, stale_from, pace)?;
 
+    let mut settings = header.settings.clone();
+    if is_new {
+        follow_original(cluster, &claim.image, header, settings.as_mut().map(|settings| &mut settings.fs))?;
+    } else if sent.is_some_and(|sent| sent.is_present) && Kind::of(&claim.image.name) == Some(Kind::Store) {
+        present_access::release(cluster, &claim.image)?;
+    }
+
     // The dialect has to be in force before the policies that it restricts can be served.
-    if let Some(settings) = &header.settings {
+    if let Some(settings) = &settings {
         let has_own = !is_new && sent.is_some_and(|sent| sent.is_restore || sent.record.is_original);
         settings::adopt(cluster, &claim.image, settings, has_own)?;
     }
@@ -326,6 +346,27 @@ pub(super) fn apply(
 
     claim.complete(cluster, header, sent)?;
     Ok(ReceiveOutcome { moved, kept_as: preparation.keep_as })
+}
+
+/// Gives a volume that is restored beside its original no access that the original has lost since.
+fn follow_original(
+    cluster: &mut Cluster,
+    image: &Image,
+    header: &Header,
+    settings: Option<&mut FsOptions>,
+) -> Result<(), Error> {
+    let Some(kind) = Kind::of(&image.name) else { return Ok(()) };
+    let Some(original) = super::find_original(cluster, &header.snapshot.id)? else { return Ok(()) };
+    if image.standby || cluster.options(image.id)?.staging.is_some() {
+        return Ok(());
+    }
+
+    if let Some(settings) = settings {
+        let present = cluster.options(original.id)?.fs;
+        settings.exports = present.exports;
+        settings.directories = present.directories;
+    }
+    if kind == Kind::Store { present_access::take_from(cluster, image.id, original.id) } else { Ok(()) }
 }
 
 /// Restores the image after a failure, and parks what has arrived for a later attempt.

@@ -82,6 +82,9 @@ pub(super) struct Hello {
     /// See `SendJob::ignore_limits`.
     #[serde(default)]
     pub ignore_limits: bool,
+    /// See `SendInfo::is_present`.
+    #[serde(default)]
+    pub is_present: bool,
 }
 
 impl Hello {
@@ -574,7 +577,12 @@ impl Receiver<'_> {
         let frees_space =
             unfinished.is_some_and(|record| record.reached_bytes > 0 && record.stream != reader.header.key());
 
-        let sent = Some(SendInfo { record: &record, is_restore: self.hello.restore, frees_space });
+        let sent = Some(SendInfo {
+            record: &record,
+            is_restore: self.hello.restore,
+            frees_space,
+            is_present: self.hello.is_present,
+        });
         let target = StreamTarget {
             name: &self.hello.name,
             pool: pool.as_deref(),

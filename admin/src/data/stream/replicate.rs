@@ -22,11 +22,11 @@ use super::receiver::{
 };
 use super::remote::RemoteReceiver;
 use super::send::{OutgoingStream, unique_identity};
-use super::source::{ExportSource, take_snapshot_for};
+use super::source::ExportSource;
 use crate::cluster::Cluster;
-use crate::context::Unattended;
 use crate::data::transfer::{LostRange, OnLost, TransferOptions};
 use crate::error::StreamError;
+use crate::own_snapshots::take_snapshot_for;
 use crate::units::ByteSize;
 use crate::words::dated_name;
 use crate::{Error, Kind, quotas};
@@ -107,9 +107,16 @@ fn run_session(
     }
 
     let mut remote = RemoteReceiver::start(&cluster.contact, job, pace.stop)?;
-    let result = SendSession::begin(cluster, &mut remote, job, image.clone(), pace, report)
+    let result = SendSession::begin(cluster, &mut remote, job, image.clone(), named, pace, report)
         .and_then(|session| session.run(lease, named));
     result.map_err(|error| remote.fail(error))
+}
+
+/// Whether a restore sends an image that has served since its last backup, as after a failover. A clone is a backup under repair.
+fn is_in_use(cluster: &mut Cluster, image: &Image, named: Option<&Snapshot>) -> Result<bool, Error> {
+    let options = cluster.options(image.id)?;
+    let is_clone = options.fs.unlisted;
+    Ok(named.is_none() && !is_clone && !super::settings::is_unused_copy(cluster, &options)?)
 }
 
 /// How a session with a receiver has ended.
@@ -157,6 +164,7 @@ impl<'a> SendSession<'a> {
         remote: &'a mut RemoteReceiver,
         job: &'a SendJob,
         image: Image,
+        named: Option<&Snapshot>,
         pace: TransferOptions<'a>,
         report: &'a mut SendReport,
     ) -> Result<Self, Error> {
@@ -189,6 +197,7 @@ impl<'a> SendSession<'a> {
             exposure: Some(exposure),
             sender: Some(format!("{cluster_id}:{}", image.name)),
             restore: job.restore,
+            is_present: !job.restore || is_in_use(cluster, &image, named)?,
             ignore_limits: ignores_limits(job),
             upstream: job.upstream.clone().map(Box::new),
         })?;
@@ -334,7 +343,7 @@ impl<'a> SendSession<'a> {
     fn data_bytes(&mut self, source: ExportSource, base: Option<&Snapshot>) -> Result<u64, Error> {
         let estimate = OutgoingStream::find(self.cluster, &source, base, 0, self.pace.stop)
             .and_then(|stream| stream.estimate(self.cluster, self.pace.stop));
-        Ok(source.finish(&Unattended, self.cluster, estimate)?.value.data_bytes)
+        Ok(source.finish(self.cluster, estimate)?.data_bytes)
     }
 
     fn warn(&mut self, warning: impl Into<String>) {
@@ -448,7 +457,7 @@ impl<'a> SendSession<'a> {
             }
             self.send(&stream, snapshot)
         });
-        source.finish(&Unattended, self.cluster, sent)?;
+        source.finish(self.cluster, sent)?;
 
         self.warn(format!(
             "the target had lost {} of backup {}, which were sent again. Earlier backups may still lack them: see \
@@ -651,7 +660,7 @@ impl<'a> SendSession<'a> {
                 }
                 self.send(&stream, snapshot)
             });
-        let data_bytes = source.finish(&Unattended, self.cluster, sent)?.value;
+        let data_bytes = source.finish(self.cluster, sent)?;
 
         self.report.transfers.push(Transfer {
             image: self.image.name.clone(),

@@ -2,7 +2,7 @@
 
 use super::changes::{ChangedBlocks, Extent};
 use super::format::{Header, RECORD_BYTES_MAX, SKIPPED_BLOCK, SnapshotRef, Writer, length_of};
-use super::source::{ExportSource, temporary_name};
+use super::source::ExportSource;
 use super::{identity, lost, settings};
 use crate::Error;
 use crate::cluster::Cluster;
@@ -10,6 +10,7 @@ use crate::context::{Bar, ProgressEvent};
 use crate::data::transfer::{
     LostRange, OnLost, Pipeline, TransferOptions, TransferStats, data_runs, write_failed,
 };
+use crate::own_snapshots::temporary_name;
 use placement::Image;
 use placement::layers::Snapshot;
 use placement::losses::LEDGER_AT;

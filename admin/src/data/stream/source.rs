@@ -9,17 +9,16 @@ use crate::cluster::{Cluster, Contact, OpenImage};
 use crate::cluster_lock::ClusterLock;
 use crate::context::Context;
 use crate::error::{Failure, StreamError};
+use crate::own_snapshots::{take_snapshot_for, temporary_name};
 use crate::periodic::PeriodicThread;
 use crate::users::{self, QueryScope};
-use crate::words::dated_name;
 use client::OpenMode;
-use meta::txn::edit::{Edit, SnapshotPurpose};
+use meta::txn::edit::SnapshotPurpose;
 use placement::layers::{self, Snapshot};
 use placement::{Access, Hold, Image, key};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use support_os::deadline::wall_ms;
-use support_os::random_u128;
 use wire::{HoldNumber, ImageId};
 
 /// How often the client that holds snapshots open is polled.
@@ -28,32 +27,6 @@ const HOLDER_POLL_EVERY: Duration = Duration::from_millis(50);
 const HOLDER_POLL_TIME: Duration = Duration::from_millis(2);
 /// How often the nodes are asked who writes an image that is read without a snapshot.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
-
-/// Takes a snapshot whose record says what it is for.
-pub fn take_snapshot_for(
-    cluster: &mut Cluster,
-    image: ImageId,
-    name: String,
-    created_ms: u64,
-    purpose: SnapshotPurpose,
-) -> Result<Snapshot, Error> {
-    cluster.flush_or_warn([image])?;
-
-    let taken = cluster.edit(Edit::SnapshotFor { image, name, created_ms, purpose })?;
-    cluster.settle(cluster.committed())?;
-    Ok(taken)
-}
-
-/// Takes a snapshot for this command alone. The cluster removes it if the command does not.
-pub fn take_temporary(cluster: &mut Cluster, image: ImageId, purpose: &str) -> Result<Snapshot, Error> {
-    take_snapshot_for(cluster, image, temporary_name(purpose)?, wall_ms(), SnapshotPurpose::Temporary)
-}
-
-pub(super) fn temporary_name(purpose: &str) -> Result<String, Error> {
-    let dated = dated_name(purpose, wall_ms(), []);
-    let random_24_bits = (random_u128()? as u32) >> 8;
-    Ok(format!("{dated}-{random_24_bits:06x}"))
-}
 
 /// The number under which an image was last held. Attaching it for writing raises that.
 pub fn hold_number(cluster: &mut Cluster, image: ImageId) -> Result<HoldNumber, Error> {
@@ -100,12 +73,13 @@ pub(crate) fn has_writer(cluster: &mut Cluster, image: ImageId) -> Result<bool, 
     Ok(WriterStatus::query(cluster, image)? >= WriterStatus::Perhaps)
 }
 
+/// How long an export waits for a silent node to answer, or to count as down.
+const SILENCE_LIMIT: Duration = Duration::from_secs(20);
+
 /// What is known of the writers of an image that is read without a snapshot.
 struct WriterWatch {
     hold: HoldNumber,
     written: Arc<Mutex<WriterStatus>>,
-    /// Whether a writer fails the export: if repeating it would take a snapshot, and always for a volume.
-    is_strict: bool,
 }
 
 impl WriterWatch {
@@ -113,8 +87,7 @@ impl WriterWatch {
     fn spawn(&self, contact: Contact, image: ImageId) -> Result<PeriodicThread, Error> {
         let written = self.written.clone();
 
-        // The watcher connects only when it first asks, because most exports of this kind are short. If it fails to connect or to
-        // ask, the status is unknown, which the export reports.
+        // The watcher connects only when it first asks, because most exports of this kind are short.
         let step = move |watcher: &mut Option<Cluster>| {
             if watcher.is_none() {
                 *watcher = contact.connect().ok();
@@ -130,30 +103,42 @@ impl WriterWatch {
         PeriodicThread::start("watcher", WATCH_EVERY, || Ok(None), step)
     }
 
-    /// Returns whether the image is known not to have been written since the watch began, and warns otherwise.
-    fn check_unwritten(
-        &self,
-        context: &dyn Context,
-        cluster: &mut Cluster,
-        image: &Image,
-    ) -> Result<bool, Error> {
+    /// Fails unless the image is known not to have been written since the watch began.
+    fn check_unwritten(&self, cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
+        // A node that has died is silent until its lease ends. Its clients would have had to write to the others too.
+        let present = cluster.wait_until(SILENCE_LIMIT, |cluster, timed_out| {
+            let status = WriterStatus::query(cluster, image.id)?;
+            Ok((timed_out || status != WriterStatus::Unknown).then_some(status))
+        })?;
+
         let meanwhile = *self.written.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = if hold_number(cluster, image.id)? == self.hold {
-            meanwhile.max(WriterStatus::query(cluster, image.id)?)
-        } else {
-            WriterStatus::Yes
+        let written = match meanwhile {
+            _ if hold_number(cluster, image.id)? != self.hold => WriterStatus::Yes,
+            WriterStatus::Unknown => present,
+            seen => seen.max(present),
         };
 
-        let name = &image.name;
-        let doubt = match written {
-            WriterStatus::No => return Ok(true),
-            WriterStatus::Yes if self.is_strict => return Err(StreamError::Disturbed(name.clone()).into()),
-            WriterStatus::Yes => "was open for writing",
-            WriterStatus::Perhaps | WriterStatus::Unknown => "may have been open for writing",
-        };
-        context.note(&format!("warning: image {name} {doubt}: the export may not be of one instant"));
-        Ok(false)
+        match written {
+            WriterStatus::No => Ok(()),
+            WriterStatus::Yes => Err(StreamError::Disturbed(image.name.clone()).into()),
+            WriterStatus::Perhaps | WriterStatus::Unknown => Err(Error::refused(
+                format!("export image {} as of one instant", image.name),
+                "it has no snapshot, and may have been open for writing meanwhile",
+            )),
+        }
     }
+}
+
+/// The nodes refuse a store's database to a key that may only read it. This says why.
+fn check_readable(cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
+    let rights = cluster.rights()?;
+    if placement::files::is_volume(&image.name)
+        && rights.hides_secrets_of(&cluster.pool_of(image)?.name, &image.name)
+    {
+        let why = "its access keys would let a reader write. Use a key that may write it, or a backup job";
+        return Err(meta::txn::AdminError::Denied(format!("copy all of {}: {why}", image.name)).into());
+    }
+    Ok(())
 }
 
 /// Holds snapshots open with a client on its own thread, which can move to another node even while the caller is blocked on a pipe.
@@ -208,13 +193,6 @@ fn was_removed(cluster: &mut Cluster, image: ImageId, snapshot: &Snapshot) -> bo
     }
 }
 
-/// The result of reading a [`ExportSource`].
-pub struct ReadOutcome<T> {
-    pub value: T,
-    /// Whether the data is known to be of one instant.
-    pub is_consistent: bool,
-}
-
 /// An image or snapshot that is open for an export. It must be ended with `finish`.
 pub struct ExportSource {
     pub image: Image,
@@ -236,6 +214,8 @@ impl ExportSource {
         snapshot: &Snapshot,
         base: Option<&Snapshot>,
     ) -> Result<Self, Error> {
+        check_readable(cluster, image)?;
+
         let spec = |snapshot: &Snapshot| format!("{}@{}", image.name, snapshot.name);
         // An ancestor stays for as long as its clone needs it.
         let own_base = base.filter(|base| base.image == image.id);
@@ -265,6 +245,8 @@ impl ExportSource {
 
     /// Opens an image as it is, for an estimate: it may change meanwhile.
     pub fn unguarded(cluster: &mut Cluster, image: &Image) -> Result<Self, Error> {
+        check_readable(cluster, image)?;
+
         let open = cluster.open_exactly(image, OpenMode::ReadOnly)?;
         Ok(Self {
             image: image.clone(),
@@ -313,10 +295,12 @@ impl ExportSource {
             "nobody writes it, and the cluster's first snapshot rules out a downgrade below 0.3.0".to_owned()
         } else if !is_volume && cluster.is_any_full(image.pools())? {
             "its pool is full, and after a snapshot overwrites need space".to_owned()
-        } else if !is_volume && crate::quotas::is_at_quota(cluster, image)? {
-            "it is at a quota, and after a snapshot overwrites need space".to_owned()
         } else {
-            match take_temporary(cluster, image.id, "export") {
+            // After an ordinary snapshot, every overwrite would need space that the quota refuses.
+            let is_at_quota = !is_volume && crate::quotas::is_at_quota(cluster, image)?;
+            let purpose =
+                if is_at_quota { SnapshotPurpose::ExemptExport } else { SnapshotPurpose::Temporary };
+            match take_snapshot_for(cluster, image.id, temporary_name("export")?, wall_ms(), purpose) {
                 Ok(snapshot) => {
                     if is_first_snapshot {
                         context.note(&format!(
@@ -339,8 +323,7 @@ impl ExportSource {
         context.note(&format!("note: image {name} is read without a snapshot: {why_not}"));
 
         let initial = if by_choice { WriterStatus::No } else { WriterStatus::query(cluster, image.id)? };
-        let watch =
-            WriterWatch { hold, written: Arc::new(Mutex::new(initial)), is_strict: by_choice || is_volume };
+        let watch = WriterWatch { hold, written: Arc::new(Mutex::new(initial)) };
         let watcher = watch.spawn(cluster.contact.clone(), image.id)?;
         Ok(Self { background: Some(watcher), watch: Some(watch), ..live })
     }
@@ -351,12 +334,7 @@ impl ExportSource {
     }
 
     /// Closes the source, and removes its temporary snapshot. `result` is what reading the source has led to.
-    pub fn finish<T>(
-        mut self,
-        context: &dyn Context,
-        cluster: &mut Cluster,
-        result: Result<T, Error>,
-    ) -> Result<ReadOutcome<T>, Error> {
+    pub fn finish<T>(mut self, cluster: &mut Cluster, result: Result<T, Error>) -> Result<T, Error> {
         self.background = None;
         cluster.close(self.open);
 
@@ -374,10 +352,9 @@ impl ExportSource {
         }
 
         let value = result?;
-        let is_consistent = match &self.watch {
-            Some(watch) => watch.check_unwritten(context, cluster, &self.image)?,
-            None => true,
-        };
-        Ok(ReadOutcome { value, is_consistent })
+        if let Some(watch) = &self.watch {
+            watch.check_unwritten(cluster, &self.image)?;
+        }
+        Ok(value)
     }
 }

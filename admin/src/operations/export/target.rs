@@ -156,7 +156,8 @@ impl PartialFile {
         prefix.push(".");
 
         // A replaced file passes its permissions on. The umask applies in either case.
-        let mode = std::fs::metadata(&target).map_or(0o666, |meta| meta.permissions().mode() & 0o777);
+        let mode = std::fs::metadata(&target)
+            .map_or(support_os::paths::PRIVATE_MODE, |meta| meta.permissions().mode() & 0o777);
         let file = tempfile::Builder::new()
             .prefix(&prefix)
             .suffix(".partial")

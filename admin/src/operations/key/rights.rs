@@ -51,6 +51,10 @@ pub struct RightsArgs {
     #[arg(long = "image", value_name = "PATTERN")]
     #[serde(default)]
     pub images: Vec<String>,
+    /// Give it every image of every pool, also those of tenants.
+    #[arg(long, conflicts_with = "images")]
+    #[serde(default)]
+    pub all_images: bool,
     /// It only reads them.
     #[arg(long)]
     #[serde(default)]
@@ -73,9 +77,19 @@ impl RightsArgs {
         }
     }
 
-    fn is_empty(&self) -> bool {
-        self.role.is_none() && self.to_rights(KeyRole::default()) == Rights::default()
+    /// Refuses rights to everything that nobody has asked for by name.
+    pub(super) fn check_scope(&self, name: &str, rights: &Rights) -> Result<(), Error> {
+        let why = "say which with --pool, --image or --tenant, or give --all-images";
+        require(self.all_images || !is_unconfined(rights), &format!("give key {name} all images"), why)
     }
+
+    fn is_empty(&self) -> bool {
+        self.role.is_none() && !self.all_images && self.to_rights(KeyRole::default()) == Rights::default()
+    }
+}
+
+fn is_unconfined(rights: &Rights) -> bool {
+    rights.role.is_tenant() && rights.pools.is_empty() && rights.images.is_empty()
 }
 
 /// Names the keys with which a key comes to share images. `before` is `None` for a new key.
@@ -171,6 +185,9 @@ impl Operation for Set {
             rights.images.clone_from(&before.images);
         }
         access::set_rights(&keys, name, &rights)?;
+        if !is_unconfined(&before) {
+            self.rights.check_scope(name, &rights)?;
+        }
         if rights == before {
             return done(format!("key {name} has these rights already")).map(Planned::unchanged);
         }

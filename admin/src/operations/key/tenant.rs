@@ -21,6 +21,22 @@ pub(super) fn count_images(cluster: &mut Cluster, name: &str) -> Result<usize, E
     Ok(images.iter().filter(|image| image.state() != ImageState::Trashed).count())
 }
 
+/// Refuses to reuse the name of a removed tenant that still has images, also in the trash.
+pub(super) fn check_nothing_remains(cluster: &mut Cluster, name: &str) -> Result<(), Error> {
+    let images = tenants::images_of(&cluster.keys(&tenants::reads_images(name))?, name)?;
+    let count = images.iter().filter(|image| image.state() != ImageState::Removing).count();
+    if count == 0 {
+        return Ok(());
+    }
+
+    let why = format!(
+        "the removed tenant of that name has left {}. Choose another name, erase them with `drystone trash move-tenant {name}` and \
+         `drystone trash rm`, or give --inherit-data",
+        counted(count, "image", "images")
+    );
+    Err(Error::refused(format!("create tenant {name}"), why))
+}
+
 /// What a tenant's suspension or removal means for the users of its images.
 pub fn suspension_effect(cluster: &mut Cluster, name: &str) -> Result<Effect, Error> {
     Ok(match count_images(cluster, name) {

@@ -64,12 +64,12 @@ impl RollBack {
 
 impl Operation for RollBack {
     const ROLE: RequiredRole = snapshot::RollBack::ROLE;
-    type Subject = (Image, Snapshot);
+    type Subject = <snapshot::RollBack as Operation>::Subject;
     type Reply = <snapshot::RollBack as Operation>::Reply;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let mut planned = self.request.plan(cluster, context)?;
-        if let Planned::Confirm((image, snapshot), plan) = &mut planned
+        if let Planned::Confirm((image, snapshot, _), plan) = &mut planned
             && Kind::of(&image.name) == Some(Kind::Store)
         {
             self.plan_master_key(cluster, image, snapshot, plan)?;

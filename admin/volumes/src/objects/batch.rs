@@ -100,7 +100,12 @@ impl Batch {
         let keys = Vec::from_iter(self.entries.keys().map(|key| printable(key.as_bytes())));
         let what =
             format!("delete {} in bucket {}", counted(keys.len(), "object", "objects"), self.bucket.name);
-        Plan::with(what, [format!("these go: {}", some_of(&keys)), fate])
+        let mut plan = Plan::with(what, [format!("these go: {}", some_of(&keys)), fate]);
+        plan.stake(self.bucket.versioning);
+        for (key, entry) in &self.entries {
+            plan.stake((key, entry.etag.to_string()));
+        }
+        plan
     }
 
     /// Returns what has been done, in words.

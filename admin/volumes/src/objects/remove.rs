@@ -91,7 +91,9 @@ impl Operation for Remove {
         let what = format!("delete {}", found.label());
         let effect =
             if found.version.is_some() { version_effect(&found, &what)? } else { object_effect(&found)? };
-        Ok(Planned::Confirm(Removal::One(Box::new(found)), Plan::new(what, effect)))
+        let mut plan = Plan::new(what, effect);
+        plan.stake((found.bucket.versioning, found.reply.object.as_ref().map(|object| &object.entry)));
+        Ok(Planned::Confirm(Removal::One(Box::new(found)), plan))
     }
 
     fn apply(&self, _: &mut Cluster, context: &dyn Context, removal: Removal) -> ApplyResult<Self> {

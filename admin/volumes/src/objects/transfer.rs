@@ -408,7 +408,7 @@ impl Operation for Get {
         let stop = context.stop()?;
         let target = self
             .file()
-            .map_or_else(|| context.output(), File::create_new)
+            .map_or_else(|| context.output(), support_os::paths::create_private)
             .map_err(at("create", &self.target))?;
 
         if let Err(error) =

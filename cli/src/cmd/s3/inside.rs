@@ -1,6 +1,5 @@
 //! `drystone s3 key` and `bucket`.
 
-use crate::cmd::ambiguous::secret_warning;
 use crate::cmd::{Global, Table, or_dash, yes_no};
 use crate::consent::WithConsent;
 use admin::Error;
@@ -16,7 +15,7 @@ use clap::{Args, Subcommand};
 use meta::date::date;
 use meta::txn::counted;
 use std::fs::File;
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 /// More of a file is not read: no secret is as long.
@@ -77,10 +76,8 @@ pub(in crate::cmd) fn read_secret(global: &Global, file: Option<&Path>) -> Resul
         global.note(&format!("warning: {warning}"));
     }
 
-    let text = std::io::read_to_string(source.take(SECRET_FILE_BYTES_MAX)).map_err(failed)?;
-    let secret = text.lines().next().unwrap_or_default();
-    global.remark(secret_warning(secret));
-    Ok(secret.to_owned())
+    let text = support_os::paths::text_of(source, SECRET_FILE_BYTES_MAX).map_err(failed)?;
+    Ok(text.lines().next().unwrap_or_default().trim().to_owned())
 }
 
 pub(super) fn key(global: &Global, cluster: &mut Cluster, command: KeyCommand) -> Result<(), Error> {

@@ -248,6 +248,8 @@ impl Service for ControlCore {
             Event::Connected { conn } => self.on_connected(env, conn),
             Event::Frame { conn, frame } => self.on_frame(env, conn, &frame),
             Event::Bytes { conn, bytes } => {
+                let secret = self.parts.secrets.file().and_then(|file| file.held.last().copied());
+                self.pages.http.set_secret(secret);
                 self.pages.on_bytes(env, &self.node, &self.route, conn, bytes.as_slice())
             }
             Event::Closed { conn, reason } => self.on_closed(env, conn, reason),

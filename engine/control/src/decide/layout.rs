@@ -1,10 +1,12 @@
-//! The records of the layout that no person writes: what nodes find out about their disks, the classes of pools that have none, and
-//! the end of records whose disk or pool is gone.
+//! The records of the layout that no person writes: what nodes find out about their disks, the classes of pools that have none, the
+//! copies that pools gain, and the end of records whose disk or pool is gone.
 
 use crate::observe::mirror::Mirror;
 use crate::records::{GuardedWrite, put};
 use crate::view::View;
 use meta::placing::classes_under;
+use meta::txn::change::reads_change_pool;
+use meta::txn::{Keys, single_copy};
 use placement::layout::{self, DiskTraits};
 use placement::quotas::{Account, POOL_QUOTAS};
 use placement::{Pool, key};
@@ -49,7 +51,18 @@ pub(crate) fn plan(view: &View, mirror: &Mirror) -> Vec<MetaRequest> {
         return Vec::new();
     }
     let classes = view.pools().values().find_map(|pool| assign_classes(view, mirror, pool));
-    classes.into_iter().chain(delete_obsolete_records(view, mirror)).collect()
+    let copies = view.pools().values().find_map(|pool| gain_copies(view, mirror, pool));
+    classes.or(copies).into_iter().chain(delete_obsolete_records(view, mirror)).collect()
+}
+
+/// A refusal, as for a lack of room, may be over by the next pass. `status` names a pool with a single copy meanwhile.
+fn gain_copies(view: &View, mirror: &Mirror, pool: &Pool) -> Option<MetaRequest> {
+    let copies = single_copy::copies_due(view, pool)?;
+    let keys = Keys::of(mirror, &reads_change_pool());
+    let request = single_copy::gain_copies(&keys, pool, copies).ok()??;
+
+    tracing::info!(pool = pool.name, copies, "a pool gains copies on the hosts that have joined");
+    Some(request)
 }
 
 /// A pool without classes gets those of what it lies on, once all of that has one.

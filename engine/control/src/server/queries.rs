@@ -4,7 +4,9 @@ use super::requests::{AuditEntry, Continuation, Disposition, one_item, read_of_r
 use super::visibility::Visibility;
 use super::{RequestContext, Server, Session, selections};
 use crate::view::parse;
+use meta::clock::{CLOCK, ClockReading};
 use meta::restored::record_json;
+use meta::txn::Keys;
 use meta::txn::join::Grant;
 use meta::{audit, pg_count, rights};
 use placement::access::Connected;
@@ -95,9 +97,13 @@ impl Server {
         let token = session.accepted.secret();
         let record = token.map(|token| format!("{}{token}", key::JOIN_TOKENS));
         let grant: Option<Grant> = record.and_then(|record| context.mirror.get(&record)).and_then(parse);
-        let is_valid = |grant: &Grant| {
-            grant.uses_left != Some(0) && (grant.lasts_ms.is_some() || context.wall.0 < grant.expires_ms)
-        };
+
+        // The token's countdown stands still while the cluster is down, so the date has to be checked too.
+        let clocks = Keys::of(context.mirror, &[CLOCK, key::NODES, key::STATS].map(str::to_owned));
+        let reading = ClockReading::of(&clocks, context.wall.0).ok().filter(|reading| reading.is_current);
+        let date_ms = reading.map_or(context.wall.0, |reading| reading.date_ms);
+
+        let is_valid = |grant: &Grant| grant.uses_left != Some(0) && date_ms < grant.expires_ms;
         let Some(secrets) = context.secrets.filter(|_| grant.as_ref().is_some_and(is_valid)) else {
             return Disposition::Deny;
         };

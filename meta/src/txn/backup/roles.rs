@@ -7,10 +7,11 @@ use super::standby::{self, Standby, end_handover, next_hold};
 use super::{BackupRefusal, Batch};
 use crate::backup::{POINT_PREFIX, PROMOTION, Promotion, ROLE_CHANGES, Replica, replica_key};
 use crate::key::LOSSES;
+use crate::txn::files::FsChange;
 use crate::txn::images::options_of;
 use crate::txn::snapshots::{self, LayerError, NewSnapshot};
 use crate::txn::{AdminError, Keys, TxnBuilder, generations, image_of, put, require_ready, settings};
-use placement::files::{Kind, is_volume};
+use placement::files::{AccessSource, Kind, is_volume};
 use placement::layers::{self, BackupMark, Snapshot, key_of};
 use placement::restored::RESTORED;
 use placement::{Feature, Image, ImageState, key};
@@ -187,6 +188,14 @@ pub fn promote(keys: &Keys, id: ImageId, promotion: u64) -> Result<(Vec<String>,
     options.copy_of = None;
     options.fs.stopped = standby.replica.stopped;
     options.fs.stopped_by_user = standby.replica.stopped_by_user;
+
+    // What the source has revoked since the chosen point is known from the last one.
+    let last = standby::snapshots_of(keys, id)?.into_iter().rfind(|it| it.is_point() && !it.hidden);
+    if let Some(last) = last.filter(|last| last.lineage.layer > point)
+        && Kind::of(&standby.image.name) == Some(Kind::Store)
+    {
+        FsChange::AccessFrom(Some(AccessSource::Snapshot(last.name))).apply(&mut options.fs);
+    }
 
     let mut txn = standby.txn();
     txn.include(generations::raise(keys, id, application)?);

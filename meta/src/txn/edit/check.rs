@@ -166,12 +166,15 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             return denied("take a snapshot in the provider's name");
         }
 
+        self.require_no_other_exemption(image, purpose)?;
+
         let Err(write_denied) = self.require(image, Right::Write) else { return Ok(()) };
         self.require(image, Right::Read)?;
 
         // A reader gets no name that a person or a schedule may want.
         let has_reserved_name = match purpose {
             SnapshotPurpose::Temporary => name.starts_with("export-") || name.starts_with("copy-"),
+            SnapshotPurpose::ExemptExport => name.starts_with("export-"),
             SnapshotPurpose::Repair => false,
             SnapshotPurpose::Send { .. } => {
                 self.require_send(image)?;
@@ -181,6 +184,20 @@ impl<'a, S: Source> RightsChecker<'a, S> {
 
         self.allow_readers_snapshot(image)?;
         if has_reserved_name { Ok(()) } else { Err(write_denied) }
+    }
+
+    /// One at a time, an export's snapshot can at most double what a tenant stores, and only while it is read.
+    fn require_no_other_exemption(
+        &self,
+        image: ImageId,
+        purpose: &SnapshotPurpose,
+    ) -> Result<(), AdminError> {
+        let is_exempt = |snapshot: &Snapshot| snapshot.temporary && snapshot.exempt && !snapshot.hidden;
+        if *purpose == SnapshotPurpose::ExemptExport && self.view.layers.snapshots_of(image).any(is_exempt) {
+            self.names(image)?;
+            return denied("export an image twice at a time while it is at a quota");
+        }
+        Ok(())
     }
 
     fn allow_readers_snapshot(&mut self, image: ImageId) -> Result<(), AdminError> {
@@ -227,6 +244,10 @@ impl<'a, S: Source> RightsChecker<'a, S> {
     fn check_volume_change(&self, change: &FsChange, present: Option<&FsOptions>) -> Result<(), AdminError> {
         match change {
             _ if self.rights.role == KeyRole::Admin => Ok(()),
+            // Whoever starts the store would copy the other one's secrets into it.
+            FsChange::AccessFrom(Some(placement::files::AccessSource::Store(other))) => {
+                self.require(*other, Right::Write)
+            }
             FsChange::Store { port: Some(Port::Number(port)), .. }
                 if port.get() < USER_PORT_MIN
                     && present.and_then(|options| options.port) != Some(port.get()) =>
@@ -321,10 +342,14 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             Edit::FindDamage { image } | Edit::FindUndecided { image } | Edit::RequestFlush { image } => {
                 self.require(*image, Right::Read)
             }
-            Edit::SnapshotFor { image, name, purpose: SnapshotPurpose::Temporary, .. }
-                if name.starts_with("export-") =>
-            {
+            Edit::SnapshotFor {
+                image,
+                name,
+                purpose: purpose @ (SnapshotPurpose::Temporary | SnapshotPurpose::ExemptExport),
+                ..
+            } if name.starts_with("export-") => {
                 self.require(*image, Right::Read)?;
+                self.require_no_other_exemption(*image, purpose)?;
                 self.allow_readers_snapshot(*image)
             }
             Edit::RemoveSnapshot { image, layer }
@@ -413,7 +438,9 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 self.require_ancestors(*image)
             }
             Edit::Clone { new, remove_snapshot, .. } => {
-                self.require(new.image, Right::Read)?;
+                // The owner of a store's clone could read the secrets of its access keys.
+                let is_store = placement::files::Kind::of(&new.name) == Some(placement::files::Kind::Store);
+                self.require(new.image, if is_store { Right::Write } else { Right::Read })?;
                 self.require_ancestors(new.image)?;
                 self.require_name(&new.pool, &new.name)?;
                 if new.names_pool.is_none() {

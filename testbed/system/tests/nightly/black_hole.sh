@@ -42,7 +42,7 @@ for n in 1 2 3; do
     ip -n host$n address add 192.0.2.$n/24 dev eth0
     "$program" disk prepare disk$n --create 1GiB --slices 2 --cluster-id $cluster >/dev/null
     nsenter --net=/run/netns/host$n "$program" node --cluster-id $cluster --id $n --host host$n \
-        --voter 1@192.0.2.1:7700 --voter 2@192.0.2.2:7700 --voter 3@192.0.2.3:7700 \
+        --open --voter 1@192.0.2.1:7700 --voter 2@192.0.2.2:7700 --voter 3@192.0.2.3:7700 \
         --control 192.0.2.$n:7700 --http 192.0.2.$n:0 --data-dir "$PWD/node$n" --disk "$PWD/disk$n" \
         --cores 1 --cpus none --meta-bytes 16MiB --transport tcp >ready$n 2>log$n &
 done

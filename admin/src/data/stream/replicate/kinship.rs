@@ -2,7 +2,6 @@
 
 use super::{PlannedStream, SendSession, source_identity};
 use crate::Error;
-use crate::context::Unattended;
 use crate::data::stream::changes::ChangedBlocks;
 use crate::data::stream::exposure::{LossExposure, read_losses};
 use crate::data::stream::identity;
@@ -189,7 +188,7 @@ impl SendSession<'_> {
         let source = self.open(snapshot, Some(base))?;
         let changes =
             ChangedBlocks::find(self.cluster, source.view(), Some(base.lineage.layer), 0, self.pace.stop);
-        let changes = source.finish(&Unattended, self.cluster, changes)?.value;
+        let changes = source.finish(self.cluster, changes)?;
         Ok(changes.objects().next().is_some() || snapshot.disk_bytes != base.disk_bytes)
     }
 }

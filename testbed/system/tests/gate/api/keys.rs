@@ -87,7 +87,7 @@ fn without_keys_nothing_changes_and_with_the_first_key_nobody_is_anonymous() {
         .map(|tag| rig.client(&format!("dsk1-{tag:08x}-{}", "7".repeat(64))));
     forged.iter().for_each(|client| client.post("image/create", image.clone()).refuses(401, "denied", ""));
 
-    rig.ok("cluster secure");
+    rig.ok("cluster secure --force");
     wait_until("callers without a key to be refused", || nobody.get("status").status == 401);
     for client in forged.iter().chain([&nobody, &session]) {
         client.post("image/create", image.clone()).refuses(401, "denied", "");
@@ -149,7 +149,14 @@ fn a_clone_whose_parent_the_key_may_not_read_says_so() {
 fn a_key_that_loses_its_rights_loses_the_secrets_that_it_has_drawn() {
     let rig = ApiRig::closed(1);
     let api = rig.admin();
-    let create = || api.send("POST", "key/create?wait=60", &["Idempotency-Key: k"], br#"{"name": "new"}"#);
+    let create = || {
+        api.send(
+            "POST",
+            "key/create?wait=60",
+            &["Idempotency-Key: k"],
+            br#"{"name": "new", "all_images": true}"#,
+        )
+    };
     assert!(create().ok()["key"].is_string());
     assert_eq!(api.listed("tasks/own", "operation"), ["key/create"]);
     rig.ok("key set anna --role monitor");
@@ -167,7 +174,9 @@ fn a_session_names_its_cluster_and_its_operations() {
     assert_eq!(admin.listed("log?key=anna", "caller"), ["127.0.0.1"]);
 
     let ladder = ["s3/object-get", "s3/object-put", "snap/create", "pool/create"];
-    let keys = ["a --role monitor", "b --read-only", "c --role client", "d"].map(|line| rig.with_key(line));
+    let keys =
+        ["a --role monitor", "b --all-images --read-only", "c --all-images --role client", "d --all-images"]
+            .map(|line| rig.with_key(line));
     for (steps, client) in keys.iter().chain([&admin]).enumerate() {
         let who = client.get("session").ok();
         let is_offered = |route: &&str| who["operations"].as_array().unwrap().contains(&json!(route));
@@ -182,7 +191,7 @@ fn tenants_whose_uploads_stall_do_not_keep_others_waiting() {
     let rig = ApiRig::closed(1);
     let mut stalled = Vec::new();
     for name in ["a", "b"] {
-        let tenant = rig.with_key(name);
+        let tenant = rig.with_key(&format!("{name} --all-images"));
         for nth in 0..16 {
             stalled.push(tenant.begin(
                 "POST",
@@ -194,5 +203,5 @@ fn tenants_whose_uploads_stall_do_not_keep_others_waiting() {
     }
 
     rig.admin().post("image/create", json!({"name": "x", "size": 4096})).ok();
-    rig.with_key("c").post("image/create", json!({"name": "y", "size": 4096})).ok();
+    rig.with_key("c --all-images").post("image/create", json!({"name": "y", "size": 4096})).ok();
 }

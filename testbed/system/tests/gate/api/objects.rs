@@ -49,7 +49,7 @@ fn begin_upload(client: &Client, key: &str, half: &[u8]) -> TcpStream {
 #[test]
 fn folders_and_versions_are_listed_downloaded_and_deleted() {
     let rig = with_bucket("none");
-    let api = rig.with_key("app --role client");
+    let api = rig.with_key("app --all-images --role client");
     let data = pattern(1, 3 << 20)[7..].to_vec();
     rig.admin().post("s3/bucket-set", json!({"name": "photos", "versioning": "enabled"})).ok();
 
@@ -144,7 +144,7 @@ fn a_browser_gets_an_object_only_as_an_attachment_and_only_that_one() {
 fn rights_and_quotas_hold_and_a_failed_upload_leaves_nothing() {
     let rig = with_bucket("none");
     let tenant = rig.with_key("tenant --image s3/main");
-    let reader = rig.with_key("reader --read-only");
+    let reader = rig.with_key("reader --all-images --read-only");
     put(&tenant, "a", b"old").ok();
     put(&reader, "a", b"new").refuses(403, "denied", "read-only");
     for (flags, status) in [("other --image vm*", 404), ("watch --role monitor", 403)] {
@@ -162,7 +162,7 @@ fn rights_and_quotas_hold_and_a_failed_upload_leaves_nothing() {
 
     let ticket = tenant.post("download/ticket", object("a")).ok();
     let mut upload = begin_upload(&tenant, "a", &half);
-    rig.ok("key rm tenant --yes");
+    rig.ok("key rm tenant --keep-access --yes");
     wait_until("the key to be refused", || tenant.get("session").status == 401);
     upload.write_all(&half).unwrap();
     Answer::read(upload).refuses(401, "denied", "cannot store photos/a");

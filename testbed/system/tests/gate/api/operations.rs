@@ -184,10 +184,11 @@ fn data_flows_through_bodies_and_a_cut_one_leaves_no_image() {
 #[test]
 fn only_an_administrator_has_the_service_send_an_image() {
     let (rig, target) = (ApiRig::closed(1), ApiRig::closed(1));
-    let (api, user) = (rig.admin(), rig.with_key("user"));
+    let (api, user) = (rig.admin(), rig.with_key("user --all-images"));
     user.post("image/create", json!({"name": "a", "pool": "p", "size": "1M"})).ok();
     let to = target.cluster.fleet.cluster_flag();
-    let body = json!({"image": "a", "to": to, "to_key": target.ok("key create copies"), "as": "b"});
+    let body =
+        json!({"image": "a", "to": to, "to_key": target.ok("key create copies --all-images"), "as": "b"});
     for route in ["image/send", "image/send?dry_run=true"] {
         user.post(route, body.clone()).refuses(403, "denied", "administrator");
     }

@@ -1,7 +1,11 @@
 //! What happens between a plan and its change.
 
 use serde_json::{Value, json};
+use std::fs::File;
+use std::io::Write;
+use std::process::{Command, Stdio};
 use testbed_system::api::ApiRig;
+use testbed_system::{binary, wait_until};
 
 #[test]
 fn a_sealed_plan_is_not_carried_out_on_another_image_snapshot_or_size() {
@@ -29,6 +33,84 @@ fn a_sealed_plan_is_not_carried_out_on_another_image_snapshot_or_size() {
         let send = || api.send("POST", &fresh, &[&once], body.to_string().as_bytes()).ok();
         assert_eq!(send(), send());
     }
+}
+
+/// A cluster with a store, and in its bucket `box` the object `old/a`.
+fn with_object() -> (ApiRig, String) {
+    let rig = ApiRig::closed(1);
+    let file = rig.cluster.dir.path().join("object");
+    std::fs::write(&file, "new").unwrap();
+
+    let put = format!("s3 object put {} box", file.display());
+    for line in ["s3 create main --port none", "s3 key create ann", "s3 bucket create box --owner ann"] {
+        rig.ok(line);
+    }
+    rig.ok(&format!("{put} old/a"));
+    (rig, put)
+}
+
+#[test]
+fn a_sealed_plan_destroys_and_opens_no_more_than_it_has_named() {
+    let (rig, put) = with_object();
+    let api = rig.admin();
+    rig.ok("fs create home --export 127.0.0.7");
+
+    for (route, body, meanwhile) in [
+        (
+            "s3/object-rm",
+            json!({"bucket": "box", "key": "old/a"}),
+            format!("s3 object put {} box old/a", concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml")),
+        ),
+        ("s3/object-rm", json!({"bucket": "box", "key": "old/", "recursive": true}), format!("{put} old/b")),
+        (
+            "s3/object-rm",
+            json!({"bucket": "box", "key": "old/a"}),
+            "s3 bucket set box --versioning enabled".to_owned(),
+        ),
+        (
+            "s3/object-rm",
+            json!({"bucket": "box", "key": "old/a"}),
+            "s3 bucket set box --versioning suspended".to_owned(),
+        ),
+        ("s3/bucket-rm", json!({"name": "box", "with_objects": true}), format!("{put} late")),
+        (
+            "fs/export",
+            json!({"name": "home", "to": ["127.0.0.8"]}),
+            "fs export home --to 127.0.0.8 --read-only".to_owned(),
+        ),
+        ("image/rm", json!({"name": "fs/home", "force": true}), "snap create fs/home@wanted".to_owned()),
+    ] {
+        let plan = api.post(&format!("{route}?dry_run=true"), body.clone()).ok();
+        rig.ok(&meanwhile);
+
+        let sealed = api.post(&format!("{route}?wait=60&seal={}", plan["seal"].as_str().unwrap()), body);
+        assert_eq!((sealed.status, &sealed.json()["error"]["code"]), (409, &json!("changed")), "{meanwhile}");
+    }
+    assert_eq!(rig.json("s3 bucket info box")["objects"], 3);
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the terminal of a person")]
+fn at_the_prompt_a_plan_that_has_grown_is_shown_again() {
+    let (rig, put) = with_object();
+    let mut terminal = Command::new("script");
+    terminal.args(["-qec", &format!("{} s3 bucket rm box --with-objects", binary().display()), "/dev/null"]);
+    terminal.env("DRYSTONE_CLUSTER", rig.cluster.fleet.cluster_flag()).env("DRYSTONE_KEY_FILE", &rig.secret);
+
+    let screen = rig.cluster.dir.path().join("screen");
+    let mut child = terminal.stdin(Stdio::piped()).stdout(File::create(&screen).unwrap()).spawn().unwrap();
+    let mut keyboard = child.stdin.take().unwrap();
+    let shown = || std::fs::read_to_string(&screen).unwrap();
+
+    wait_until("the first question", || shown().matches("[y/N]").count() == 1);
+    rig.ok(&format!("{put} late"));
+    keyboard.write_all(b"y\n").unwrap();
+
+    wait_until("the second question", || shown().matches("[y/N]").count() == 2);
+    assert!(shown().contains("2 objects"), "{}", shown());
+    keyboard.write_all(b"n\n").unwrap();
+    assert!(!child.wait().unwrap().success());
+    assert_eq!(rig.json("s3 bucket info box")["objects"], 2);
 }
 
 #[test]

@@ -13,7 +13,7 @@ fn log_in(client: &Client) -> Client {
 fn a_session_and_its_downloads_hold_at_every_service_until_its_logout() {
     let rig = ApiRig::closed(1);
     rig.ok("s3 create main --port none --user anna --bucket photos");
-    let tenant = rig.with_key("tenant");
+    let tenant = rig.with_key("tenant --all-images");
     let early = log_in(&tenant);
     let other = rig.another_service();
     let elsewhere = |client: &Client| Client { address: other.address, ..client.clone() };
@@ -65,7 +65,7 @@ fn a_repeated_request_takes_effect_once_at_all_services() {
     let rig = ApiRig::closed(1);
     rig.ok("image create a --pool p --size 1M");
     rig.ok("snap create a@s");
-    let tenant = rig.with_key("tenant");
+    let tenant = rig.with_key("tenant --all-images");
     let admin = rig.admin();
     let other = rig.another_service();
     let elsewhere = |client: &Client| Client { address: other.address, ..client.clone() };

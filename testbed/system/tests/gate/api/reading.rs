@@ -135,9 +135,9 @@ fn a_dead_node_is_shown_and_a_lost_cluster_is_said_to_be() {
     let mut rig = ApiRig::closed(3);
     let api = rig.admin();
     assert_eq!(api.get("status").ok()["nodes"][0]["up"], true);
-    let tenant = rig.with_key("tenant");
+    let tenant = rig.with_key("tenant --all-images");
     tenant.get("session").ok();
-    let unseen_tenant = rig.with_key("unseen");
+    let unseen_tenant = rig.with_key("unseen --all-images");
     let unseen_monitor = rig.with_key("watch --role monitor");
     wait_until("the service to see all nodes", || {
         let rates = api.get("rates").json();

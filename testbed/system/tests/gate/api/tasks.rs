@@ -9,7 +9,7 @@ use testbed_system::{use_short_leases, wait_until};
 #[test]
 fn a_request_with_the_same_key_takes_effect_once() {
     let rig = ApiRig::closed(1);
-    let (api, other) = (rig.admin(), rig.with_key("other"));
+    let (api, other) = (rig.admin(), rig.with_key("other --all-images"));
     api.post("image/create", json!({"name": "a", "pool": "p", "size": "1M"})).ok();
     let grow = |who: &testbed_system::api::Client, by: &str| {
         who.send(

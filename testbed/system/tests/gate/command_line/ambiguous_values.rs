@@ -1,29 +1,37 @@
-//! A value with two readings keeps the one that it has always had, and the command names the other on standard error.
+//! A value with two readings is refused, and the message has a spelling for each.
 
 use testbed_system::{TestCluster, said};
 
-/// Runs a command that must succeed. Returns its standard error.
-fn warnings(cluster: &TestCluster, line: &str) -> String {
-    let output = cluster.command(&Vec::from_iter(line.split(' '))).output().unwrap();
-    assert!(output.status.success(), "{line}: {}", said(&output));
-    said(&output)
+#[test]
+fn an_ambiguous_value_is_refused_with_both_spellings() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+
+    for (line, one, other) in [
+        ("image resize i --size 500 --shrink", "500G", "500B"),
+        ("image create big --size 1.500GB", "1.5GB", "1500GB"),
+        ("image create big --size 2.125G", "2176M", "2125G"),
+        ("image resize i --size +20", "+20G", "+20B"),
+        ("pool set p --quota 500", "500G", "500B"),
+        ("set recovery_rate 1Gb/s", "1GB/s", "119.2MiB/s"),
+        ("image set i --bandwidth 100Mb/s", "100MB/s", "11.92MiB/s"),
+        ("cluster token --expires 20310405", "2031-04-05", "20310405s"),
+        ("log --since 20270105", "2027-01-05", "20270105s"),
+    ] {
+        let output = cluster.command(&Vec::from_iter(line.split(' '))).output().unwrap();
+        let said = said(&output);
+        assert!(!output.status.success() && said.contains(one) && said.contains(other), "{line}: {said}");
+    }
+
+    assert_eq!(cluster.data("image info i")["size_bytes"], 1 << 20);
+    assert_eq!(cluster.data("image create tiny --size 512B")["exact_bytes"], 512);
+    assert_eq!(cluster.data("image create plain --size 1073741824")["size_bytes"], 1 << 30);
 }
 
 #[test]
-fn an_ambiguous_value_keeps_its_meaning_and_gets_a_warning() {
-    let cluster = TestCluster::with_image(1, 1 << 20);
+fn a_number_in_json_is_bytes_however_small() {
+    use admin::operations::fields::OrNone;
+    use admin::units::ByteSize;
 
-    let told = warnings(&cluster, "image create big --size 1.000GB");
-    assert!(told.contains("write 1000GB"), "{told}");
-    assert_eq!(cluster.data("image info big")["size_bytes"], 1 << 30);
-
-    let told = warnings(&cluster, "set recovery_rate 1Gb/s");
-    assert!(told.contains("If you meant bits, write 119.2MiB/s"), "{told}");
-    assert!(cluster.run("set").contains("1GiB/s"));
-
-    let told = warnings(&cluster, "cluster token --expires 20310405 --uses none");
-    assert!(told.contains("235 d") && told.contains("write 2031-04-05"), "{told}");
-
-    // Programs read standard error for the JSON of a failure.
-    assert_eq!(warnings(&cluster, "--json image resize big --size 2.000GB"), "");
+    let read = |json| serde_json::from_str::<OrNone<ByteSize>>(json).ok().and_then(|size| size.0);
+    assert_eq!([read("500"), read("\"500\"")], [Some(ByteSize(500)), None]);
 }

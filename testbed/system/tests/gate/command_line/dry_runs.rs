@@ -7,7 +7,7 @@ use testbed_system::TestCluster;
 use testbed_system::api::ApiRig;
 
 /// Commands that only read. Some write what they have read to a file, and `attach show` asks for the socket that it names.
-const READS: &str = "attach show, attach socket ls, attach top, backup ls, completion, disk info, disk ls, disk rescue, doctor, explain full, \
+const READS: &str = "attach show, attach socket ls, attach top, backup ls, cluster metrics-token, completion, disk info, disk ls, disk rescue, doctor, explain full, \
     explain image, explain node, explain pg, explain pool, explain slow, fs exports, fs info, fs ls, fs quota ls, \
     fs snap diff, fs snap ls, image children, image du, image info, image ls, image verify, key info, key ls, log, man, map ls, \
     meta backup, meta get, meta voters ls, meta watch, node ls, node tree, pg ls, pool info, pool ls, report, s3 bucket info, \
@@ -46,7 +46,7 @@ const SETUP: &str = "image create a -p p -s 1M
     snap create a@s
     snap create a@kept
     snap protect a@kept
-    key create k
+    key create k --all-images
     set noscrub
     fs create idle
     fs stop idle
@@ -82,7 +82,7 @@ const CHANGES: &str = "image create b -p p -s 1M
     meta put /notes/a 1
     cluster token
     cluster rename east
-    key create other --output NEW_FILE
+    key create other --all-images --output NEW_FILE
     key change k
     disk prepare NEW_FILE --create 1G --cluster-id 9f1c0a3e5b7d42689f1c0a3e5b7d4268
     fs create other
@@ -105,7 +105,7 @@ const CHANGES: &str = "image create b -p p -s 1M
     s3 bucket create other --owner anna
     s3 bucket set photos --owner bob
     s3 object put - photos a
-    s3 allow photos/a --to bob
+    s3 allow photos/a/ --to bob
     s3 disallow photos --to bob";
 
 /// The metadata that those changes write, with its revisions, and what they change inside volumes.

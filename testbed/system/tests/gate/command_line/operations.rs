@@ -34,7 +34,15 @@ fn limits_hold_in_the_transaction() {
         refusal(&cluster, new_pool("q", 8)),
         refusal(
             &cluster,
-            pool::Change { pool: "p".into(), name: None, ec: None, settings, quotas: Default::default() },
+            pool::Change {
+                pool: "p".into(),
+                name: None,
+                ec: None,
+                gain_copies: false,
+                spread_single_copy: false,
+                settings,
+                quotas: Default::default(),
+            },
         ),
     ] {
         assert!(matches!(error, Error::Plan(AdminError::TooManyCopies(8))), "{error}");
@@ -72,7 +80,7 @@ fn an_open_image_is_not_removed_and_a_dry_run_removes_nothing() {
     let cluster = with_image();
     let mut user = cluster.admin();
     user.open("i", OpenMode::ReadWrite).unwrap();
-    let remove = |force| image::Remove { name: "i".into(), force };
+    let remove = |force| image::Remove { name: "i".into(), force, locks: Default::default() };
     assert_eq!(refusal(&cluster, remove(false)).kind(), Kind::InUse);
     assert!(remove(true).run(&mut cluster.admin(), &DryRun).unwrap().is_none());
     assert_eq!(cluster.admin().images().unwrap().len(), 1);

@@ -84,7 +84,7 @@ fn an_export_is_one_instant_and_takes_the_first_snapshot_only_for_a_writer() {
     let machine = cluster.client().open("a", OpenMode::Exclusive).unwrap();
     let disturbed = export.finish();
     assert_eq!(disturbed.status.code(), Some(1));
-    assert_says(&said(&disturbed), "opened for writing during the export");
+    assert_says(&said(&disturbed), "open for writing during the export");
 
     let export = Slow::export(cluster, "a");
     [0, 7 * MIB].into_iter().for_each(|at| machine.write_at(at, &[7; 4096]).unwrap());

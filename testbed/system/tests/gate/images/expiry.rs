@@ -166,8 +166,9 @@ fn the_clock_of_an_only_node_destroys_nothing_and_stops_no_schedule() {
     clocks.cluster.fleet.kill(0).unwrap();
     clocks.cluster.start_node(0);
     assert_eq!(clocks.trash_after_a_look(), ["before", "dated"]);
+    // To the only node this looks like a month without power, which postpones the end of no token.
     let joined = clocks.join(&token);
-    assert!(joined.status.success(), "{}", said(&joined));
+    assert!(said(&joined).contains("has expired"), "{}", said(&joined));
     let (listed, by_that_clock) = (clocks.cluster.ok(&["trash", "ls"]), true_ms() + 37 * DAY_MS);
     assert!([0, 3_600_000].iter().any(|ms| listed.contains(&date(by_that_clock - ms)[..10])), "{listed}");
 
@@ -299,4 +300,48 @@ fn an_image_in_the_trash_outlasts_its_export() {
 
     assert!(export.wait_with_output().unwrap().stdout == data);
     wait_until("the image to expire", || clocks.list("trash ls").is_empty());
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "as a client would")]
+fn after_a_night_without_power_no_expired_link_serves_and_no_right_request_is_refused() {
+    use testbed_system::api::Service;
+    use testbed_system::s3::http_client::S3;
+
+    let mut clocks = Clocks::start(3);
+    let program = clocks.dir.path().join("drystone");
+    let serve = |cluster: &TestCluster| {
+        let line = "serve --nfs none --portmap none --s3 127.0.0.1 --s3-threads 1 --api 127.0.0.1:0";
+        Service::start(cluster.command_of(&program, &Vec::from_iter(line.split(' '))))
+    };
+
+    let service = serve(&clocks.cluster);
+    let address = support_os::ports::free_ports(1).unwrap()[0];
+    clocks.json(&format!("s3 create main --port {}", address.port()));
+    let made = clocks.json("s3 key create ann");
+    let text = |field: &str| made[field].as_str().unwrap().to_owned();
+    let key =
+        s3_protocol::AccessKey { id: text("access_key"), secret: text("secret_key"), ..Default::default() };
+
+    let owner = S3 { address, key: Some(key) };
+    owner.put("/docs").ok();
+    owner.put("/docs/k").ok();
+    let link = owner.get("/docs/k").presign(3600);
+    let anybody = S3 { address, key: None };
+    anybody.get(&link).ok();
+
+    drop(service);
+    (0..3).for_each(|node| clocks.cluster.fleet.kill(node).unwrap());
+    (CALLER..=3).for_each(|id| std::fs::write(clocks.dir.path().join(id.to_string()), "+1d").unwrap());
+    clocks.cluster.fleet.start_all().unwrap();
+    let _service = serve(&clocks.cluster);
+
+    wait_until("the store's port", || std::net::TcpStream::connect(address).is_ok());
+    wait_until("the store to serve", || {
+        assert_ne!(anybody.get(&link).code(), "200");
+
+        let status = owner.get("/docs/k").at(DAY_S as i64).send().status;
+        assert_ne!(status, 403);
+        status == 200
+    });
 }

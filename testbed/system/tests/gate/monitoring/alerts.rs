@@ -87,7 +87,10 @@ fn slices_show_how_long_operations_take_and_loops_how_full_their_queues_were() {
 
 #[test]
 fn alerts_fire_and_end_as_their_tests_say() {
-    for args in [["check", "config", "scrape.yml"], ["test", "rules", "alerts_test.yml"]] {
+    // The file with the token exists only in an installation.
+    for args in
+        [&["check", "config", "--syntax-only", "scrape.yml"][..], &["test", "rules", "alerts_test.yml"]]
+    {
         let run = Command::new("promtool").args(args).current_dir(rules()).output();
         let run = run.expect("promtool must be installed: deploy/install-tools");
         let said = String::from_utf8_lossy(&run.stdout).into_owned() + &testbed_system::said(&run);

@@ -153,7 +153,7 @@ fn a_voter_that_misses_a_rebuild_is_a_warning_and_votes_when_it_is_back() {
 fn a_clone_is_named_while_an_ancestor_in_another_pool_does_not_serve() {
     use_short_leases();
     let mut cluster = TestCluster::start(3);
-    run(&cluster, "pool create templates --copies 1 --pgs 8");
+    run(&cluster, "pool create templates --pgs 8");
     run(&cluster, "pool create vms --pgs 8");
     cluster.settle();
     run(&cluster, "image create gold --pool templates --size 1G");
@@ -162,6 +162,8 @@ fn a_clone_is_named_while_an_ancestor_in_another_pool_does_not_serve() {
         run(&cluster, &format!("image clone {parent}@s {clone} --pool vms"));
     }
 
+    run(&cluster, "pool set templates --copies 1");
+    cluster.settle();
     cluster.fleet.stop(2).unwrap();
     let status = status_when(&cluster, "both clones", |status| status.image_problems.len() == 2);
     let named =

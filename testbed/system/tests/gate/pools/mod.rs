@@ -8,3 +8,4 @@ mod layout;
 mod limits;
 mod rails;
 mod reserve;
+mod single_copy;

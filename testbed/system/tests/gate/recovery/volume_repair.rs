@@ -1,7 +1,7 @@
 //! The steps of docs/operate/repair.md, after a page of names and a block of data have decayed. These tests need root.
 
 use super::volume_rescue::Rescued;
-use admin::data::stream::source::take_snapshot_for;
+use admin::own_snapshots::take_snapshot_for;
 use admin::repair_lock::RepairLock;
 use demo::fleet::send_signal;
 use drystone::OpenMode;

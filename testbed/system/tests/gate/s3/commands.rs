@@ -138,9 +138,6 @@ fn a_store_never_becomes_a_disk_or_a_file_system_and_outlives_a_rebuild() {
         [cluster.names("image ls"), cluster.names("fs ls"), cluster.names("s3 snap ls")],
         [["i"], ["a"], ["s"]]
     );
-    for line in ["s3 rm a", "s3 snap rollback a@s", "trash move s3/a"] {
-        assert_tells(&cluster, &format!("{line} --dry-run"), "WARNING: object lock does not hold");
-    }
 
     let before = cluster.data("s3 ls");
     wait_for_catalogues_of(&cluster, 0..1);
@@ -191,7 +188,8 @@ fn a_key_reaches_what_it_owns_or_is_allowed() {
     assert_eq!(column(&cluster.data("s3 bucket info photos")["allowed"], "user"), json!(["guest", null]));
     cluster.refuses("s3 disallow photos --to guest", "invalid", "begin with 'web/'");
     cluster.refuses("s3 allow photos --to gust", "not_found", "drystone s3 key ls");
-    cluster.refuses("s3 allow photos/* --public", "invalid", "without '*'");
+    cluster.refuses("s3 allow photos/*/a/ --public", "invalid", "without '*'");
+    cluster.refuses("s3 allow photos/2031 --public", "invalid", "write photos/2031/ for that folder");
     script(
         cluster,
         "s3 disallow photos/web/ --public; s3 allow photos --to guest; s3 disallow photos/web/ --to guest",
@@ -229,9 +227,8 @@ fn a_key_reaches_what_it_owns_or_is_allowed() {
 
     std::fs::write(&file, "a pasted secret \n").unwrap();
     let import = import.replace("OLD", "PASTED");
-    let warning = said(&cluster.command(&Vec::from_iter(import.split(' '))).output().unwrap());
-    assert!(warning.contains("ends with white space") && !warning.contains("a pasted secret"), "{warning}");
-    let pasted = &format!("{anna}\nAWS_ACCESS_KEY_ID=PASTED AWS_SECRET_ACCESS_KEY='a pasted secret '");
+    cluster.run(&import);
+    let pasted = &format!("{anna}\nAWS_ACCESS_KEY_ID=PASTED AWS_SECRET_ACCESS_KEY='a pasted secret'");
     assert_eq!(status(pasted, "GET /vault/a"), 200);
 
     cluster.refuses("s3 key rm anna", "invalid", "name one of");

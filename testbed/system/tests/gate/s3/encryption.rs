@@ -11,7 +11,7 @@ use testbed_system::{pattern, use_short_leases, wait_until};
 const PART: usize = 5 << 20;
 const SERVER: [(&str, &str); 1] = [("x-amz-server-side-encryption", "AES256")];
 /// Keys of 32 equal bytes, 1 and 2, with their MD5s.
-const CUSTOMER: [(&str, &str); 3] =
+pub(super) const CUSTOMER: [(&str, &str); 3] =
     customer("AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=", "4Funlf7OsLF0HL+vKU+fkg==");
 const STRANGER: [(&str, &str); 3] =
     customer("AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=", "F3apf5enN9TQbA8CaOS4/g==");
@@ -357,9 +357,8 @@ fn rotations_and_rollbacks_check_the_keys_of_the_gateways() {
     cluster.refuses("snap rollback s3/main@monday --yes", "invalid", &format!("need master key {first}"));
     fs::write(ahead, format!("{first_key}{second_key}")).unwrap();
     cluster.run("s3 snap rollback main@monday --yes");
-    needs(&first, &second, "tuesday");
-
     cluster.run("s3 start main");
+    needs(&first, &second, "tuesday");
     assert_eq!(s3.get("/box/k").ok().body, b"secret");
 }
 

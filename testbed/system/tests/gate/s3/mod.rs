@@ -12,6 +12,7 @@ mod habits;
 mod http;
 mod http_bad_input;
 mod on_demand;
+mod past_access;
 mod policies;
 mod space;
 mod temporary_keys;

@@ -147,7 +147,7 @@ fn an_edit_changes_only_what_it_names_and_growth_is_warned_of_and_recorded() {
     }
     assert_eq!(listed(&rig, "key ls", "k"), expected);
 
-    assert!(root(&rig, "--json key set k --read-only").contains("WARNING"));
+    assert!(root(&rig, "--json key set k --all-images --read-only").contains("WARNING"));
     let replaced = listed(&rig, "key ls", "k");
     assert_eq!(
         json!([replaced["images"], replaced["suspended"], replaced["limits"]["iops"]]),
@@ -233,7 +233,10 @@ fn a_removal_names_the_access_that_outlives_the_key_or_revokes_it() {
             "fs create {name} --export 127.0.0.7; s3 create {name} --port none; s3 key create app --store {name}"
         ));
     }
-    root(&rig, "fs create shared --export 127.0.0.7; key create host; key create boss --role admin");
+    root(
+        &rig,
+        "fs create shared --export 127.0.0.7; key create host --all-images; key create boss --role admin",
+    );
     let is_exported = |name: &str| rig.ok(&format!("fs exports {name}")).contains("127.0.0.7");
     let access_keys = |name: &str| rig.json(&format!("s3 key ls --store {name}"));
     failure(rig.command("key rm boss --revoke-access"));
@@ -249,18 +252,24 @@ fn a_removal_names_the_access_that_outlives_the_key_or_revokes_it() {
     revocation_fails("reader", "could only read it");
     assert!(is_exported("bob") && is_exported("common"));
 
-    root(&rig, "key rm app; key rm reader --revoke-access --force");
+    root(&rig, "key rm app --keep-access; key rm reader --revoke-access --force");
     assert!(is_exported("bob") && !is_exported("common"));
 
     root(&rig, "s3 stop anna");
     revocation_fails("anna", "it is stopped");
     root(&rig, "s3 start anna");
     revocation_fails("anna", "key bob owns it too");
-    root(&rig, "key edit anna --remove-image fs/shared; key rm anna --revoke-access; key rm host");
+    root(
+        &rig,
+        "key edit anna --remove-image fs/shared; key rm anna --revoke-access; key rm host --keep-access",
+    );
     assert!(listed(&rig, "key ls", "anna").is_null());
     assert_eq!(access_keys("anna"), json!([]));
 
-    let printed = root(&rig, "--json key rm bob");
+    assert!(failure(rig.command("key rm bob")).contains("--revoke-access or --keep-access"));
+    assert_eq!(listed(&rig, "key ls", "bob")["suspended"], true);
+
+    let printed = root(&rig, "--json key rm bob --keep-access");
     assert!(printed.contains(access_keys("bob")[0]["access_key"].as_str().unwrap()), "{printed}");
     assert!(printed.contains("127.0.0.7") && !printed.contains("anna"), "{printed}");
     assert_eq!(["anna", "bob", "shared"].map(is_exported), [false, true, true]);

@@ -112,7 +112,7 @@ fn keys_are_made_changed_and_removed() {
         let (file, old) = (client.file("k"), client.file("old"));
         let made = host.ok(&format!("key create k --pool p --image vm* --output {file}"));
         assert!(!made.contains("dsk1-") && mode(&client.0, "k") == 0o600, "{made}");
-        let printed = host.command("key create all").output().unwrap();
+        let printed = host.command("key create all --all-images").output().unwrap();
         assert_says(&testbed_system::said(&printed), "all images in all pools");
         let all = String::from_utf8(printed.stdout).unwrap();
         assert_eq!(all.parse::<Key>().unwrap().reveal() + "\n", all);
@@ -128,7 +128,7 @@ fn keys_are_made_changed_and_removed() {
             ("create n --role monitor --read-only", "only the roles user and client"),
             (&format!("create n {many}"), "at most 64"),
             (&format!("create n --output {file}"), "it exists"),
-            ("create n --output missing/n", "cannot write"),
+            ("create n --all-images --output missing/n", "cannot write"),
             ("create n --output var", "it exists"),
             ("change k --output var/secret", "something else than a client's key"),
             (&format!("change all --output {file}"), "it holds key k"),
@@ -149,7 +149,7 @@ fn keys_are_made_changed_and_removed() {
         target.create("--disk a --closed");
         target.start();
         target.ok("pool create p --copies 1 --pgs 4");
-        target.ok(&format!("key create in --output {}", host.path("target").display()));
+        target.ok(&format!("key create in --all-images --output {}", host.path("target").display()));
         host.refuses("image send vm1 --to 127.0.0.9", "--to-key-file");
         host.ok("image send vm1 --to 127.0.0.9 --to-key-file target");
         assert_says(&target.ok("image ls"), "vm1");
@@ -268,7 +268,7 @@ fn a_voter_that_boots_first_with_old_metadata_does_not_call_a_newer_key_removed(
         wait_until("three voters", || hosts.iter().all(|host| host.voters() == [1, 2, 3]));
 
         hosts[0].kill();
-        let create = format!("key create new --output {}", client.file("new"));
+        let create = format!("key create new --all-images --output {}", client.file("new"));
         wait_until("a new key", || {
             // An attempt that the election has cut off may have made it.
             let _ = hosts[1].command("key rm new --yes").output();
@@ -350,14 +350,14 @@ fn restored_metadata_keeps_the_cluster_closed_and_removed_keys_out() {
     isolated(|| {
         let ((mut host, _), client) = (closed(), Client::new());
         host.ok("cluster secure --allow-keyless");
-        host.ok(&format!("key create removed --output {}", client.file("removed")));
+        host.ok(&format!("key create removed --all-images --output {}", client.file("removed")));
         host.ok("meta backup backup");
         assert!(
             mode(&host, "backup") == 0o600 && !host.text("backup").contains(&secrets(&host).held[0].reveal())
         );
         host.ok("key rm removed");
         host.ok("cluster secure --finish");
-        host.ok(&format!("key create kept --output {}", client.file("kept")));
+        host.ok(&format!("key create kept --all-images --output {}", client.file("kept")));
         wait_until("the disk to know the key", || {
             node::backup::read_disk(&host.path("a"))
                 .unwrap()

@@ -13,7 +13,7 @@ const TOKEN: &str = "6f1d0c5e9b7a42c8d3e0";
 const SILENT: usize = 200;
 
 /// The whole answer.
-fn get(at: SocketAddr, path: &str, token: Option<&str>) -> String {
+pub(super) fn get(at: SocketAddr, path: &str, token: Option<&str>) -> String {
     let mut stream = TcpStream::connect(at).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     let shown = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();

@@ -3,6 +3,7 @@
 mod audit;
 mod closed;
 mod crowd;
+mod defaults;
 mod headroom;
 mod key_changes;
 mod keys;

@@ -290,7 +290,7 @@ fn quotas_are_read_as_people_type_them_and_a_tenant_sees_only_its_own() {
     tenants.refuses("anna", "usage --key bob", "bob");
     assert_says(&tenants.ok("root", "usage --key anna"), "0B of 10GiB");
     assert_says(&tenants.ok("root", "log anna"), "changed the quotas of key anna");
-    assert_says(&tenants.ok("root", "key create wide --quota 1T"), "share with wide: anna, bob");
+    assert_says(&tenants.ok("root", "key create wide --all-images --quota 1T"), "share with wide: anna, bob");
 }
 
 #[test]

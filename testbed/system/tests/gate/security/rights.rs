@@ -301,9 +301,14 @@ fn every_operation_takes_the_right_key() {
     Holder::root(&cluster)
         .ok("snap create vm@gone; snap create vm@old; image clone vm@s vm-clone; fs create vm --pool p; s3 create vm --pool p");
     Holder::root(&cluster).ok("snap create vm-spare@s; trash move vm-junk");
-    op::trash::Move { name: "vm-trashed".into(), expires: Expiry::Never, force: true }
-        .run(&mut admin, &Unattended)
-        .unwrap();
+    op::trash::Move {
+        name: "vm-trashed".into(),
+        expires: Expiry::Never,
+        force: true,
+        locks: Default::default(),
+    }
+    .run(&mut admin, &Unattended)
+    .unwrap();
     let arrival = IncomingSnapshot { name: "s".into(), disk_bytes: 4096, ..IncomingSnapshot::default() };
     admin
         .edit::<ClaimedImage>(Edit::CreateClaimed {

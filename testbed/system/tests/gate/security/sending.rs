@@ -55,8 +55,10 @@ fn the_provider_backs_up_a_throttled_or_suspended_tenant_or_status_says_that_it_
         "root",
         &format!("key create carl --tenant --pool p --output {}", tenants.file("carl").display()),
     );
-    tenants
-        .ok("root", &format!("key create reader --read-only --output {}", tenants.file("reader").display()));
+    tenants.ok(
+        "root",
+        &format!("key create reader --all-images --read-only --output {}", tenants.file("reader").display()),
+    );
     tenants.ok("carl", "image create carl.vm --size 4M");
     tenants.open("carl", "carl.vm", OpenMode::ReadWrite).write_at(0, &pattern(1, 4 << 20)).unwrap();
 

@@ -62,7 +62,10 @@ fn one_key_cannot_use_up_the_metadata() {
     // A quota replaces the share, but does not reach into the reserve.
     tenants.ok("root", "key edit anna --max-metadata 1G");
     assert!(exhaust(&tenants, "anna", "metadata", |n| labelled(format!("anna-more{n}"), 4)) > 20);
-    tenants.ok("root", "key create carl; image create spare --size 1M; pool create q --copies 1 --pgs 8");
+    tenants.ok(
+        "root",
+        "key create carl --all-images; image create spare --size 1M; pool create q --copies 1 --pgs 8",
+    );
 }
 
 #[test]

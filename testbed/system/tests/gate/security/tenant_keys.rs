@@ -6,9 +6,9 @@ use super::tenants::Tenants;
 use drystone::{IoError, OpenMode, blocking};
 use s3_protocol::AccessKey;
 use serde_json::{Value, json};
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 use testbed_nfs_client::v4::Session;
 use testbed_nfs_client::{Connection, Error, Status, v3};
@@ -17,7 +17,7 @@ use testbed_system::files::mounted::Mounted;
 use testbed_system::hosts::assert_says;
 use testbed_system::nbd::{self, Attached, Raw};
 use testbed_system::s3::http_client::S3;
-use testbed_system::{binary, pattern, wait_until};
+use testbed_system::{pattern, wait_until};
 
 /// What the manual promises.
 const CLOSING_LIMIT: Duration = Duration::from_secs(10);
@@ -119,7 +119,10 @@ fn tenants_names_never_overlap_and_other_overlaps_are_named() {
     rig.ok("root", "key create acme --image acme.* --image fs/acme.* --image s3/acme.*");
     assert_eq!(rig.listed_key("acme")["tenant"], false);
     rig.ok("root", "key rm acme");
-    assert_says(&rig.ok("root", "key create acme --tenant"), "1 image has one of its names already");
+    assert_says(
+        &rig.ok("root", "key create acme --tenant --inherit-data"),
+        "1 image has one of its names already",
+    );
     assert!(!rig.ok("root", "log -n 100").contains("/tenants/"));
 }
 
@@ -242,7 +245,8 @@ fn only_an_administrator_uses_the_names_of_a_suspended_tenant_also_those_that_co
     rig.ok("root", "image rename acme.vm kept");
     rig.open_when_allowed("hypervisor", "kept").write_at(0, &data).unwrap();
 
-    assert_says(&rig.ok("root", "key create acme --tenant"), "are opened again");
+    rig.refuses("root", "key create acme --tenant", "the removed tenant of that name has left");
+    assert_says(&rig.ok("root", "key create acme --tenant --inherit-data"), "are opened again");
     rig.open_when_allowed("hypervisor", "acme.old").write_at(0, &data).unwrap();
 }
 
@@ -367,8 +371,9 @@ fn a_stolen_secret_takes_its_exports_and_access_keys_with_it_on_request() {
     rig.ok("acme", "trash move fs/acme.old --force");
     rig.ok("acme", "s3 create acme.hidden --port none; trash move s3/acme.hidden --force");
 
-    let finished = rig.ok("root", "key rotate acme; key rotate acme --finish --force");
-    assert_says(&finished, "stay valid, whoever made them");
+    rig.ok("root", "key rotate acme");
+    rig.refuses("root", "key rotate acme --finish --force", "stay valid, whoever made them");
+    rig.ok("root", "key rotate acme; key rotate acme --finish --force --keep-access");
     s3.get("/pics").ok();
 
     rig.refuses("root", "key rotate acme --finish --revoke-access", "keeps its access keys");
@@ -454,28 +459,4 @@ fn a_user_takes_no_privileged_port_and_its_stop_is_no_warning() {
 
     rig.ok("root", "s3 stop anna");
     assert_eq!(rig.severities("s3/anna"), ["warning"]);
-}
-
-#[test]
-fn a_limit_without_a_unit_is_confirmed_at_a_terminal() {
-    let rig = Tenants::single();
-    let at_terminal = |line: &str, answer: &str| {
-        let mut terminal = Command::new("script");
-        terminal.args(["-qec", &format!("{} {line}", binary().display()), "/dev/null"]);
-        terminal.env("DRYSTONE_CLUSTER", rig.cluster.fleet.cluster_flag());
-        terminal.env("DRYSTONE_KEY_FILE", rig.file("root"));
-
-        let mut child = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        child.stdin.take().unwrap().write_all(answer.as_bytes()).unwrap();
-        String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap()
-    };
-
-    assert_says(&at_terminal("key create k --tenant --quota 20", "n\n"), "write 20G");
-    assert_says(&at_terminal("key create k --tenant --bandwidth 200", "n\n"), "write 200M");
-    assert!(rig.listed_key("k").is_null());
-    at_terminal("key create k --tenant --quota 20", "y\n");
-
-    rig.ok("root", "key edit k --bandwidth 100MB/s --max-metadata 2000");
-    let key = rig.listed_key("k");
-    assert_eq!(json!([key["quota"]["bytes"], key["limits"]["bytes_per_second"]]), json!([20, 100 << 20]));
 }

@@ -146,3 +146,16 @@ fn a_copy_that_shares_a_disk_with_its_original_is_refused_until_it_has_its_own()
     user.ok("mv data moved; ln -s moved data");
     user.compare(&user.start("moved"));
 }
+
+#[test]
+fn another_user_of_the_machine_neither_reads_nor_adds_files() {
+    let owner = User::new();
+    let running = owner.start("data $FLAGS");
+    owner.store(&running);
+
+    let listing = running.line("nfs-ls ");
+    let addition = listing.replace("nfs-ls ", "nfs-cp sample ").replace('?', "/planted?");
+    User::new().ok(&format!("if {listing}; then exit 1; fi; if {addition}; then exit 1; fi"));
+    owner.ok(&format!("{listing}; {addition}"));
+    running.interrupt();
+}

@@ -73,6 +73,10 @@ fn the_cluster_grows_to_three_hosts_and_survives_the_loss_of_the_first() {
         ));
         (host.spawn("exec \"$DRYSTONE\" node --config node.toml").until("ready {"), host)
     });
+    let copies = || {
+        user.ok(". drystone-data/env; drystone --json pool info main").parse::<serde_json::Value>().unwrap()["copies"].take()
+    };
+    testbed_system::wait_until("three copies", || copies() == 3);
     user.ok(&format!(". drystone-data/env\n{replicate}"));
 
     let second = &hosts[0].1;

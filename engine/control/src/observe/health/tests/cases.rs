@@ -250,6 +250,10 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
             add_volume(world, "s3/main", json!({}));
             add_service(world, 1, json!({"details": {"clock_waits": {"2": "the clock is ahead"}}}));
         }
+        S3PolicyAmbiguous => {
+            add_volume(world, "s3/main", json!({}));
+            add_service(world, 1, json!({"details": {"repeated_key_buckets": {"2": "intranet"}}}));
+        }
         S3ProxyUndeclared => {
             add_volume(world, "s3/main", json!({}));
             add_service(world, 1, json!({"details": {"source_ip_buckets": {"2": "intranet"}}}));
@@ -271,6 +275,7 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         }
 
         AccessOpen => world.patch(access::ACCESS, json!({"clients": "both"})),
+        DataUnencrypted => world.patch(access::ACCESS, json!({"clients": "keys", "encrypt": false})),
         SecretChanging => world.patch(access::SECRET_CHANGE, json!({"step": access::SecretStep::Asked})),
         SecretMissed => {
             world.kill(NODE);

@@ -61,7 +61,7 @@ impl World {
             world.roster.voters.push(NodeId(id));
         }
 
-        world.patch(access::ACCESS, json!({"clients": "keys"}));
+        world.patch(access::ACCESS, json!({"clients": "keys", "encrypt": true}));
         world.patch(
             key::pool(POOL),
             json!({"id": POOL, "name": "p", "copies": 3, "min_copies": 2, "pg_count": 1}),

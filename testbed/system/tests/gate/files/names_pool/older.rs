@@ -130,7 +130,8 @@ fn older_programs_neither_read_nor_lead_a_volume_with_lost_data() {
     let mut rig = losing::with_a_file(cluster);
     let cluster = &rig.cluster;
     losing::give_up(cluster);
-    cluster.run(&format!("image send fs/home --as fs/copy --to {}", cluster.fleet.cluster_flag()));
+    cluster
+        .run(&format!("image send fs/home --as fs/copy --skip-lost --to {}", cluster.fleet.cluster_flag()));
     run(cluster, "image clone fs/home@before fs/clone; fs create later --pool p");
 
     let mut admin = cluster.admin();
