@@ -153,7 +153,11 @@ const allow = (store, { name, owner }, users) =>
         check: true,
       },
       user: { label: "User", suggestions: users.filter((user) => user !== owner), when: ({ everybody }) => !everybody },
-      prefix: { label: "Folder", ifEmpty: "The whole bucket", hint: "End it with a slash, or with * for all names that begin so." },
+      prefix: {
+        label: "Folder",
+        ifEmpty: "The whole bucket",
+        hint: "End it with a slash, or with * for all names that begin so.",
+      },
       read_only: { label: "Read-only", check: true, when: ({ everybody }) => !everybody },
     },
     request: (values) => operation("s3/allow", { store, ...grantFields(name, values), read_only: Boolean(values.read_only) }),

@@ -119,7 +119,12 @@ function createKey() {
       role,
       tenant: TENANT_FIELD,
       ...scope,
-      all_images: { label: "Every image, also those of tenants", hint: "Needed if it has no pools and no names.", check: true, when: forTenants },
+      all_images: {
+        label: "Every image, also those of tenants",
+        hint: "Needed if it has no pools and no names.",
+        check: true,
+        when: forTenants,
+      },
       quota: { ...sizeLimit("Quota"), when: forTenants },
       read_only: readOnlyField(),
     },

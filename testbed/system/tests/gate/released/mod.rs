@@ -27,6 +27,7 @@ const STORED: &[(Release, &str, &str)] = &[
     (Release(0, 12), "de7768c", "tenants.sh"),
     (Release(0, 13), "9ed42ec", "tenants.sh"),
     (Release(0, 14), "ebb95a2", "backups.sh"),
+    (Release(0, 15), "66ee654", "access.sh"),
 ];
 
 fn opens(build: &str, state: &str) {
