@@ -142,6 +142,8 @@ pub struct PlannedRemoval {
     unsettled: Option<Rights>,
     /// The volumes whose exports or access keys stay.
     remaining: Vec<OwnedVolume>,
+    /// Its volumes are unknown, and nobody has asked to keep their access.
+    is_unlisted: bool,
 }
 
 impl Operation for Remove {
@@ -180,7 +182,8 @@ impl Operation for Remove {
             // A damaged record must not keep a key valid.
             Err(error) => {
                 plan.warn(format!("its exports and access keys stay valid, and cannot be listed: {error}"));
-                return Ok(Planned::Confirm(PlannedRemoval::default(), plan));
+                let removal = PlannedRemoval { is_unlisted: !self.keep_access, ..PlannedRemoval::default() };
+                return Ok(Planned::Confirm(removal, plan));
             }
         };
 
@@ -195,9 +198,7 @@ impl Operation for Remove {
         let limit = if self.revoke_access || context.is_dry_run() { LISTING_LIMIT } else { Duration::ZERO };
         plan.extend(self.consequences(cluster, &volumes, limit).into_iter().map(warning));
 
-        if self.revoke_access {
-            plan.extend(["whatever is in the trash keeps its exports and access keys"]);
-        } else if volumes.iter().any(|volume| volume.exemption.is_none()) {
+        if !self.revoke_access && volumes.iter().any(|volume| volume.exemption.is_none()) {
             plan.extend(["--revoke-access removes exports and access keys together with the key"]);
         }
 
@@ -228,6 +229,9 @@ impl Operation for Remove {
             self.check_no_access_remains(cluster, rights)?;
         }
         cluster.apply("the key", &reads_key(&self.name), |keys| access::remove_key(keys, &self.name))?;
+
+        let why = "it is removed, but its exports and access keys cannot be listed, and stay valid";
+        require(!planned.is_unlisted, &format!("end all access of key {}", self.name), why)?;
 
         for sentence in self.consequences(cluster, &planned.remaining, LISTING_LIMIT) {
             context.note(&sentence);

@@ -46,7 +46,7 @@ pub struct OwnedVolume {
 pub(crate) struct Remainder {
     /// The volumes that may be another key's.
     pub exempt: Vec<String>,
-    /// A tenant's stores that can have no leader, such as those in the trash.
+    /// The stores that can have no leader, such as those in the trash.
     pub dormant: Vec<String>,
 }
 
@@ -80,8 +80,8 @@ pub(crate) fn owned_volumes(
         let Some((_, pool, name)) = view.names_of(image.id) else { continue };
         let Some(kind) = Kind::of(name) else { continue };
         let is_covered = match image.state() {
-            ImageState::Ready => true,
-            ImageState::Trashed | ImageState::Importing => is_tenant,
+            ImageState::Ready | ImageState::Trashed => true,
+            ImageState::Importing => is_tenant,
             ImageState::Removing | ImageState::Damaged => false,
         };
         if !is_covered {
@@ -91,7 +91,7 @@ pub(crate) fn owned_volumes(
         let ImageOptions { fs: options, copy_of, .. } = images::options_of(&records, image.id)?;
         if kind == Kind::Store || options.is_exported() {
             let is_startable = is_tenant && options.stopped_by_user && copy_of.is_none();
-            let exemption = if is_tenant { None } else { exemption(cluster, owner, pool, image)? };
+            let exemption = if is_tenant { None } else { exemption(cluster, owner, pool, name)? };
             volumes.push(OwnedVolume {
                 image: image.clone(),
                 name: name.to_owned(),
@@ -108,13 +108,13 @@ fn exemption(
     cluster: &mut Cluster,
     owner: &KeyRecord,
     pool: &str,
-    image: &Image,
+    name: &str,
 ) -> Result<Option<String>, Error> {
-    let owners = cluster.keys(&[owners_of(&image.name)])?;
+    let owners = cluster.keys(&[owners_of(name)])?;
     let mut peers = access::records(&owners)
         .filter(|other| other.name != owner.name && retains_access(&other.rights, &owner.rights));
 
-    Ok(match peers.find(|peer| tenants::owns(&owners, peer, pool, &image.name)) {
+    Ok(match peers.find(|peer| tenants::owns(&owners, peer, pool, name)) {
         Some(peer) => Some(format!("key {} owns it too", peer.name)),
         None => owner.rights.read_only.then(|| format!("key {} could only read it", owner.name)),
     })

@@ -276,6 +276,17 @@ fn a_removal_names_the_access_that_outlives_the_key_or_revokes_it() {
 }
 
 #[test]
+fn an_export_in_the_trash_is_revoked_too_and_does_not_return_with_its_file_system() {
+    let rig = ApiRig::closed(1);
+    Tenant::new(&rig, "anna", "--image fs/anna")
+        .ok("fs create anna --export 127.0.0.7; trash move fs/anna --force");
+    assert!(failure(rig.command("key rm anna")).contains("127.0.0.7"));
+
+    root(&rig, "key rm anna --revoke-access; trash restore fs/anna");
+    assert!(!rig.ok("fs exports anna").contains("127.0.0.7"));
+}
+
+#[test]
 fn an_upload_whose_key_is_removed_is_refused_and_leaves_no_usable_image() {
     let rig = ApiRig::closed(1);
     let anna = Tenant::new(&rig, "anna", "--pool p");
