@@ -44,7 +44,7 @@ impl Global {
         Contact {
             cluster: self.cluster.clone(),
             transport: self.transport,
-            metrics_token: node::config::local_token(),
+            metrics_token: node::secrets::local_token(),
             ..Contact::default()
         }
     }

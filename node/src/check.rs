@@ -128,7 +128,7 @@ pub(crate) fn data_address(config: &NodeConfig, cores: u16) -> SocketAddr {
 /// Why the nodes at these control addresses do not answer.
 pub fn why_silent(contacts: &[SocketAddr]) -> Vec<String> {
     let local = ConfigFile::read(&config::default_path()).and_then(ConfigFile::resolve).ok();
-    let token = config::local_token();
+    let token = crate::secrets::local_token();
     probe_all(contacts, |control| {
         let is_own = |local: &&NodeConfig| {
             local.control == *control || local.voters.iter().any(|voter| voter.address == *control)

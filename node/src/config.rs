@@ -13,7 +13,7 @@ pub use crate::error::ConfigError;
 pub use admin::cluster::{DEFAULT_CONTROL_PORT, ip_address};
 
 use self::texts::text_of;
-use admin::scrape::{self, NodeToken};
+use admin::scrape;
 use admin::units::ByteSize;
 use engine_store::DefragOptions;
 use net_rdma::{Choice, ChoiceError};
@@ -61,20 +61,6 @@ pub fn default_path() -> PathBuf {
 /// The file that a flag names, or else the default one if it exists.
 pub fn find(given: Option<&Path>) -> Option<PathBuf> {
     given.map(Path::to_path_buf).or_else(|| Some(default_path()).filter(|path| path.exists()))
-}
-
-/// Where this host's node has the token for its cluster's pages, if it has one.
-pub fn local_token() -> Option<NodeToken> {
-    let ConfigFile { cluster, node } = ConfigFile::read(&default_path()).ok()?;
-    let secret = node.data_dir.map(|dir| crate::secrets::path(&dir)).filter(|file| file.exists());
-    Some(NodeToken { cluster: cluster.id?, file: node.metrics_token_file.or(secret)? })
-}
-
-/// That token itself.
-pub fn read_local_token() -> Result<BearerToken, admin::Error> {
-    let why = "it takes root on a node of a closed cluster. The pages of an open one need no token";
-    let local = local_token().ok_or_else(|| admin::Error::refused("find the token for metrics", why))?;
-    admin::scrape::read_token(&local.file)
 }
 
 /// Parses `IP:PORT`. Nodes take no host names: the name server may be a guest on this very cluster.
@@ -281,7 +267,7 @@ section! {
         transport: String,
         /// The RDMA devices to choose from, separated by commas. Each is `NAME`, `NAME:PORT` or `NAME:PORT:GID_INDEX`.
         #[example = "\"mlx5_0\""]
-        #[default = "the one that has a connection's own address, or else that of `data`, or else the first that works"]
+        #[default = "the one that has a connection's own address; without one, connections to other hosts use TCP"]
         rdma_device: String,
         /// The traffic class of RoCE packets: four times the DSCP, plus 2 for ECN. Clients adopt it. 0 to 255.
         #[example = "106"]

@@ -2,19 +2,35 @@
 
 use crate::Error;
 use crate::backup::write_private;
-use crate::config::ConfigFile;
+use crate::config::{self, ConfigFile};
 use admin::cluster::addresses;
 use admin::error::at;
+use admin::scrape::{self, NodeToken};
 use drystone::KeySource;
 use engine_control::{ControlStatus, StatusInner};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use wire::ClusterId;
 use wire::access::NodeSecrets;
+use wire::pages::BearerToken;
 
 /// Where it is.
 pub fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("secret")
+}
+
+/// Where this host's node has the token for its cluster's pages, if it has one.
+pub fn local_token() -> Option<NodeToken> {
+    let ConfigFile { cluster, node } = ConfigFile::read(&config::default_path()).ok()?;
+    let secret = node.data_dir.map(|dir| path(&dir)).filter(|file| file.exists());
+    Some(NodeToken { cluster: cluster.id?, file: node.metrics_token_file.or(secret)? })
+}
+
+/// That token itself.
+pub fn read_local_token() -> Result<BearerToken, admin::Error> {
+    let why = "it takes root on a node of a closed cluster. The pages of an open one need no token";
+    let local = local_token().ok_or_else(|| admin::Error::refused("find the token for metrics", why))?;
+    scrape::read_token(&local.file)
 }
 
 /// `None` if there is no such file.

@@ -359,7 +359,7 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
         ClusterCommand::ServiceAddress(change) => service_address(global, &mut global.connect()?, change)?,
         ClusterCommand::Secure(args) => secure(global, args)?,
         ClusterCommand::MetricsToken => {
-            let token = config::read_local_token()?;
+            let token = node::secrets::read_local_token()?;
             global.either(&serde_json::json!({ "token": token.reveal() }), token.reveal())?;
         }
         ClusterCommand::Rename(change) => global.change(&mut global.connect()?, change)?,

@@ -96,7 +96,7 @@ impl OwnPages {
             _ => config.http,
         };
 
-        Ok((address, PageClient::new(config::local_token().as_ref(), Some(config.cluster))))
+        Ok((address, PageClient::new(crate::secrets::local_token().as_ref(), Some(config.cluster))))
     }
 
     fn registered_address(&self, id: NodeId) -> Result<SocketAddr, admin::Error> {

@@ -2,7 +2,6 @@
 //!
 //! Limit: a secret that a person has chosen has no shape. It is found only after a name like `secret=`, or if this process knows it.
 
-use crate::config;
 use admin::scrape::TOKEN_VARIABLE;
 use std::path::PathBuf;
 use support_os::paths::read_text;
@@ -55,7 +54,7 @@ impl Redactor {
     pub fn of_host() -> Self {
         let token_files = [
             std::env::var_os(TOKEN_VARIABLE).map(PathBuf::from),
-            config::local_token().map(|token| token.file),
+            crate::secrets::local_token().map(|token| token.file),
         ];
         let tokens =
             token_files.iter().flatten().filter_map(|file| read_text(file, TOKEN_FILE_BYTES_MAX).ok());
