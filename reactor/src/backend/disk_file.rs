@@ -82,7 +82,7 @@ impl DiskFile {
         let path = path.as_ref().to_path_buf();
         let os = |error: io::Error| match error.raw_os_error() {
             Some(libc::ENOENT) => DiskOpenError::Missing(path.clone()),
-            Some(libc::EBUSY) => DiskOpenError::InUse(path.clone()),
+            _ if is_in_use(&error) => DiskOpenError::InUse(path.clone()),
             _ => DiskOpenError::Os { path: path.clone(), error },
         };
 
@@ -91,10 +91,13 @@ impl DiskFile {
             return Err(DiskOpenError::WrongKind(path));
         }
 
-        // On a block device O_EXCL without O_CREAT refuses one that is mounted or otherwise claimed.
+        // On a block device O_EXCL without O_CREAT refuses one that is mounted or otherwise claimed. That is its lock: udev
+        // handles no event of a drive while somebody has `flock` on it.
         let exclusive = if kind.is_block_device() { libc::O_EXCL } else { 0 };
         let open = |flags: i32| {
-            OpenOptions::new().read(true).write(true).custom_flags(flags | libc::O_CLOEXEC).open(&path)
+            when_free(|| {
+                OpenOptions::new().read(true).write(true).custom_flags(flags | libc::O_CLOEXEC).open(&path)
+            })
         };
         let (file, direct) = match open(libc::O_DIRECT | exclusive) {
             Ok(file) => (file, true),
@@ -105,13 +108,9 @@ impl DiskFile {
             Err(error) => return Err(os(error)),
         };
 
-        lock(&file).map_err(|error| {
-            if error.kind() == io::ErrorKind::WouldBlock {
-                DiskOpenError::InUse(path.clone())
-            } else {
-                os(error)
-            }
-        })?;
+        if kind.is_file() {
+            when_free(|| Ok(file.try_lock()?)).map_err(os)?;
+        }
 
         let device = device(&file, &path)?;
         let info = match &device {
@@ -190,27 +189,25 @@ impl DiskFile {
 impl Drop for DiskFile {
     fn drop(&mut self) {
         // Explicitly, as a ring that still holds the file would otherwise keep the lock a little longer.
-        // SAFETY: plain system call on a descriptor that `file` owns.
-        unsafe { libc::flock(self.file.as_raw_fd(), libc::LOCK_UN) };
+        let _ = self.file.unlock();
     }
 }
 
-/// Locks against other processes. A process that was just killed holds its lock until the kernel has taken
-/// its ring apart, so this tries for a moment.
+fn is_in_use(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::ResourceBusy)
+}
+
+/// Repeats an attempt to take a disk for a moment. A process that was just killed keeps its claim until the kernel has taken its ring
+/// apart.
 #[allow(clippy::disallowed_methods, reason = "opening a disk happens before any loop runs")]
-fn lock(file: &File) -> io::Result<()> {
-    for _ in 0..LOCK_TRIES {
-        // SAFETY: plain system call on a descriptor that `file` owns.
-        if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
-            return Ok(());
+fn when_free<T>(take: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    for _ in 1..LOCK_TRIES {
+        match take() {
+            Err(error) if is_in_use(&error) => std::thread::sleep(LOCK_PAUSE),
+            result => return result,
         }
-        let error = io::Error::last_os_error();
-        if error.kind() != io::ErrorKind::WouldBlock {
-            return Err(error);
-        }
-        std::thread::sleep(LOCK_PAUSE);
     }
-    Err(io::Error::from(io::ErrorKind::WouldBlock))
+    take()
 }
 
 fn whole_blocks(bytes: u64) -> u64 {
