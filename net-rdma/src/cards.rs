@@ -53,6 +53,12 @@ pub(crate) struct Route {
     pub(crate) gid: GidEntry,
 }
 
+fn is_between_hosts(local: Option<IpAddr>, remote: Option<IpAddr>) -> bool {
+    let local = local.map(|local| local.to_canonical());
+    let remote = remote.map(|remote| remote.to_canonical());
+    local != remote && !local.is_some_and(|local| local.is_loopback())
+}
+
 /// The devices, the best one first.
 pub(crate) struct Cards {
     /// A device that is gone leaves a gap.
@@ -123,8 +129,15 @@ impl Cards {
         let ranked = self
             .indices()
             .filter_map(|index| Some((index, self.get(index)?.device.select_gid(local, remote)?)));
-        let (card, (_, gid)) =
+        let (card, (rank, gid)) =
             ranked.min_by_key(|(_, (rank, _))| Reverse(*rank)).ok_or(RdmaError::PortDown)?;
+
+        // A GID selects an interface whatever the routes say, so another one would move the data into another network, or out of a
+        // tunnel. The right one may yet appear, when its port comes up.
+        let is_named = self.get(card).is_some_and(|card| card.device.is_named());
+        if !rank.is_routed && !is_named && is_between_hosts(local, remote) {
+            return Err(RdmaError::PortDown);
+        }
         Ok(Route { card, shared: self.activate(card, arena)?, gid })
     }
 

@@ -180,6 +180,11 @@ impl Device {
     ) -> Result<Self, RdmaError> {
         let name = selector.name.clone();
         // SAFETY: a listed device.
+        if unsafe { device.as_ref().transport_type } == sys::ibv_transport_type::IBV_TRANSPORT_IWARP {
+            return Err(RdmaError::IWarp(name));
+        }
+
+        // SAFETY: a listed device.
         let context = NonNull::new(unsafe { sys::ibv_open_device(device.as_ptr()) })
             .ok_or_else(|| RdmaError::Open { device: name.clone(), error: io::Error::last_os_error() })?;
         let mut guard = ContextGuard(Some(context));
@@ -286,6 +291,11 @@ impl Device {
             .iter()
             .map(|entry| (source.rank(*entry, port.active), *entry))
             .min_by_key(|(rank, _)| Reverse(*rank))
+    }
+
+    /// Whether the administrator has chosen it.
+    pub(crate) fn is_named(&self) -> bool {
+        !self.options.selectors.is_empty()
     }
 
     /// What it can do.

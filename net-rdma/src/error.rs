@@ -51,6 +51,9 @@ pub enum RdmaError {
     /// A connection's device cannot be used for now.
     #[error("the port is down")]
     PortDown,
+    /// iWARP connects no queue pair without a connection manager.
+    #[error("RDMA device {0} is iWARP; only RoCE is supported")]
+    IWarp(String),
     /// InfiniBand routes by LID, which offers do not carry.
     #[error(
         "port {port} of RDMA device {device} is InfiniBand; only RoCE is supported: use TCP over IPoIB, or switch the port to Ethernet"

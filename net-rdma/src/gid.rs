@@ -58,7 +58,7 @@ pub(crate) struct SourceAddresses {
 /// How well a GID suits a connection. The fields count in their order: a port that is down does not send traffic into another network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct GidRank {
-    is_routed: bool,
+    pub(crate) is_routed: bool,
     is_configured: bool,
     is_active: bool,
     preference: Option<u8>,
