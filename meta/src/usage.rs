@@ -116,10 +116,11 @@ impl Usage {
     }
 }
 
-/// A tenant at its quota must be able to export, send and undo an import. What an import sets aside has a slash in its name.
+/// A tenant at its quota must be able to export, send, roll back and undo an import. What an import sets aside has a slash in its name.
 fn is_counted(snapshot: &Snapshot) -> bool {
     let is_of_backup = snapshot.sent_to.is_some() || snapshot.backup.is_some();
-    !snapshot.hidden && !snapshot.temporary && !is_of_backup && !snapshot.name.contains('/')
+    let is_of_command = snapshot.temporary || snapshot.exempt;
+    !snapshot.hidden && !is_of_command && !is_of_backup && !snapshot.name.contains('/')
 }
 
 fn needs_leader(image: Option<&Image>, options: Option<&ImageOptions>) -> bool {

@@ -24,6 +24,7 @@ pub mod rails;
 mod records;
 mod rule;
 mod scheme;
+pub mod serial;
 mod topology;
 pub mod tree;
 

@@ -9,7 +9,7 @@ mod stored;
 mod threads;
 mod tokens;
 
-pub use machines::{SERIAL_LABEL, SOCKET_PATH_MAX, socket_of};
+pub use machines::{SOCKET_PATH_MAX, socket_of};
 pub use tokens::TokenFiles;
 
 use crate::threading::Threading;

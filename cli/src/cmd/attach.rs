@@ -10,6 +10,7 @@ use crate::consent::WithConsent;
 use admin::operations::image::Admit;
 use admin::plan::Plan;
 use attach_service::Error;
+use attach_service::record::Store;
 use attach_service::service::{self, MACHINES, SOCKET, Settings};
 use attach_service::threading::{DEFAULT_SPIN_US, SPIN_US_MAX, THREADS_MAX, Threading};
 use attach_service::usage::{Line, Meter};
@@ -148,7 +149,9 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
         }
         Some(AttachCommand::Admit(mut change)) => {
             change.request.host.get_or_insert_with(support_os::host_name);
-            Ok(global.change(&mut global.connect()?, change)?)
+            let mut contact = global.contact();
+            contact.cluster = contact.cluster.or_else(|| Store::of_host().service_cluster());
+            Ok(global.change(&mut contact.connect()?, change)?)
         }
         Some(AttachCommand::Reconnect(ReconnectArgs { image, socket, dry_run: true })) => {
             attach_service::reconnect::check(&socket, &image)?;

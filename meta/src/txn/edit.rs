@@ -28,6 +28,7 @@ use claim::{ImportStep, IncomingSnapshot, NewImage};
 use placement::files::{Kind, VOLUME_BYTES, leader_key};
 use placement::layers::{ImageOptions, ImageSettings, Snapshot, Stage, key_of};
 use placement::losses::{VOLUME_LOSSES, VolumeVerdict};
+use placement::serial::{self, SERIAL_LABEL};
 use placement::{Image, ImageState, Limits, Successor, key};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -65,6 +66,8 @@ pub enum SnapshotPurpose {
     Temporary,
     /// The same for the export of an image at a quota. It counts for no quota, so that the image's user can go on overwriting.
     ExemptExport,
+    /// Keeps a store's access while its contents are replaced. It counts for no quota, so that a tenant can roll back at one.
+    Access,
     /// See `Snapshot::repair`. The snapshot is protected from the start.
     Repair,
     /// For `image send`.
@@ -343,12 +346,14 @@ impl Edit {
             Self::Nothing { .. } => no_result(empty_txn()),
             Self::Create { pool, name, size_bytes, labels } => {
                 let (image, creation) = create_image(keys, pool, name, *size_bytes, now_ms)?;
-                let request = add_labels(keys, image.id, labels, creation)?;
+                let request = add_labels(keys, &image, labels, creation)?;
                 with_result((image, request))
             }
             Self::BeginImport { pool, name, size_bytes } => {
                 files::check_disk_name(name)?;
-                with_result(import::begin_import(keys, pool, name, *size_bytes, now_ms)?)
+                let (image, creation) = import::begin_import(keys, pool, name, *size_bytes, now_ms)?;
+                let request = add_labels(keys, &image, &Labels::new(), creation)?;
+                with_result((image, request))
             }
             Self::GrowImport { image, size_bytes } => {
                 with_result(import::grow_import(keys, image, *size_bytes)?)
@@ -431,7 +436,7 @@ impl Edit {
             }
             Self::Clone { new, labels, flatten, remove_snapshot } => {
                 let (image, creation) = clones::create(keys, new, now_ms)?;
-                let mut request = add_labels(keys, image.id, labels, creation)?;
+                let mut request = add_labels(keys, &image, labels, creation)?;
                 if *remove_snapshot {
                     let removal = snapshots::remove(&keys.after(&request), new.image, new.layer)?;
                     append_writes(&mut request, removal);
@@ -513,6 +518,7 @@ impl SnapshotPurpose {
                 snapshot.temporary = true;
                 snapshot.exempt = true;
             }
+            Self::Access => snapshot.exempt = true,
             Self::Repair => {
                 snapshot.repair = true;
                 snapshot.protected = true;
@@ -584,7 +590,7 @@ fn plan_create_store(
     let created = new_image(keys, pool, name, VOLUME_BYTES, now_ms, InitialState::Ready)?;
     let (image, creation) = names_pools::assign(keys, created, names_pool, None)?;
 
-    let mut request = add_labels(keys, image.id, labels, creation)?;
+    let mut request = add_labels(keys, &image, labels, creation)?;
     for change in changes {
         let (_, step) = files::change(&keys.after(&request), image.id, change, now_ms)?;
         append_writes(&mut request, step);
@@ -638,15 +644,18 @@ fn append_options(
     Ok(())
 }
 
-/// Adds labels, if there are any, to the transaction that creates an image.
+/// Adds labels to the transaction that creates an image: the given ones, and a serial number if it needs one.
 fn add_labels(
     keys: &Keys,
-    image: ImageId,
+    image: &Image,
     labels: &Labels,
     mut creation: MetaRequest,
 ) -> Result<MetaRequest, AdminError> {
-    if !labels.is_empty() {
-        append_options(keys, &mut creation, image, |options| options.labels.extend(labels.iter().cloned()))?;
+    let serial = serial::for_long_name(image).map(|serial| (SERIAL_LABEL.to_owned(), serial));
+    if serial.is_some() || !labels.is_empty() {
+        append_options(keys, &mut creation, image.id, |options| {
+            options.labels.extend(serial.iter().chain(labels).cloned());
+        })?;
     }
     Ok(creation)
 }

@@ -211,7 +211,7 @@ pub struct Snapshot {
     /// It is the source of a volume's repair that nobody has accepted yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub repair: bool,
-    /// The provider took it for a backup, so the blocks that it alone holds count for no quota.
+    /// The provider or a command took it for its own use, so the blocks that it alone holds count for no quota.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exempt: bool,
     /// What it is to a standby.
@@ -235,6 +235,11 @@ impl Snapshot {
     /// Whether a promotion or a restore may choose it.
     pub fn is_point(&self) -> bool {
         matches!(self.backup, Some(BackupMark::Point | BackupMark::Handover))
+    }
+
+    /// Whether it has a store's access of today, which the store is to get when it starts.
+    pub fn keeps_access(&self) -> bool {
+        self.exempt && !self.hidden && !self.temporary && self.sent_to.is_none() && self.backup.is_none()
     }
 
     /// Whether it belongs to a backup job, and not to the image's owner.

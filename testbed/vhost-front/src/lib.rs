@@ -5,6 +5,11 @@
 //!
 //! Kicks and interrupts are suppressed as by Linux's driver: with the event index if the back end offers it, or else by flags.
 
+mod odd;
+mod states;
+
+pub use states::Log;
+
 use attach_devices::Mapping;
 use attach_devices::vhost::{HEADER_BYTES, header, receive};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
@@ -46,6 +51,7 @@ const USED_EVENT: usize = AVAILABLE + 4 + 2 * ENTRIES as usize;
 const AVAILABLE_EVENT: usize = USED + 4 + 8 * ENTRIES as usize;
 /// Indirect tables, protocol features, and virtio 1.0.
 const FEATURES: u64 = 1 << 28 | 1 << 30 | 1 << 32;
+const LOG_ALL: u64 = 1 << 26;
 const EVENT_INDEX: u64 = 1 << 29;
 /// From the virtio specification: kinds of requests, and the status of one that succeeded.
 const READ: u32 = 0;
@@ -103,6 +109,8 @@ impl Layout {
 
 /// The machine's side of a disk. It outlives connections.
 pub struct Front {
+    /// It asks for a log with each connection.
+    is_migrating: bool,
     file: File,
     memory: Mapping,
     kick: File,
@@ -146,6 +154,10 @@ impl Connection {
     /// The answer to a question: as long as that, or one number.
     fn ask(&self, request: Req, body: &[u8]) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
         self.tell(request, body, &[])?;
+        self.answer_to(body)
+    }
+
+    fn answer_to(&self, body: &[u8]) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
         let (_, file) = receive(&self.stream, RecvFlags::WAITALL)?;
         let mut answer = vec![0; body.len().max(8)];
         (&self.stream).read_exact(&mut answer)?;
@@ -190,6 +202,7 @@ impl Front {
         let memory = Mapping::writable(&file, MEMORY_BYTES)?;
         let event = || eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).map(File::from);
         Ok(Self {
+            is_migrating: false,
             file,
             memory,
             kick: event()?,
@@ -227,11 +240,13 @@ impl Front {
         to.stream.set_read_timeout(Some(LIMIT))?;
         let offered = to.ask_number(Req::GET_FEATURES)?;
         let features = *self.features.get_or_insert(FEATURES | offered & EVENT_INDEX);
+        let features = if self.is_migrating { features | LOG_ALL } else { features };
         to.tell(Req::SET_FEATURES, &features.to_le_bytes(), &[])?;
 
         let protocol = Protocol::CONFIG
             | Protocol::INFLIGHT_SHMFD
             | Protocol::BACKEND_REQ
+            | Protocol::LOG_SHMFD
             | Protocol::CONFIGURE_MEM_SLOTS;
         let protocol = protocol & Protocol::from_bits_truncate(to.ask_number(Req::GET_PROTOCOL_FEATURES)?);
         to.tell(Req::SET_PROTOCOL_FEATURES, &protocol.bits().to_le_bytes(), &[])?;
@@ -249,9 +264,8 @@ impl Front {
         to.tell(Req::SET_MEM_TABLE, &words([1, 0, MEMORY_BYTES, 0, 0]), &[self.file.as_fd()])?;
         to.tell(Req::SET_VRING_NUM, &words([entries << 32]), &[])?;
         to.tell(Req::SET_VRING_ADDR, &words([0, TABLE, USED, AVAILABLE, 0]), &[])?;
-        to.tell(Req::SET_VRING_CALL, &words([0]), &[self.call.as_fd()])?;
-        to.tell(Req::SET_VRING_KICK, &words([0]), &[self.kick.as_fd()])?;
-        to.tell(Req::SET_VRING_ENABLE, &words([1 << 32]), &[])?;
+        self.start_queue(&to)?;
+        to.set_enabled(true)?;
         Ok(to)
     }
 
@@ -345,13 +359,6 @@ impl Front {
             .take(self.large_pages)
             .zip(stamp..)
             .all(|(page, stamp)| self.get::<u64>(page) == stamp)
-    }
-
-    /// Queues a request whose table of buffers lies outside the memory.
-    pub fn submit_broken(&mut self, slot: u16) {
-        self.put(STATUS + usize::from(slot), u8::MAX);
-        self.describe(TABLE, 4 * slot, [(MEMORY_BYTES, 16, INDIRECT)]);
-        self.offer(4 * slot);
     }
 
     /// Fills entries of a table with addresses, lengths and flags.

@@ -1,20 +1,22 @@
 //! The disk: the machine's requests become operations of the client library. None of them allocates memory in steady state.
 
+mod requests;
 mod setup;
 
 use super::bounce::BouncePool;
 use super::channel::Channel;
 use super::guest::Guest;
 use super::pending::Pending;
-use super::request::*;
-use super::ring::{Addresses, Ring, Segment, Suppression};
+use super::request::Buffers;
+use super::ring::{Addresses, Ring, Suppression};
 use crate::device::{Device, Port, Watched};
 use attach_nbd::problem::DenialLog;
 use attach_nbd::space_wait::{SpaceWait, Waiting};
-use drystone::{IoDone, IoError, MAX_IO_BYTES, SubmitError};
+use drystone::IoDone;
+use placement::serial::SERIAL_BYTES;
+use requests::Request;
 use std::any::Any;
 use std::collections::VecDeque;
-use std::fmt::Display;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::rc::Rc;
@@ -29,10 +31,6 @@ const WAITING_MAX: usize = QUEUES as usize * RING_MAX as usize;
 const TURN_REQUESTS_MAX: usize = 128;
 /// The same in bytes, of which checksums are computed and copies may be made.
 const TURN_BYTES_MAX: u64 = 4 << 20;
-/// Bytes of requests in flight: all of them may need bounce buffers.
-const BYTES_MAX: u64 = 64 << 20;
-/// Shortest time between two warnings of bad requests, in nanoseconds: all disks share the log.
-const WARNING_NS: u64 = 60_000_000_000;
 
 /// The eventfd that the machine signals for new requests.
 struct Kick(Watched<File>);
@@ -49,6 +47,12 @@ impl Drop for Kick {
 struct Queue {
     size: u16,
     at: Addresses,
+    /// How far it has come for QEMU, while it does not work.
+    base: u16,
+    /// By the specification a queue begins disabled. But QEMU before 7.2 enables none, so only a message disables it.
+    is_disabled: bool,
+    /// A request has had no place for its status. Like QEMU's own disk, the queue then takes nothing until it is set up again.
+    is_broken: bool,
     suppression: Suppression,
     kick: Option<Kick>,
     call: Option<File>,
@@ -60,6 +64,11 @@ struct Queue {
 }
 
 impl Queue {
+    /// Its ring, if requests may be taken from that.
+    fn served_ring(&self) -> Option<&Ring> {
+        self.ring.as_ref().filter(|_| !self.is_disabled && !self.is_broken)
+    }
+
     fn interrupt(&self) {
         if let Some(mut call) = self.call.as_ref() {
             let _ = call.write(&1u64.to_ne_bytes());
@@ -77,27 +86,14 @@ impl Queue {
     }
 }
 
-/// A request that the client library carries out.
-struct Request {
+/// A request that was taken from a queue.
+#[derive(Clone, Copy)]
+struct Taken {
     queue: u16,
+    /// Its first buffer.
     head: u16,
-    /// Where its result goes.
-    status: u64,
-    /// Only a read has writable ones.
-    buffers: Buffers,
-    bytes: u64,
-    /// The memory stays as long as somebody may write to it.
-    guest: Rc<Guest>,
-}
-
-/// What has become of a request that was to begin.
-enum Submission {
-    /// The client library has it.
-    Submitted { bytes: u64 },
-    /// It has to wait for room.
-    Busy,
-    /// Its result, and the number of bytes that were written to its buffers.
-    Ended { result: u8, written: u32 },
+    /// One that is too long for an operation is carried out part after part. These bytes are done.
+    done_bytes: u32,
 }
 
 /// The disk of one connection.
@@ -106,6 +102,9 @@ pub struct Disk {
     serial: Vec<u8>,
     channel: Option<Channel>,
     is_paused: bool,
+    /// The machine is migrating, so no page may be written without a log.
+    needs_log: bool,
+    has_had_log: bool,
     guest: Rc<Guest>,
     /// When the regions that QEMU has removed are unmapped.
     unmap_ns: Option<u64>,
@@ -121,12 +120,12 @@ pub struct Disk {
     bytes: u64,
     /// Bytes of those that have begun in this turn, or were refused.
     turn_bytes: u64,
-    /// Requests that were taken and have not begun, by queue and first buffer: at most `WAITING_MAX`.
-    waiting: VecDeque<(u16, u16)>,
+    /// Requests that were taken and have not begun: at most `WAITING_MAX`.
+    waiting: VecDeque<Taken>,
     /// The first of them has found no room, and nothing has ended since.
     is_stalled: bool,
     /// Changes that found the pool full, likewise: virtio has no result for that but an I/O error.
-    no_space: SpaceWait<(u16, u16)>,
+    no_space: SpaceWait<Taken>,
     denials: DenialLog,
     /// The size that QEMU was told of since the first queue began to work.
     told_bytes: Option<u64>,
@@ -189,6 +188,8 @@ impl Disk {
             serial: serial.bytes().chain(std::iter::repeat(0)).take(SERIAL_BYTES).collect(),
             channel: None,
             is_paused: false,
+            needs_log: false,
+            has_had_log: false,
             guest: Rc::default(),
             unmap_ns: None,
             queues: (0..QUEUES).map(|_| Queue::default()).collect(),
@@ -218,7 +219,7 @@ impl Disk {
 
     fn take_requests(&mut self) {
         for queue in 0..QUEUES {
-            let ring = self.queues[usize::from(queue)].ring.as_ref();
+            let ring = self.queues[usize::from(queue)].served_ring();
             let Some(ring) = ring.filter(|ring| ring.has_more()) else { continue };
             // Kicks stay off while the queue is polled, which spares the machine an exit for each.
             ring.disable_kicks(&self.guest);
@@ -241,8 +242,8 @@ impl Disk {
             if self.is_stalled || self.turn_bytes >= TURN_BYTES_MAX {
                 break;
             }
-            let Some((queue, head)) = self.waiting.pop_front() else { break };
-            self.begin(port, queue, head);
+            let Some(taken) = self.waiting.pop_front() else { break };
+            self.begin(port, taken);
         }
     }
 
@@ -257,7 +258,7 @@ impl Disk {
     }
 
     fn rings(&self) -> impl Iterator<Item = &Ring> {
-        self.queues.iter().filter_map(|queue| queue.ring.as_ref())
+        self.queues.iter().filter_map(Queue::served_ring)
     }
 
     fn ring(&mut self, queue: u16) -> Option<&mut Ring> {
@@ -268,128 +269,15 @@ impl Disk {
         if let Some(queue) = self.queues.get_mut(usize::from(queue)) {
             queue.in_flight += 1;
         }
-        self.waiting.push_back((queue, head));
-    }
-
-    /// Begins a request, answers it at once, or puts it back as the first that waits.
-    fn begin(&mut self, port: &mut Port<'_>, queue: u16, head: u16) {
-        let guest = self.guest.clone();
-        let mut buffers = self.spare.pop().unwrap_or_default();
-        let sort = |segment: Segment| match segment.writable {
-            true => buffers.writable.push(segment),
-            false => buffers.readable.push(segment),
-        };
-        let listed = self.ring(queue).and_then(|ring| ring.segments(&guest, head, sort));
-        let Some(status) = listed.and_then(|()| take_status(&mut buffers.writable)) else {
-            self.warn(port, "its descriptors are broken, or have no place for its result");
-            self.recycle(buffers);
-            return self.answer(queue, head, None, 0);
-        };
-
-        let place = self.free.pop().unwrap_or_else(|| {
-            self.requests.push(None);
-            self.requests.len() - 1
-        });
-        match self.submit(port, place, &mut buffers) {
-            Submission::Submitted { bytes } => {
-                self.bytes += bytes;
-                self.requests[place] = Some(Request { queue, head, status, buffers, bytes, guest });
-                return;
-            }
-            Submission::Busy => {
-                self.is_stalled = true;
-                self.waiting.push_front((queue, head));
-            }
-            Submission::Ended { result, written } => {
-                self.answer(queue, head, Some((status, result)), written)
-            }
-        }
-        self.free.push(place);
-        self.recycle(buffers);
-    }
-
-    fn submit(&mut self, port: &mut Port<'_>, place: usize, buffers: &mut Buffers) -> Submission {
-        let ended = |result| Submission::Ended { result, written: 0 };
-        let Some((kind, offset)) = take_header(&self.guest, &mut buffers.readable) else {
-            return ended(FAILED);
-        };
-        let bytes = bytes_of(&buffers.readable) + bytes_of(&buffers.writable);
-        if bytes > MAX_IO_BYTES {
-            return ended(FAILED);
-        }
-        if self.bytes > 0 && self.bytes + bytes > BYTES_MAX {
-            return Submission::Busy;
-        }
-        self.turn_bytes += bytes;
-
-        let op = match kind {
-            READ | WRITE => buffers.data_op(&self.guest, &mut self.bounce, kind, offset).ok_or(FAILED),
-            DISCARD | WRITE_ZEROES => zero_op(&self.guest, kind, &buffers.readable),
-            FLUSH => return ended(DONE),
-            IDENTITY => {
-                scatter(&self.guest, &buffers.writable, &self.serial);
-                let written = bytes_of(&buffers.writable).min(SERIAL_BYTES as u64) as u32;
-                return Submission::Ended { result: DONE, written };
-            }
-            _ => return ended(UNSUPPORTED),
-        };
-        let op = match op {
-            Ok(op) => op,
-            Err(result) => return ended(result),
-        };
-        if kind != READ {
-            buffers.writable.clear();
-        }
-
-        match port.submit(op, place as u32) {
-            Ok(()) => Submission::Submitted { bytes },
-            Err(SubmitError::Busy) => Submission::Busy,
-            Err(error) => {
-                self.warn(port, error);
-                ended(FAILED)
-            }
-        }
-    }
-
-    fn recycle(&mut self, mut buffers: Buffers) {
-        if let Some(bounce) = buffers.bounce.take() {
-            self.bounce.give(bounce);
-        }
-        buffers.readable.clear();
-        buffers.writable.clear();
-        self.spare.push(buffers);
-    }
-
-    fn warn(&mut self, port: &Port<'_>, why: impl Display) {
-        let now_ns = port.now_ns();
-        if now_ns >= self.next_warning_ns {
-            self.next_warning_ns = now_ns + WARNING_NS;
-            tracing::warn!(image = self.name, "a request of the machine is refused: {why}");
-        }
-    }
-
-    fn done(&mut self, place: usize, done: IoDone) {
-        let Some(request) = self.requests.get_mut(place).and_then(Option::take) else { return };
-        self.free.push(place);
-        let Request { queue, head, status, buffers, bytes, guest } = request;
-        self.bytes -= bytes;
-        self.denials.see(done.result);
-
-        if done.result == Err(IoError::NoSpace) {
-            self.no_space.add((queue, head));
-        } else {
-            let result = if done.result.is_ok() && buffers.deliver(&guest) { DONE } else { FAILED };
-            self.answer(queue, head, Some((status, result)), bytes_of(&buffers.writable) as u32);
-        }
-        self.recycle(buffers);
+        self.waiting.push_back(Taken { queue, head, done_bytes: 0 });
     }
 
     /// Gives a request back to the machine, with its result.
-    fn answer(&mut self, number: u16, head: u16, result: Option<(u64, u8)>, written: u32) {
+    fn answer(&mut self, taken: Taken, status: u64, result: u8, written: u32) {
+        let Taken { queue: number, head, .. } = taken;
         let guest = self.guest.clone();
-        if let Some((status, result)) = result {
-            guest.write(status, &[result]);
-        }
+        guest.write(status, &[result]);
+
         let Some(queue) = self.queues.get_mut(usize::from(number)) else { return };
         queue.in_flight = queue.in_flight.saturating_sub(1);
         let Some(ring) = &mut queue.ring else { return };

@@ -145,9 +145,27 @@ impl Guest {
         })
     }
 
+    /// This memory without a log.
+    pub fn without_log(&self) -> Self {
+        Self { regions: self.regions.clone(), log: None }
+    }
+
+    pub fn has_log(&self) -> bool {
+        self.log.is_some()
+    }
+
     /// Logs written pages from now on.
     pub fn log_to(&mut self, log: Mapping) {
         self.log = Some(Rc::new(log));
+    }
+
+    /// Logs every page as written.
+    pub fn mark_all(&self) {
+        let Some(log) = &self.log else { return };
+        for byte in (0..).map_while(|place| log.at(place, 1)) {
+            // SAFETY: as in `mark`.
+            unsafe { AtomicU8::from_ptr(byte.as_ptr()) }.store(u8::MAX, Ordering::Release);
+        }
     }
 
     /// These bytes have been written. The bit is released after them, so QEMU cannot clear it and then copy the old bytes.

@@ -25,9 +25,11 @@ const SETTLE_LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
 /// What the disk can do, by the protocol's bits: sizes of blocks and segments, several queues, discards, write-zeroes, buffers that
 /// list buffers, and logging for migrations. Whatever is answered is durable, so there is no flush.
 const FEATURES: u64 =
-    1 << 2 | 1 << 6 | 1 << 10 | 1 << 12 | 1 << 13 | 1 << 14 | 1 << 26 | 1 << 28 | 1 << 30 | 1 << 32;
+    1 << 2 | 1 << 6 | 1 << 10 | 1 << 12 | 1 << 13 | 1 << 14 | LOG_ALL | 1 << 28 | 1 << 30 | 1 << 32;
 /// The bit of a disk that cannot be changed.
 const READ_ONLY: u64 = 1 << 5;
+/// The bit that QEMU sets during a migration.
+const LOG_ALL: u64 = 1 << 26;
 /// The bit of the event index.
 const EVENT_INDEX: u64 = 1 << 29;
 
@@ -138,7 +140,11 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
 
         let suppression =
             if features & EVENT_INDEX == 0 { Suppression::Flags } else { Suppression::EventIndex };
-        self.call(move |disk, _| disk.set_suppression(suppression))
+        self.call(move |disk, port| {
+            disk.set_suppression(suppression);
+            disk.set_needs_log(port, features & LOG_ALL != 0)
+        })?
+        .map_err(carried)
     }
 
     fn set_mem_table(
@@ -178,9 +184,10 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
         if is_placed { Ok(()) } else { Err(Error::InvalidParam) }
     }
 
-    fn set_vring_base(&mut self, _index: u32, _base: u32) -> Result<()> {
-        // The used ring says how far the machine has come, and `pending` what has no answer.
-        Ok(())
+    fn set_vring_base(&mut self, index: u32, base: u32) -> Result<()> {
+        // This is only given back. The used ring says how far the machine has come, and `pending` what has no answer.
+        let number = queue_number(index)?;
+        self.call(move |disk, _| disk.set_base(number, base as u16))?.map_err(carried)
     }
 
     fn get_vring_base(&mut self, index: u32) -> Result<VhostUserVringState> {
@@ -221,9 +228,9 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
     fn get_queue_num(&mut self) -> Result<u64> {
         Ok(QUEUES.into())
     }
-    fn set_vring_enable(&mut self, _index: u32, _enable: bool) -> Result<()> {
-        // A queue works from its kick's descriptor on: QEMU enables it then, and disables none that has requests.
-        Ok(())
+    fn set_vring_enable(&mut self, index: u32, enable: bool) -> Result<()> {
+        let number = queue_number(index)?;
+        self.call(move |disk, port| disk.set_enabled(port, number, enable))?.map_err(carried)
     }
 
     fn get_config(&mut self, offset: u32, size: u32, _flags: VhostUserConfigFlags) -> Result<Vec<u8>> {
@@ -257,7 +264,7 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
     fn set_log_base(&mut self, log: &VhostUserLog, file: File) -> Result<()> {
         let log = Mapping::writable(&file, log.mmap_size as usize);
         let log = log.map_err(failed("map the log of a migration")).map_err(carried)?;
-        self.call_settled(None, |disk, _| disk.set_log(log))?.map_err(carried)
+        self.call_settled(None, |disk, port| disk.set_log(port, log))?.map_err(carried)
     }
 
     fn set_gpu_socket(&mut self, _socket: vhost::vhost_user::GpuBackend) -> Result<()> {

@@ -20,7 +20,6 @@ mod server;
 
 pub use channel::{HEADER_BYTES, header, receive};
 pub use device::QUEUES;
-pub use request::SERIAL_BYTES;
 pub use server::serve;
 
 use std::io;

@@ -21,22 +21,31 @@ pub const UNSUPPORTED: u8 = 2;
 const UNMAP: u32 = 1;
 /// The unit of offsets.
 pub const SECTOR_BYTES: u64 = 512;
-/// Length of a disk's serial number.
-pub const SERIAL_BYTES: usize = 20;
+/// The longest read or write, as for QEMU's own disks. UEFI reads a file at once, whatever it is told.
+pub const REQUEST_BYTES_MAX: u64 = i32::MAX as u64;
 
 /// Takes the header off the buffers that are to be read: the request's kind, and its offset in bytes.
 pub fn take_header(guest: &Guest, readable: &mut Vec<Segment>) -> Option<(u32, u64)> {
     let mut header = [0; 16];
     gather(guest, readable, &mut header)?;
-    let mut left = header.len() as u32;
-    readable.retain_mut(|segment| {
-        let cut = left.min(segment.len);
-        (segment.address, segment.len, left) =
-            (segment.address + u64::from(cut), segment.len - cut, left - cut);
-        segment.len > 0
-    });
+    narrow(readable, header.len() as u64, u64::MAX);
+
     let [k0, k1, k2, k3, _, _, _, _, sector @ ..] = header;
     Some((u32::from_le_bytes([k0, k1, k2, k3]), u64::from_le_bytes(sector).saturating_mul(SECTOR_BYTES)))
+}
+
+/// Drops the first bytes of these buffers, and all but `kept_bytes` of the rest.
+pub fn narrow(segments: &mut Vec<Segment>, mut skipped_bytes: u64, mut kept_bytes: u64) {
+    segments.retain_mut(|segment| {
+        let skipped = skipped_bytes.min(segment.len.into());
+        let kept = kept_bytes.min(u64::from(segment.len) - skipped);
+        skipped_bytes -= skipped;
+        kept_bytes -= kept;
+
+        segment.address += skipped;
+        segment.len = kept as u32;
+        kept > 0
+    });
 }
 
 /// Takes the status byte off the buffers that are to be written, and says where it is.

@@ -24,8 +24,8 @@ const NO_KICK: u16 = 1;
 /// Bytes of an entry of the table, and of the used ring.
 const ENTRY_BYTES: u64 = 16;
 const USED_BYTES: u64 = 8;
-/// Buffers of one request: more than a machine is told that it may use.
-pub const SEGMENTS_MAX: usize = 256;
+/// Buffers of one request, as for QEMU's own disks. Some of Windows' drivers use more than they are told that they may.
+const SEGMENTS_MAX: usize = 1024;
 
 /// A buffer of the machine's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

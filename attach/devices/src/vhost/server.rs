@@ -25,13 +25,13 @@ enum End {
 /// Serves an open image to a virtual machine until QEMU goes, or `stop` is set. In the second case the machine's requests wait for the
 /// next service.
 pub fn serve(
-    stream: UnixStream,
+    stream: &UnixStream,
     image: OpenImage,
     options: DiskOptions<'_>,
     stop: &AtomicBool,
 ) -> Result<(), VhostError> {
     let mut mappings = Mappings::new(image.thread.clone());
-    let end = converse(&stream, &image, &mut mappings, options, stop);
+    let end = converse(stream, &image, &mut mappings, options, stop);
     if matches!(end, Ok(End::Stopped)) {
         image.leave_held();
         return Ok(());

@@ -20,6 +20,7 @@ use attach_nbd::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User};
 use drystone::{Hosting, NodeAddresses, OpenMode};
 use offered::Offered;
 use placement::layers::{self, ImageOptions};
+use placement::serial::SERIAL_LABEL;
 use requests::Reply;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
@@ -46,8 +47,6 @@ const LOOK: Duration = Duration::from_millis(20);
 pub const SOCKET_PATH_MAX: usize = 107;
 /// Bytes of an image's name that a shortened socket's name begins with.
 const NAME_BYTES_KEPT: usize = 16;
-/// The label that stands for an image's name in its disk's serial number.
-pub const SERIAL_LABEL: &str = "virtio.serial";
 
 /// The socket of an image. Where the path would be too long, the name is its beginning, a `~`, which no other socket's name has,
 /// and a hash of all of it.
@@ -178,8 +177,8 @@ impl Setup {
     }
 
     /// Serves a machine until it goes.
-    fn serve(&self, stream: UnixStream, name: &str) {
-        let pid = net_tcp::peer_process(&stream);
+    fn serve(&self, stream: &UnixStream, name: &str) {
+        let pid = net_tcp::peer_process(stream);
         let origin = pid.map_or(Origin::Address(Ipv4Addr::UNSPECIFIED.into()), Origin::Process);
         let user = User { origin, image: name.to_owned() };
         let history = self.tokens.history(&user);

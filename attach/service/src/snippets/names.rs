@@ -1,12 +1,11 @@
 //! What the cluster says of a name before a program is told of it.
 
-use crate::service::SERIAL_LABEL;
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
 use admin::context::Context;
-use attach_devices::vhost::SERIAL_BYTES;
 use client::{Options, Pin};
 use meta::txn::quoted;
+use placement::serial::{SERIAL_BYTES, SERIAL_LABEL};
 use placement::{Image, key};
 
 /// How long the cluster may take to say whether there is such an image, in milliseconds.

@@ -167,6 +167,9 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         }
 
         self.require_no_other_exemption(image, purpose)?;
+        if *purpose == SnapshotPurpose::Access {
+            self.require_first_kept_access(image)?;
+        }
 
         let Err(write_denied) = self.require(image, Right::Write) else { return Ok(()) };
         self.require(image, Right::Read)?;
@@ -175,7 +178,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         let has_reserved_name = match purpose {
             SnapshotPurpose::Temporary => name.starts_with("export-") || name.starts_with("copy-"),
             SnapshotPurpose::ExemptExport => name.starts_with("export-"),
-            SnapshotPurpose::Repair => false,
+            SnapshotPurpose::Repair | SnapshotPurpose::Access => false,
             SnapshotPurpose::Send { .. } => {
                 self.require_send(image)?;
                 name.starts_with("send-")
@@ -198,6 +201,21 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             return denied("export an image twice at a time while it is at a quota");
         }
         Ok(())
+    }
+
+    /// Such a snapshot counts for no quota, so only a store gets one, and one at a time.
+    fn require_first_kept_access(&self, image: ImageId) -> Result<(), AdminError> {
+        let ImageNames { name, .. } = self.names(image)?;
+        if Kind::of(name) != Some(Kind::Store) {
+            return denied(format!("keep the access keys of {name:?}: it is no store"));
+        }
+
+        match self.view.layers.snapshots_of(image).find(|snapshot| snapshot.keeps_access()) {
+            Some(kept) => {
+                denied(format!("go back again before snapshot {:?} is removed or renamed", kept.name))
+            }
+            None => Ok(()),
+        }
     }
 
     fn allow_readers_snapshot(&mut self, image: ImageId) -> Result<(), AdminError> {

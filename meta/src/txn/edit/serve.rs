@@ -113,7 +113,7 @@ impl Purpose {
             | Edit::FinishImport { .. }
             | Edit::FinishMove { .. }
             | Edit::Receive { .. }
-            | Edit::FileSystem { change: FsChange::Stopped(_), .. } => Self::Upkeep,
+            | Edit::FileSystem { change: FsChange::Stopped(_) | FsChange::AccessFrom(_), .. } => Self::Upkeep,
             _ => Self::Growth,
         }
     }

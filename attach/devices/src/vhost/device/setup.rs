@@ -1,6 +1,6 @@
 //! What QEMU's messages change in a disk, between two of its turns.
 
-use super::{Disk, Kick, Queue};
+use super::{Disk, Kick, QUEUES, Queue};
 use crate::device::Port;
 use crate::memory::Mapping;
 use crate::vhost::channel::Channel;
@@ -53,6 +53,22 @@ impl Disk {
         }
     }
 
+    /// A migration begins or ends.
+    pub fn set_needs_log(&mut self, port: &Port<'_>, needs_log: bool) -> Result<(), VhostError> {
+        self.needs_log = needs_log;
+        self.start_queues(port)
+    }
+
+    pub fn set_base(&mut self, number: u16, base: u16) -> Result<(), VhostError> {
+        self.queue(number)?.base = base;
+        Ok(())
+    }
+
+    pub fn set_enabled(&mut self, port: &Port<'_>, number: u16, is_enabled: bool) -> Result<(), VhostError> {
+        self.queue(number)?.is_disabled = !is_enabled;
+        self.start_queue(port, number)
+    }
+
     pub fn set_queue_size(&mut self, number: u16, size: u16) -> Result<(), VhostError> {
         self.queue(number)?.size = size;
         Ok(())
@@ -76,13 +92,23 @@ impl Disk {
         Ok(())
     }
 
-    /// Begins a queue's work, with what the last connection has left.
     pub fn set_kick(&mut self, port: &Port<'_>, number: u16, kick: Option<File>) -> Result<(), VhostError> {
+        let kick = kick.map(|kick| port.watch(kick).map(Kick)).transpose();
+        self.queue(number)?.kick = kick.map_err(failed("wait for kicks"))?;
+        self.start_queue(port, number)
+    }
+
+    fn start_queues(&mut self, port: &Port<'_>) -> Result<(), VhostError> {
+        (0..QUEUES).try_for_each(|number| self.start_queue(port, number))
+    }
+
+    /// Begins a queue's work, with what the last connection has left, if it has all that it needs. QEMU sends the log after the kick.
+    fn start_queue(&mut self, port: &Port<'_>, number: u16) -> Result<(), VhostError> {
         let guest = self.guest.clone();
+        let lacks_log = self.needs_log && !guest.has_log();
         let queue = self.queue(number)?;
-        queue.kick =
-            kick.map(|kick| port.watch(kick).map(Kick)).transpose().map_err(failed("wait for kicks"))?;
-        if queue.ring.is_some() || queue.kick.is_none() || queue.at.table == 0 {
+        let is_ready = queue.kick.is_some() && queue.at.table != 0 && !queue.is_disabled && !lacks_log;
+        if queue.ring.is_some() || !is_ready {
             return Ok(());
         }
 
@@ -107,7 +133,14 @@ impl Disk {
         let queue = self.queue(number)?;
         queue.kick = None;
         queue.call = None;
-        let next = queue.ring.take().map_or(0, |ring| ring.next_available);
+        queue.is_broken = false;
+        let next = queue.ring.take().map_or(queue.base, |ring| ring.next_available);
+        queue.base = next;
+
+        // QEMU reads the log of a disk that has stopped for the last time, and sends another one with the next start.
+        if self.queues.iter().all(|queue| queue.kick.is_none()) {
+            self.guest = Rc::new(self.guest.without_log());
+        }
 
         self.announce_size(port);
         Ok(next)
@@ -126,9 +159,16 @@ impl Disk {
     }
 
     /// The disk must have settled.
-    pub fn set_log(&mut self, log: Mapping) -> Result<(), VhostError> {
+    pub fn set_log(&mut self, port: &Port<'_>, log: Mapping) -> Result<(), VhostError> {
         Rc::get_mut(&mut self.guest).ok_or(VhostError::Protocol("the memory is in use"))?.log_to(log);
-        Ok(())
+
+        // The migration is older than this connection, and QEMU drops the log of a lost connection unread.
+        if self.needs_log && !self.has_had_log {
+            self.guest.mark_all();
+        }
+        self.has_had_log = true;
+
+        self.start_queues(port)
     }
 
     pub fn replace_regions(&mut self, regions: Vec<Region>) -> Result<(), VhostError> {

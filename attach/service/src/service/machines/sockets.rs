@@ -10,10 +10,12 @@ use collections::SortedMap;
 use drystone::{AdminDone, Change, Client, Options};
 use placement::layers::Snapshot;
 use placement::{Image, ImageState, files, key};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Pid;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use support_os::process::spawn_thread;
 
@@ -28,12 +30,34 @@ struct Machine {
     name: String,
     process: Option<Pid>,
     thread: JoinHandle<()>,
+    /// The thread owns it, so that it closes when that ends.
+    connection: Weak<UnixStream>,
+    /// The log says that only once, as a machine that runs tries again every second.
+    has_kept_another_out: bool,
 }
 
 impl Machine {
     /// The thread outlives the process until its last requests have ended.
     fn is_alive(&self) -> bool {
         !self.thread.is_finished() && !self.process.is_some_and(own_image::is_over)
+    }
+
+    fn is_connected(&self) -> bool {
+        self.connection.upgrade().is_some_and(|connection| {
+            let mut hangup = [PollFd::new(&*connection, PollFlags::empty())];
+            poll(&mut hangup, Some(&Timespec::default())) == Ok(0)
+        })
+    }
+
+    /// Closes the connection of a second machine, which would otherwise wait in silence and start when this one ends.
+    fn keep_out(&mut self, listener: &UnixListener) {
+        if self.is_connected() && listener.accept().is_ok() && !self.has_kept_another_out {
+            self.has_kept_another_out = true;
+            tracing::warn!(
+                name = self.name,
+                "a virtual machine is refused: another one on this host uses the image"
+            );
+        }
     }
 }
 
@@ -44,8 +68,8 @@ pub struct Sockets {
     /// There is none until an image is offered, so a host that does not use vhost-user pays nothing for it.
     client: Option<Client>,
     sockets: SortedMap<String, ImageSocket>,
-    /// One machine at a time: the next one waits until all of the last one's requests have ended, also if the socket was removed
-    /// and made again meanwhile.
+    /// One machine at a time, also if the socket was removed and made again meanwhile. Once it has hung up, the next one waits until
+    /// all of its requests have ended.
     machines: SortedMap<String, Machine>,
     protected: SortedMap<String, Snapshot>,
     /// The names of the images whose snapshots can be served.
@@ -171,7 +195,8 @@ impl Sockets {
         self.machines.retain(|_, machine| !machine.thread.is_finished());
 
         for (key, socket) in &self.sockets {
-            if self.machines.contains_key(key) {
+            if let Some(machine) = self.machines.get_mut(key) {
+                machine.keep_out(&socket.listener);
                 continue;
             }
             let Ok((stream, _)) = socket.listener.accept() else { continue };
@@ -179,9 +204,13 @@ impl Sockets {
             let process = net_tcp::peer_process(&stream).and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
             let setup = setup.clone();
             let name = socket.name.clone();
-            match spawn_thread("machine", move || setup.serve(stream, &name)) {
+            let stream = Arc::new(stream);
+            let connection = Arc::downgrade(&stream);
+            match spawn_thread("machine", move || setup.serve(&stream, &name)) {
                 Ok(thread) => {
-                    self.machines.insert(key.clone(), Machine { name: socket.name.clone(), process, thread });
+                    let name = socket.name.clone();
+                    let machine = Machine { name, process, thread, connection, has_kept_another_out: false };
+                    self.machines.insert(key.clone(), machine);
                 }
                 Err(error) => tracing::warn!("{error}"),
             }
@@ -190,8 +219,9 @@ impl Sockets {
 
     /// What becomes readable when `turn` has work.
     pub fn descriptors(&mut self) -> Result<Vec<BorrowedFd<'_>>, Error> {
-        let free = self.sockets.iter().filter(|(key, _)| !self.machines.contains_key(*key));
-        let mut descriptors = Vec::from_iter(free.map(|(_, socket)| socket.listener.as_fd()));
+        let answered =
+            self.sockets.iter().filter(|(key, _)| self.machines.get(*key).is_none_or(Machine::is_connected));
+        let mut descriptors = Vec::from_iter(answered.map(|(_, socket)| socket.listener.as_fd()));
         if let Some(client) = &mut self.client {
             descriptors.push(client.event_fd().map_err(|source| Error::io("wait", source))?);
         }

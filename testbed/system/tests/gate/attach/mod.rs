@@ -5,6 +5,7 @@ mod event_index;
 mod fencing;
 mod nbd;
 mod protocols;
+mod queues;
 mod reconnecting;
 mod sharing;
 mod sockets;

@@ -215,7 +215,7 @@ fn virtio_requests_and_memory_may_be_divided_in_any_way() {
 }
 
 #[test]
-fn disks_with_long_names_get_sockets_and_can_get_serial_numbers_of_their_own() {
+fn disks_with_long_names_get_sockets_and_serial_numbers_of_their_own() {
     let cluster = TestCluster::with_image(1, MIB);
     let served = Attached::for_machines(&cluster);
     // The first 20 bytes of the disk's identity, through the socket that `show` prints; and what `show` warns of.
@@ -233,8 +233,13 @@ fn disks_with_long_names_get_sockets_and_can_get_serial_numbers_of_their_own() {
     };
     let [data, logs] = ["data", "logs"].map(|end| format!("production-database-{}-{end}", "x".repeat(80)));
     create(&cluster, &data, "1MiB");
-    assert_eq!(shown(&data), ("production-database-".to_owned(), String::new()));
     create(&cluster, &logs, "1MiB");
+    assert_ne!(shown(&data), shown(&logs));
+
+    // Older images have no label.
+    for name in [&data, &logs] {
+        cluster.ok(&["image", "label", name, "--remove", "virtio.serial"]);
+    }
     let (serial, warning) = shown(&logs);
     assert_eq!(serial, "production-database-");
     let advice = warning.split('`').nth(1).unwrap_or_else(|| panic!("no advice in: {warning}"));
