@@ -4,6 +4,7 @@
 mod details;
 mod mounting;
 mod names;
+pub(crate) mod object_lock;
 pub(crate) mod offline;
 mod ports;
 mod readiness;

@@ -8,14 +8,15 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::files::offline::{OPENING_LIMIT, SCAN_LIMIT, failed, is_store, read, reader};
 use crate::files::{display_name, wait_until_closed};
-use crate::own_snapshots::take_temporary;
+use crate::own_snapshots::{take_snapshot_for, take_temporary};
 use crate::plan::Plan;
 use crate::words::dated_name;
+use meta::txn::edit::SnapshotPurpose;
 use meta::txn::files::FsChange;
 use meta::txn::some_of;
 use placement::files::AccessSource;
 use placement::layers::Snapshot;
-use placement::{Image, key};
+use placement::{Image, ImageState, key};
 use s3::offline::{access_key_names, copy_access};
 use support_os::deadline::wall_ms;
 use wire::ImageId;
@@ -84,7 +85,8 @@ impl Origin {
     }
 
     fn copy_to(mut self, cluster: &mut Cluster, store: &Image) -> Result<(), Error> {
-        let is_temporary = self.snapshot.is_none() && !cluster.options(self.image.id)?.fs.stopped;
+        let may_change = self.snapshot.is_none() && self.image.state() != ImageState::Trashed;
+        let is_temporary = may_change && !cluster.options(self.image.id)?.fs.stopped;
         if is_temporary {
             self.snapshot = Some(take_temporary(cluster, self.image.id, "copy")?);
         }
@@ -108,6 +110,11 @@ pub fn describe_keys(cluster: &Cluster, spec: &str) -> String {
     }
 }
 
+/// Whether today's access can be taken from this store.
+pub fn is_readable(cluster: &mut Cluster, store: &Image) -> Result<bool, Error> {
+    Origin::of(cluster, store)?.map_or(Ok(false), |origin| origin.is_readable(cluster))
+}
+
 /// Says in a plan whose keys the contents of `spec` will have. `store` is the image that they come from.
 pub(crate) fn plan(
     cluster: &mut Cluster,
@@ -119,9 +126,7 @@ pub(crate) fn plan(
         return Ok(PlannedAccess::Present);
     }
 
-    if let Some(origin) = Origin::of(cluster, store)?
-        && origin.is_readable(cluster)?
-    {
+    if is_readable(cluster, store)? {
         plan.extend(["it has today's access keys, grants and owners of buckets, and not those of the past"]);
         return Ok(PlannedAccess::Present);
     }
@@ -161,8 +166,7 @@ fn take_snapshot(cluster: &mut Cluster, store: &Image, waits_for_leader: bool) -
 
     let taken = cluster.snapshots(store.id)?;
     let name = dated_name(SNAPSHOT_PREFIX, wall_ms(), taken.iter().map(|snapshot| &snapshot.name));
-    cluster.take_snapshots_after_flush(&[(store.id, &name)])?;
-    Ok(name)
+    Ok(take_snapshot_for(cluster, store.id, name, wall_ms(), SnapshotPurpose::Access)?.name)
 }
 
 /// Has a new store take its access from the one that its contents come from.
@@ -177,8 +181,7 @@ pub(crate) fn release(cluster: &mut Cluster, store: &Image) -> Result<(), Error>
     cluster.change_file_system(store.id, FsChange::AccessFrom(None))?;
 
     let kept = Origin::find(cluster, store, &source)?.and_then(|origin| origin.snapshot);
-    let is_own =
-        |it: &Snapshot| it.image == store.id && it.name.starts_with(SNAPSHOT_PREFIX) && !it.protected;
+    let is_own = |it: &Snapshot| it.image == store.id && it.keeps_access() && !it.protected;
     kept.filter(is_own).map_or(Ok(()), |snapshot| cluster.remove_snapshot(&snapshot))
 }
 

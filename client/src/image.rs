@@ -69,6 +69,8 @@ pub(crate) struct OpenImage {
     /// The generation that was opened.
     pub generation: u64,
     pub is_volume: bool,
+    /// The client has a restricted key, which the nodes let pass no threshold.
+    pub is_restricted: bool,
     /// See `zeroes`.
     pub detects_zeroes: bool,
     /// See `io::resend`.
@@ -140,6 +142,7 @@ impl OpenImage {
             revisions: map.revisions(id),
             generation: map.generation(id),
             is_volume: placement::files::is_volume(&record.name),
+            is_restricted: false,
             detects_zeroes: false,
             is_at_most_once: false,
             obeys_suspension: false,
@@ -203,7 +206,7 @@ impl OpenImage {
     /// was removed. No address is discarded twice, so the records that this takes are bounded by what is stored.
     #[inline]
     pub(crate) fn may_pass_full(&self, part: &Part) -> bool {
-        if !self.is_held_volume() {
+        if !self.is_held_volume() || self.is_restricted {
             return false;
         }
         let discards_own = part.kind == IoKind::Zero && !part.is_fraction() && part.parent_read.is_none();

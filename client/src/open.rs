@@ -181,6 +181,7 @@ impl Opening {
 
         let mut image = OpenImage::new(&cx.map, id, self.snapshot, self.mode)?;
         image.is_private = self.is_private;
+        image.is_restricted = cx.control.is_restricted();
         image.obeys_suspension = self.obeys_suspension;
         image.is_at_most_once = self.is_at_most_once && self.mode == OpenMode::ReadWrite && !image.is_volume;
         if self.mode == OpenMode::Successor {

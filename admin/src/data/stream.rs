@@ -3,7 +3,7 @@
 //! | | |
 //! |---|---|
 //! | export | `source` holds one instant, `changes` finds the blocks, `send` reads them, `format` has the bytes. `diff` only lists the blocks |
-//! | import | `receive` applies them, and `claim` keeps the target closed while it is not whole. `settings` has what a copy takes along. `rbd` applies Ceph's differences in the same way |
+//! | import | `receive` applies them, and `claim` keeps the target closed while it is not whole. `settings` has what a copy takes along, and `original` finds the image that it stems from. `rbd` applies Ceph's differences in the same way |
 //! | `image send` | `replicate` decides what to send, `parents` what a clone can share, `exposure` what a loss has outdated, and `retention` what to prune. `remote` calls the `receiver` over a `channel`, within a `bandwidth`; `local` runs that as a thread. `verify` finds lost blocks there, and `lease` serialises and records the runs |
 //! | `image move` | `relocate` streams each snapshot into a staging image, through a `pipe` |
 
@@ -17,6 +17,7 @@ pub mod format;
 mod lease;
 pub mod local;
 pub mod lost;
+mod original;
 pub mod parents;
 mod pipe;
 pub mod rbd;
@@ -31,6 +32,7 @@ pub mod settings;
 pub mod source;
 mod verify;
 
+pub use original::find_original;
 pub use pipe::is_backfillfull;
 
 use meta::txn::backups::identity;
@@ -38,17 +40,4 @@ use meta::txn::backups::identity;
 /// Whether two snapshot identities belong to the same image. An identity begins with `CLUSTER:IMAGE:`.
 fn is_same_image(one: &str, other: &str) -> bool {
     one.split(':').take(2).eq(other.split(':').take(2))
-}
-
-/// The image of which the snapshot with this identity was taken, if that is in this cluster.
-pub fn find_original(
-    cluster: &mut crate::cluster::Cluster,
-    snapshot: &str,
-) -> Result<Option<placement::Image>, crate::Error> {
-    let own = format!("{}:", cluster.id()?);
-    let number = snapshot.strip_prefix(&own).and_then(|rest| rest.split(':').next()?.parse().ok());
-    let Some(number) = number else { return Ok(None) };
-
-    let image: Option<placement::Image> = cluster.value(&placement::key::image(wire::ImageId(number)))?;
-    Ok(image.filter(|image| !image.removing))
 }

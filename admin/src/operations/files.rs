@@ -10,6 +10,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::error::DisplayUser;
+use crate::files::offline::is_store;
 use crate::files::{
     self, FsDetails, describe_export, describe_fs_quota, display_name, export_flags, fs_image_name,
 };
@@ -91,6 +92,15 @@ pub(super) fn plan_start<R>(
         Some(_) => present_access::plan(cluster, &image, &image.name, &mut plan)?,
         None => PlannedAccess::Present,
     };
+
+    let has_arrived = options.fs.stopped && !options.fs.stopped_by_user && options.dormant.is_some();
+    if options.fs.access_from.is_none() && (is_backup || has_arrived) && is_store(cluster, &image)? {
+        let keys = present_access::describe_keys(cluster, &image.name);
+        plan.warn(format!(
+            "it has the grants and keys that it came with, also any that were revoked since: {keys}"
+        ));
+    }
+
     if is_backup || access == PlannedAccess::Former {
         return Ok(Planned::Confirm((image, access), plan));
     }

@@ -1,14 +1,11 @@
-//! Keeps operations on a store's image from destroying objects that are locked.
-//!
-//! A store that cannot be read has no say, because a rollback or a removal is how a person gets rid of it.
+//! The flag that overrides object lock.
 
 use super::RequiredRole;
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::files::offline::{OPENING_LIMIT, SCAN_LIMIT, is_store, read};
+use crate::files::object_lock;
 use clap::Args;
-use placement::{Image, ImageState};
-use s3::offline::{find_locked_bucket, has_lockable_bucket};
+use placement::Image;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -34,29 +31,7 @@ impl LockOverride {
             return RequiredRole::Administrator.check(cluster);
         }
 
-        let is_whole = matches!(image.state(), ImageState::Ready | ImageState::Trashed);
-        if !is_whole || !is_store(cluster, image)? || is_drill(cluster, image)? {
-            return Ok(());
-        }
-        if !read(cluster, &image.name, OPENING_LIMIT, has_lockable_bucket).unwrap_or(false) {
-            return Ok(());
-        }
-
-        // One wrong clock must not end a lock.
-        let date_ms = date_ms.map_or_else(|| cluster.clock().map(|clock| clock.earliest_ms), Ok)?;
-        let why = match read(cluster, &image.name, SCAN_LIMIT, |device| find_locked_bucket(device, date_ms)) {
-            Ok(None) => return Ok(()),
-            Ok(Some(bucket)) => format!("object lock protects versions in bucket {bucket}"),
-            Err(error) => format!("it has a bucket with object lock, and {error}"),
-        };
-
-        let why = format!("{why}. Only an administrator's --destroy-locked-objects overrides that");
-        Err(Error::refused(what, why))
+        let remedy = "Only an administrator's --destroy-locked-objects overrides that";
+        object_lock::check(cluster, image, date_ms, what, remedy)
     }
-}
-
-/// Whether an administrator ends a drill. Anybody can set the label on a store, so it counts for no other key.
-fn is_drill(cluster: &mut Cluster, image: &Image) -> Result<bool, Error> {
-    let has_label = cluster.options(image.id)?.labels.contains_key(meta::backup::DRILL_LABEL);
-    Ok(has_label && !cluster.is_restricted()?)
 }

@@ -197,6 +197,16 @@ impl SnapshotRemoval {
             users::check_no_readers(cluster, &self.snapshots, &plan.what)?;
         }
 
+        for snapshot in &self.snapshots {
+            plan.stake((snapshot.image, snapshot.lineage.layer));
+            if snapshot.keeps_access() {
+                let spec = graph.snapshot_details(snapshot).spec();
+                plan.warn(format!(
+                    "without {spec}, revoked access keys and grants return when its store starts"
+                ));
+            }
+        }
+
         for retained in graph.retained_by_clones(&self.snapshots) {
             plan.effects.push(retained.retention_note());
         }

@@ -141,7 +141,7 @@ It writes statements into the bucket's policy, and leaves the others there alone
     /// An earlier spelling of `drystone snap schedule s3/NAME`
     #[command(hide = true)]
     Schedule(WithConsent<Schedule>),
-    /// Make a new store from a snapshot, at once; it has the keys that the snapshot had, and no port of its own yet
+    /// Make a new store from a snapshot, at once; it has today's keys, and no port of its own yet
     #[command(after_help = "Example:
   drystone s3 clone main@monday main-test")]
     Clone(WithConsent<CloneArgs>),

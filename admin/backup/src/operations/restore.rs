@@ -82,6 +82,7 @@ struct Step {
     /// Its name at the destination.
     name: String,
     occupant: Occupant,
+    access: PlannedAccess,
 }
 
 /// What the destination has under an image's name.
@@ -168,9 +169,16 @@ fn is_related(
     }))
 }
 
-fn has_original(destination: &mut Cluster, point: &Snapshot) -> Result<bool, Error> {
-    let Some(origin) = &point.origin else { return Ok(false) };
-    Ok(admin::data::stream::find_original(destination, origin)?.is_some())
+/// The access that a point gets at the destination, if it is a store's.
+fn access_of(destination: &mut Cluster, entry: &Entry, point: &Snapshot) -> Result<PlannedAccess, Error> {
+    if let Some(origin) = &point.origin
+        && files::Kind::of(entry.name()) == Some(files::Kind::Store)
+        && let Some(original) = admin::data::stream::find_original(destination, origin)?
+        && present_access::is_readable(destination, &original)?
+    {
+        return Ok(PlannedAccess::Present);
+    }
+    Ok(PlannedAccess::Former)
 }
 
 /// Gives the destination these accounts. One whose name another key has there stays as it is.
@@ -228,7 +236,8 @@ impl RestoreImages {
                 unrelated.push(there.trash_command());
             }
             if occupant != Occupant::Other || self.overwrite {
-                steps.push(Step { image: entry.id(), point: point.clone(), name, occupant });
+                let access = access_of(destination, entry, point)?;
+                steps.push(Step { image: entry.id(), point: point.clone(), name, occupant, access });
             }
         }
 
@@ -338,9 +347,9 @@ impl Operation for RestoreImages {
         } else if !taken.is_empty() {
             plan.warn(format_args!("these exist there, and are left out: {}", some_of(&taken)));
         }
-        for step in steps.iter().filter(|step| step.occupant == Occupant::None) {
+        for step in steps.iter().filter(|step| step.occupant != Occupant::Other) {
             if let Some(entry) = site.images.get(&step.image)
-                && !has_original(&mut destination, &step.point)?
+                && step.access == PlannedAccess::Former
             {
                 plan.extend(describe_returning_keys(cluster, entry, &step.point).map(admin::plan::warning));
             }
@@ -488,7 +497,7 @@ impl<'a> Restorer<'a> {
             self.destination.apply("the image", &reads, inherit)?;
         }
         if is_volume(&step.name) && !entry.replica.stopped {
-            present_access::start(&mut self.destination, &image, PlannedAccess::Present)?;
+            present_access::start(&mut self.destination, &image, step.access)?;
         }
         Ok(warnings)
     }

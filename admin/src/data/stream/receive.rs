@@ -13,6 +13,7 @@ use crate::cluster::{Cluster, OpenImage};
 use crate::context::Context;
 use crate::data::transfer::{TransferOptions, TransferStats};
 use crate::error::StreamError;
+use crate::files::object_lock;
 use crate::present_access;
 use crate::words::dated_name;
 use client::OpenMode;
@@ -247,10 +248,16 @@ pub fn receive(
     if let Some(sent) = target.sent.filter(|_| Kind::of(name) == Some(Kind::Store))
         && let Some(store) = find_image(cluster, name)?.filter(|store| store.state() == ImageState::Ready)
         && sent.is_restore
-        && !sent.is_present
     {
-        crate::users::check_importable(cluster, &store)?;
-        present_access::keep(cluster, &store, false)?;
+        // The present contents stay in a snapshot, which a restricted key could then remove.
+        if cluster.is_restricted()? {
+            let what = format!("replace the contents of {name}");
+            object_lock::check(cluster, &store, None, &what, "Only an administrator can do that")?;
+        }
+        if !sent.is_present {
+            crate::users::check_importable(cluster, &store)?;
+            present_access::keep(cluster, &store, false)?;
+        }
     }
 
     let mut claim = claim_target(cluster, header, target)?;
@@ -356,10 +363,16 @@ fn follow_original(
     settings: Option<&mut FsOptions>,
 ) -> Result<(), Error> {
     let Some(kind) = Kind::of(&image.name) else { return Ok(()) };
-    let Some(original) = super::find_original(cluster, &header.snapshot.id)? else { return Ok(()) };
     if image.standby || cluster.options(image.id)?.staging.is_some() {
         return Ok(());
     }
+
+    // A backup that was cloned at its own site stems from the image of its base.
+    let mut original = super::find_original(cluster, &header.snapshot.id)?;
+    if let (None, Some(base)) = (&original, &header.base) {
+        original = super::find_original(cluster, &base.id)?;
+    }
+    let Some(original) = original else { return Ok(()) };
 
     if let Some(settings) = settings {
         let present = cluster.options(original.id)?.fs;

@@ -79,6 +79,7 @@ fn a_sealed_plan_destroys_and_opens_no_more_than_it_has_named() {
             "fs export home --to 127.0.0.8 --read-only".to_owned(),
         ),
         ("image/rm", json!({"name": "fs/home", "force": true}), "snap create fs/home@wanted".to_owned()),
+        ("snap/purge", json!({"image": "fs/home"}), "snap create fs/home@also".to_owned()),
     ] {
         let plan = api.post(&format!("{route}?dry_run=true"), body.clone()).ok();
         rig.ok(&meanwhile);

@@ -257,11 +257,45 @@ fn former_keys_return_only_if_todays_are_gone_and_the_plan_has_named_them() {
     assert!(!cluster.run("s3 start main --dry-run").contains(&leaked.id));
 
     let kept = snapshots(cluster, "s3/main").pop().unwrap();
+    assert_says(&cluster.run(&format!("snap rm s3/main@{kept} --dry-run")), "revoked access keys");
     cluster.run(&format!("snap rm s3/main@{kept}"));
     assert_says(&cluster.run("s3 start main --dry-run"), &leaked.id);
 
     cluster.run("s3 start main");
     assert_says(&cluster.run("s3 key ls"), &leaked.id);
+}
+
+#[test]
+fn a_stream_finds_its_original_after_moves_and_in_the_trash_and_names_its_keys_without_one() {
+    let (rig, _) = start(1);
+    let cluster = &rig.cluster;
+    let leaked = rig.add_key("owner");
+    let file = |number: usize| cluster.dir.path().join(number.to_string()).display().to_string();
+
+    script(cluster, "pool create q --copies 1 --pgs 4; pool create r --copies 1 --pgs 4");
+    for (number, pool) in ["q", "r"].into_iter().enumerate() {
+        let snapshot = format!("s3/main@s{number}");
+        script(
+            cluster,
+            &format!("snap create {snapshot}; image export {snapshot} {} --stream", file(number)),
+        );
+        script(cluster, &format!("s3 stop main; image move s3/main --pool {pool}; s3 start main"));
+    }
+    script(cluster, &format!("s3 key rm {}; snap rm s3/main@s0", leaked.id));
+
+    let restores_without_the_key = |number| {
+        script(cluster, &format!("image import {} s3/side --pool p; s3 start side", file(number)));
+        let keys = cluster.run("s3 key ls --store side");
+        assert!(keys.contains(&rig.key.id) && !keys.contains(&leaked.id), "{keys}");
+        cluster.run("s3 rm side --force");
+    };
+    restores_without_the_key(0);
+    restores_without_the_key(1);
+    cluster.run("trash move s3/main --force");
+    restores_without_the_key(0);
+
+    script(cluster, &format!("trash purge --all; image import {} s3/side --pool p", file(0)));
+    assert_says(&cluster.run("s3 start side --dry-run"), &leaked.id);
 }
 
 #[test]

@@ -160,7 +160,12 @@ fn a_store_with_a_locked_object_is_destroyed_only_by_an_administrators_flag() {
     let rig = Tenants::single();
     let _service = rig.serve();
     let s3 = store_of_anna(&rig);
-    rig.ok("anna", "snap create s3/anna@empty");
+    let key = rig.file("anna");
+    let here = format!("--to {} --to-key-file {}", rig.cluster.fleet.cluster_flag(), key.display());
+    rig.ok(
+        "anna",
+        &format!("snap create s3/anna@empty; image send s3/anna@empty {here} --as s3/anna-backup"),
+    );
     s3.put("/vault").with("x-amz-bucket-object-lock-enabled", true).ok();
     let put = s3.put("/vault/k").with("x-amz-object-lock-mode", "COMPLIANCE");
     put.with("x-amz-object-lock-retain-until-date", stamp(3600)).ok();
@@ -176,8 +181,31 @@ fn a_store_with_a_locked_object_is_destroyed_only_by_an_administrators_flag() {
         rig.refuses("anna", &format!("{line} --destroy-locked-objects"), "administrator");
     }
 
+    rig.ok("anna", "s3 stop anna");
+    rig.refuses("anna", &format!("image send s3/anna-backup@empty {here} --as s3/anna --restore"), locked);
+
     rig.ok("anna", "trash move s3/anna --force --expires 2h");
     rig.refuses("anna", "trash rm s3/anna", locked);
     rig.refuses("root", "trash purge --all", locked);
     rig.ok("root", "trash rm s3/anna --destroy-locked-objects");
+}
+
+#[test]
+fn a_tenant_rolls_its_store_back_and_clones_it_also_at_its_quota_of_snapshots() {
+    let rig = Tenants::single();
+    let _service = rig.serve();
+    rig.ok("root", "key edit anna --max-snapshots 1");
+    rig.ok(
+        "anna",
+        "s3 create anna --port none; snap create s3/anna@monday; s3 key create later --store anna",
+    );
+    rig.refuses("anna", "snap create s3/anna@tuesday", "quota");
+
+    rig.ok(
+        "anna",
+        "s3 stop anna; snap rollback s3/anna@monday; s3 start anna; s3 clone anna@monday anna-test",
+    );
+    for store in ["anna", "anna-test"] {
+        assert_says(&rig.ok("anna", &format!("s3 key ls --store {store}")), "later");
+    }
 }
