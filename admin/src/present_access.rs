@@ -147,6 +147,12 @@ pub(crate) fn keep(cluster: &mut Cluster, image: &Image, waits_for_leader: bool)
         return Ok(false);
     }
 
+    // A store that stayed stopped could not even delete objects to make room.
+    if cluster.is_restricted()? && crate::quotas::is_at_quota(cluster, image)? {
+        let why = "at a quota of space it could not be given today's access keys. Make room, or ask an administrator";
+        return Err(Error::refused(format!("replace the contents of {}", display_name(&image.name)), why));
+    }
+
     if !options.stopped {
         cluster.change_file_system(image.id, FsChange::Stopped(true))?;
     }

@@ -208,4 +208,9 @@ fn a_tenant_rolls_its_store_back_and_clones_it_also_at_its_quota_of_snapshots() 
     for store in ["anna", "anna-test"] {
         assert_says(&rig.ok("anna", &format!("s3 key ls --store {store}")), "later");
     }
+
+    rig.ok("root", "key edit anna --quota 4KiB");
+    wait_until("the count", || rig.usage("anna").used.bytes > 0);
+    rig.refuses("anna", "snap rollback s3/anna@monday --force", "Make room");
+    rig.ok("root", "snap rollback s3/anna@monday --force");
 }
