@@ -234,7 +234,7 @@ fn disks_with_long_names_get_sockets_and_serial_numbers_of_their_own() {
     let [data, logs] = ["data", "logs"].map(|end| format!("production-database-{}-{end}", "x".repeat(80)));
     create(&cluster, &data, "1MiB");
     create(&cluster, &logs, "1MiB");
-    assert_ne!(shown(&data), shown(&logs));
+    assert_ne!(shown(&data).0, shown(&logs).0);
 
     // Older images have no label.
     for name in [&data, &logs] {

@@ -312,10 +312,10 @@ fn after_a_night_without_power_no_expired_link_serves_and_no_right_request_is_re
     let program = clocks.dir.path().join("drystone");
     let serve = |cluster: &TestCluster| {
         let line = "serve --nfs none --portmap none --s3 127.0.0.1 --s3-threads 1 --api 127.0.0.1:0";
-        Service::start(cluster.command_of(&program, &Vec::from_iter(line.split(' '))))
+        cluster.command_of(&program, &Vec::from_iter(line.split(' ')))
     };
 
-    let service = serve(&clocks.cluster);
+    let service = Service::start(serve(&clocks.cluster));
     let address = support_os::ports::free_ports(1).unwrap()[0];
     clocks.json(&format!("s3 create main --port {}", address.port()));
     let made = clocks.json("s3 key create ann");
@@ -333,8 +333,12 @@ fn after_a_night_without_power_no_expired_link_serves_and_no_right_request_is_re
     drop(service);
     (0..3).for_each(|node| clocks.cluster.fleet.kill(node).unwrap());
     (CALLER..=3).for_each(|id| std::fs::write(clocks.dir.path().join(id.to_string()), "+1d").unwrap());
+
+    // The service is there before the nodes, and so meets the moment in which they have not compared their clocks yet.
+    let command = serve(&clocks.cluster);
+    let starting = std::thread::spawn(move || Service::start(command));
     clocks.cluster.fleet.start_all().unwrap();
-    let _service = serve(&clocks.cluster);
+    let _service = starting.join().unwrap();
 
     wait_until("the store's port", || std::net::TcpStream::connect(address).is_ok());
     wait_until("the store to serve", || {
