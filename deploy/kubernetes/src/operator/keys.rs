@@ -15,7 +15,8 @@ use std::path::PathBuf;
 /// The entry that the operator and the driver's controller use.
 pub const CONTROLLER: &str = "controller";
 /// The Secret's entries, with their roles.
-const ENTRIES: [(&str, &[&str]); 2] = [(CONTROLLER, &["--role=admin"]), ("worker", &["--role=user", "--image=*"])];
+const ENTRIES: [(&str, &[&str]); 2] =
+    [(CONTROLLER, &["--role=admin"]), ("worker", &["--role=user", "--image=*"])];
 
 /// The keys by their entries.
 pub type Keys = BTreeMap<String, String>;
