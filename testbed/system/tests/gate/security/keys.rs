@@ -190,7 +190,7 @@ fn keys_are_made_changed_and_removed() {
 
         host.ok("meta put /keys/all 7");
         assert_says(&host.ok("key ls"), "its record cannot be read");
-        host.ok("key rm all");
+        host.refuses("key rm all", "it is removed, but its exports and access keys cannot be listed");
         assert!(names(&host).is_empty());
     });
 }
