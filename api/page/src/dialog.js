@@ -216,6 +216,8 @@ export function ask({ title, verb, fields, edits, request, destroys, about, afte
       state = isUnsure ? { plan, once, error: task } : { error: task };
       if (task.code === "changed" && form.isConnected) {
         toast(notice("warning", "Nothing was done, because the plan has changed meanwhile. Please read it again."));
+        // A second click must not confirm a plan that nobody has read.
+        typed = "";
         return replan();
       }
       return form.isConnected ? draw() : toast(notice("error", `${title}: `, prose(task.message)));

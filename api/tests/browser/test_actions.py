@@ -96,7 +96,8 @@ def test_a_plan_that_has_gone_stale_is_not_carried_out(page, cluster):
     dialog.get_by_label("To go on, type").fill("stale")
     cluster.call("image resize stale --size 5M")
     agree.click()
-    expect(dialog).to_contain_text("changed by somebody else")
+    expect(dialog).to_contain_text("its last 1MiB are destroyed")
+    expect(agree).to_be_disabled()
     assert cluster.call("image info stale")["disk_bytes"] == 5 * MIB
 
 

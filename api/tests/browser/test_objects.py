@@ -152,6 +152,7 @@ def test_an_upload_is_refused_with_the_reason_or_cancelled(tab, cluster, store):
 @pytest.mark.refused
 def test_a_bucket_that_fills_before_the_click_stays_and_gets_a_new_plan(page, cluster, store):
     open_bucket(page, cluster, store, "filling")
+    button(page, "Settings and access").click()
     dialog = open_dialog(page, "Remove bucket", with_objects="on")
     expect(dialog).to_contain_text("no objects")
 
