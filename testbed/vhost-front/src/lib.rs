@@ -50,7 +50,8 @@ pub const MEMORY_BYTES: usize = LARGE + LARGE_DEPTH as usize * LARGE_SLOT_BYTES;
 const USED_EVENT: usize = AVAILABLE + 4 + 2 * ENTRIES as usize;
 const AVAILABLE_EVENT: usize = USED + 4 + 8 * ENTRIES as usize;
 /// Indirect tables, protocol features, and virtio 1.0.
-const FEATURES: u64 = 1 << 28 | 1 << 30 | 1 << 32;
+const FEATURES: u64 = 1 << 28 | PROTOCOL_FEATURES | 1 << 32;
+const PROTOCOL_FEATURES: u64 = 1 << 30;
 const LOG_ALL: u64 = 1 << 26;
 const EVENT_INDEX: u64 = 1 << 29;
 /// From the virtio specification: kinds of requests, and the status of one that succeeded.
@@ -115,6 +116,8 @@ pub struct Front {
     memory: Mapping,
     kick: File,
     call: File,
+    /// The back end signals errors there.
+    alarm: File,
     /// The back end's record of requests without an answer: its description, and its file.
     pending: Option<(Vec<u8>, OwnedFd)>,
     next_available: u16,
@@ -207,6 +210,7 @@ impl Front {
             memory,
             kick: event()?,
             call: event()?,
+            alarm: event()?,
             pending: None,
             next_available: 0,
             next_used: 0,
@@ -235,13 +239,20 @@ impl Front {
 
     /// Gives the queue to the back end at a socket.
     pub fn connect(&mut self, socket: &Path) -> io::Result<Connection> {
+        let to = self.introduce(socket)?;
+        self.start_queue(&to)?;
+        to.set_enabled(true)?;
+        Ok(to)
+    }
+
+    /// The same, but neither starts nor enables it.
+    pub fn introduce(&mut self, socket: &Path) -> io::Result<Connection> {
         let (channel, theirs) = UnixStream::pair()?;
         let to = Connection { stream: UnixStream::connect(socket)?, channel };
         to.stream.set_read_timeout(Some(LIMIT))?;
         let offered = to.ask_number(Req::GET_FEATURES)?;
-        let features = *self.features.get_or_insert(FEATURES | offered & EVENT_INDEX);
-        let features = if self.is_migrating { features | LOG_ALL } else { features };
-        to.tell(Req::SET_FEATURES, &features.to_le_bytes(), &[])?;
+        self.features.get_or_insert(FEATURES | offered & EVENT_INDEX);
+        self.set_migrating(&to, self.is_migrating)?;
 
         let protocol = Protocol::CONFIG
             | Protocol::INFLIGHT_SHMFD
@@ -263,9 +274,7 @@ impl Front {
         // One region, whose addresses are places in its file.
         to.tell(Req::SET_MEM_TABLE, &words([1, 0, MEMORY_BYTES, 0, 0]), &[self.file.as_fd()])?;
         to.tell(Req::SET_VRING_NUM, &words([entries << 32]), &[])?;
-        to.tell(Req::SET_VRING_ADDR, &words([0, TABLE, USED, AVAILABLE, 0]), &[])?;
-        self.start_queue(&to)?;
-        to.set_enabled(true)?;
+        to.set_addresses(false)?;
         Ok(to)
     }
 
@@ -273,7 +282,7 @@ impl Front {
     /// The memory of large requests is left out.
     pub fn split_memory(&self, to: &Connection) -> io::Result<()> {
         to.ask(Req::GET_MAX_MEM_SLOTS, &[])?;
-        to.tell(Req::REM_MEM_REG, &words([0, 0, MEMORY_BYTES, 0, 0]), &[])?;
+        to.remove_memory()?;
         for at in (0..LARGE).step_by(DATA) {
             to.tell(Req::ADD_MEM_REG, &words([0, at, DATA, at, at]), &[self.file.as_fd()])?;
         }

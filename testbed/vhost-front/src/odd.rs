@@ -18,6 +18,11 @@ impl Front {
         self.offer(4 * slot);
     }
 
+    /// Queues the first slot's request once more.
+    pub fn submit_again(&mut self) {
+        self.offer(0);
+    }
+
     /// Queues a request in the first slot that has the same buffer `count` times. The buffer is `blocks` long, and begins with that
     /// slot's block. Like `submit`, it writes only with a `stamp`.
     pub fn submit_repeated(&mut self, offset: u64, count: usize, blocks: usize, stamp: Option<u64>) {

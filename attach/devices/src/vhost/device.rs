@@ -1,5 +1,6 @@
 //! The disk: the machine's requests become operations of the client library. None of them allocates memory in steady state.
 
+mod queue;
 mod requests;
 mod setup;
 
@@ -8,83 +9,26 @@ use super::channel::Channel;
 use super::guest::Guest;
 use super::pending::Pending;
 use super::request::Buffers;
-use super::ring::{Addresses, Ring, Suppression};
-use crate::device::{Device, Port, Watched};
+use super::ring::{Ring, Suppression};
+use crate::device::{Device, Port};
 use attach_nbd::problem::DenialLog;
 use attach_nbd::space_wait::{SpaceWait, Waiting};
 use drystone::IoDone;
 use placement::serial::SERIAL_BYTES;
+use queue::Queue;
 use requests::Request;
 use std::any::Any;
 use std::collections::VecDeque;
-use std::fs::File;
-use std::io::{Read, Write};
 use std::rc::Rc;
 
 /// Queues of a disk.
 pub const QUEUES: u16 = 8;
 /// Buffers of a queue at most.
 pub const RING_MAX: u32 = 1024;
-/// Requests that wait for room: `Ring::take` gives no more than a ring has entries.
-const WAITING_MAX: usize = QUEUES as usize * RING_MAX as usize;
 /// Requests that begin in one turn, after which the thread's other disks have theirs.
 const TURN_REQUESTS_MAX: usize = 128;
 /// The same in bytes, of which checksums are computed and copies may be made.
 const TURN_BYTES_MAX: u64 = 4 << 20;
-
-/// The eventfd that the machine signals for new requests.
-struct Kick(Watched<File>);
-
-impl Drop for Kick {
-    /// QEMU would take the count for a new kick.
-    fn drop(&mut self) {
-        let _ = self.0.source.read(&mut [0; size_of::<u64>()]);
-    }
-}
-
-/// A queue as QEMU sets it up.
-#[derive(Default)]
-struct Queue {
-    size: u16,
-    at: Addresses,
-    /// How far it has come for QEMU, while it does not work.
-    base: u16,
-    /// By the specification a queue begins disabled. But QEMU before 7.2 enables none, so only a message disables it.
-    is_disabled: bool,
-    /// A request has had no place for its status. Like QEMU's own disk, the queue then takes nothing until it is set up again.
-    is_broken: bool,
-    suppression: Suppression,
-    kick: Option<Kick>,
-    call: Option<File>,
-    ring: Option<Ring>,
-    /// Requests without an answer.
-    in_flight: usize,
-    /// There are answers for which the machine has had no interrupt.
-    answered: bool,
-}
-
-impl Queue {
-    /// Its ring, if requests may be taken from that.
-    fn served_ring(&self) -> Option<&Ring> {
-        self.ring.as_ref().filter(|_| !self.is_disabled && !self.is_broken)
-    }
-
-    fn interrupt(&self) {
-        if let Some(mut call) = self.call.as_ref() {
-            let _ = call.write(&1u64.to_ne_bytes());
-        }
-    }
-
-    /// Looks a working ring up again, after a change of the memory or of its settings. False when it is not there, which ends its work.
-    fn place_ring(&mut self, guest: &Guest) -> bool {
-        let Some(Ring { next_available, next_used, .. }) = self.ring.take() else { return true };
-        let Some(mut ring) = Ring::new(guest, self.size, self.at, self.suppression) else { return false };
-        ring.next_available = next_available;
-        ring.next_used = next_used;
-        self.ring = Some(ring);
-        true
-    }
-}
 
 /// A request that was taken from a queue.
 #[derive(Clone, Copy)]
@@ -101,14 +45,14 @@ pub struct Disk {
     name: String,
     serial: Vec<u8>,
     channel: Option<Channel>,
+    /// The service is about to end.
     is_paused: bool,
-    /// The machine is migrating, so no page may be written without a log.
-    needs_log: bool,
-    has_had_log: bool,
+    /// For the queues that start from now on. A machine cannot choose again while one works.
+    suppression: Suppression,
     guest: Rc<Guest>,
-    /// When the regions that QEMU has removed are unmapped.
-    unmap_ns: Option<u64>,
-    queues: Vec<Queue>,
+    queues: [Queue; QUEUES as usize],
+    /// The queue that comes first in the next turn.
+    first_queue: u16,
     pending: Option<Pending>,
     requests: Vec<Option<Request>>,
     free: Vec<usize>,
@@ -118,9 +62,10 @@ pub struct Disk {
     next_warning_ns: u64,
     /// Bytes of these requests.
     bytes: u64,
-    /// Bytes of those that have begun in this turn, or were refused.
+    /// The requests that have begun in this turn, or were refused, and their bytes.
+    turn_requests: usize,
     turn_bytes: u64,
-    /// Requests that were taken and have not begun: at most `WAITING_MAX`.
+    /// Requests that were taken, and wait for room or for their next part. The rings' entries bound their number.
     waiting: VecDeque<Taken>,
     /// The first of them has found no room, and nothing has ended since.
     is_stalled: bool,
@@ -145,22 +90,17 @@ impl Device for Disk {
             self.waiting.push_back(request);
         }
 
-        self.take_requests();
+        self.turn_requests = 0;
+        self.turn_bytes = 0;
         self.begin_waiting(port);
+        self.take_requests(port);
         self.interrupt();
     }
 
     fn tick(&mut self, port: &mut Port<'_>) {
-        let now_ns = port.now_ns();
         self.is_stalled = false;
-        self.bounce.trim(now_ns);
+        self.bounce.trim(port.now_ns());
         self.announce_size(port);
-
-        if self.unmap_ns.take_if(|due_ns| now_ns >= *due_ns).is_some()
-            && let Err(error) = self.set_memory(self.guest.without_removed())
-        {
-            tracing::warn!(image = self.name, "a queue is no longer served: {error}");
-        }
     }
 
     fn has_work(&mut self) -> bool {
@@ -168,7 +108,7 @@ impl Device for Disk {
     }
 
     fn arm(&mut self) -> bool {
-        !(self.can_begin() || self.can_take() && self.rings().any(|ring| ring.enable_kicks(&self.guest)))
+        !(self.can_begin() || self.can_take() && self.rings().any(Ring::enable_kicks))
     }
 
     fn waiting(&self) -> Waiting {
@@ -188,11 +128,10 @@ impl Disk {
             serial: serial.bytes().chain(std::iter::repeat(0)).take(SERIAL_BYTES).collect(),
             channel: None,
             is_paused: false,
-            needs_log: false,
-            has_had_log: false,
+            suppression: Suppression::default(),
             guest: Rc::default(),
-            unmap_ns: None,
-            queues: (0..QUEUES).map(|_| Queue::default()).collect(),
+            queues: Default::default(),
+            first_queue: 0,
             pending: None,
             requests: Vec::new(),
             free: Vec::new(),
@@ -200,6 +139,7 @@ impl Disk {
             bounce: BouncePool::default(),
             next_warning_ns: 0,
             bytes: 0,
+            turn_requests: 0,
             turn_bytes: 0,
             waiting: VecDeque::new(),
             is_stalled: false,
@@ -209,41 +149,45 @@ impl Disk {
         }
     }
 
+    /// A request stays in its ring until it can begin, so a queue that is to stop has little to wait for.
     fn can_take(&self) -> bool {
-        !self.is_paused && self.waiting.len() < WAITING_MAX
+        !self.is_paused && !self.is_stalled && !self.guest.log.is_missing()
     }
 
     fn can_begin(&self) -> bool {
         !self.is_stalled && !self.waiting.is_empty()
     }
 
-    fn take_requests(&mut self) {
-        for queue in 0..QUEUES {
-            let ring = self.queues[usize::from(queue)].served_ring();
-            let Some(ring) = ring.filter(|ring| ring.has_more()) else { continue };
-            // Kicks stay off while the queue is polled, which spares the machine an exit for each.
-            ring.disable_kicks(&self.guest);
+    fn is_turn_over(&self) -> bool {
+        self.is_stalled || self.turn_requests >= TURN_REQUESTS_MAX || self.turn_bytes >= TURN_BYTES_MAX
+    }
 
-            while self.can_take()
-                && let Some(head) = self.ring(queue).and_then(Ring::take)
-            {
-                if let Some(pending) = &mut self.pending {
-                    pending.begin(queue, head);
-                }
-                self.taken(queue, head);
-            }
+    /// These come before new requests, and in their order, so that short ones cannot starve a long one.
+    fn begin_waiting(&mut self, port: &mut Port<'_>) {
+        while !self.is_turn_over()
+            && let Some(taken) = self.waiting.pop_front()
+        {
+            self.resume(port, taken);
         }
     }
 
-    /// Begins requests in their order until one finds no room, so that short ones cannot starve a long one.
-    fn begin_waiting(&mut self, port: &mut Port<'_>) {
-        self.turn_bytes = 0;
-        for _ in 0..TURN_REQUESTS_MAX {
-            if self.is_stalled || self.turn_bytes >= TURN_BYTES_MAX {
-                break;
+    fn take_requests(&mut self, port: &mut Port<'_>) {
+        if !self.can_take() || self.is_turn_over() {
+            return;
+        }
+
+        for number in (self.first_queue..QUEUES).chain(0..self.first_queue) {
+            let Some(ring) = self.served_ring(number).filter(|ring| ring.has_more()) else { continue };
+            // Kicks stay off while the queue is polled, which spares the machine an exit for each.
+            ring.disable_kicks();
+
+            while let Some(head) = self.served_ring(number).and_then(Ring::peek) {
+                self.take(port, Taken { queue: number, head, done_bytes: 0 });
+                if self.is_turn_over() {
+                    self.first_queue = (number + 1) % QUEUES;
+                    return;
+                }
             }
-            let Some(taken) = self.waiting.pop_front() else { break };
-            self.begin(port, taken);
         }
     }
 
@@ -261,34 +205,7 @@ impl Disk {
         self.queues.iter().filter_map(Queue::served_ring)
     }
 
-    fn ring(&mut self, queue: u16) -> Option<&mut Ring> {
-        self.queues.get_mut(usize::from(queue))?.ring.as_mut()
-    }
-
-    fn taken(&mut self, queue: u16, head: u16) {
-        if let Some(queue) = self.queues.get_mut(usize::from(queue)) {
-            queue.in_flight += 1;
-        }
-        self.waiting.push_back(Taken { queue, head, done_bytes: 0 });
-    }
-
-    /// Gives a request back to the machine, with its result.
-    fn answer(&mut self, taken: Taken, status: u64, result: u8, written: u32) {
-        let Taken { queue: number, head, .. } = taken;
-        let guest = self.guest.clone();
-        guest.write(status, &[result]);
-
-        let Some(queue) = self.queues.get_mut(usize::from(number)) else { return };
-        queue.in_flight = queue.in_flight.saturating_sub(1);
-        let Some(ring) = &mut queue.ring else { return };
-        ring.put(&guest, head, written + 1);
-        if let Some(pending) = &self.pending {
-            pending.ending(number, head);
-            ring.publish(&guest);
-            pending.ended(number, head, ring);
-        } else {
-            ring.publish(&guest);
-        }
-        queue.answered = true;
+    fn served_ring(&self, number: u16) -> Option<&Ring> {
+        self.queues[usize::from(number)].served_ring()
     }
 }

@@ -1,5 +1,6 @@
-//! A virtual machine's memory, and the log of the pages that are written during a migration.
+//! A virtual machine's memory.
 
+use super::log::DirtyLog;
 use super::{VhostError, failed};
 use crate::memory::Mapping;
 use std::cell::Cell;
@@ -8,11 +9,7 @@ use std::ops::Range;
 use std::ptr::NonNull;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 use vhost::vhost_user::message::VhostUserMemoryRegion;
-
-/// Bytes that a bit of the log stands for. The protocol fixes this, whatever the size of the host's pages.
-const PAGE_BYTES: u64 = 4096;
 
 /// Regions that QEMU is told it may add.
 pub const REGIONS_MAX: usize = 512;
@@ -60,7 +57,8 @@ impl Region {
 pub struct Guest {
     /// The newest first.
     regions: Vec<Rc<Region>>,
-    log: Option<Rc<Mapping>>,
+    /// All versions of the memory share it, so that a request is logged in the log that QEMU reads when the request ends.
+    pub log: Rc<DirtyLog>,
 }
 
 impl Guest {
@@ -71,10 +69,12 @@ impl Guest {
 
     /// Adds a region.
     pub fn add(&mut self, region: Region) -> Result<(), VhostError> {
-        // As many again may have been removed a moment ago.
+        // As many again may have been removed a moment ago. Beyond that, the oldest of those makes room.
         if self.regions.len() >= 2 * REGIONS_MAX {
-            return Err(VhostError::Protocol("too many regions of memory"));
+            let oldest = self.regions.iter().rposition(|region| region.removed.get());
+            self.regions.remove(oldest.ok_or(VhostError::Protocol("too many regions of memory"))?);
         }
+
         self.regions.insert(0, Rc::new(region));
         Ok(())
     }
@@ -86,10 +86,10 @@ impl Guest {
         found.inspect(|own| own.removed.set(true)).is_some()
     }
 
-    /// This memory without the regions that were removed.
-    pub fn without_removed(&self) -> Self {
-        let regions = self.regions.iter().filter(|region| !region.removed.get()).cloned().collect();
-        Self { regions, ..self.emptied() }
+    /// This memory without the regions that were removed, if there are any.
+    pub fn without_removed(&self) -> Option<Self> {
+        let regions = Vec::from_iter(self.regions.iter().filter(|region| !region.removed.get()).cloned());
+        (regions.len() < self.regions.len()).then(|| Self { regions, ..self.emptied() })
     }
 
     fn find(&self, at: u64, len: u64, begin: impl Fn(&Region) -> u64) -> Option<NonNull<u8>> {
@@ -141,42 +141,8 @@ impl Guest {
         self.parts(address, from.len(), |to, at, len| {
             // SAFETY: as in `read`.
             unsafe { to.copy_from(from.as_ptr().add(at), len) };
-            self.mark(address + at as u64, len as u64);
+            self.log.mark(address + at as u64, len as u64);
         })
-    }
-
-    /// This memory without a log.
-    pub fn without_log(&self) -> Self {
-        Self { regions: self.regions.clone(), log: None }
-    }
-
-    pub fn has_log(&self) -> bool {
-        self.log.is_some()
-    }
-
-    /// Logs written pages from now on.
-    pub fn log_to(&mut self, log: Mapping) {
-        self.log = Some(Rc::new(log));
-    }
-
-    /// Logs every page as written.
-    pub fn mark_all(&self) {
-        let Some(log) = &self.log else { return };
-        for byte in (0..).map_while(|place| log.at(place, 1)) {
-            // SAFETY: as in `mark`.
-            unsafe { AtomicU8::from_ptr(byte.as_ptr()) }.store(u8::MAX, Ordering::Release);
-        }
-    }
-
-    /// These bytes have been written. The bit is released after them, so QEMU cannot clear it and then copy the old bytes.
-    pub fn mark(&self, address: u64, len: u64) {
-        let Some(log) = self.log.as_ref().filter(|_| len > 0) else { return };
-        for page in address / PAGE_BYTES..=(address + len - 1) / PAGE_BYTES {
-            if let Some(byte) = log.at((page / 8) as usize, 1) {
-                // SAFETY: a byte of the mapping, which QEMU changes atomically, too.
-                unsafe { AtomicU8::from_ptr(byte.as_ptr()) }.fetch_or(1 << (page % 8), Ordering::SeqCst);
-            }
-        }
     }
 }
 
@@ -197,6 +163,7 @@ mod tests {
         assert_eq!(&read, b"cdef");
         assert!(!guest.write(8190, b"abc") && !guest.read(u64::MAX, &mut read));
         assert!(guest.remove(&regions[1]) && !guest.remove(&regions[1]) && guest.read(4095, &mut read));
-        assert!(!guest.without_removed().read(4095, &mut read) && guest.without_removed().read(0, &mut read));
+        let rest = guest.without_removed().unwrap();
+        assert!(!rest.read(4095, &mut read) && rest.read(0, &mut read));
     }
 }

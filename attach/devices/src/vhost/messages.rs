@@ -1,37 +1,26 @@
 //! QEMU's messages, which set a disk up. They are read and answered on its control thread, so a QEMU that hangs holds up no other disk.
 
+use super::VhostError;
+use super::description::{self, Features};
 use super::device::{Disk, QUEUES, RING_MAX};
 use super::guest::{REGIONS_MAX, Region};
+use super::log::Bitmap;
 use super::mappings::Mappings;
 use super::pending::Pending;
-use super::request::SECTOR_BYTES;
-use super::ring::{Addresses, Suppression};
-use super::{VhostError, failed};
+use super::ring::Addresses;
 use crate::control::Installed;
 use crate::device::Port;
-use crate::memory::Mapping;
-use drystone::MAX_IO_BYTES;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::File;
 use std::os::unix::net::UnixStream;
 use vhost::vhost_user::message::*;
 use vhost::vhost_user::{Error, Result, VhostUserBackendReqHandlerMut};
 
-/// Buffers of a request that the machine is told of: with its header and its status, they fit QEMU's default queue of 128.
-const SEGMENTS: u32 = 126;
 /// How often a queue that is to stop is looked at. It adds to the pause of a migration.
 const SETTLE_LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
 
-/// What the disk can do, by the protocol's bits: sizes of blocks and segments, several queues, discards, write-zeroes, buffers that
-/// list buffers, and logging for migrations. Whatever is answered is durable, so there is no flush.
-const FEATURES: u64 =
-    1 << 2 | 1 << 6 | 1 << 10 | 1 << 12 | 1 << 13 | 1 << 14 | LOG_ALL | 1 << 28 | 1 << 30 | 1 << 32;
-/// The bit of a disk that cannot be changed.
-const READ_ONLY: u64 = 1 << 5;
-/// The bit that QEMU sets during a migration.
-const LOG_ALL: u64 = 1 << 26;
-/// The bit of the event index.
-const EVENT_INDEX: u64 = 1 << 29;
+/// The one refusal that leaves the connection open. A guest can cause it, and the disk works as before.
+pub const CONFIG_IS_READ_ONLY: &str = "the disk's settings are the image's";
 
 fn carried(error: VhostError) -> Error {
     Error::ReqHandlerError(std::io::Error::other(error.to_string()))
@@ -64,24 +53,15 @@ impl Handler<'_> {
         self.disk.call(call).map_err(|_| Error::BackendInternalError)
     }
 
-    /// Calls the disk when a queue, or all, have no request in flight, unless QEMU goes: changes may wait for space for any time.
-    fn call_settled<R: Send + 'static>(
-        &self,
-        number: Option<u16>,
-        call: impl FnOnce(&mut Disk, &mut Port<'_>) -> R + Send + 'static,
-    ) -> Result<R> {
-        self.call(|disk, _| disk.pause())?;
-        while !self.call(move |disk, _| disk.is_settled(number))? {
+    /// Waits until a queue has answered all that it took, unless QEMU goes: changes may wait for space for any time.
+    fn drain(&self, number: u16) -> Result<()> {
+        while !self.call(move |disk, _| disk.drain_queue(number))?.map_err(carried)? {
             let mut hangup = [PollFd::new(self.socket, PollFlags::empty())];
             if poll(&mut hangup, Some(&SETTLE_LOOK)) == Ok(1) {
                 return Err(Error::Disconnected);
             }
         }
-
-        self.call(|disk, port| {
-            disk.resume();
-            call(disk, port)
-        })
+        Ok(())
     }
 
     fn map(&mut self, region: &VhostUserMemoryRegion, file: &File) -> Result<Region> {
@@ -89,31 +69,6 @@ impl Handler<'_> {
         let (mapping, range) = region.memory();
         self.mappings.keep(mapping, range);
         Ok(region)
-    }
-
-    /// What a machine reads about its disk.
-    fn config(&self) -> Result<Vec<u8>> {
-        let sectors = self.call(|_, port| port.info())?.map_or(0, |info| info.disk_bytes) / SECTOR_BYTES;
-        let zeroes = (MAX_IO_BYTES / SECTOR_BYTES) as u32;
-        let parts: [&[u8]; 15] = [
-            &sectors.to_le_bytes(),
-            &0u32.to_le_bytes(),
-            &SEGMENTS.to_le_bytes(),
-            &[0; 4],
-            &(SECTOR_BYTES as u32).to_le_bytes(),
-            // Physical blocks of 4096 bytes; 128 KiB lie together.
-            &[3, 0],
-            &8u16.to_le_bytes(),
-            &256u32.to_le_bytes(),
-            &[0, 0],
-            &QUEUES.to_le_bytes(),
-            &zeroes.to_le_bytes(),
-            &1u32.to_le_bytes(),
-            &8u32.to_le_bytes(),
-            &[zeroes.to_le_bytes(), 1u32.to_le_bytes()].concat(),
-            &[1, 0, 0, 0],
-        ];
-        Ok(parts.concat())
     }
 }
 
@@ -128,23 +83,11 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
         Err(Error::InvalidOperation("reset"))
     }
     fn get_features(&mut self) -> Result<u64> {
-        let read_only = if self.is_read_only { READ_ONLY } else { 0 };
-        let event_index = if self.offers_event_index { EVENT_INDEX } else { 0 };
-        Ok(FEATURES | read_only | event_index)
+        Ok(description::offered(self.is_read_only, self.offers_event_index))
     }
     fn set_features(&mut self, features: u64) -> Result<()> {
-        // A machine keeps what an earlier service has offered, so the event index is always accepted.
-        if features & !(self.get_features()? | EVENT_INDEX) != 0 {
-            return Err(Error::InvalidParam);
-        }
-
-        let suppression =
-            if features & EVENT_INDEX == 0 { Suppression::Flags } else { Suppression::EventIndex };
-        self.call(move |disk, port| {
-            disk.set_suppression(suppression);
-            disk.set_needs_log(port, features & LOG_ALL != 0)
-        })?
-        .map_err(carried)
+        let features = Features::accepted(features, self.is_read_only).map_err(carried)?;
+        self.call(move |disk, port| disk.set_features(port, features))?.map_err(carried)
     }
 
     fn set_mem_table(
@@ -179,29 +122,26 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
         let number = queue_number(index)?;
         let log = flags.contains(VhostUserVringAddrFlags::VHOST_VRING_F_LOG).then_some(log);
         let at = Addresses { table: descriptor, available, used, log };
-
-        let is_placed = self.call(move |disk, _| disk.set_addresses(number, at))?.map_err(carried)?;
-        if is_placed { Ok(()) } else { Err(Error::InvalidParam) }
+        self.call(move |disk, _| disk.set_addresses(number, at))?.map_err(carried)
     }
 
     fn set_vring_base(&mut self, index: u32, base: u32) -> Result<()> {
-        // This is only given back. The used ring says how far the machine has come, and `pending` what has no answer.
         let number = queue_number(index)?;
         self.call(move |disk, _| disk.set_base(number, base as u16))?.map_err(carried)
     }
 
     fn get_vring_base(&mut self, index: u32) -> Result<VhostUserVringState> {
         let number = queue_number(index)?;
-        let next = self
-            .call_settled(Some(number), move |disk, port| disk.stop_queue(port, number))?
-            .map_err(carried)?;
+        self.drain(number)?;
+
+        let next = self.call(move |disk, port| disk.stop_queue(port, number))?.map_err(carried)?;
         Ok(VhostUserVringState::new(index, u32::from(next)))
     }
 
     fn set_vring_kick(&mut self, index: u8, fd: Option<File>) -> Result<()> {
         let number = queue_number(index.into())?;
         set_nonblocking(fd.as_ref())?;
-        self.call(move |disk, port| disk.set_kick(port, number, fd))?.map_err(carried)
+        self.call(move |disk, port| disk.start_queue(port, number, fd))?.map_err(carried)
     }
 
     fn set_vring_call(&mut self, index: u8, fd: Option<File>) -> Result<()> {
@@ -210,8 +150,10 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
         self.call(move |disk, _| disk.set_call(number, fd))?.map_err(carried)
     }
 
-    fn set_vring_err(&mut self, _index: u8, _fd: Option<File>) -> Result<()> {
-        Ok(())
+    fn set_vring_err(&mut self, index: u8, fd: Option<File>) -> Result<()> {
+        let number = queue_number(index.into())?;
+        set_nonblocking(fd.as_ref())?;
+        self.call(move |disk, _| disk.set_alarm(number, fd))?.map_err(carried)
     }
 
     fn get_protocol_features(&mut self) -> Result<VhostUserProtocolFeatures> {
@@ -234,7 +176,9 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
     }
 
     fn get_config(&mut self, offset: u32, size: u32, _flags: VhostUserConfigFlags) -> Result<Vec<u8>> {
-        let mut config = self.config()?;
+        let disk_bytes = self.call(|_, port| port.info())?.map_or(0, |info| info.disk_bytes);
+        let mut config = description::config(disk_bytes);
+
         let end = (offset as usize).checked_add(size as usize).ok_or(Error::InvalidParam)?;
         if config.len() < end {
             config.resize(end, 0);
@@ -242,7 +186,7 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
         config.get(offset as usize..end).map(<[u8]>::to_vec).ok_or(Error::InvalidParam)
     }
     fn set_config(&mut self, _offset: u32, _buf: &[u8], _flags: VhostUserConfigFlags) -> Result<()> {
-        Err(Error::InvalidOperation("the disk's settings are the image's"))
+        Err(Error::InvalidOperation(CONFIG_IS_READ_ONLY))
     }
 
     fn get_inflight_fd(&mut self, asked: &VhostUserInflight) -> Result<(VhostUserInflight, File)> {
@@ -262,9 +206,8 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
     }
 
     fn set_log_base(&mut self, log: &VhostUserLog, file: File) -> Result<()> {
-        let log = Mapping::writable(&file, log.mmap_size as usize);
-        let log = log.map_err(failed("map the log of a migration")).map_err(carried)?;
-        self.call_settled(None, |disk, port| disk.set_log(port, log))?.map_err(carried)
+        let bitmap = Bitmap::map(&file, log.mmap_offset, log.mmap_size).map_err(carried)?;
+        self.call(|disk, port| disk.set_log(port, bitmap))?.map_err(carried)
     }
 
     fn set_gpu_socket(&mut self, _socket: vhost::vhost_user::GpuBackend) -> Result<()> {
@@ -288,7 +231,7 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
     }
     fn remove_mem_region(&mut self, region: &VhostUserSingleMemoryRegion) -> Result<()> {
         let region: VhostUserMemoryRegion = **region;
-        self.call(move |disk, port| disk.remove_region(port.now_ns(), &region))?.map_err(carried)
+        self.call(move |disk, _| disk.remove_region(&region))?.map_err(carried)
     }
     fn set_device_state_fd(
         &mut self,

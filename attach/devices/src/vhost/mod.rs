@@ -1,16 +1,19 @@
 //! An image as a disk of a virtual machine over vhost-user-blk: QEMU shares the machine's memory, and requests are taken from
 //! there and answered there, without a socket in between.
 //!
-//! `server` is a connection, and `messages` what QEMU says on it: both run on the disk's control thread. `device` carries out requests
-//! on the I/O thread, and `request` knows their layout.
-//! `ring` is a queue of the machine's, `guest` its memory and the log of what is written to it
-//! during a migration, and `pending` what outlives this process: which requests have no answer yet. `channel` tells QEMU of a
-//! new size. `bounce` has buffers for scattered pages, and `mappings` registers and unmaps the memory.
+//! `server` is a connection, `messages` what QEMU says on it, and `description` what it is told: these run on the disk's control thread.
+//! `device` carries out requests on the I/O thread, and `request` knows their layout. `ring` is a queue of the machine's, `guest` its
+//! memory, `log` what is written to that during a migration, and `pending` what outlives this process: which requests have no answer
+//! yet. `channel` tells QEMU of a new size. `bounce` has buffers for scattered pages, and `mappings` registers and unmaps the memory.
+//!
+//! docs/internals/vhost-user.md has the rules that all of this obeys, each with its test.
 
 mod bounce;
 mod channel;
+mod description;
 mod device;
 mod guest;
+mod log;
 mod mappings;
 mod messages;
 mod pending;
@@ -50,6 +53,9 @@ pub enum VhostError {
     /// QEMU, or the machine, has sent something invalid.
     #[error("the virtual machine breaks the protocol: {0}")]
     Protocol(&'static str),
+    /// A message cannot be read or obeyed.
+    #[error("QEMU's message is refused: {0}")]
+    Message(#[from] vhost::vhost_user::Error),
     /// The I/O thread cannot continue.
     #[error("{0}")]
     Thread(#[from] crate::CallError),

@@ -77,14 +77,19 @@ impl Pending {
         }
     }
 
-    /// A queue begins to work: its requests without an answer, in their order.
-    pub fn resume(&mut self, queue: u16, ring: &Ring) -> Vec<u16> {
+    /// Whether it has an entry for each of this ring's.
+    pub fn fits(&self, ring: &Ring) -> bool {
+        ring.size() <= self.size
+    }
+
+    /// A queue begins to work: its requests without an answer, in their order. `None` if it has not worked with this record before.
+    pub fn resume(&mut self, queue: u16, ring: &Ring) -> Option<Vec<u16>> {
         let load = |number: Option<&AtomicU16>| number.map_or(0, |number| number.load(Ordering::SeqCst));
         if load(self.short(queue, VERSION)) == 0 {
-            Self::store(self.short(queue, VERSION), 1);
             Self::store(self.short(queue, ENTRIES), self.size);
             Self::store(self.short(queue, ANSWERED), ring.used_index());
-            return Vec::new();
+            Self::store(self.short(queue, VERSION), 1);
+            return None;
         }
         if load(self.short(queue, ANSWERED)) != ring.used_index() {
             // The process died between an answer and this note of it.
@@ -96,7 +101,7 @@ impl Pending {
             (0..self.size).filter(|head| load(self.is_open(queue, *head)) & 0xff != 0).collect();
         open.sort_by_key(|head| count(*head));
         self.count = self.count.max(open.last().map_or(0, |head| count(*head) + 1));
-        open
+        Some(open)
     }
 
     /// A request has been taken.

@@ -12,18 +12,20 @@
 
 use super::guest::Guest;
 use std::ptr::NonNull;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU16, Ordering, fence};
+use virtio_bindings::virtio_ring::*;
 
 /// Flags of an entry of the table.
-pub const NEXT: u16 = 1;
-pub const WRITABLE: u16 = 2;
-const INDIRECT: u16 = 4;
+const NEXT: u16 = VRING_DESC_F_NEXT as u16;
+const WRITABLE: u16 = VRING_DESC_F_WRITE as u16;
+const INDIRECT: u16 = VRING_DESC_F_INDIRECT as u16;
 /// A flag of the available ring: the machine wants no interrupts. One of the used ring: we want no kicks.
-const NO_INTERRUPT: u16 = 1;
-const NO_KICK: u16 = 1;
+const NO_INTERRUPT: u16 = VRING_AVAIL_F_NO_INTERRUPT as u16;
+const NO_KICK: u16 = VRING_USED_F_NO_NOTIFY as u16;
 /// Bytes of an entry of the table, and of the used ring.
-const ENTRY_BYTES: u64 = 16;
-const USED_BYTES: u64 = 8;
+const ENTRY_BYTES: u64 = size_of::<vring_desc>() as u64;
+const USED_BYTES: u64 = size_of::<vring_used_elem>() as u64;
 /// Buffers of one request, as for QEMU's own disks. Some of Windows' drivers use more than they are told that they may.
 const SEGMENTS_MAX: usize = 1024;
 
@@ -37,7 +39,7 @@ pub struct Segment {
 }
 
 /// Where a ring's parts are for QEMU.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Addresses {
     pub table: u64,
     pub available: u64,
@@ -56,6 +58,8 @@ pub enum Suppression {
 
 /// A ring that is at work.
 pub struct Ring {
+    /// Keeps the three parts mapped, also if QEMU takes their memory away before the last answer.
+    guest: Rc<Guest>,
     size: u16,
     table: NonNull<u8>,
     available: NonNull<u8>,
@@ -69,18 +73,16 @@ pub struct Ring {
     pub next_used: u16,
 }
 
-// SAFETY: it points into shared memory, which whoever has it keeps mapped.
-unsafe impl Send for Ring {}
-
 impl Ring {
     /// A ring at these addresses; `None` when they are not in the machine's memory, or not aligned.
-    pub fn new(guest: &Guest, size: u16, at: Addresses, suppression: Suppression) -> Option<Self> {
+    pub fn new(guest: &Rc<Guest>, size: u16, at: Addresses, suppression: Suppression) -> Option<Self> {
         let entries = u64::from(size);
         let aligned = at.table.is_multiple_of(ENTRY_BYTES)
             && at.available.is_multiple_of(2)
             && at.used.is_multiple_of(4)
             && size.is_power_of_two();
         let ring = Self {
+            guest: guest.clone(),
             size,
             table: guest.at_user(at.table, entries * ENTRY_BYTES)?,
             available: guest.at_user(at.available, 6 + 2 * entries)?,
@@ -92,6 +94,17 @@ impl Ring {
             next_used: 0,
         };
         aligned.then_some(ring)
+    }
+
+    /// The same ring after a change of the memory or of its addresses, if it is there.
+    pub fn moved(&self, guest: &Rc<Guest>, at: Addresses) -> Option<Self> {
+        let ring = Self::new(guest, self.size, at, self.suppression)?;
+        Some(Self { next_available: self.next_available, next_used: self.next_used, ..ring })
+    }
+
+    /// The number of its entries.
+    pub fn size(&self) -> u16 {
+        self.size
     }
 
     /// A number of one of the rings, by its place in bytes.
@@ -111,22 +124,23 @@ impl Ring {
             && Self::number(self.available, 2).load(Ordering::Acquire) != self.next_available
     }
 
-    /// The first buffer of the next request, by its place in the table.
-    pub fn take(&mut self) -> Option<u16> {
-        if !self.has_more() {
-            return None;
-        }
+    /// The first buffer of the next request, by its place in the table. The request stays in the ring until `take`.
+    pub fn peek(&self) -> Option<u16> {
         let place = 4 + 2 * usize::from(self.next_available % self.size);
+        self.has_more().then(|| Self::number(self.available, place).load(Ordering::Relaxed))
+    }
+
+    /// Takes the request that `peek` has shown.
+    pub fn take(&mut self) {
         self.next_available = self.next_available.wrapping_add(1);
-        Some(Self::number(self.available, place).load(Ordering::Relaxed) % self.size)
     }
 
     /// Asks for a kick with the next request. True when something has come before the machine could know.
-    pub fn enable_kicks(&self, guest: &Guest) -> bool {
+    pub fn enable_kicks(&self) -> bool {
         match self.suppression {
-            Suppression::Flags => self.store_used(guest, 0, 0),
+            Suppression::Flags => self.store_used(0, 0),
             Suppression::EventIndex => {
-                self.store_used(guest, 4 + USED_BYTES * u64::from(self.size), self.next_available);
+                self.store_used(4 + USED_BYTES * u64::from(self.size), self.next_available);
             }
         }
         fence(Ordering::SeqCst);
@@ -134,9 +148,9 @@ impl Ring {
     }
 
     /// Spares the machine its kicks, after a request has come. That request has passed the event index already.
-    pub fn disable_kicks(&self, guest: &Guest) {
+    pub fn disable_kicks(&self) {
         if self.suppression == Suppression::Flags {
-            self.store_used(guest, 0, NO_KICK);
+            self.store_used(0, NO_KICK);
         }
     }
 
@@ -153,57 +167,68 @@ impl Ring {
     }
 
     /// Changes a number of the used ring, behind all that was written before.
-    fn store_used(&self, guest: &Guest, place: u64, value: u16) {
+    fn store_used(&self, place: u64, value: u16) {
         Self::number(self.used, place as usize).store(value, Ordering::Release);
+        self.mark_used(place, 2);
+    }
+
+    fn mark_used(&self, place: u64, len: u64) {
         if let Some(log) = self.log {
-            guest.mark(log + place, 2);
+            self.guest.log.mark(log.saturating_add(place), len);
         }
     }
 
     /// Writes an answer, which the machine sees with `publish`.
-    pub fn put(&mut self, guest: &Guest, head: u16, written: u32) {
+    pub fn put(&mut self, head: u16, written: u32) {
         let place = 4 + USED_BYTES * u64::from(self.next_used % self.size);
         let entry = u64::from(head) | u64::from(written) << 32;
         // SAFETY: an entry of the used ring; two numbers of 32 bits, aligned to those.
         unsafe { self.used.add(place as usize).as_ptr().cast::<u64>().write_unaligned(entry.to_le()) };
         self.next_used = self.next_used.wrapping_add(1);
-        if let Some(log) = self.log {
-            guest.mark(log + place, USED_BYTES);
-        }
+        self.mark_used(place, USED_BYTES);
     }
 
     /// Shows the machine what was answered.
-    pub fn publish(&self, guest: &Guest) {
-        self.store_used(guest, 2, self.next_used);
+    pub fn publish(&self) {
+        self.store_used(2, self.next_used);
     }
 
-    /// Visits the buffers of a request. `None` when the machine has written nonsense.
+    /// Visits the buffers of a request. `None` when its chain leaves its table or the memory, or is too long.
     pub fn segments(&self, guest: &Guest, head: u16, mut visit: impl FnMut(Segment)) -> Option<()> {
-        let (mut entries, mut table, mut at) = (u64::from(self.size), None, u64::from(head));
+        let mut indirect_table = None;
+        let mut entries = u64::from(self.size);
+        let mut at = u64::from(head);
+
+        // One step may lead to an indirect table instead of a buffer.
         for _ in 0..=SEGMENTS_MAX {
             if at >= entries {
                 return None;
             }
-            let entry = match table {
+            let entry = match indirect_table {
                 None => self.entry(at),
                 Some(table) => {
                     let mut entry = [0; ENTRY_BYTES as usize];
                     guest.read(table + at * ENTRY_BYTES, &mut entry).then_some(entry)?
                 }
             };
+
             let [a, b, c, d, e, f, g, h, l0, l1, l2, l3, f0, f1, n0, n1] = entry;
             let address = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-            let (len, flags) = (u32::from_le_bytes([l0, l1, l2, l3]), u16::from_le_bytes([f0, f1]));
-            if flags & INDIRECT != 0 {
-                let len = u64::from(len);
-                if table.is_some() || flags & NEXT != 0 || len == 0 || !len.is_multiple_of(ENTRY_BYTES) {
+            let len = u32::from_le_bytes([l0, l1, l2, l3]);
+            let flags = u16::from_le_bytes([f0, f1]);
+            address.checked_add(len.into())?;
+
+            // Like QEMU's own disks, this ignores the other flags of an entry that names a table, and this flag within a table.
+            if flags & INDIRECT != 0 && indirect_table.is_none() {
+                if !u64::from(len).is_multiple_of(ENTRY_BYTES) {
                     return None;
                 }
-                guest.at(address, len)?;
-                (entries, table, at) = (len / ENTRY_BYTES, Some(address), 0);
+                indirect_table = Some(address);
+                entries = u64::from(len) / ENTRY_BYTES;
+                at = 0;
                 continue;
             }
-            address.checked_add(len.into())?;
+
             visit(Segment { address, len, writable: flags & WRITABLE != 0 });
             if flags & NEXT == 0 {
                 return Some(());

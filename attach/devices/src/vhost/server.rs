@@ -3,7 +3,7 @@
 use super::channel::Channel;
 use super::device::Disk;
 use super::mappings::Mappings;
-use super::messages::Handler;
+use super::messages::{CONFIG_IS_READ_ONLY, Handler};
 use super::{DiskOptions, VhostError, failed};
 use crate::control::{OpenImage, wait_briefly};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -15,6 +15,9 @@ use vhost::vhost_user::{BackendReqHandler, Error};
 
 /// The longest sleep: how long a wish to stop may go unseen.
 const SLEEP_MAX: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
+/// Removed memory stays mapped until QEMU has been silent for this many sleeps. QEMU changes a region by removing it and adding its
+/// parts, one message after the other, while the machine's requests continue, and no message says that it is done.
+const UNMAP_AFTER_SLEEPS: u64 = 8;
 
 /// Why a connection is no longer served.
 enum End {
@@ -64,6 +67,7 @@ fn converse(
     let stream = socket.try_clone().map_err(failed("keep the connection"))?;
     let mut messages = BackendReqHandler::from_stream(stream, handler.clone());
 
+    let mut sleeps = 0;
     while !stop.load(Ordering::Relaxed) {
         if let Err(error) = handler.lock().unwrap_or_else(PoisonError::into_inner).mappings.update() {
             tracing::warn!(
@@ -72,23 +76,24 @@ fn converse(
             );
         }
         if !wait_for_message(socket)? {
+            sleeps += 1;
+            if sleeps == UNMAP_AFTER_SLEEPS {
+                disk.call(|disk, _| disk.unmap_removed())?;
+            }
             continue;
         }
+        sleeps = 0;
 
         if let Some(channel) = Channel::peek(socket) {
             disk.call(|disk, _| disk.set_channel(channel))?;
         }
         match messages.handle_request() {
-            Ok(()) => {}
+            Ok(()) | Err(Error::InvalidOperation(CONFIG_IS_READ_ONLY)) => {}
             Err(Error::Disconnected | Error::SocketBroken(_) | Error::PartialMessage) => {
                 return Ok(End::QemuHasGone);
             }
-            // It was answered as such.
-            Err(Error::ReqHandlerError(error)) => tracing::warn!(name, "QEMU's message is refused: {error}"),
-            Err(error) => {
-                tracing::warn!(name, "QEMU's connection is closed: {error}");
-                return Ok(End::QemuHasGone);
-            }
+            // QEMU would not notice most refusals, or wait for an answer for ever. After a hang-up it sets the disk up again.
+            Err(error) => return Err(error.into()),
         }
     }
 

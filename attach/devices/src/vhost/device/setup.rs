@@ -1,41 +1,27 @@
 //! What QEMU's messages change in a disk, between two of its turns.
 
-use super::{Disk, Kick, QUEUES, Queue};
+use super::queue::{Kick, Queue, State};
+use super::{Disk, QUEUES, Taken};
 use crate::device::Port;
-use crate::memory::Mapping;
 use crate::vhost::channel::Channel;
+use crate::vhost::description::Features;
 use crate::vhost::guest::{Guest, Region};
+use crate::vhost::log::Bitmap;
 use crate::vhost::pending::Pending;
-use crate::vhost::ring::{Addresses, Ring, Suppression};
+use crate::vhost::ring::{Addresses, Ring};
 use crate::vhost::{VhostError, failed};
 use std::fs::File;
 use std::rc::Rc;
 use vhost::vhost_user::message::VhostUserMemoryRegion;
-
-/// How long removed memory stays mapped, in nanoseconds. QEMU changes a region by removing it and adding its parts, one message
-/// after the other, while the machine's requests continue.
-const UNMAP_AFTER_NS: u64 = 2_000_000_000;
-
-const OUTSIDE: VhostError = VhostError::Protocol("a queue outside the memory");
 
 impl Disk {
     fn queue(&mut self, number: u16) -> Result<&mut Queue, VhostError> {
         self.queues.get_mut(usize::from(number)).ok_or(VhostError::Protocol("no such queue"))
     }
 
-    /// Takes no new requests until `resume`.
+    /// Takes no more requests.
     pub fn pause(&mut self) {
         self.is_paused = true;
-    }
-
-    pub fn resume(&mut self) {
-        self.is_paused = false;
-    }
-
-    /// Whether a queue, or all, have answered every request that was taken.
-    pub fn is_settled(&self, number: Option<u16>) -> bool {
-        let is_meant = |at: usize| number.is_none_or(|number| usize::from(number) == at);
-        self.queues.iter().enumerate().all(|(at, queue)| !is_meant(at) || queue.in_flight == 0)
     }
 
     pub fn set_channel(&mut self, channel: Channel) {
@@ -46,17 +32,17 @@ impl Disk {
         self.pending = Some(pending);
     }
 
-    /// For the queues that begin their work from now on. A machine cannot choose anew while one works.
-    pub fn set_suppression(&mut self, suppression: Suppression) {
-        for queue in &mut self.queues {
-            queue.suppression = suppression;
+    /// QEMU sends these at each start of the disk, and when a migration begins or ends.
+    pub fn set_features(&mut self, port: &Port<'_>, features: Features) -> Result<(), VhostError> {
+        self.suppression = features.suppression;
+        self.guest.log.set_wanted(features.is_migrating);
+        if !features.has_protocol_features {
+            for queue in &mut self.queues {
+                queue.is_enabled = true;
+            }
         }
-    }
 
-    /// A migration begins or ends.
-    pub fn set_needs_log(&mut self, port: &Port<'_>, needs_log: bool) -> Result<(), VhostError> {
-        self.needs_log = needs_log;
-        self.start_queues(port)
+        self.open_rings(port)
     }
 
     pub fn set_base(&mut self, number: u16, base: u16) -> Result<(), VhostError> {
@@ -65,8 +51,8 @@ impl Disk {
     }
 
     pub fn set_enabled(&mut self, port: &Port<'_>, number: u16, is_enabled: bool) -> Result<(), VhostError> {
-        self.queue(number)?.is_disabled = !is_enabled;
-        self.start_queue(port, number)
+        self.queue(number)?.is_enabled = is_enabled;
+        self.open_ring(port, number)
     }
 
     pub fn set_queue_size(&mut self, number: u16, size: u16) -> Result<(), VhostError> {
@@ -74,12 +60,13 @@ impl Disk {
         Ok(())
     }
 
-    /// False if a working ring is not there. A migration begins or ends while the queue works: only the log is another one.
-    pub fn set_addresses(&mut self, number: u16, at: Addresses) -> Result<bool, VhostError> {
+    /// When a migration begins or ends, QEMU sends these for a working queue, with or without the address for the log.
+    pub fn set_addresses(&mut self, number: u16, at: Addresses) -> Result<(), VhostError> {
         let guest = self.guest.clone();
         let queue = self.queue(number)?;
-        queue.at = at;
-        Ok(queue.place_ring(&guest))
+        queue.at = Some(at);
+        queue.place_ring(&guest);
+        Ok(())
     }
 
     pub fn set_call(&mut self, number: u16, call: Option<File>) -> Result<(), VhostError> {
@@ -92,54 +79,77 @@ impl Disk {
         Ok(())
     }
 
-    pub fn set_kick(&mut self, port: &Port<'_>, number: u16, kick: Option<File>) -> Result<(), VhostError> {
+    pub fn set_alarm(&mut self, number: u16, alarm: Option<File>) -> Result<(), VhostError> {
+        self.queue(number)?.alarm = alarm;
+        Ok(())
+    }
+
+    /// The message with the descriptor for kicks starts a queue. No kick is waited for.
+    pub fn start_queue(
+        &mut self,
+        port: &Port<'_>,
+        number: u16,
+        kick: Option<File>,
+    ) -> Result<(), VhostError> {
         let kick = kick.map(|kick| port.watch(kick).map(Kick)).transpose();
-        self.queue(number)?.kick = kick.map_err(failed("wait for kicks"))?;
-        self.start_queue(port, number)
-    }
-
-    fn start_queues(&mut self, port: &Port<'_>) -> Result<(), VhostError> {
-        (0..QUEUES).try_for_each(|number| self.start_queue(port, number))
-    }
-
-    /// Begins a queue's work, with what the last connection has left, if it has all that it needs. QEMU sends the log after the kick.
-    fn start_queue(&mut self, port: &Port<'_>, number: u16) -> Result<(), VhostError> {
-        let guest = self.guest.clone();
-        let lacks_log = self.needs_log && !guest.has_log();
         let queue = self.queue(number)?;
-        let is_ready = queue.kick.is_some() && queue.at.table != 0 && !queue.is_disabled && !lacks_log;
-        if queue.ring.is_some() || !is_ready {
+        queue.kick = kick.map_err(failed("wait for kicks"))?;
+        queue.state = State::Started;
+
+        self.open_ring(port, number)
+    }
+
+    fn open_rings(&mut self, port: &Port<'_>) -> Result<(), VhostError> {
+        (0..QUEUES).try_for_each(|number| self.open_ring(port, number))
+    }
+
+    /// Begins a queue's work, with what the last connection has left, once that may have effects.
+    fn open_ring(&mut self, port: &Port<'_>, number: u16) -> Result<(), VhostError> {
+        let queue = &mut self.queues[usize::from(number)];
+        if queue.ring.is_some() || !queue.is_started_and_enabled() || self.guest.log.is_missing() {
             return Ok(());
         }
 
-        let mut ring = Ring::new(&guest, queue.size, queue.at, queue.suppression).ok_or(OUTSIDE)?;
-        ring.next_used = ring.used_index();
-        let open = self.pending.as_mut().map(|pending| pending.resume(number, &ring)).unwrap_or_default();
-        ring.next_available = ring.next_used.wrapping_add(open.len() as u16);
+        let ring = queue.at.and_then(|at| Ring::new(&self.guest, queue.size, at, self.suppression));
+        let mut ring = ring.ok_or(VhostError::Protocol("a queue outside the memory"))?;
+        if self.pending.as_ref().is_some_and(|pending| !pending.fits(&ring)) {
+            return Err(VhostError::Protocol("a queue that is larger than was announced"));
+        }
 
-        let queue = self.queue(number)?;
+        // QEMU does not know what a service took before it died, and gives the number of answers as the base.
+        let open = self.pending.as_mut().and_then(|pending| pending.resume(number, &ring));
+        ring.next_used = ring.used_index();
+        ring.next_available = match &open {
+            Some(open) => ring.next_used.wrapping_add(open.len() as u16),
+            None => queue.base,
+        };
         queue.ring = Some(ring);
+
+        for head in open.into_iter().flatten() {
+            queue.in_flight += 1;
+            self.waiting.push_back(Taken { queue: number, head, done_bytes: 0 });
+        }
         // The last service may have died between an answer and its interrupt.
         queue.answered = true;
-        for head in open {
-            self.taken(number, head);
-        }
+
         self.announce_size(port);
         Ok(())
     }
 
-    /// Ends the work of a queue that has settled, and returns how far it has come.
-    pub fn stop_queue(&mut self, port: &Port<'_>, number: u16) -> Result<u16, VhostError> {
+    /// Has a queue take no more requests, and says whether it has answered all.
+    pub fn drain_queue(&mut self, number: u16) -> Result<bool, VhostError> {
         let queue = self.queue(number)?;
-        queue.kick = None;
-        queue.call = None;
-        queue.is_broken = false;
-        let next = queue.ring.take().map_or(queue.base, |ring| ring.next_available);
-        queue.base = next;
+        queue.state = State::Draining;
+        Ok(queue.in_flight == 0 && !queue.answered)
+    }
+
+    /// Stops a queue that has drained, and returns how far it has come.
+    pub fn stop_queue(&mut self, port: &Port<'_>, number: u16) -> Result<u16, VhostError> {
+        let next = self.queue(number)?.stop();
 
         // QEMU reads the log of a disk that has stopped for the last time, and sends another one with the next start.
-        if self.queues.iter().all(|queue| queue.kick.is_none()) {
-            self.guest = Rc::new(self.guest.without_log());
+        if self.queues.iter().all(|queue| queue.state == State::Stopped) {
+            self.guest.log.forget();
         }
 
         self.announce_size(port);
@@ -149,7 +159,7 @@ impl Disk {
     /// Tells QEMU of a size that it may not know. It listens only while the disk works, and the size may have changed while the disk
     /// did not, or while there was no service.
     pub(super) fn announce_size(&mut self, port: &Port<'_>) {
-        let works = self.ring(0).is_some();
+        let works = self.queues[0].ring.is_some();
         let Some(channel) = &self.channel else { return };
 
         let size_bytes = port.info().filter(|info| works && !info.removed).map(|info| info.disk_bytes);
@@ -158,17 +168,9 @@ impl Disk {
         }
     }
 
-    /// The disk must have settled.
-    pub fn set_log(&mut self, port: &Port<'_>, log: Mapping) -> Result<(), VhostError> {
-        Rc::get_mut(&mut self.guest).ok_or(VhostError::Protocol("the memory is in use"))?.log_to(log);
-
-        // The migration is older than this connection, and QEMU drops the log of a lost connection unread.
-        if self.needs_log && !self.has_had_log {
-            self.guest.mark_all();
-        }
-        self.has_had_log = true;
-
-        self.start_queues(port)
+    pub fn set_log(&mut self, port: &Port<'_>, bitmap: Bitmap) -> Result<(), VhostError> {
+        self.guest.log.replace(bitmap);
+        self.open_rings(port)
     }
 
     pub fn replace_regions(&mut self, regions: Vec<Region>) -> Result<(), VhostError> {
@@ -176,28 +178,33 @@ impl Disk {
         for region in regions {
             guest.add(region)?;
         }
-        self.set_memory(guest)
+        self.set_memory(guest);
+        Ok(())
     }
 
     pub fn add_region(&mut self, region: Region) -> Result<(), VhostError> {
         let mut guest = Guest::clone(&self.guest);
         guest.add(region)?;
-        self.set_memory(guest)
+        self.set_memory(guest);
+        Ok(())
     }
 
-    pub fn remove_region(&mut self, now_ns: u64, region: &VhostUserMemoryRegion) -> Result<(), VhostError> {
-        self.unmap_ns = Some(now_ns + UNMAP_AFTER_NS);
+    /// The region can be used until `unmap_removed`.
+    pub fn remove_region(&mut self, region: &VhostUserMemoryRegion) -> Result<(), VhostError> {
         if self.guest.remove(region) { Ok(()) } else { Err(VhostError::Protocol("no such region of memory")) }
     }
 
-    /// Takes requests from this memory from now on.
-    pub(super) fn set_memory(&mut self, guest: Guest) -> Result<(), VhostError> {
-        let mut are_placed = true;
-        for queue in &mut self.queues {
-            are_placed &= queue.place_ring(&guest);
+    pub fn unmap_removed(&mut self) {
+        if let Some(guest) = self.guest.without_removed() {
+            self.set_memory(guest);
         }
+    }
 
+    /// Takes requests from this memory from now on.
+    fn set_memory(&mut self, guest: Guest) {
         self.guest = Rc::new(guest);
-        if are_placed { Ok(()) } else { Err(OUTSIDE) }
+        for queue in &mut self.queues {
+            queue.place_ring(&self.guest);
+        }
     }
 }

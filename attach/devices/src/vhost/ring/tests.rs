@@ -1,8 +1,8 @@
 //! The event index, seen from a machine. The service's tick would hide a lost kick from tests of whole processes.
 
 use super::*;
-use crate::memory::Mapping;
 use crate::vhost::guest::Region;
+use crate::vhost::log::Bitmap;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -25,7 +25,7 @@ fn file_of(len: u64) -> File {
 }
 
 struct Machine {
-    guest: Guest,
+    guest: Rc<Guest>,
     ring: Ring,
 }
 
@@ -35,6 +35,7 @@ impl Machine {
         let mut guest = Guest::default();
         guest.add(Region::map(&region, &file_of(4 * PAGE)).unwrap()).unwrap();
 
+        let guest = Rc::new(guest);
         let at = Addresses { table: 0, available: AVAILABLE, used: USED, log: Some(USED) };
         let mut ring = Ring::new(&guest, SIZE, at, Suppression::EventIndex).unwrap();
         ring.next_available = START;
@@ -61,11 +62,16 @@ impl Machine {
         self.get(AVAILABLE_EVENT) == entry
     }
 
+    fn take(&mut self) {
+        assert!(self.ring.peek().is_some());
+        self.ring.take();
+    }
+
     /// Has this many requests answered at once, and says whether an interrupt follows.
     fn answer(&mut self, count: u16) -> bool {
         for _ in 0..count {
-            self.ring.put(&self.guest, 0, 0);
-            self.ring.publish(&self.guest);
+            self.ring.put(0, 0);
+            self.ring.publish();
         }
         self.ring.decide_interrupt()
     }
@@ -75,14 +81,14 @@ impl Machine {
 fn only_the_first_request_after_each_sleep_needs_a_kick() {
     let mut machine = Machine::new();
     for _ in 0..3 {
-        assert!(!machine.ring.enable_kicks(&machine.guest));
+        assert!(!machine.ring.enable_kicks());
         assert_eq!([machine.offer(), machine.offer()], [true, false]);
-        machine.ring.disable_kicks(&machine.guest);
+        machine.ring.disable_kicks();
         assert_eq!(machine.get(USED), 0, "the flags stay clear");
 
-        assert!(machine.ring.take().is_some());
-        assert!(machine.ring.enable_kicks(&machine.guest), "a request has come without a kick");
-        assert!(machine.ring.take().is_some());
+        machine.take();
+        assert!(machine.ring.enable_kicks(), "a request has come without a kick");
+        machine.take();
     }
 }
 
@@ -111,10 +117,11 @@ fn a_new_ring_makes_up_for_an_interrupt_that_a_dead_service_owed() {
 
 #[test]
 fn a_migration_learns_that_the_event_index_was_written() {
-    let mut machine = Machine::new();
+    let machine = Machine::new();
     let log = file_of(1);
-    machine.guest.log_to(Mapping::writable(&log, 1).unwrap());
-    machine.ring.enable_kicks(&machine.guest);
+    machine.guest.log.replace(Bitmap::map(&log, 0, 1).unwrap());
+    machine.guest.log.set_wanted(true);
+    machine.ring.enable_kicks();
 
     let mut pages = [0];
     log.read_exact_at(&mut pages, 0).unwrap();
