@@ -305,6 +305,120 @@ fn a_client_that_sends_without_end_is_not_read_on() {
     assert!(memory.done.len() == REQUESTS_MAX && !inbox.is_empty());
 }
 
+/// An image of which some parts fail, at once or later, and are then not carried out.
+struct Faulty {
+    memory: Memory,
+    /// What becomes of the next parts.
+    fates: VecDeque<Fate>,
+    results: VecDeque<(Piece, Result<(), Problem>, Option<IoBuf>)>,
+    has_failed: bool,
+    now_ns: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fate {
+    Done,
+    Refused,
+    Failed,
+    NoSpace,
+}
+
+impl Storage for Faulty {
+    fn size(&self) -> Result<u64, Problem> {
+        self.memory.size()
+    }
+    fn is_read_only(&self) -> bool {
+        false
+    }
+    fn now_ns(&self) -> u64 {
+        self.now_ns
+    }
+    fn has_room(&self, _: usize, _: usize) -> bool {
+        true
+    }
+    fn buffer(&mut self, len: usize) -> Option<IoBuf> {
+        IoBuf::heap(len).ok()
+    }
+    fn submit(&mut self, op: Op, piece: Piece) -> Result<(), Declined> {
+        let problem = match self.fates.pop_front().unwrap_or(Fate::Done) {
+            Fate::Refused => {
+                self.has_failed = true;
+                return Err(Declined::Failed(Problem::Removed));
+            }
+            Fate::Failed => {
+                self.has_failed = true;
+                Problem::Io(client::IoError::Corrupt)
+            }
+            Fate::NoSpace if !matches!(op, Op::Read { .. }) => Problem::NoSpace,
+            Fate::NoSpace | Fate::Done => {
+                self.memory.submit(op, piece)?;
+                self.results.extend(self.memory.done.drain(..).map(|(piece, buf)| (piece, Ok(()), buf)));
+                return Ok(());
+            }
+        };
+
+        let buf = if let Op::Read { buf, .. } | Op::Write { buf, .. } = op { Some(buf) } else { None };
+        self.results.push_back((piece, Err(problem), buf));
+        Ok(())
+    }
+}
+
+/// Sends one request, and returns its one reply.
+fn ask_faulty(storage: &mut Faulty, agreed: Agreed, stream: &[u8], read_bytes: usize) -> Reply {
+    let mut transmission = Transmission::new(agreed);
+    let mut inbox = Inbox::default();
+    let mut out = Outbox::default();
+    inbox.push(IoBuf::copy_of(stream).unwrap());
+
+    while transmission.step(&mut inbox, storage, &mut out) != Progress::Taken || !storage.results.is_empty() {
+        storage.now_ns += 1_000_000_000;
+        if let Some((piece, result, buf)) = storage.results.pop_back() {
+            transmission.done(piece, result, buf, &mut out);
+        }
+    }
+
+    let [reply] = replies(&collect(&mut out), |_| read_bytes).try_into().unwrap();
+    reply
+}
+
+#[test]
+fn success_is_answered_only_when_every_part_was_carried_out() {
+    const FATES: [Fate; 4] = [Fate::Done, Fate::Refused, Fate::Failed, Fate::NoSpace];
+    const ENOSPC: u32 = 28;
+
+    // A write has three parts.
+    let range = PIECE_BYTES - 4096..2 * PIECE_BYTES + 4096;
+    let before = vec![7; 3 * PIECE_BYTES];
+    for (command, byte) in [(0, 7), (1, 9), (4, 0), (6, 0)] {
+        let mut stream = request(command, 0, 1, range.start as u64, range.len() as u32);
+        stream.resize(stream.len() + if command == 1 { range.len() } else { 0 }, byte);
+        let mut after = before.clone();
+        after[range.clone()].fill(byte);
+        let read = if command == 0 { &before[range.clone()] } else { &[] };
+
+        for case in 0..2 * FATES.len().pow(3) {
+            let agreed = if case % 2 == 0 { PLAIN } else { STRUCTURED };
+            let fates = [2, 8, 32].map(|digit| FATES[case / digit % FATES.len()]);
+            let memory = Memory { bytes: before.clone(), ..Memory::new() };
+            let mut storage = Faulty {
+                memory,
+                fates: fates.into(),
+                results: VecDeque::new(),
+                has_failed: false,
+                now_ns: 0,
+            };
+
+            let (_, errno, data) = ask_faulty(&mut storage, agreed, &stream, read.len());
+            let case = format!("command {command}, {fates:?}, structured: {}", agreed.structured);
+            if errno == 0 {
+                assert!(!storage.has_failed && storage.memory.bytes == after && data == read, "{case}");
+            } else {
+                assert!(storage.has_failed || errno == ENOSPC && agreed.structured, "{case}: error {errno}");
+            }
+        }
+    }
+}
+
 /// A large image that takes this many operations, and remembers where it was to be zeroed.
 #[derive(Default)]
 struct Crowded {

@@ -104,6 +104,17 @@ fn resize(host: &Host, device: &Device, bytes: u64) -> Result<(), GuestError> {
     })
 }
 
+/// A write, a discard and write-zeroes each reach their program as an error.
+fn demand_that_changes_fail(device: &Device) -> Result<(), GuestError> {
+    let target = format!("of={}", device.path);
+    let results = [
+        tool("dd", &["if=/dev/urandom", &target, "bs=4k", "count=1", "oflag=direct"]),
+        tool("blkdiscard", &["--force", "--length=4096", &device.path]),
+        tool("blkdiscard", &["--force", "--zeroout", "--length=4096", &device.path]),
+    ];
+    results.into_iter().try_for_each(|result| has(&refused(result)?, &["Input/output error"]))
+}
+
 /// Reads a block, past the page cache.
 fn read(device: &Device, offset: u64) -> Result<String, GuestError> {
     tool(
@@ -131,6 +142,7 @@ pub fn a_mapped_image_is_shrunk_and_removed(context: &Context) -> Result<(), Gue
         // Another image of the same name is nothing to the device.
         nodes.command(&["image", "create", IMAGE, "--pool", POOL, "--size", "16MiB"])?;
         wait_until("reads to fail", || Ok(read(&device, 0).is_err()))?;
+        demand_that_changes_fail(&device)?;
         nodes.command(&["unmap", IMAGE])?;
         has(&nodes.command(&["--json", "map", "ls"])?, &["[]"])?;
     }
