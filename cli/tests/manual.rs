@@ -154,6 +154,22 @@ fn every_guarantee_names_tests_that_exist() {
     }
 }
 
+#[test]
+fn every_rule_of_vhost_user_names_a_test_that_exists() {
+    let mut tests = BTreeSet::new();
+    for folder in ["attach", "testbed"] {
+        functions_in(&root().join(folder), &mut tests);
+    }
+
+    let page = read("docs/internals/vhost-user.md");
+    let rows =
+        [table_rows(&page, "| message | rule | test |"), table_rows(&page, "| way | rule | test |")].concat();
+    assert!(rows.len() > 20);
+    for name in rows.iter().flat_map(|row| row.last().unwrap().split(", ")) {
+        assert!(tests.contains(name.trim_matches('`')), "there is no test {name}");
+    }
+}
+
 /// The tests that each row names.
 fn tests_of_guarantees() -> Vec<Vec<String>> {
     let page = read("docs/start/guarantees.md");

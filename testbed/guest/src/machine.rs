@@ -18,7 +18,7 @@ use support_os::deadline::Deadline;
 /// Longest wait for anything, on a slow machine.
 const LIMIT: Duration = Duration::from_secs(300);
 /// How often it is looked.
-const LOOK: Duration = Duration::from_millis(50);
+const LOOK: Duration = Duration::from_millis(10);
 /// The image, in the pool `p`.
 pub const IMAGE: &str = "vm";
 
@@ -108,7 +108,7 @@ impl Setting {
             dir: dir.into(),
             nodes: 1,
             disks: 1,
-            disk_bytes: 2 << 30,
+            disk_bytes: 4 << 30,
             slices: 1,
             flags: ["--cores", "1", "--cpus", "none"].map(str::to_owned).into(),
             log: "info".into(),
@@ -164,26 +164,38 @@ impl Setting {
 
     /// A virtual machine with the image, this much memory, and further flags.
     pub fn boot(&self, host: &Host, time: u32, memory: &str, flags: &[&str]) -> Result<Machine, GuestError> {
-        let [console, monitor, log] =
-            ["console", "monitor", "log"].map(|file| host.dir.join(format!("{file}{time}")));
         // The disk's flags are pasted into a shell, as a person does it.
         let disk = self.recipe(host, memory)?;
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec \"$0\" \"$@\" {disk}"), "qemu-system-x86_64"]).args(flags);
         command.args(["-accel", "tcg", "-nodefaults", "-display", "none", "-no-reboot"]);
-        command.arg("-serial").arg(format!("file:{}", console.display()));
-        command.arg("-qmp").arg(format!("unix:{},server=on,wait=off", monitor.display()));
-        let log = File::create_new(log).map_err(GuestError::io("make a log"))?;
-        let qemu = start(command.stdout(Stdio::null()).stderr(log))?;
-        let stream = wait_for("QEMU's monitor", || UnixStream::connect(&monitor).ok())?;
-        let mut machine = Machine { qemu, monitor: BufReader::new(stream), console };
-        machine.heard()?;
-        machine.ask(json!({ "execute": "qmp_capabilities" }))?;
-        Ok(machine)
+        Machine::launch(command, &host.dir, time)
     }
 }
 
 impl Machine {
+    /// Starts a QEMU with a monitor. Its console and its log are files in `dir`, with this number in their names.
+    pub fn launch(mut command: Command, dir: &Path, number: u32) -> Result<Self, GuestError> {
+        let [console, monitor, log] =
+            ["console", "monitor", "log"].map(|file| dir.join(format!("{file}{number}")));
+        command.arg("-serial").arg(format!("file:{}", console.display()));
+        command.arg("-qmp").arg(format!("unix:{},server=on,wait=off", monitor.display()));
+        let errors = File::create_new(&log).map_err(GuestError::io("make a log"))?;
+        let mut qemu = start(command.stdout(Stdio::null()).stderr(errors))?;
+
+        let stream = wait_for("QEMU's monitor", || match qemu.0.try_wait() {
+            Ok(Some(status)) => {
+                Some(Err(GuestError::Demand(format!("QEMU has ended with {status}: see {}", log.display()))))
+            }
+            _ => UnixStream::connect(&monitor).ok().map(Ok),
+        })??;
+        stream.set_read_timeout(Some(LIMIT)).map_err(GuestError::io("limit a wait"))?;
+        let mut machine = Self { qemu, monitor: BufReader::new(stream), console };
+        machine.heard()?;
+        machine.ask(json!({ "execute": "qmp_capabilities" }))?;
+        Ok(machine)
+    }
+
     /// The next message of the monitor.
     fn heard(&mut self) -> Result<Value, GuestError> {
         let mut line = String::new();
@@ -203,6 +215,14 @@ impl Machine {
             }
             demand(heard.get("error").is_none(), || format!("{question}: {heard}"))?;
         }
+    }
+
+    /// Waits for the end of its migration.
+    pub fn outcome(&mut self) -> Result<Value, GuestError> {
+        wait_for("a migration", || match self.ask(json!({ "execute": "query-migrate" })) {
+            Ok(now) if !matches!(now["status"].as_str(), Some("completed" | "failed" | "cancelled")) => None,
+            end => Some(end),
+        })?
     }
 
     pub fn said(&self) -> Result<String, GuestError> {

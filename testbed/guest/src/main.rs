@@ -12,6 +12,7 @@
 mod apt;
 mod boot;
 mod debian;
+mod differential;
 mod drives;
 mod error;
 mod follow;
@@ -69,6 +70,8 @@ enum Command {
         #[arg(long)]
         vhost_user: bool,
     },
+    /// Send the same requests to QEMU's own disk and to an image, amid resets, migrations and restarts of the service
+    Differential(differential::Options),
     /// Boot Debian from an image, by NBD and by vhost-user, and try the units of deploy/ under its systemd
     Debian,
     /// A shell in the guest
@@ -115,6 +118,9 @@ fn carry_out(Cli { command, programs }: Cli) -> Result<bool, GuestError> {
         }
         Command::Migrate { times, vhost_user } => {
             with_tools(programs, |tools, cache| migrate::run(tools, cache, times, vhost_user))
+        }
+        Command::Differential(options) => {
+            with_tools(programs, |tools, cache| differential::run(tools, cache, &options))
         }
         Command::Debian => with_tools(programs, debian::run),
         Command::Shell => with_tools(programs, |tools, cache| run::shell(tools, cache).map(|()| true)),

@@ -7,7 +7,7 @@ use crate::inside::pattern::Rng;
 use crate::machine::{IMAGE, Machine, Setting, make_initrd, wait_for};
 use crate::prepare::Tools;
 use cli_output as output;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::path::Path;
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
@@ -131,14 +131,6 @@ pub fn run(tools: &Tools, cache: &Path, times: u32, vhost_user: bool) -> Result<
 }
 
 impl Machine {
-    /// Waits for the end of its migration.
-    fn outcome(&mut self) -> Result<Value, GuestError> {
-        wait_for("a migration", || match self.ask(json!({ "execute": "query-migrate" })) {
-            Ok(now) if !matches!(now["status"].as_str(), Some("completed" | "failed" | "cancelled")) => None,
-            end => Some(end),
-        })?
-    }
-
     /// What the writer or the kernel complain of.
     fn wrong(&self) -> Result<Vec<String>, GuestError> {
         let said = self.said()?;
