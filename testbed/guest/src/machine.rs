@@ -98,6 +98,11 @@ pub fn make_initrd(tools: &Tools, dir: &Path, modules: &[&str], init: &str) -> R
     Ok(dir.join("initrd"))
 }
 
+/// A host is named after its directory.
+fn host_name(dir: &Path) -> String {
+    dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
 impl Setting {
     /// One node with an empty image of this size, in a directory that is created again.
     pub fn new(tools: &Tools, dir: &Path, size: &str, vhost_user: bool) -> Result<Self, GuestError> {
@@ -145,6 +150,11 @@ impl Setting {
         )
     }
 
+    /// Admits a host as the destination of a migration.
+    pub fn admit(&self, host: &Host) -> Result<(), GuestError> {
+        self.command(&["attach", "admit", IMAGE, "--host", &host_name(&host.dir)]).map(drop)
+    }
+
     /// A service, as each host has one.
     pub fn host(&self, dir: &Path) -> Result<Host, GuestError> {
         recreate_dir(dir)?;
@@ -154,7 +164,13 @@ impl Setting {
     pub fn service(&self, dir: &Path) -> Result<Running, GuestError> {
         let log = File::options().create(true).append(true).open(dir.join("attach.log"));
         let log = log.map_err(GuestError::io("open a log"))?;
-        let mut command = Command::new(&self.drystone);
+
+        // Holds and admissions go by the host's name.
+        let mut command = Command::new("unshare");
+        command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        command
+            .args(["--uts", "sh", "-c", "hostname \"$0\" && exec \"$@\"", &host_name(dir)])
+            .arg(&self.drystone);
         command.args(["attach", "-v", "--threads=2", "--socket"]).arg(dir.join("nbd.sock"));
         command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdout(Stdio::null()).stderr(log);
         let service = start(&mut command)?;

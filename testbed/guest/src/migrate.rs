@@ -1,10 +1,10 @@
 //! Live migration: a virtual machine that writes and verifies moves to and fro between two hosts' `drystone attach`, and sometimes
-//! one side is killed on the way, or the service under it. Both hosts are this one: what counts is that each has a service of its
-//! own.
+//! one side is killed on the way, or the service under it. Both hosts are this one: what counts is that each has a name and a service
+//! of its own.
 
 use crate::error::{GuestError, demand};
 use crate::inside::pattern::Rng;
-use crate::machine::{IMAGE, Machine, Setting, make_initrd, wait_for};
+use crate::machine::{Machine, Setting, make_initrd, wait_for};
 use crate::prepare::Tools;
 use cli_output as output;
 use serde_json::json;
@@ -83,7 +83,7 @@ pub fn run(tools: &Tools, cache: &Path, times: u32, vhost_user: bool) -> Result<
                 "migration {time}: the service was killed before, and the machine went on"
             ))?;
         }
-        setting.command(&["attach", "admit", IMAGE])?;
+        setting.admit(&hosts[there])?;
         let address = format!("unix:{}/in{time}", hosts[there].dir.display());
         // As under libvirt, a destination that is to die does not run by itself: the source can go on wherever it dies.
         let dies = time % 6 == 3;

@@ -355,7 +355,7 @@ impl Pair {
         }
         self.migrations_begun += 1;
         self.services[1].revive(&self.setting)?;
-        self.setting.command(&["attach", "admit", IMAGE])?;
+        self.setting.admit(&self.services[1].host)?;
 
         let modules = self.machines[0].modules();
         let flags = ["-incoming", "defer", "-S"];
@@ -367,7 +367,17 @@ impl Pair {
             modules,
             &flags,
         )?;
-        let departures = [self.machines[0].depart()?, self.machines[1].depart()?];
+
+        let own = self.machines[0].depart()?;
+        let image = match self.machines[1].depart() {
+            // QEMU rightly gives up if the service dies while it is asked for a log.
+            Err(_) if self.is_service_in_doubt => {
+                self.machines[1].await_migration("failed")?;
+                self.machines[1].depart()?
+            }
+            departure => departure?,
+        };
+        let departures = [own, image];
         self.migration = Some(Migration { departures, destinations });
         Ok(())
     }
