@@ -4,6 +4,7 @@ use crate::error::{GuestError, demand};
 use crate::machine::{Host, Running, Setting, start, wait_for};
 use demo::fleet::send_signal;
 use rustix::process::{Pid, Signal};
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 pub struct Service {
@@ -52,7 +53,8 @@ impl Service {
         else {
             return Ok(false);
         };
-        let is_killed = std::os::unix::process::ExitStatusExt::signal(&status) == Some(Signal::KILL.as_raw());
+        // A service that has only just started has no handler for SIGTERM yet.
+        let is_killed = [Signal::KILL, Signal::TERM].iter().any(|how| status.signal() == Some(how.as_raw()));
         demand(status.success() || is_killed, || format!("the service has ended with {status}"))?;
 
         self.kills_by_traps += u32::from(self.trap.take().is_some());
