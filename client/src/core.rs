@@ -3,7 +3,6 @@
 use crate::context::ClientContext;
 use crate::control::{Activity, CallId, CallResult, ControlEvent, REJECTED_MS};
 use crate::error::{AdminError, IoError, SubmitError};
-use crate::fence::HoldState;
 use crate::hold::{Holds, is_volume_at_risk};
 use crate::identity::Plane;
 use crate::image::OpenImage;
@@ -197,15 +196,23 @@ impl ClientCore {
     /// Takes no more operations for an image. Those in flight complete and are reported.
     pub fn close(&mut self, env: &mut dyn Env, image: ImageHandle) {
         self.cx.close_image(env, image);
-        self.holds.update_reservations(env, &mut self.cx);
+        self.holds.follow_successors(env, &mut self.cx);
         self.settle(env);
     }
 
     /// Says that a handle's user may come back with its caches. Closing the handle then suspends the hold instead of freeing it, so
-    /// that `reopen` also learns of writers that hold nothing.
+    /// that `reopen` also learns of writers that hold nothing. A successor's admission stays for it.
     pub fn expect_reopening(&mut self, handle: ImageHandle) {
         if let Some(image) = self.cx.io.images.by_handle_mut(handle) {
-            image.leaves_hold = HoldState::Suspended;
+            self.holds.expect_reopening(image);
+        }
+    }
+
+    /// Says that nobody has used a handle that is about to be closed. A migration's admission then stays as the handle has found it.
+    #[doc(hidden)]
+    pub fn spare_admission(&mut self, handle: ImageHandle) {
+        if let Some(image) = self.cx.io.images.by_handle(handle) {
+            self.holds.spare_admission(image.id);
         }
     }
 
@@ -611,7 +618,7 @@ impl ClientCore {
         }
         self.openings.follow_map(env, cx, &mut self.holds);
         if changed.images {
-            self.holds.update_reservations(env, cx);
+            self.holds.follow_successors(env, cx);
         }
     }
 

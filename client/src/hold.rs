@@ -17,6 +17,7 @@
 //! - A handle has at most one acquisition, and that has at most one call in flight.
 //! - An acquisition does not read the record while this client is releasing the same image.
 
+mod admission;
 mod claim;
 mod grace;
 mod lease;
@@ -32,12 +33,13 @@ pub use records::HoldRecords;
 use crate::context::ClientContext;
 use crate::control::{CallId, CallResult};
 use crate::error::{AdminError, IoError};
-use crate::fence::HoldGrant;
+use crate::fence::{HoldGrant, HoldState};
 use crate::image::OpenImage;
 use crate::io::Announced;
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use crate::planted::Bug;
+use admission::UsedAdmissions;
 use claim::{ClaimRuling, Kinship};
 use collections::SortedMap;
 use grace::GracePeriod;
@@ -119,6 +121,7 @@ pub(crate) struct Holds {
     lease: HoldLease,
     releases: Releases,
     reservations: Reservations,
+    admissions: UsedAdmissions,
     grace: GracePeriod,
     is_former: IsFormer,
 }
@@ -131,6 +134,7 @@ impl Holds {
             lease: HoldLease::new(SessionId(0)),
             releases: Releases::default(),
             reservations: Reservations::default(),
+            admissions: UsedAdmissions::default(),
             grace: GracePeriod::default(),
             is_former: Box::new(|_, _| false),
         }
@@ -145,11 +149,29 @@ impl Holds {
     }
 
     pub(crate) fn has_calls(&self) -> bool {
-        !self.calls.is_empty() || self.lease.has_calls() || self.releases.has_calls()
+        !self.calls.is_empty()
+            || self.lease.has_calls()
+            || self.releases.has_calls()
+            || self.admissions.has_calls()
     }
 
     pub(crate) fn is_releasing(&self) -> bool {
-        self.releases.in_flight().next().is_some() || self.reservations.is_cancelling()
+        self.releases.in_flight().next().is_some()
+            || self.reservations.is_cancelling()
+            || self.admissions.has_calls()
+    }
+
+    /// See `ClientCore::expect_reopening`.
+    pub(crate) fn expect_reopening(&mut self, image: &mut OpenImage) {
+        image.leaves_hold = HoldState::Suspended;
+        if image.fence.is_successor() {
+            self.admissions.expect_reopening(image.id);
+        }
+    }
+
+    /// See `ClientCore::spare_admission`.
+    pub(crate) fn spare_admission(&mut self, id: ImageId) {
+        self.admissions.spare(id);
     }
 
     /// What an image has to be claimed for before it can be used in this mode, if anything.
@@ -263,6 +285,7 @@ impl Holds {
         result: &CallResult,
     ) {
         self.reservations.on_reply(call, result);
+        self.admissions.on_reply(env, cx, call, result, &self.is_former);
         if let Some(ticket) = self.calls.remove(&call) {
             self.advance(env, cx, ticket, result);
         } else if let Some(grant) = self.lease.on_reply(env.now(), cx, call, result) {
@@ -281,8 +304,9 @@ impl Holds {
         }
     }
 
-    /// Makes and cancels reservations, as successors come and go.
-    pub(crate) fn update_reservations(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
+    /// Makes and cancels reservations, and ends admissions, as successors come and go.
+    pub(crate) fn follow_successors(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
+        self.admissions.update(env, cx);
         self.reservations.cancel_unused(env, cx);
         if self.reservations.note_missing(cx) {
             let now = env.now();
@@ -336,7 +360,7 @@ impl Holds {
             self.read_records(env, cx, claim);
         }
 
-        self.update_reservations(env, cx);
+        self.follow_successors(env, cx);
         let needs_lease = cx.io.images.grants().next().is_some() || !self.reservations.is_empty();
         if needs_lease && self.lease.is_due(now) {
             self.lease.renew(env, cx, now);
@@ -446,7 +470,9 @@ impl Holds {
         }
 
         match ruling {
-            Ok(ClaimRuling::Change(change)) => {
+            Ok(ClaimRuling::Change(mut change)) => {
+                change.is_private =
+                    cx.io.images.by_handle(claim.handle).is_some_and(|image| image.is_private);
                 self.set_stage(claim, AcquireStage::Leasing(change));
                 let request = self.lease.prepare_request(cx);
                 self.call(env, cx, claim, request);
@@ -459,8 +485,9 @@ impl Holds {
                 if let Some(image) = cx.io.images.by_handle_mut(claim.handle) {
                     image.fence.become_successor(Some(&hold));
                 }
+                self.admissions.add(&records);
                 self.finish(env, cx, claim, Ok(()));
-                self.update_reservations(env, cx);
+                self.follow_successors(env, cx);
             }
             Ok(ClaimRuling::Undecided(hold)) => {
                 if let Some(acquisition) = self.find(claim.ticket).or_bug() {
@@ -500,6 +527,7 @@ impl Holds {
             is_own_sign_of_life: records.is_kept_alive_by(cx.identity.session())
                 && images.rivals(handle).next().is_none(),
             has_grace: is_disk && self.grace.protects(now, &cx.map, records),
+            is_admission_abandoned: records.is_admission_abandoned(&cx.machine(), &self.is_former),
             is_reservation_overdue: self
                 .acquisitions
                 .iter()

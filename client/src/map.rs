@@ -116,8 +116,8 @@ pub(crate) struct ClusterMap {
     holds: SortedMap<ImageId, (StoredHold, Revision)>,
     /// The session behind each sign of life.
     alive: SortedMap<ImageId, String>,
-    /// The hosts that are admitted for migrations, by their keys.
-    admitted: SortedMap<String, String>,
+    /// The hosts that are admitted for migrations, by their keys, each with the revision of its record.
+    admitted: SortedMap<String, (String, Revision)>,
     generations: SortedMap<ImageId, u64>,
     /// Empty unless somebody subscribes to these records.
     suspended: TenantSet,
@@ -171,7 +171,12 @@ impl ClusterMap {
 
     /// The host that is admitted as the destination of an image's migration.
     pub(crate) fn admitted_host(&self, id: ImageId) -> Option<&String> {
-        self.admitted.get(&key::successor(id))
+        self.admitted.get(&key::successor(id)).map(|(host, _)| host)
+    }
+
+    /// When an image's admission was last written.
+    pub(crate) fn admission_revision(&self, id: ImageId) -> Option<Revision> {
+        self.admitted.get(&key::successor(id)).map(|(_, revision)| *revision)
     }
 
     /// See `StoredHold::tenure`.
@@ -363,7 +368,9 @@ impl ClusterMap {
                 None => drop(self.alive.remove(&image)),
             },
             _ if key.ends_with(ADMISSION_SUFFIX) => {
-                update(&mut self.admitted, key.to_owned(), item, |next: Successor, _| next.host)
+                update(&mut self.admitted, key.to_owned(), item, |next: Successor, revision| {
+                    (next.host, revision)
+                })
             }
             _ if self.suspended.apply(SUSPENDED, key, item.is_some()) => {}
             _ if key == NETWORK_VERDICT => {

@@ -30,6 +30,9 @@ pub(crate) struct StoredHold {
     /// leaving a trace for that user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub suspended: bool,
+    /// The holder's handle is private: see `hold`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub private: bool,
 }
 
 impl FromJson for StoredHold {

@@ -168,10 +168,17 @@ pub fn may_hold(
     compares: &[Compare],
     writes: &[Write],
 ) -> bool {
-    let [Compare::ModRevision { key: hold_key, revision }] = compares else { return false };
+    let [Compare::ModRevision { key: hold_key, revision }, others @ ..] = compares else { return false };
     let Some(image) = image_of_key(hold_key).filter(|image| *hold_key == key::hold(*image)) else {
         return false;
     };
+
+    // The destination of a migration also compares the admission that it rewrites.
+    match others {
+        [] => {}
+        [Compare::ModRevision { key, .. }] if *key == key::successor(image) => {}
+        _ => return false,
+    }
 
     let last = view.hold(image).map_or(0, |(number, _)| number.0);
     let numbers = match revision.cmp(&view.hold_revision(image)) {

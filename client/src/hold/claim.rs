@@ -42,7 +42,7 @@ pub(crate) struct HoldClaim {
 }
 
 /// How the last holder is related to the handle that claims the image.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Kinship {
     /// It is this client, and no rival of the handle.
     pub is_self: bool,
@@ -54,6 +54,8 @@ pub(super) struct Kinship {
     pub is_own_sign_of_life: bool,
     /// It may live even without a sign of life: see `grace`.
     pub has_grace: bool,
+    /// This host's admission beside it is abandoned: see `admission`.
+    pub is_admission_abandoned: bool,
     /// Its successor has had the time to reserve the image: see `ReservationWait`.
     pub is_reservation_overdue: bool,
 }
@@ -107,7 +109,8 @@ impl HoldClaim {
         // A live holder on another machine of the same name has not ended, whatever its process ID means here.
         let has_ended =
             kinship.is_former_self && !(records.has_sign_of_life() && last.is_of_other_boot(machine));
-        let is_admitted = records.admits(&machine.host, now);
+        let is_too_late = self.is_new_user && kinship.is_admission_abandoned;
+        let is_admitted = records.admits(&machine.host, now) && !is_too_late;
         let is_next = is_admitted && records.is_admission_fresh();
         let is_reserved = records.is_reserved(hold);
         let is_present_user = self.unbroken_since.is_some() || kinship.is_own_sign_of_life;
@@ -189,7 +192,36 @@ impl HoldClaim {
             number,
             state: if self.purpose == HoldPurpose::Free { HoldState::Free } else { HoldState::Held },
             tenure: last.filter(continues).map_or(Some(number), |last| last.tenure),
+            is_private: false,
             writes,
         }
+    }
+}
+
+impl HoldRecords<'_> {
+    /// How the claim of a new user on `machine` would be refused now, if it shares its hold with nobody. Nothing is claimed.
+    pub fn predict_refusal(
+        &self,
+        machine: &Machine,
+        now: WallMs,
+        has_ended: impl Fn(&str, u32) -> bool,
+    ) -> Option<AdminError> {
+        // The rule looks at neither ticket, handle nor deadline.
+        let claim = HoldClaim {
+            ticket: AdminTicket(0),
+            id: self.id,
+            handle: ImageHandle(0),
+            purpose: HoldPurpose::Take,
+            deadline: Mono(0),
+            unbroken_since: None,
+            former_boot: None,
+            is_new_user: true,
+        };
+        let kinship_of = |hold: &Hold| Kinship {
+            is_former_self: has_ended(&hold.program.host, hold.program.pid),
+            is_admission_abandoned: self.is_admission_abandoned(machine, &has_ended),
+            ..Kinship::default()
+        };
+        claim.rule(self, machine, now, kinship_of).err()
     }
 }

@@ -1,5 +1,6 @@
 //! The keys of one image's hold, and the requests that read and write them.
 
+use super::admission::{HasEnded, StoredAdmission};
 use super::previous_holders::PreviousHolders;
 use crate::context::ClientContext;
 use crate::error::AdminError;
@@ -79,6 +80,25 @@ impl HoldRecords<'_> {
             .then(|| self.refusal_by_destination(&hold))
     }
 
+    /// The refusal of a new user whom the service on `machine` would take for the successor that has abandoned its admission.
+    pub fn refusal_after_failed_migration(
+        &self,
+        machine: &Machine,
+        now: WallMs,
+        has_ended: impl Fn(&str, u32) -> bool,
+    ) -> Option<AdminError> {
+        let is_held_elsewhere = self.hold().ok()?.is_some_and(|last| !last.is_on(machine));
+        if !is_held_elsewhere || !self.is_admission_abandoned(machine, &has_ended) {
+            return None;
+        }
+        self.predict_refusal(machine, now, has_ended)
+    }
+
+    /// The hold, if its user shares it with nobody, as a vhost-user disk and a ublk device do.
+    pub fn private_hold(&self) -> Option<Hold> {
+        self.hold().ok()?.filter(|last| last.private && !last.hold.free).map(|last| last.hold)
+    }
+
     /// Why opening the image on this host could fence another host's user, who may only be silent for a moment. `None` if the image is
     /// free or this host's, or if this host is admitted.
     pub fn refusal_without_takeover(&self, host: &str, now: WallMs) -> Option<AdminError> {
@@ -132,8 +152,23 @@ impl HoldRecords<'_> {
         self.item(&key::successor(self.id))
     }
 
+    pub(super) fn stored_admission(&self) -> Option<StoredAdmission> {
+        serde_json::from_str(&self.admission()?.value).ok()
+    }
+
     pub(super) fn successor(&self) -> Option<Successor> {
-        Successor::from_json(&self.admission()?.value).ok()
+        Some(self.stored_admission()?.successor)
+    }
+
+    pub(super) fn is_admission_abandoned(&self, machine: &Machine, has_ended: HasEnded) -> bool {
+        self.stored_admission().is_some_and(|stored| stored.is_abandoned_on(machine, has_ended))
+    }
+
+    /// When the admission was granted, or written again together with a hold. Its destination's notes do not count.
+    pub(super) fn admission_revision(&self) -> Option<Revision> {
+        let written = self.admission()?.mod_revision;
+        let original = self.stored_admission().and_then(|stored| stored.original_revision());
+        Some(original.filter(|_| written != self.revision()).unwrap_or(written))
     }
 
     pub(super) fn admits(&self, host: &str, now: WallMs) -> bool {
@@ -150,7 +185,7 @@ impl HoldRecords<'_> {
 
     /// Whether nobody has taken the image since the admission was written.
     pub(super) fn is_admission_fresh(&self) -> bool {
-        self.admission().is_some_and(|item| item.mod_revision >= self.revision())
+        self.admission_revision().is_some_and(|revision| revision >= self.revision())
     }
 }
 
@@ -163,6 +198,8 @@ pub(super) struct HoldChange {
     pub state: HoldState,
     /// See `StoredHold::tenure`.
     pub tenure: Option<HoldNumber>,
+    /// See `StoredHold::private`.
+    pub is_private: bool,
     /// Further writes of the same transaction.
     pub writes: Vec<Write>,
 }
@@ -178,6 +215,7 @@ impl HoldChange {
             boot_id: cx.boot_id.clone(),
             tenure,
             suspended: state == HoldState::Suspended,
+            private: self.is_private,
         };
 
         let alive = match state {

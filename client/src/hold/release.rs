@@ -51,8 +51,15 @@ impl Releases {
     #[cold]
     fn start(&mut self, env: &mut dyn Env, cx: &mut ClientContext, unused: UnusedHold) {
         let UnusedHold { id, grant: HoldGrant { number, revision }, state } = unused;
-        let change =
-            HoldChange { id, revision, number, state, tenure: cx.map.tenure(id), writes: Vec::new() };
+        let change = HoldChange {
+            id,
+            revision,
+            number,
+            state,
+            tenure: cx.map.tenure(id),
+            is_private: false,
+            writes: Vec::new(),
+        };
         let request = change.transaction(cx, env.wall());
         // A client that can make no call renews no lease either.
         if let Ok(call) = cx.call(env, request) {

@@ -551,7 +551,11 @@ impl<S: Source> Classifier<'_, S> {
             self.claim(&format!("{hold_key}/was"));
             self.claim(&hold_key);
         } else if let Some(Successor { host, until_ms, .. }) = self.new_value(&successor_key) {
-            self.events.push(image_event("admitted").with("host", host).with("until_ms", until_ms));
+            // The destination notes its progress in the record. That is no new admission.
+            let granted = self.old_value(&successor_key).and_then(granted_admission);
+            if granted.is_none() || granted != self.new_value(&successor_key).and_then(granted_admission) {
+                self.events.push(image_event("admitted").with("host", host).with("until_ms", until_ms));
+            }
             self.claim(&successor_key);
         }
 
@@ -571,4 +575,17 @@ fn is_temporary(snapshot: &Snapshot) -> bool {
 /// `None` if there are no words.
 fn comma_separated(words: impl Iterator<Item = String>) -> Option<String> {
     words.reduce(|list, word| list + "," + &word)
+}
+
+/// The admission that a record stands for: see `client/src/hold/admission.rs`. `None` for one that outlasts its grant or names another
+/// host, which only a new admission may do.
+fn granted_admission(record: serde_json::Value) -> Option<Successor> {
+    let granted = record.pointer("/progress/granted").unwrap_or(&record);
+    let granted: Successor = serde_json::from_value(granted.clone()).ok()?;
+    let present: Successor = serde_json::from_value(record).ok()?;
+
+    let is_within_grant = present.host == granted.host
+        && present.until_ms <= granted.until_ms
+        && present.lasts_ms <= granted.lasts_ms;
+    is_within_grant.then_some(granted)
 }

@@ -268,6 +268,14 @@ fn routine_leaves_no_entry_and_a_take_over_does() {
         "admitted image vm host=h1 until_ms=5",
         vec![put(key::successor(VM), json!({"host": "h1", "until_ms": 5}))],
     );
+    let noted = |host, until_ms| {
+        let progress = json!({"granted": {"host": "h1", "until_ms": 5}});
+        vec![put(key::successor(VM), json!({"host": host, "until_ms": until_ms, "progress": progress}))]
+    };
+    store.logs_raw("", noted("h1", 5));
+    store.logs_raw("", noted("h1", 1));
+    store.logs_raw("admitted image vm host=h1 until_ms=6", noted("h1", 6));
+    store.logs_raw("admitted image vm host=h2 until_ms=5", noted("h2", 5));
     let migration = [
         hold("h1", false),
         vec![delete(key::successor(VM)), put(format!("{}/was", key::hold(VM)), json!([]))],

@@ -100,5 +100,12 @@ fn a_hold_is_only_taken_as_the_library_does_it() {
     }
     assert!(!may_hold(&view, &read_only(), own, &at(VM, now), &[hold(VM, 8, own)]));
     assert!(!may_hold(&view, &user(), own, &[], &[hold(VM, 8, own)]));
+    for (key, is_allowed) in
+        [(key::successor(VM), true), (key::successor(DB), false), (key::image(VM), false)]
+    {
+        let compares =
+            [at(VM, now).to_vec(), vec![Compare::ModRevision { key, revision: Revision(1) }]].concat();
+        assert_eq!(may_hold(&view, &user(), own, &compares, &[hold(VM, 8, own)]), is_allowed);
+    }
     assert!(!may_hold(&view, &user(), own, &at(DB, 0), &[hold(DB, 1, own)]));
 }

@@ -207,12 +207,12 @@ fn an_admission_holds_by_any_clock_until_the_cluster_ends_it() {
     // So the destination's clock is a month ahead of the cluster's.
     [1, CALLER].into_iter().for_each(|id| clocks.set(id, -30));
     clocks.json("attach admit i");
-    drop(destination.open("i", OpenMode::Exclusive).unwrap());
-
-    // The flag takes whole minutes.
     let (mut admin, key) = (clocks.cluster.admin(), key::successor(wire::ImageId(1)));
     let (admission, _) = admin.get::<Successor>(&key).unwrap().unwrap();
     assert_eq!(admission.lasts_ms, Some(3_600_000));
+    drop(destination.open("i", OpenMode::Exclusive).unwrap());
+
+    // The flag takes whole minutes.
     let brief = Successor { until_ms: admission.until_ms - 3_599_000, lasts_ms: Some(1_000), ..admission };
     admin.txn(Vec::new(), vec![Write::Put { key, value: json!(brief).to_string(), lease: None }]).unwrap();
     clocks.wait_for_log("ended the admission of host");

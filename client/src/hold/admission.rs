@@ -1,0 +1,264 @@
+//! An admission serves one migration. If that fails, it must not let the next machine on its host take the image.
+//!
+//! So a successor's client notes in the admission that it has the image open. When the last successor has closed it without a change,
+//! the admission is cut down to a moment, in which a probe may be followed by the machine itself. The cluster then deletes it.
+//!
+//! A service that has stopped or died cannot know whether its machine lives. That admission is *abandoned*: it keeps its lifetime, so
+//! that the machine can come back, but it admits no new user.
+//!
+//! # Invariants
+//!
+//! - A rewrite compares the admission's revision, so it never touches a later admission, and never brings one back.
+//! - A rewrite does not make an admission younger than a hold: see `HoldRecords::admission_revision`.
+
+use super::records::{HoldRecords, put};
+use crate::context::ClientContext;
+use crate::control::{CallId, CallResult};
+use crate::stored_hold::Machine;
+use collections::SortedMap;
+use placement::{Successor, key};
+use reactor::Env;
+use serde::{Deserialize, Serialize};
+use wire::control::{Compare, MetaReply, MetaRequest};
+use wire::{ImageId, Revision};
+
+/// How long an admission outlasts its last successor, in milliseconds.
+const REOPENING_MS: u64 = 10_000;
+
+/// Tells whether the process of a host has ended.
+pub(super) type HasEnded<'a> = &'a dyn Fn(&str, u32) -> bool;
+
+/// What the destination has done with the image.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Stage {
+    Unopened,
+    /// This process has it open for a successor.
+    Open {
+        pid: u32,
+        boot_id: Option<String>,
+    },
+    /// Its service has closed it, and the successor may come back.
+    Interrupted,
+    Closed,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Progress {
+    stage: Stage,
+    /// The admission as it was granted.
+    granted: Successor,
+    /// See `HoldRecords::admission_revision`.
+    revision: Revision,
+    closings: u64,
+}
+
+/// An admission's record, with what only clients read.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredAdmission {
+    #[serde(flatten)]
+    pub successor: Successor,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    progress: Option<Progress>,
+}
+
+impl StoredAdmission {
+    fn stage(&self) -> &Stage {
+        self.progress.as_ref().map_or(&Stage::Unopened, |progress| &progress.stage)
+    }
+
+    fn granted(&self) -> &Successor {
+        self.progress.as_ref().map_or(&self.successor, |progress| &progress.granted)
+    }
+
+    /// The revision that the record had before its destination first rewrote it.
+    pub(super) fn original_revision(&self) -> Option<Revision> {
+        self.progress.as_ref().map(|progress| progress.revision)
+    }
+
+    /// The process that has the image open, if it still runs. `machine` must be the destination.
+    fn live_opener(&self, machine: &Machine, has_ended: HasEnded) -> Option<u32> {
+        let Stage::Open { pid, boot_id } = self.stage() else { return None };
+        let has_rebooted = matches!((boot_id, &machine.boot_id), (Some(then), Some(now)) if then != now);
+        (!has_rebooted && !has_ended(&machine.host, *pid)).then_some(*pid)
+    }
+
+    pub(super) fn is_abandoned_on(&self, machine: &Machine, has_ended: HasEnded) -> bool {
+        let was_in_use = matches!(self.stage(), Stage::Open { .. } | Stage::Interrupted);
+        was_in_use && self.successor.host == machine.host && self.live_opener(machine, has_ended).is_none()
+    }
+
+    fn at_stage(&self, stage: Stage, revision: Revision) -> Self {
+        let granted = self.granted().clone();
+        let mut successor = granted.clone();
+        let mut closings = self.progress.as_ref().map_or(0, |progress| progress.closings);
+
+        // The cluster deletes a record when its date has passed and its countdown has ended, and counts down again for each new date.
+        // This host's clock may be wrong, so the date is taken from before the grant.
+        if stage == Stage::Closed {
+            closings = closings.saturating_add(1);
+            let granted_ms = granted.until_ms.saturating_sub(granted.lasts_ms.unwrap_or(0));
+            successor.until_ms = granted_ms.saturating_sub(closings);
+            successor.lasts_ms = Some(REOPENING_MS);
+        }
+        Self { successor, progress: Some(Progress { stage, granted, revision, closings }) }
+    }
+}
+
+/// What decides whether an admission has to be read again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Situation {
+    has_successor: bool,
+    /// The admission's revision in the map. Another client may have overwritten this one's note.
+    revision: Option<Revision>,
+}
+
+impl Situation {
+    fn of(cx: &ClientContext, id: ImageId) -> Self {
+        let has_successor = cx.io.images.values().any(|image| image.id == id && image.fence.is_successor());
+        Self { has_successor, revision: cx.map.admission_revision(id) }
+    }
+}
+
+/// An admission by which this client has opened an image.
+struct UsedAdmission {
+    granted: Successor,
+    was_unopened: bool,
+    /// Its stage after the last successor.
+    final_stage: Stage,
+    /// The situation at the last read, unless that has to be repeated.
+    checked: Option<Situation>,
+    call: Option<CallId>,
+    /// The call writes the final stage.
+    is_ending: bool,
+}
+
+/// Keeps the records of the admissions that this client uses in step with its successors.
+#[derive(Default)]
+pub(super) struct UsedAdmissions(SortedMap<ImageId, UsedAdmission>);
+
+impl UsedAdmissions {
+    pub(super) fn has_calls(&self) -> bool {
+        self.0.values().any(|used| used.call.is_some())
+    }
+
+    /// A handle has become a successor by the admission in these records.
+    pub(super) fn add(&mut self, records: &HoldRecords) {
+        let Some(stored) = records.stored_admission() else { return };
+        let granted = stored.granted().clone();
+        let earlier = self.0.remove(&records.id).filter(|earlier| earlier.granted == granted);
+        let was_unopened = earlier.map_or(*stored.stage() == Stage::Unopened, |earlier| earlier.was_unopened);
+
+        let used = UsedAdmission {
+            granted,
+            was_unopened,
+            final_stage: Stage::Closed,
+            checked: None,
+            call: None,
+            is_ending: false,
+        };
+        self.0.insert(records.id, used);
+    }
+
+    /// See `ClientCore::expect_reopening`.
+    pub(super) fn expect_reopening(&mut self, id: ImageId) {
+        if let Some(used) = self.0.get_mut(&id) {
+            used.final_stage = Stage::Interrupted;
+        }
+    }
+
+    /// See `ClientCore::spare_admission`.
+    pub(super) fn spare(&mut self, id: ImageId) {
+        if let Some(used) = self.0.get_mut(&id).filter(|used| used.was_unopened) {
+            used.final_stage = Stage::Unopened;
+        }
+    }
+
+    /// Reads the admissions that may have to be rewritten.
+    pub(super) fn update(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
+        for (&id, used) in self.0.iter_mut() {
+            let situation = Situation::of(cx, id);
+            if used.call.is_none() && used.checked != Some(situation) {
+                used.call = cx.call(env, HoldRecords::request(id)).ok();
+                used.checked = used.call.and(Some(situation));
+            }
+        }
+    }
+
+    /// Takes the result of any call, and ignores those of others.
+    pub(super) fn on_reply(
+        &mut self,
+        env: &mut dyn Env,
+        cx: &mut ClientContext,
+        call: CallId,
+        result: &CallResult,
+        has_ended: HasEnded,
+    ) {
+        let Some((&id, used)) = self.0.iter_mut().find(|(_, used)| used.call == Some(call)) else { return };
+        used.call = None;
+
+        let is_finished = match result {
+            Ok(MetaReply::Range { items, .. }) => {
+                used.on_records(env, cx, &HoldRecords { id, items }, has_ended)
+            }
+            Ok(MetaReply::Applied { .. }) => used.is_ending,
+            Ok(MetaReply::CompareFailed { .. }) => false,
+            Err(error) if error.denial().is_none() => {
+                // The next tick tries again.
+                used.checked = None;
+                return;
+            }
+            _ => {
+                tracing::warn!(image = %id, ?result, "the admission of a migration stays until it expires");
+                true
+            }
+        };
+
+        if is_finished {
+            self.0.remove(&id);
+        }
+        self.update(env, cx);
+    }
+}
+
+impl UsedAdmission {
+    /// Rewrites the record if that is needed. Returns whether this client has finished with the admission.
+    fn on_records(
+        &mut self,
+        env: &mut dyn Env,
+        cx: &mut ClientContext,
+        records: &HoldRecords,
+        has_ended: HasEnded,
+    ) -> bool {
+        let stored = records.stored_admission().filter(|stored| *stored.granted() == self.granted);
+        let (Some(stored), Some(item), Some(revision)) =
+            (stored, records.admission(), records.admission_revision())
+        else {
+            return true;
+        };
+
+        let machine = cx.machine();
+        let pid = cx.control.program().pid;
+        let opener = stored.live_opener(&machine, has_ended);
+        self.is_ending = !Situation::of(cx, records.id).has_successor;
+        let stage = if !self.is_ending {
+            if opener.is_some() {
+                return false;
+            }
+            Stage::Open { pid, boot_id: machine.boot_id }
+        } else if opener.is_none_or(|opener| opener == pid) && *stored.stage() != self.final_stage {
+            self.final_stage.clone()
+        } else {
+            return true;
+        };
+
+        let compares = vec![
+            Compare::ModRevision { key: key::hold(records.id), revision: records.revision() },
+            Compare::ModRevision { key: item.key.clone(), revision: item.mod_revision },
+        ];
+        let writes = vec![put(item.key.clone(), &stored.at_stage(stage, revision))];
+        self.call = cx.call(env, MetaRequest::Txn { compares, writes }).ok();
+        self.checked = None;
+        false
+    }
+}
