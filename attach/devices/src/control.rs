@@ -261,6 +261,17 @@ impl OpenImage {
         self.thread.post(move |scope| scope.client.expect_reopening(handle));
     }
 
+    /// See [`ClientCore::is_restricted`].
+    pub fn has_restricted_key(&self) -> bool {
+        self.thread.call(|scope| scope.client.is_restricted()).unwrap_or(false)
+    }
+
+    /// See [`ClientCore::spare_admission`].
+    pub fn spare_admission(&self) {
+        let handle = self.handle;
+        self.thread.post(move |scope| scope.client.spare_admission(handle));
+    }
+
     /// Closes the image, and waits briefly until others can use it. False while operations are still in flight.
     pub fn give_back(&self) -> Result<bool, CallError> {
         self.close();
