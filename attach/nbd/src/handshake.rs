@@ -35,6 +35,8 @@ pub enum Next {
     Reconnect(String),
     /// End the connections of this export's mapped device, and answer the option.
     Release(String),
+    /// Note that nobody has opened this export's mapped device, and answer the option.
+    Unused(String),
     /// Send the answers as they are. All later bytes, in both directions, go through TLS.
     StartTls,
     /// The client uses the image now.
@@ -286,6 +288,7 @@ impl Handshake {
             }
             option::RECONNECT => return Some(Next::Reconnect(String::from_utf8_lossy(data).into_owned())),
             option::RELEASE => return Some(Next::Release(String::from_utf8_lossy(data).into_owned())),
+            option::UNUSED => return Some(Next::Unused(String::from_utf8_lossy(data).into_owned())),
             option::STRUCTURED_REPLY => {
                 self.structured = true;
                 put_answer(out, option, answer::ACK, &[]);

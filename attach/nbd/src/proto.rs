@@ -37,6 +37,8 @@ pub mod option {
     pub const RECONNECT: u32 = u32::from_be_bytes(*b"DRY1");
     /// Drystone's own, with an export's name: the connections of its mapped device are to end, which releases the image.
     pub const RELEASE: u32 = u32::from_be_bytes(*b"DRY2");
+    /// Drystone's own, with an export's name: nobody has opened its mapped device, so `RELEASE` is not to end a migration's admission.
+    pub const UNUSED: u32 = u32::from_be_bytes(*b"DRY3");
 }
 
 /// Answers to options.

@@ -457,6 +457,7 @@ impl Attach {
                 Next::List => return self.list(env, place, Ok(Listing::new())),
                 Next::Reconnect(name) => return self.reconnect(place, &name),
                 Next::Release(name) => return self.release(place, &name),
+                Next::Unused(name) => return self.note_unused(place, &name),
                 Next::Find(lookup) => return self.look_up(env, place, lookup),
                 Next::StartTls => starts_tls = true,
                 Next::End => ended = true,

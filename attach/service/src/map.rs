@@ -356,6 +356,9 @@ impl Directory {
         let mut refusal = None;
         if is_new {
             self.check_service(backend, record)?;
+            if !shares_images(socket) {
+                self.refuse_after_failed_migration(backend, name)?;
+            }
             refusal = self.refusal_of_new_device(backend)?;
         }
 

@@ -224,15 +224,25 @@ def open_export(record: Record) -> socket.socket:
             raise MapError(kind, f"cannot use image '{record['image']}': {text}")
 
 
+def note_unused(record: Record) -> None:
+    """Tells the service that nobody has opened the device, as `drystone map watch` does."""
+    name = record["image"].encode()
+    with connect(record["socket"]) as link:
+        receive(link, 18)
+        link.sendall(struct.pack(">I8s4sI", 3, b"IHAVEOPT", b"DRY3", len(name)) + name)
+        receive(link, 20)
+
+
 class Relay:
     """The process between one device's nbdfuse and the attach service. Its folder has the file `idle` while it is."""
 
     def __init__(self, record: Record) -> None:
         self.record = record
-        #: Guards the three fields below, and is held for a whole request.
+        #: Guards the four fields below, and is held for a whole request.
         self.lock = threading.Lock()
         self.upstream: socket.socket | None = None
         self.has_failed = False
+        self.was_open = False
         self.used_at = time.monotonic()
 
     def take(self) -> None:
@@ -243,10 +253,13 @@ class Relay:
     def release(self) -> None:
         if self.upstream:
             with self.upstream, suppress(OSError):
+                if not self.was_open:
+                    note_unused(self.record)
                 self.upstream.shutdown(socket.SHUT_WR)
                 self.upstream.recv(1)
         self.upstream = None
         self.has_failed = False
+        self.was_open = False
         Path("idle").touch()
 
     def is_releasable(self) -> bool:
@@ -311,6 +324,7 @@ class Relay:
                 if is_busy or (Path("idle").exists() and not self.has_failed):
                     continue
                 if not self.is_releasable():
+                    self.was_open = True
                     self.used_at = time.monotonic()
                     self.reconnect()
                 elif self.has_failed or time.monotonic() - self.used_at > IDLE_AFTER_S:

@@ -78,10 +78,34 @@ impl Attach {
         self.dirty.push_back(place);
     }
 
+    /// A client over TCP is not this host's `drystone map`, and only a unix socket has no port.
+    fn is_local(&mut self, place: u16) -> bool {
+        self.peer(place).is_some_and(|peer| peer.from.port() == 0)
+    }
+
+    /// Answers `option::UNUSED`.
+    pub(super) fn note_unused(&mut self, place: u16, name: &str) {
+        let is_local = self.is_local(place);
+
+        for peer in self.peers.iter().flatten() {
+            if is_local
+                && peer.mapped_export.as_deref() == Some(name)
+                && let Phase::Using { image, .. } = peer.phase
+            {
+                self.client.spare_admission(image);
+            }
+        }
+
+        if let Some(peer) = self.peer(place) {
+            let answer = if is_local { answer::ACK } else { answer::ERR_POLICY };
+            proto::put_answer(&mut peer.out.small, option::UNUSED, answer, &[]);
+        }
+        self.dirty.push_back(place);
+    }
+
     /// Answers `option::RELEASE`. Requests that have come whole are still carried out.
     pub(super) fn release(&mut self, place: u16, name: &str) {
-        // A client over TCP is not this host's `drystone map`, and only a unix socket has no port.
-        let is_local = self.peer(place).is_some_and(|peer| peer.from.port() == 0);
+        let is_local = self.is_local(place);
 
         for (place, peer) in (0..).zip(&mut self.peers) {
             if let Some(peer) = peer

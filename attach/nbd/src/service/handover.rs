@@ -35,7 +35,7 @@ impl Peer {
             let next = handshake.step(&mut self.inbox, &mut self.out.small);
             let route = match &next {
                 Next::Open(name) if handshake.chosen().is_some_and(|(_, uses)| uses) => routes.find(name),
-                Next::Reconnect(name) | Next::Release(name) => routes.find(name),
+                Next::Reconnect(name) | Next::Release(name) | Next::Unused(name) => routes.find(name),
                 _ => return next,
             };
 

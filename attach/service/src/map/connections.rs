@@ -129,14 +129,17 @@ impl<'a> Connections<'a> {
         Ok(())
     }
 
-    /// Has a device release its image that was closed after its requests had made this progress.
-    pub fn release(&mut self, backend: &Backend, seen: Progress) {
+    /// Has a device release its image that was seen closed.
+    pub fn release(&mut self, backend: &Backend, seen: idle::Closed) {
         // A service that was restarted leaves the image held until the device has come back.
         let Some(watched) = self.devices.get_mut(backend).filter(|it| !it.wanted || it.is_refused) else {
             return;
         };
 
-        let released = idle::release(self.connector.store, backend, seen, || {
+        let released = idle::release(self.connector.store, backend, seen.progress, || {
+            if !seen.was_open {
+                export::note_unused(&watched.record.socket, &watched.record.image)?;
+            }
             export::release(&watched.record.socket, &watched.record.image)?;
             watched.close_local();
             watched.wanted = true;

@@ -67,6 +67,12 @@ pub fn release(socket: &Path, image: &str) -> Result<(), MapError> {
     }
 }
 
+/// Tells the service that nobody has opened an image's device. Whatever it answers, the device may be released.
+pub fn note_unused(socket: &Path, image: &str) -> Result<(), MapError> {
+    let answer = ask_option(socket, option::UNUSED, image);
+    answer.map(drop).map_err(|source| MapError::NoService { socket: socket.to_owned(), source })
+}
+
 fn ask(connection: UnixStream, socket: &Path, option: u32, image: &str) -> Result<Export, MapError> {
     let no_service = |source: io::Error| MapError::NoService { socket: socket.to_owned(), source };
     let limit = |limit| connection.set_read_timeout(limit).and_then(|()| connection.set_write_timeout(limit));

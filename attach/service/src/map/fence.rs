@@ -42,6 +42,24 @@ impl Directory {
         Ok(HoldRecords { id, items: &items }.refusal_of_new_user(&machine, WallMs(wall_ms()), has_ended()))
     }
 
+    /// Refuses a new device the admission that an earlier user has left behind. Ask before opening: the attach service would take the
+    /// device for that user.
+    pub(super) fn refuse_after_failed_migration(
+        &mut self,
+        backend: &Backend,
+        name: &str,
+    ) -> Result<(), Error> {
+        let Some(id) = backend.image() else { return Ok(()) };
+        let items = self.cluster.range(&key::hold(id))?;
+        let machine = Machine { host: host_name(), boot_id: boot_id() };
+        let refusal = HoldRecords { id, items: &items }.refusal_after_failed_migration(
+            &machine,
+            WallMs(wall_ms()),
+            has_ended(),
+        );
+        refusal.map_or(Ok(()), |source| Err(refused_use(name, source)))
+    }
+
     /// Refuses an image that another host has not given back, be that host silent or not.
     pub(super) fn refuse_takeover(&mut self, backend: &Backend, name: &str) -> Result<(), Error> {
         let Some(id) = backend.image() else { return Ok(()) };

@@ -26,11 +26,21 @@ const REFUSAL_LIMIT: Duration = Duration::from_secs(10);
 /// How long the store's lock is waited for. Whoever unmaps a ublk device has it, and waits for the thread that calls.
 const LOCK_LIMIT: Duration = Duration::from_secs(1);
 
+/// A device that was seen closed.
+#[derive(Clone, Copy)]
+pub struct Closed {
+    /// What its requests had done before that.
+    pub progress: Progress,
+    /// It was seen open since it took its image. Otherwise the machine of a migration may be still to come, and needs its admission.
+    pub was_open: bool,
+}
+
 /// Finds the devices that can release their images.
 pub struct UnusedDevices {
     /// What the requests of each device did at the last look, and since when that has been so.
     quiet: SortedMap<Device, (Progress, Stopwatch)>,
     open: OpenDevices,
+    seen_open: SortedSet<Device>,
     last_look: Stopwatch,
     has_warned: bool,
 }
@@ -40,17 +50,21 @@ impl UnusedDevices {
         Self {
             quiet: SortedMap::new(),
             open: OpenDevices::default(),
+            seen_open: SortedSet::new(),
             last_look: Stopwatch::start(),
             has_warned: false,
         }
     }
 
-    /// Those of these devices that are closed, with what their requests had done before that was seen.
-    pub fn among(&mut self, devices: impl Iterator<Item = Device>) -> SortedMap<Device, Progress> {
+    /// Those of these devices that are closed.
+    pub fn among(&mut self, devices: impl Iterator<Item = Device>) -> SortedMap<Device, Closed> {
         if self.last_look.elapsed() < LOOK_INTERVAL {
             return SortedMap::new();
         }
         self.last_look = Stopwatch::start();
+
+        let devices = SortedSet::from_iter(devices);
+        self.seen_open.retain(|device| devices.contains(device));
 
         let mut before = std::mem::take(&mut self.quiet);
         for device in devices {
@@ -65,8 +79,14 @@ impl UnusedDevices {
             return SortedMap::new();
         }
 
-        let closed = self.open.closed(due);
-        closed.into_iter().filter_map(|device| Some((device, self.quiet.get(&device)?.0))).collect()
+        let closed = self.open.closed(due.clone());
+        self.seen_open.extend(due.into_iter().filter(|device| !closed.contains(device)));
+
+        let describe = |device: Device| {
+            let (progress, _) = self.quiet.get(&device)?;
+            Some((device, Closed { progress: *progress, was_open: self.seen_open.contains(&device) }))
+        };
+        closed.into_iter().filter_map(describe).collect()
     }
 
     fn sees_all_processes(&mut self) -> bool {
@@ -122,6 +142,7 @@ impl Directory {
             if idleness == Idleness::UntilRequest {
                 self.refuse_takeover(backend, &record.image)?;
             }
+            self.refuse_after_failed_migration(backend, &record.image)?;
             if let Some(source) = self.refusal_of_new_device(backend)? {
                 return Err(refused_use(&record.image, source));
             }

@@ -9,7 +9,7 @@ use super::idle::{self, Refusals};
 use super::monitor::Monitor;
 use super::task::Task;
 use super::threads::ThreadPool;
-use crate::device::{self, Backend, Device, Driver, Progress};
+use crate::device::{self, Backend, Device, Driver};
 use crate::error::MapError;
 use crate::record::{Idleness, Record, Store};
 use crate::threading::Threading;
@@ -89,7 +89,7 @@ struct Server {
     served: Arc<Served>,
     thread: JoinHandle<Result<(), Error>>,
     /// Tells it that its device was closed after the requests had made this progress.
-    unused: Sender<Progress>,
+    unused: Sender<idle::Closed>,
     /// The device has this size, or the driver has refused it.
     told_bytes: u64,
     cluster: ClusterId,
@@ -153,8 +153,8 @@ impl Servers {
         }
     }
 
-    /// Has a device release its image that was closed after its requests had made this progress.
-    pub fn release(&self, backend: &Backend, seen: Progress) {
+    /// Has a device release its image that was seen closed.
+    pub fn release(&self, backend: &Backend, seen: idle::Closed) {
         if let Some(server) = self.running.get(backend) {
             // A server that has ended holds nothing.
             let _ = server.unused.send(seen);
@@ -249,7 +249,7 @@ impl Server {
 
 impl Order {
     /// Serves the image until its device is removed.
-    fn carry_out(&self, served: &Arc<Served>, unused: Receiver<Progress>) -> Result<(), Error> {
+    fn carry_out(&self, served: &Arc<Served>, unused: Receiver<idle::Closed>) -> Result<(), Error> {
         let (sender, ready) = channel();
         std::thread::scope(|scope| {
             // The start reads the partition table, which may hang. Meanwhile the device can still be unmapped.
@@ -283,7 +283,7 @@ impl Order {
         &self,
         served: &Arc<Served>,
         ready: &Sender<Ready>,
-        unused: &Receiver<Progress>,
+        unused: &Receiver<idle::Closed>,
     ) -> Result<(), Error> {
         let Self { store, backend, record, pool, .. } = self;
         let mut image = store.idleness(backend).is_none().then(|| self.open(served)).transpose()?;
@@ -421,7 +421,7 @@ impl Order {
 struct Tending<'a> {
     order: &'a Order,
     served: &'a Served,
-    unused: &'a Receiver<Progress>,
+    unused: &'a Receiver<idle::Closed>,
     refusals: Refusals,
     /// The device has been taken away, to be made again with another size.
     is_withdrawn: bool,
@@ -449,10 +449,10 @@ impl Tending<'_> {
         if idleness == Idleness::Wanted { self.wake(server, idleness) } else { Ok(()) }
     }
 
-    fn release(&self, server: &mut ublk::Server, seen: Progress) -> Result<(), UblkError> {
+    fn release(&self, server: &mut ublk::Server, seen: idle::Closed) -> Result<(), UblkError> {
         let Order { store, backend, record, .. } = self.order;
         let mut image = None;
-        let released = idle::release(store, backend, seen, || {
+        let released = idle::release(store, backend, seen.progress, || {
             image = server.detach().map_err(MapError::Ublk)?;
             Ok(image.is_some())
         });
@@ -461,7 +461,12 @@ impl Tending<'_> {
         }
 
         match image {
-            Some(image) if store.idleness(backend).is_some() => Ok(image.give_back().map(drop)?),
+            Some(image) if store.idleness(backend).is_some() => {
+                if !seen.was_open {
+                    image.spare_admission();
+                }
+                Ok(image.give_back().map(drop)?)
+            }
             Some(image) => server.attach(image),
             None => Ok(()),
         }
