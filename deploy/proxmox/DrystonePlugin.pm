@@ -455,7 +455,12 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
         my $image = existing($cluster, $volname);
         set_backup_group($cluster, $image) if $export !~ /\@/;
         $cluster->call(qw(attach admit), $export) if $is_migrating;
-        return $is_nbd ? try_nbd($cluster, $export) : map_export($cluster, $export);
+        return map_export($cluster, $export) if !$is_nbd;
+
+        try_nbd($cluster, $export);
+        # An admission ends soon after the image was closed, and QEMU may take longer to start.
+        $cluster->call(qw(attach admit), $export) if $is_migrating;
+        return 1;
     });
     return 1;
 }
