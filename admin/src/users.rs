@@ -14,6 +14,9 @@ use std::time::Duration;
 use support_os::deadline::Stopwatch;
 use wire::{ImageId, Layer};
 
+/// How the attach service names itself to the cluster.
+pub const ATTACH_PROGRAM: &str = "drystone attach";
+
 /// How long a client may still be listed after it has closed the image or has exited.
 const CLOSE_GRACE: Duration = Duration::from_secs(1);
 /// How long a client may need to fail over from a node that has stopped answering.

@@ -7,8 +7,10 @@ use crate::data::transfer::TransferOptions;
 use crate::error::Failure;
 use crate::plan::Plan;
 use crate::units::{ByteSize, SizeError};
+use crate::users::ATTACH_PROGRAM;
 use crate::{Error, Kind, users};
 use clap::Args;
+use client::HoldRecords;
 use meta::txn::AdminError;
 use meta::txn::edit::Edit;
 use placement::{Hold, Image, key};
@@ -192,13 +194,27 @@ impl Operation for Resize {
 
         let disk_bytes = ByteSize(resized.disk_bytes());
         if disk_bytes.0 > image.disk_bytes() && context.has_reader() {
-            tell_users_of_growth(context, cluster, &image);
-            tell_holder_of_growth(context, cluster, &image);
+            if let Some(host) = host_of_machine(cluster, &image) {
+                context.note(&format!(
+                    "note: the virtual machine on {host} uses vhost-user, and sees the new size by itself"
+                ));
+            } else {
+                tell_users_of_growth(context, cluster, &image);
+                tell_holder_of_growth(context, cluster, &image);
+            }
         }
 
         let done = format!("image {} now has {}", image.name, disk_bytes.exact());
         Ok(Outcome::new(Resized { disk_bytes, done: done.clone() }, done))
     }
+}
+
+/// The host whose attach service holds the image for a vhost-user disk. This is only for advice, so a failed read is ignored.
+fn host_of_machine(cluster: &mut Cluster, image: &Image) -> Option<String> {
+    let items = cluster.range(&key::hold(image.id)).ok()?;
+    let hold = HoldRecords { id: image.id, items: &items }.private_hold()?;
+    // The other private holds are those of ublk devices, above which QEMU has to be told.
+    (hold.program.program == ATTACH_PROGRAM).then_some(hold.program.host)
 }
 
 /// Says what those who have a grown image open need. The image has grown, so nothing here may fail the command.
@@ -207,7 +223,7 @@ fn tell_users_of_growth(context: &dyn Context, cluster: &mut Cluster, image: &Im
     if let Some(user) = users.of(image.id).next() {
         context.note(&format!(
             "note: the image is open: {}. A running QEMU on NBD has to reconnect, and then needs block_resize \
-             (virsh blockresize) to see the new size: see \"Grow a disk that is in use\" in docs/use/attach.md",
+             (virsh blockresize) to see the new size, while vhost-user needs nothing: see \"Grow a disk that is in use\" in docs/use/attach.md",
             crate::error::DisplayUser(user)
         ));
     }
