@@ -1,6 +1,6 @@
 //! What commands ask a running attach service: how it opens images, and for the vhost-user sockets of this host's images.
 
-pub use crate::protocol::{Description, Socket, SocketError};
+pub use crate::protocol::{Description, Refusal, Socket, SocketError};
 
 use crate::Error;
 use crate::protocol::{LAG_LIMIT, Request, control_socket};
@@ -59,11 +59,24 @@ pub fn list(socket: &Path) -> Result<Vec<Socket>, Error> {
 
 /// Has the service make the vhost-user socket of an image or a protected snapshot, and returns its path when it listens.
 pub fn add(socket: &Path, name: &str) -> Result<PathBuf, Error> {
-    let request = Request::Add { name: name.to_owned() };
+    await_socket(socket, name, &Request::Add { name: name.to_owned(), check: false })
+}
+
+/// As [`add`], and then fails with [`SocketError::Refused`] if a machine that starts now would be refused.
+pub fn add_checked(socket: &Path, name: &str) -> Result<PathBuf, Error> {
+    await_socket(socket, name, &Request::Add { name: name.to_owned(), check: true })
+}
+
+/// The last machine that was refused at a name's socket, unless one has been served there since.
+pub fn last_refusal(socket: &Path, name: &str) -> Result<Option<Refusal>, Error> {
+    ask(socket, &Request::LastRefusal { name: name.to_owned() })
+}
+
+fn await_socket(socket: &Path, name: &str, request: &Request) -> Result<PathBuf, Error> {
     let mut lag = None;
 
     wait_for(CLUSTER_LIMIT, LOOK, |is_late| {
-        let reply = ask(socket, &request).or_else(|error| socket_of_older_service(socket, name, error));
+        let reply = ask(socket, request).or_else(|error| socket_of_older_service(socket, name, error));
         let Err(Error::Socket(error)) = &reply else { return Some(reply) };
 
         let may_pass = match error {

@@ -24,6 +24,13 @@ pub(crate) enum Request {
     /// Records the image if sockets are made on demand. The reply is the socket's path once it listens.
     Add {
         name: String,
+        /// Then fail if a machine that starts now would be refused.
+        #[serde(default)]
+        check: bool,
+    },
+    /// The reply is a [`Refusal`], or null.
+    LastRefusal {
+        name: String,
     },
     Remove {
         name: String,
@@ -53,6 +60,17 @@ pub struct Socket {
     pub used: bool,
     /// It exists because it was asked for, and can be removed.
     pub on_demand: bool,
+}
+
+/// A machine that was refused at a socket.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Refusal {
+    /// Its process, if the service can see it.
+    pub process: Option<u32>,
+    /// The reason.
+    pub why: String,
+    /// When it last tried, in milliseconds since 1970.
+    pub at_ms: u64,
 }
 
 /// Why a socket cannot be had or removed.
@@ -98,6 +116,16 @@ pub enum SocketError {
     /// A virtual machine would not find its disk again after a restart of the service.
     #[error("a program on this host uses '{0}'")]
     InUse(String),
+    /// The socket listens, but a machine that starts now would be refused there.
+    #[error("{why}")]
+    Refused {
+        /// What kind of reason it is.
+        kind: Kind,
+        /// The reason.
+        why: String,
+        /// What helps.
+        hint: Option<String>,
+    },
     /// The service cannot record the image, or does not understand the request.
     #[error("{0}")]
     Failed(String),
@@ -109,6 +137,7 @@ impl SocketError {
             Self::NoService(_) | Self::Pending(_) => Kind::Unreachable,
             Self::NoImage(_) | Self::NoSocket(_) => Kind::NotFound,
             Self::InUse(_) => Kind::InUse,
+            Self::Refused { kind, .. } => *kind,
             Self::NotExclusive | Self::NotOnDemand | Self::NotListed { .. } | Self::NotServable(_) => {
                 Kind::Invalid
             }
@@ -127,6 +156,7 @@ impl SocketError {
             Self::NotServable(_) => "the service's log says if it could not create the socket".into(),
             Self::Pending(_) => "`drystone status` says whether the cluster serves".into(),
             Self::InUse(_) => "stop the virtual machine, or unplug its disk".into(),
+            Self::Refused { hint, .. } => return hint.clone(),
             _ => return None,
         })
     }

@@ -1,7 +1,7 @@
 //! The best way for QEMU on this host to use an image, and why. From the fastest on, the ways are vhost-user, a mapped device, and
 //! QEMU's NBD client. A way is chosen only if its flags need no further command.
 
-use crate::control::SocketError;
+use crate::control::{Refusal, SocketError};
 use crate::device;
 use crate::record::{Record, Store};
 use crate::service::MACHINES;
@@ -11,9 +11,11 @@ use crate::{Error, control, map};
 use admin::Failure;
 use admin::cluster::Contact;
 use admin::context::Context;
+use admin::units::format_elapsed;
 use attach_devices::vhost::QUEUES;
 use meta::txn::last_word;
 use std::path::{Path, PathBuf};
+use support_os::deadline::wall_ms;
 
 /// Requests that QEMU's NBD client keeps in flight on a connection, and it has one for a disk.
 const QEMU_NBD_DEPTH: u32 = 16;
@@ -39,6 +41,30 @@ impl SocketPlace<'_> {
 
         let prepared = self.add(image, &dir, &own);
         (dir, prepared)
+    }
+
+    /// Notes on why a machine that starts now would be refused at the service's socket, and why the last one was. A service that
+    /// cannot be asked gives none: `prepare` has reported that.
+    pub fn refusals(&self, image: &str) -> Vec<String> {
+        let is_own_dir = |service: &&Path| {
+            let own = control::describe(service).ok().and_then(|service| service.vhost_user);
+            own.is_some() && self.dir.is_none_or(|dir| support_os::paths::absolute(dir).ok() == own)
+        };
+        let Some(service) = self.service.filter(|_| self.may_add).filter(is_own_dir) else {
+            return Vec::new();
+        };
+
+        let mut notes = Vec::new();
+        if let Err(error @ Error::Socket(SocketError::Refused { .. })) = control::add_checked(service, image)
+        {
+            notes.push(format!("warning: a machine that starts now is refused: {}", explained(&error)));
+        }
+        if let Ok(Some(Refusal { process, why, at_ms })) = control::last_refusal(service, image) {
+            let process = process.map(|process| format!(" (process {process})")).unwrap_or_default();
+            let ago = format_elapsed(wall_ms().saturating_sub(at_ms) / 1000, "d");
+            notes.push(format!("note: the service refused a machine{process} {ago} ago: {why}"));
+        }
+        notes
     }
 
     fn add(&self, image: &str, dir: &Path, own: &Path) -> Result<(), Error> {
@@ -144,7 +170,10 @@ impl Wish<'_> {
         }
 
         match self.place.prepare(self.image) {
-            (dir, Ok(())) => Ok(Ok(dir)),
+            (dir, Ok(())) => {
+                self.place.refusals(self.image).iter().for_each(|note| context.note(note));
+                Ok(Ok(dir))
+            }
             // An outage does not change the way: QEMU waits for the socket.
             (dir, Err(error @ Error::Socket(SocketError::Pending(_)))) => {
                 context.note(&format!("note: {}", explained(&error)));

@@ -22,7 +22,7 @@ use attach_nbd::limits::ARENA_BYTES;
 use attach_nbd::{Attach, LISTENER};
 use client::{OpenMode, Options, Program};
 use drystone::{Hosting, NodeAddresses};
-use machines::{Machines, Requests, Selection, Setup};
+use machines::{Machines, Refusals, Requests, Selection, Setup};
 use net_rdma::Plan;
 use net_tcp::TcpTransport;
 use pages::{Front, METRICS, PAGES};
@@ -91,7 +91,11 @@ pub(crate) fn failed(error: &CoreError) -> Error {
 
 /// This process, for people who ask who has an image open.
 fn this_program() -> Program {
-    Program { host: support_os::host_name(), pid: std::process::id(), program: "drystone attach".to_owned() }
+    Program {
+        host: support_os::host_name(),
+        pid: std::process::id(),
+        program: admin::users::ATTACH_PROGRAM.to_owned(),
+    }
 }
 
 /// Where the pages of the service at a socket are: beside it.
@@ -258,6 +262,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         addresses: cluster,
         tokens: tokens.for_machines(),
         reclaims,
+        refusals: Refusals::default(),
         hosting: Hosting { transport: choice, ..Hosting::default() }.for_event_fd(),
         threads: threads.for_devices(),
         // No older release has sockets on demand, so an upgrade gives no machine a feature that keeps it from migrating.

@@ -130,7 +130,8 @@ or anywhere, for any host:
   drystone attach admit vm1 --host node2
 
 Then migrate. The virtual machine at the destination has the image with its first write; from then on nothing is written from
-where it came from. If the migration fails before that, nothing has changed.")]
+where it came from. If the migration fails before that, nothing has changed, and the admission ends 10 seconds after the
+destination has closed the image.")]
     Admit(WithConsent<Admit>),
     /// Make this host's NBD clients of a grown image connect again, so that they learn its size
     Reconnect(ReconnectArgs),

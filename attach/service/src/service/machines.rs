@@ -2,11 +2,14 @@
 //! the socket's name does. Of snapshots, which may be thousands, only the protected ones have a socket.
 //!
 //! `offered` knows which images get one, and `sockets` makes them. The same thread answers commands, in `requests`.
+//! `refusals` tells them why a machine is not served.
 
 mod offered;
+mod refusals;
 mod requests;
 mod sockets;
 
+pub use refusals::Refusals;
 pub use requests::Requests;
 
 use super::reclaim::Reclaims;
@@ -14,6 +17,7 @@ use super::tokens::TokenFiles;
 use crate::protocol::{Description, Request, SocketError};
 use crate::record::escaped;
 use crate::{Error, own_image};
+use admin::Kind;
 use attach_devices::vhost::{self, DiskOptions};
 use attach_devices::{IoThreads, OpenImage};
 use attach_nbd::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User};
@@ -21,7 +25,7 @@ use drystone::{Hosting, NodeAddresses, OpenMode};
 use offered::Offered;
 use placement::layers::{self, ImageOptions};
 use placement::serial::SERIAL_LABEL;
-use requests::Reply;
+use requests::{Answer, Reply};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 use sockets::Sockets;
@@ -96,6 +100,7 @@ pub struct Setup {
     pub addresses: NodeAddresses,
     pub tokens: TokenFiles,
     pub reclaims: Reclaims,
+    pub refusals: Refusals,
     pub hosting: Hosting,
     pub threads: IoThreads,
     pub event_index: bool,
@@ -161,19 +166,39 @@ impl Setup {
     }
 
     /// A service has `sockets` if and only if it is exclusive.
-    fn reply(&self, request: Request, sockets: Option<&mut Sockets>) -> Reply {
-        match (request, sockets) {
+    fn reply(&self, request: Request, sockets: Option<&mut Sockets>) -> Answer {
+        Answer::Now(match (request, sockets) {
             (Request::Describe, sockets) => {
                 let vhost_user = sockets.map(|sockets| sockets.dir().to_owned());
                 to_reply(Description { is_exclusive: vhost_user.is_some(), vhost_user })
             }
             (_, None) => Err(SocketError::NotExclusive),
             (Request::List, Some(sockets)) => to_reply(sockets.list()),
-            (Request::Add { name }, Some(sockets)) => to_reply(sockets.add(&name)?),
+            (Request::Add { name, check }, Some(sockets)) => match sockets.add(&name) {
+                Ok(path) if check => return self.check(sockets, name, path),
+                added => added.and_then(to_reply),
+            },
+            (Request::LastRefusal { name }, Some(_)) => to_reply(self.refusals.last(&name)),
             (Request::Remove { name, dry_run }, Some(sockets)) => {
                 sockets.remove(self, &name, dry_run).and_then(to_reply)
             }
+        })
+    }
+
+    /// Answers with the socket's path, unless a machine that starts now would be refused there.
+    fn check(&self, sockets: &Sockets, name: String, path: PathBuf) -> Answer {
+        let rival =
+            sockets.refusal_of_second_machine(&name).or_else(|| self.reclaims.refusal_of_new_machine(&name));
+        if let Some(error) = rival {
+            return Answer::Now(Err(SocketError::Refused {
+                kind: Kind::InUse,
+                why: error.to_string(),
+                hint: None,
+            }));
         }
+
+        let setup = self.clone();
+        Answer::Later(Box::new(move || setup.ask_cluster(&name).and_then(|()| to_reply(path))))
     }
 
     /// Serves a machine until it goes.
@@ -187,6 +212,7 @@ impl Setup {
         match opened.and_then(|image| Ok((serial(&image, name)?, image))) {
             Ok((serial, image)) => {
                 tracing::info!(name, "a virtual machine uses it");
+                self.refusals.take(name);
                 if let Some(token) = image.token {
                     self.tokens.keep(&user, token);
                 }
@@ -200,7 +226,7 @@ impl Setup {
             }
             Err(error) => {
                 let advice = if pid.is_none() && history.token().is_some() { UNFENCE_ADVICE } else { "" };
-                tracing::warn!("a virtual machine is refused: {error}{advice}");
+                self.refusals.note(name, pid, format!("{error}{advice}"));
             }
         }
     }

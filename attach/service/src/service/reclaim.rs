@@ -36,6 +36,19 @@ impl Reclaim {
     fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed) && self.former.is_away()
     }
+
+    fn keeps(&self, image: &str) -> bool {
+        self.former.user.image == image && !self.thread.is_finished() && !self.is_lost()
+    }
+
+    /// What other machines are told.
+    fn refusal(&self) -> Error {
+        let FormerUser { user, process, .. } = &*self.former;
+        let why = format!(
+            "process {process} of this host has had it since before the service's restart, and still runs"
+        );
+        Error::refused(format!("use image '{}'", user.image), why)
+    }
 }
 
 /// The holds for all programs that have not come back. Clones share them.
@@ -77,6 +90,11 @@ impl Reclaims {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// How `hand_over` would refuse a new machine.
+    pub fn refusal_of_new_machine(&self, image: &str) -> Option<Error> {
+        self.lock().iter().find(|reclaim| reclaim.keeps(image)).map(Reclaim::refusal)
+    }
+
     /// Gives a machine the image that is held for it, so that no other host can take it in between. Without one, the machine has to
     /// open the image itself. Fails if the image is held for another program.
     pub fn hand_over(&self, user: &User) -> Result<Option<OpenImage>, Error> {
@@ -87,16 +105,8 @@ impl Reclaims {
             return Err(Error::refused(format!("use image '{}'", user.image), why));
         }
 
-        let is_rival = |reclaim: &&Reclaim| {
-            let other = &reclaim.former.user;
-            other.image == user.image && other != user && !reclaim.is_lost()
-        };
-        if let Some(rival) = reclaims.iter().find(is_rival) {
-            let why = format!(
-                "process {} of this host has had it since before the service's restart, and still runs",
-                rival.former.process
-            );
-            return Err(Error::refused(format!("use image '{}'", user.image), why));
+        if let Some(rival) = reclaims.iter().find(|it| it.keeps(&user.image) && it.former.user != *user) {
+            return Err(rival.refusal());
         }
 
         let own = reclaims.extract_if(.., |reclaim| reclaim.former.user == *user).next();

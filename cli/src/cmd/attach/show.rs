@@ -20,7 +20,8 @@ use std::path::PathBuf;
   qemu-img info \"$(drystone attach show vm1 --for nbd)\"
 
 Without --for it prints flags for the fastest way that this host's QEMU, kernel and service allow, and says why on standard error.
-For vhost-user it asks the service for the image's socket, as `drystone attach socket add` does.")]
+For vhost-user it asks the service for the image's socket, as `drystone attach socket add` does. If QEMU ends with
+\"Protocol error\", run this again: it says why the machine was refused.")]
 pub struct ShowArgs {
     /// The image's name, or IMAGE@SNAPSHOT
     pub image: String,
@@ -186,7 +187,10 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
 /// The directory of the image's vhost-user socket. The text may be meant for later, so a socket that cannot be had is only noted.
 fn socket_dir(global: &Global, args: &ShowArgs, image: &str) -> PathBuf {
     let (dir, prepared) = args.place().prepare(image);
-    global.remark(prepared.err().map(|error| format!("note: {}", recipe::explained(&error))));
+    match prepared {
+        Ok(()) => global.remark(args.place().refusals(image)),
+        Err(error) => global.remark([format!("note: {}", recipe::explained(&error))]),
+    }
     dir
 }
 

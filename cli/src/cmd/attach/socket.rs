@@ -5,7 +5,7 @@ use admin::plan::Plan;
 use attach_service::snippets::names;
 use attach_service::{Error, control};
 use clap::{Args, Subcommand};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// What is done with the sockets.
 #[derive(Subcommand, Debug)]
@@ -16,7 +16,14 @@ pub enum SocketCommand {
 
 `drystone attach show` and the libvirt hook do this by themselves. The sockets stay through restarts, until the image is removed or
 renamed. They do not hold the image.")]
-    Add(ImageArgs),
+    Add {
+        /// Which image.
+        #[command(flatten)]
+        args: ImageArgs,
+        /// Then fail, with the reason, if a machine that starts now would be refused
+        #[arg(long, conflicts_with = "dry_run")]
+        check: bool,
+    },
     /// Remove the sockets of an image that no program on this host uses
     #[command(after_help = "Example:
   drystone attach socket rm vm1")]
@@ -47,7 +54,9 @@ pub struct ImageArgs {
 /// Runs the command.
 pub fn run(global: &Global, command: &SocketCommand) -> Result<(), Error> {
     match command {
-        SocketCommand::Add(args) => add(global, args),
+        SocketCommand::Add { args, check } => {
+            add(global, args, if *check { control::add_checked } else { control::add })
+        }
         SocketCommand::Rm(args) => remove(global, args),
         SocketCommand::Ls { socket } => {
             let sockets = control::list(socket)?;
@@ -56,7 +65,11 @@ pub fn run(global: &Global, command: &SocketCommand) -> Result<(), Error> {
     }
 }
 
-fn add(global: &Global, args: &ImageArgs) -> Result<(), Error> {
+fn add(
+    global: &Global,
+    args: &ImageArgs,
+    request: fn(&Path, &str) -> Result<PathBuf, Error>,
+) -> Result<(), Error> {
     let image = &super::without_pool(global, &args.image)?;
     names::check(&global.contact(), image, true, global)?;
 
@@ -66,7 +79,7 @@ fn add(global: &Global, args: &ImageArgs) -> Result<(), Error> {
         return Ok(global.show_plan(&Plan::with(format!("add the socket of {image}"), [effect]))?);
     }
 
-    let path = control::add(&args.socket, image)?.display().to_string();
+    let path = request(&args.socket, image)?.display().to_string();
     Ok(global.either(&serde_json::json!({ "image": image, "path": path }), &path)?)
 }
 

@@ -12,6 +12,7 @@ use placement::layers::Snapshot;
 use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Pid;
+use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -19,10 +20,22 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use support_os::process::spawn_thread;
 
+/// Sockets on demand that stay after their images have gone. The oldest is removed first.
+const ORPHANS_MAX: usize = 256;
+
 struct ImageSocket {
     name: String,
     listener: UnixListener,
     _claimed: Claimed,
+}
+
+impl ImageSocket {
+    /// Closes the connection of a machine, if one waits. QEMU ends then, unless it runs already.
+    fn refuse(&self, setup: &Setup, why: impl FnOnce() -> Error) {
+        if let Ok((stream, _)) = self.listener.accept() {
+            setup.refusals.note(&self.name, net_tcp::peer_process(&stream), why().to_string());
+        }
+    }
 }
 
 /// A connection, with its control thread.
@@ -32,8 +45,6 @@ struct Machine {
     thread: JoinHandle<()>,
     /// The thread owns it, so that it closes when that ends.
     connection: Weak<UnixStream>,
-    /// The log says that only once, as a machine that runs tries again every second.
-    has_kept_another_out: bool,
 }
 
 impl Machine {
@@ -49,15 +60,13 @@ impl Machine {
         })
     }
 
-    /// Closes the connection of a second machine, which would otherwise wait in silence and start when this one ends.
-    fn keep_out(&mut self, listener: &UnixListener) {
-        if self.is_connected() && listener.accept().is_ok() && !self.has_kept_another_out {
-            self.has_kept_another_out = true;
-            tracing::warn!(
-                name = self.name,
-                "a virtual machine is refused: another one on this host uses the image"
-            );
-        }
+    /// What a second machine is told.
+    fn refusal(&self) -> Error {
+        let process = self.process.map(|process| format!(" (process {process})")).unwrap_or_default();
+        let why = format!(
+            "another machine on this host uses it{process}. A vhost-user disk serves one at a time, so it cannot migrate within a host"
+        );
+        Error::refused(format!("use image '{}'", self.name), why)
     }
 }
 
@@ -68,6 +77,8 @@ pub struct Sockets {
     /// There is none until an image is offered, so a host that does not use vhost-user pays nothing for it.
     client: Option<Client>,
     sockets: SortedMap<String, ImageSocket>,
+    /// Sockets whose names lead to nothing any more. They refuse all machines, since QEMU waits for ever for one that is missing.
+    orphans: VecDeque<ImageSocket>,
     /// One machine at a time, also if the socket was removed and made again meanwhile. Once it has hung up, the next one waits until
     /// all of its requests have ended.
     machines: SortedMap<String, Machine>,
@@ -108,6 +119,7 @@ impl Sockets {
             offered,
             client: None,
             sockets: SortedMap::new(),
+            orphans: VecDeque::new(),
             machines: SortedMap::new(),
             protected: SortedMap::new(),
             names: SortedMap::new(),
@@ -164,14 +176,40 @@ impl Sockets {
                 self.protected.insert(key.clone(), snapshot);
             } else {
                 self.protected.remove(key);
-                self.sockets.remove(key);
+                self.name_socket(key, None);
             }
         }
 
-        for (key, snapshot) in &self.protected {
+        let with_name = |(key, snapshot): (&String, &Snapshot)| {
             let image = self.names.get(&key::image(snapshot.image));
-            let name = image.map(|image| format!("{image}@{}", snapshot.name));
-            name_socket(&mut self.sockets, &self.dir, key, name);
+            (key.clone(), image.map(|image| format!("{image}@{}", snapshot.name)))
+        };
+        for (key, name) in Vec::from_iter(self.protected.iter().map(with_name)) {
+            self.name_socket(&key, name);
+        }
+    }
+
+    /// Sees to it that a record has a socket of this name, or none.
+    fn name_socket(&mut self, key: &str, name: Option<String>) {
+        if self.sockets.get(key).map(|socket| &socket.name) == name.as_ref() {
+            return;
+        }
+
+        // A socket that was asked for and not given up may stand in the flags of a machine.
+        let is_requested =
+            |socket: &ImageSocket| self.offered.is_on_demand() && self.offered.has(image_of(&socket.name));
+        if let Some(orphan) = self.sockets.remove(key).filter(is_requested) {
+            self.orphans.truncate(ORPHANS_MAX - 1);
+            self.orphans.push_front(orphan);
+        }
+
+        let Some(name) = name else { return };
+        self.orphans.retain(|orphan| orphan.name != name);
+        match Claimed::nonblocking(&socket_of(&self.dir, &name)) {
+            Ok((listener, _claimed)) => {
+                self.sockets.insert(key.to_owned(), ImageSocket { name, listener, _claimed });
+            }
+            Err(error) => tracing::warn!(name, "virtual machines cannot use it by vhost-user: {error}"),
         }
     }
 
@@ -187,16 +225,24 @@ impl Sockets {
         };
 
         let image = image.filter(|image| image.state() == ImageState::Ready);
-        name_socket(&mut self.sockets, &self.dir, key, image.map(|image| image.name));
+        self.name_socket(key, image.map(|image| image.name));
     }
 
     /// Lets the next machine in at each socket whose last one has gone.
     fn admit(&mut self, setup: &Setup) {
         self.machines.retain(|_, machine| !machine.thread.is_finished());
 
+        for orphan in &self.orphans {
+            let why = "it was removed, renamed or unprotected, or is being imported into";
+            orphan.refuse(setup, || Error::refused(format!("use image '{}'", orphan.name), why));
+        }
+
         for (key, socket) in &self.sockets {
-            if let Some(machine) = self.machines.get_mut(key) {
-                machine.keep_out(&socket.listener);
+            if let Some(machine) = self.machines.get(key) {
+                // A second machine would otherwise wait in silence, and start when this one ends.
+                if machine.is_connected() {
+                    socket.refuse(setup, || machine.refusal());
+                }
                 continue;
             }
             let Ok((stream, _)) = socket.listener.accept() else { continue };
@@ -209,7 +255,7 @@ impl Sockets {
             match spawn_thread("machine", move || setup.serve(&stream, &name)) {
                 Ok(thread) => {
                     let name = socket.name.clone();
-                    let machine = Machine { name, process, thread, connection, has_kept_another_out: false };
+                    let machine = Machine { name, process, thread, connection };
                     self.machines.insert(key.clone(), machine);
                 }
                 Err(error) => tracing::warn!("{error}"),
@@ -222,6 +268,7 @@ impl Sockets {
         let answered =
             self.sockets.iter().filter(|(key, _)| self.machines.get(*key).is_none_or(Machine::is_connected));
         let mut descriptors = Vec::from_iter(answered.map(|(_, socket)| socket.listener.as_fd()));
+        descriptors.extend(self.orphans.iter().map(|orphan| orphan.listener.as_fd()));
         if let Some(client) = &mut self.client {
             descriptors.push(client.event_fd().map_err(|source| Error::io("wait", source))?);
         }
@@ -231,6 +278,14 @@ impl Sockets {
     /// Whether a machine's control thread runs.
     pub fn is_at_work(&self) -> bool {
         self.machines.values().any(|machine| !machine.thread.is_finished())
+    }
+
+    /// How a machine would be refused because another one is connected to this name's socket.
+    pub fn refusal_of_second_machine(&self, name: &str) -> Option<Error> {
+        self.machines
+            .values()
+            .find(|machine| machine.name == name && machine.is_connected())
+            .map(Machine::refusal)
     }
 
     /// See [`crate::control::list`].
@@ -258,9 +313,10 @@ impl Sockets {
         let image = image_of(name);
         let path = socket_of(&self.dir, name);
         let listens = self.sockets.values().any(|socket| socket.name == name);
+        let is_own = listens || self.orphans.iter().any(|orphan| orphan.name == name);
 
         // Another service with `--vhost-user` may have this directory. Its sockets stay its own, also when it restarts.
-        if self.offered.is_on_demand() && !self.offered.has(image) && !listens && socket::is_living(&path) {
+        if self.offered.is_on_demand() && !self.offered.has(image) && !is_own && socket::is_living(&path) {
             return Ok(path);
         }
 
@@ -282,29 +338,18 @@ impl Sockets {
         if !self.offered.is_on_demand() {
             return Err(SocketError::NotOnDemand);
         }
-        if !self.offered.has(image) {
+        let is_of_image = |orphan: &ImageSocket| image_of(&orphan.name) == image;
+        if !self.offered.has(image) && !self.orphans.iter().any(is_of_image) {
             return Err(SocketError::NoSocket(image.to_owned()));
         }
         if is_used(&self.machines, setup, image) {
             return Err(SocketError::InUse(image.to_owned()));
         }
 
-        if dry_run { Ok(()) } else { self.offered.remove(image) }
-    }
-}
-
-/// Sees to it that a record has a socket of this name, or none.
-fn name_socket(sockets: &mut SortedMap<String, ImageSocket>, dir: &Path, key: &str, name: Option<String>) {
-    if sockets.get(key).map(|socket| &socket.name) == name.as_ref() {
-        return;
-    }
-    sockets.remove(key);
-
-    let Some(name) = name else { return };
-    match Claimed::nonblocking(&socket_of(dir, &name)) {
-        Ok((listener, _claimed)) => {
-            sockets.insert(key.to_owned(), ImageSocket { name, listener, _claimed });
+        if !dry_run {
+            self.offered.remove(image)?;
+            self.orphans.retain(|orphan| !is_of_image(orphan));
         }
-        Err(error) => tracing::warn!(name, "virtual machines cannot use it by vhost-user: {error}"),
+        Ok(())
     }
 }

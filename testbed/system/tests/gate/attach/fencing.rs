@@ -39,7 +39,7 @@ impl Qemu {
 }
 
 /// Whether a program at this service may write to the image.
-fn can_write(served: &Attached) -> bool {
+pub fn can_write(served: &Attached) -> bool {
     let mut write = Command::new("qemu-io");
     write.args(["-f", "raw", "-c", "write -P 2 0 4k", &served.uri("i")]);
     write.output().unwrap().status.success()
@@ -211,7 +211,7 @@ fn a_hold_for_a_machine_that_is_away_ends_when_its_image_is_taken_or_rolled_back
 }
 
 /// Starts a service in namespaces of its own, after a line of shell.
-fn spawn_apart(
+pub fn spawn_apart(
     cluster: &TestCluster,
     socket: &std::path::Path,
     namespaces: &[&str],

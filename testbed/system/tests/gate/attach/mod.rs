@@ -1,5 +1,6 @@
 //! Images through `drystone attach`: NBD and vhost-user.
 
+mod admissions;
 mod coded;
 mod event_index;
 mod fencing;
@@ -7,6 +8,7 @@ mod nbd;
 mod protocols;
 mod queues;
 mod reconnecting;
+mod refusals;
 mod sharing;
 mod sockets;
 mod threads;

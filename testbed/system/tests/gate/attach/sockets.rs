@@ -14,7 +14,7 @@ use testbed_vhost_front::{Connection, Front};
 const MIB: u64 = 1 << 20;
 
 /// A command line for this service.
-fn at(served: &Attached, line: &str) -> String {
+pub fn at(served: &Attached, line: &str) -> String {
     format!("attach {line} --socket {}", served.socket.display())
 }
 
@@ -42,26 +42,26 @@ fn wait_for_state(served: &Attached, expected: &str) {
 }
 
 /// A machine at a socket that has to listen already.
-fn machine(socket: impl AsRef<Path>) -> (Front, Connection) {
+pub fn machine(socket: impl AsRef<Path>) -> (Front, Connection) {
     let mut front = Front::new().unwrap();
     let connection = front.connect(socket.as_ref()).unwrap();
     (front, connection)
 }
 
 /// Writes a stamp, or reads it.
-fn transfer((front, connection): &mut (Front, Connection), stamp: Option<u64>) -> Option<u64> {
+pub fn transfer((front, connection): &mut (Front, Connection), stamp: Option<u64>) -> Option<u64> {
     front.submit(0, 0, stamp);
     front.kick().unwrap();
     answer(front, connection).1
 }
 
-fn kill(served: &mut Attached) {
+pub fn kill(served: &mut Attached) {
     served.child.kill().unwrap();
     served.child.wait().unwrap();
 }
 
 /// The flags and the notes of `attach show`.
-fn show(cluster: &TestCluster, served: &Attached, words: &str) -> (String, String) {
+pub fn show(cluster: &TestCluster, served: &Attached, words: &str) -> (String, String) {
     let line = at(served, &format!("show {words}"));
     let output = cluster.command(&Vec::from_iter(line.split(' '))).output().unwrap();
     assert!(output.status.success(), "{line}: {}", said(&output));
@@ -93,8 +93,12 @@ fn a_host_has_sockets_for_the_images_that_it_asks_for_and_for_as_long_as_they_ex
     for line in ["image rm removed", "image rename renamed other", "trash move trashed"] {
         cluster.run(line);
     }
-    wait_for_sockets(&served, &["i", "i@s"]);
     wait_for_state(&served, "i\n");
+    for name in ["removed", "renamed", "trashed"] {
+        assert!(Front::new().unwrap().connect(&socket_dir(&served).join(format!("{name}.sock"))).is_err());
+        cluster.run(&at(&served, &format!("socket rm {name}")));
+    }
+    wait_for_sockets(&served, &["i", "i@s"]);
 
     let mut guest = machine(socket_dir(&served).join("i.sock"));
     assert!(transfer(&mut guest, Some(7)).is_some());
