@@ -165,3 +165,28 @@ fn a_new_device_is_refused_only_in_place_of_the_source_of_a_migration() {
     }
     assert!(!is_refused(Some("b"), Some(7), false));
 }
+
+#[test]
+fn a_destinations_note_does_not_admit_it_again() {
+    // Host `c` has taken the image at revision 5, after the successor on `b` had opened it.
+    let is_fenced = |granted_at: u64, written_at: u64| {
+        let hold = json!({"number": 2, "tenure": 2, "session": SessionId(7), "host": "c", "pid": 1, "program": "attach"});
+        let granted = json!({"host": "b", "until_ms": 1});
+        let progress =
+            json!({"stage": "interrupted", "granted": granted, "revision": granted_at, "closings": 0});
+        let admission = json!({"host": "b", "until_ms": 1, "progress": progress});
+        let items = [(key::hold(IMAGE), hold, 5), (key::successor(IMAGE), admission, written_at)].map(
+            |(key, value, at)| wire::control::KeyValue {
+                key,
+                value: value.to_string(),
+                mod_revision: Revision(at),
+                lease: None,
+            },
+        );
+        let machine = Machine { host: "b".into(), boot_id: None };
+        HoldRecords { id: IMAGE, items: &items }.is_fenced(&machine, wire::HoldNumber(2), reactor::WallMs(0))
+    };
+    assert!(is_fenced(4, 7));
+    assert!(!is_fenced(6, 7), "it was admitted again");
+    assert!(!is_fenced(4, 5), "the holder has written the admission again");
+}
