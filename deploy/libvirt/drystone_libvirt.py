@@ -5,8 +5,10 @@ It prints nothing to standard output: libvirt would take that for the domain's n
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -14,7 +16,7 @@ from typing import NamedTuple, TypedDict, cast
 from xml.etree import ElementTree as ET
 
 from drystone_device import admit, attach, detach, find, is_from_older_release, mapped
-from drystone_driver import DOMAIN_OWNER, Cluster, DrystoneError, Kind, domain_owner, tolerating
+from drystone_driver import DOMAIN_OWNER, VIRSH, Cluster, DrystoneError, Kind, domain_owner, run, tolerating
 
 DEVICE = re.compile(r"/dev/drystone/[^/]+/([^/]+)")
 SOCKET = "/run/drystone/nbd.sock"
@@ -22,6 +24,10 @@ VHOST_USER = re.compile(r"/run/drystone/vhost-user/([^/]+)\.sock")
 LINKS_MAX = 8
 #: What the names of the hook's backup groups begin with. The domain's UUID follows.
 PLATFORM = "libvirt"
+#: The argument with which this program follows hot-plugged disks, and the lock that keeps it to one on a host.
+FOLLOW = "--follow-hot-plugs"
+FOLLOW_LOCK = "/run/drystone-libvirt.lock"
+DEVICE_ADDED = re.compile(r"event 'device-added' for domain '(.*)': \S+")
 
 
 class Disk(NamedTuple):
@@ -133,14 +139,12 @@ def _check_no_other_domain(cluster: Cluster, disk: Disk, owner: str) -> None:
 
 
 def _add_sockets(cluster: Cluster, domain: ET.Element) -> None:
-    """QEMU would wait without end for a socket that is missing, or that another machine has."""
+    """QEMU would wait without end for a socket that is missing, and could not say why it is refused at one."""
+    busy = {socket["image"] for socket in sockets(cluster, domain) if socket["used"]}
     for image in vhost_user_disks(cluster, domain):
-        # An attach service that is still starting causes a plain failure.
-        cluster.call("attach", "socket", "add", "--", image, passing=[Kind.FAILED])
-
-    for socket in sockets(cluster, domain):
-        if socket["used"]:
-            raise DrystoneError(Kind.IN_USE, f"another machine on this host uses the socket of '{socket['image']}'")
+        # An attach service that is still starting causes a plain failure. The hold of a dead host ends by itself.
+        passing = [] if image in busy else [Kind.FAILED, Kind.IN_USE]
+        cluster.call("attach", "socket", "add", "--check", "--", image, passing=passing)
 
 
 def _remove_sockets(cluster: Cluster, domain: ET.Element) -> None:
@@ -173,8 +177,48 @@ def _set_backup_groups(cluster: Cluster, domain: ET.Element) -> None:
         print(f"drystone: the domain's disks may not be backed up at one instant: {error}", file=sys.stderr)
 
 
+def _regroup(name: str) -> None:
+    """The domain may have stopped since it was named."""
+    with tolerating(Kind.FAILED, Kind.UNREACHABLE):
+        _set_backup_groups(Cluster(), ET.fromstring(run(*VIRSH, "dumpxml", "--domain", name)))
+
+
+def follow_hot_plugs() -> None:
+    """libvirt calls no hook for a disk that is plugged in, so its events are followed, until the daemon ends."""
+    with open(FOLLOW_LOCK, "w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return
+
+        command = [*VIRSH, "event", "--event=device-added", "--loop"]
+        english = {**os.environ, "LC_ALL": "C.UTF-8"}
+        with subprocess.Popen(command, stdout=subprocess.PIPE, env=english, errors="surrogateescape") as events:
+            # Disks may have been plugged in while nobody followed.
+            with tolerating(Kind.FAILED, Kind.UNREACHABLE):
+                for running in run(*VIRSH, "list", "--uuid").split():
+                    _regroup(running)
+
+            for line in events.stdout or ():
+                if event := DEVICE_ADDED.match(line):
+                    _regroup(event[1])
+
+
+def _start_following() -> None:
+    """The daemon waits for whatever keeps the hook's output open, and answers nobody about this domain meanwhile."""
+    nowhere = subprocess.DEVNULL
+    command = [sys.executable, __file__, FOLLOW]
+    subprocess.Popen(command, stdin=nowhere, stdout=nowhere, stderr=nowhere, start_new_session=True)
+
+
+def reconnect(_cluster: Cluster, _domain: ET.Element, _owner: str) -> None:
+    """The daemon has restarted."""
+    _start_following()
+
+
 def started(cluster: Cluster, domain: ET.Element, owner: str) -> None:
     """Takes the images of devices that went idle before QEMU opened them, since a guest may leave a disk unread."""
+    _start_following()
     for disk in disks(domain):
         if (device := find(cluster, disk.image)) and device["idle"]:
             attach(cluster, disk.image, owner, shared=disk.is_shareable)
@@ -193,10 +237,14 @@ def release(cluster: Cluster, domain: ET.Element, owner: str) -> None:
                 releases.callback(detach, cluster, device["image"], owner)
 
 
-OPERATIONS = {operation.__name__: operation for operation in (migrate, prepare, started, release)}
+OPERATIONS = {operation.__name__: operation for operation in (migrate, prepare, started, reconnect, release)}
 
 
 def main() -> None:
+    if sys.argv[1:] == [FOLLOW]:
+        follow_hot_plugs()
+        return
+
     xml = sys.stdin.buffer.read()
     if len(sys.argv) > 2 and (operation := OPERATIONS.get(sys.argv[2])):
         try:

@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from rig import MIB, Qemu, Rig, until
+from rig import MIB, CommandError, Host, Qemu, Rig, until
 
 #: A name that needs quoting for a shell and for QEMU.
 ODD_NAME = "it's 1,2"
@@ -47,6 +47,30 @@ def test_vhost_user(rig: Rig, image: str) -> None:
         assert [memory["share"] for memory in qemu.call("query-memdev")] == [True]
         assert is_used()
     assert not is_used()
+
+
+def test_a_refused_machine_ends_and_is_explained(rig: Rig) -> None:
+    rig.call("image", "create", "vm1", "--pool=ssd", "--size=4M")
+    words = flags(rig, "vm1")
+
+    def assert_ends(host: Host, *more: str) -> None:
+        with pytest.raises(CommandError, match="vhost"):
+            host.run("timeout", "20", "qemu-system-x86_64", "-nodefaults", "-display", "none", *words, *more)
+
+    def notes(host: Host) -> str:
+        return host.run("sh", "-c", f"drystone --cluster={rig.addresses} attach show vm1 2>&1")
+
+    with rig.a.qemu(*words):
+        assert "in use by" in notes(rig.b)
+        assert_ends(rig.b)
+
+        rig.a.drystone("attach", "admit", "vm1")
+        assert_ends(rig.a, "-incoming", "defer")
+        assert "cannot migrate within a host" in notes(rig.a)
+
+    rig.call("image", "rm", "vm1")
+    until(lambda: not rig.a.drystone("attach", "socket", "ls"))
+    assert_ends(rig.a)
 
 
 @pytest.mark.parametrize("image", ["vm1", ODD_NAME])

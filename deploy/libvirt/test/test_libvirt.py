@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import uuid
@@ -45,6 +46,15 @@ def vhost_user(rig: Rig, image: str, name: str = "guest") -> str:
 
 def sockets(host: Host) -> set[str]:
     return {socket["image"] for socket in host.drystone("attach", "socket", "ls") if socket["listening"]}
+
+
+def is_refused(host: Host, image: str) -> bool:
+    """Whether a machine that starts on this host would find the image in use. Asking opens it for nobody."""
+    try:
+        host.drystone("attach", "socket", "add", "--check", image)
+    except CommandError as error:
+        return "in_use" in str(error)
+    return False
 
 
 def address(host: Host) -> str:
@@ -103,7 +113,7 @@ def test_the_manuals_block_device_starts(rig: Rig) -> None:
 @pytest.mark.usefixtures("daemons")
 @pytest.mark.parametrize("by", ["device", "nbd"])
 def test_live_migration(rig: Rig, by: str, tmp_path: Path) -> None:
-    disk = block(DEVICE) if by == "device" else rig.call("attach", "show", "vm1", "--for=libvirt")
+    disk = block(DEVICE) if by == "device" else rig.call("attach", "show", "vm1", "--for=libvirt", "--accept-io-errors")
     here, there = rig.a, rig.b
     virsh(here, "create", "/dev/stdin", stdin=domain(disk))
     for turn in range(1, 4):
@@ -138,9 +148,57 @@ def test_vhost_user_refuses_a_second_domain(rig: Rig) -> None:
     start_paused(rig.a, vhost_user(rig, "vm1"))
     with pytest.raises(CommandError, match="another machine on this host"):
         start_paused(rig.a, vhost_user(rig, "vm1", name="second"))
-    with pytest.raises(CommandError, match="vhost"):
+    with pytest.raises(CommandError, match=r"drystone: cannot use image 'vm1': .*in use by .* on a\b"):
         start_paused(rig.b, vhost_user(rig, "vm1"))
     assert (sockets(rig.a), sockets(rig.b)) == ({"vm1"}, set())
+
+
+@pytest.mark.usefixtures("daemons")
+def test_vhost_user_starts_right_after_a_hosts_death(rig: Rig) -> None:
+    with rig.c.qemu("-drive", f"if=none,format=raw,file={uri('vm1')}"):
+        xml = vhost_user(rig, "vm1")
+        rig.c.cut_power()
+        start_paused(rig.a, xml)
+    assert [socket["used"] for socket in rig.a.drystone("attach", "socket", "ls")] == [True]
+
+
+@pytest.mark.usefixtures("daemons")
+def test_migration_within_a_host_is_refused(rig: Rig) -> None:
+    start_paused(rig.a, vhost_user(rig, "vm1"))
+    with pytest.raises(CommandError, match=r"same host|already active"):
+        virsh(rig.a, "migrate", "--live", "guest", address(rig.a), "tcp://127.0.0.1")
+    assert virsh(rig.a, "list", "--name") == "guest"
+
+
+@pytest.mark.usefixtures("daemons")
+@pytest.mark.parametrize("by", ["device", "vhost-user"])
+def test_failed_migration_leaves_no_admission(rig: Rig, by: str) -> None:
+    xml = domain(block(DEVICE)) if by == "device" else vhost_user(rig, "vm1")
+    start_paused(rig.a, xml)
+    # The destination's QEMU has started by the time that the source finds nobody at this address.
+    with pytest.raises(CommandError, match=r"127\.0\.0\.2"):
+        virsh(rig.a, "migrate", "--live", "--listen-address=127.0.0.1", "guest", address(rig.b), "tcp://127.0.0.2")
+
+    until(lambda: is_refused(rig.b, "vm1"))
+    with pytest.raises(CommandError, match="drystone: cannot use image 'vm1'"):
+        start_paused(rig.b, xml)
+    virsh(rig.a, "migrate", "--live", "guest", address(rig.b), "tcp://127.0.0.1")
+
+
+@pytest.mark.usefixtures("daemons")
+@pytest.mark.parametrize("by", ["device", "vhost-user"])
+def test_hot_plugged_disk_joins_the_backup_group(rig: Rig, by: str) -> None:
+    rig.call("image", "create", "data", "--pool=ssd", "--size=1M")
+    start_paused(rig.a, vhost_user(rig, "vm1"))
+    if by == "device":
+        path = rig.a.run(DEVICE_PROGRAM, "attach", "data", "--owner=libvirt:guest")
+        disk = block(path).replace("vda", "vdb")
+    else:
+        disk = rig.a.drystone("attach", "show", "data", "--for=libvirt-vhost-user", "--target=vdb")
+
+    virsh(rig.a, "attach-device", "guest", "/dev/stdin", stdin=disk)
+    group = f"libvirt.{virsh(rig.a, 'domuuid', 'guest')}"
+    until(lambda: rig.images()["data"]["labels"].get("backup.group") == group)
 
 
 def test_sockets_of_names_that_are_shortened(rig: Rig) -> None:
@@ -247,6 +305,30 @@ def test_slow_migration(rig: Rig) -> None:
             rig.a.write(DEVICE, 2)
 
 
+@pytest.mark.guest
+@pytest.mark.parametrize("driver", ["nbd", pytest.param("ublk", marks=pytest.mark.kernel)])
+def test_only_a_device_that_was_open_ends_its_admission(rig: Rig, driver: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if driver == "ublk":
+        sh("modprobe", "ublk_drv")
+        rig.a.restart_watcher()
+    rig.call("image", "create", "failed", "--pool=ssd", "--size=1M")
+    failed = "/dev/drystone/ssd/failed"
+    rig.b.hook("prepare", xml := domain(block(DEVICE), block(failed)))
+
+    with rig.b.opened(DEVICE), rig.b.opened(failed):
+        monkeypatch.setenv("DRYSTONE_MAP_DRIVER", driver)
+        rig.a.hook("migrate", xml)
+        rig.a.hook("prepare", domain(block(failed)))
+        with rig.a.opened(failed):
+            rig.a.hook("prepare", domain(block(DEVICE)))
+            until(lambda: rig.a.device("vm1")["idle"])
+            assert ("ublk" in os.path.realpath(failed)) == (driver == "ublk")
+
+        until(lambda: is_refused(rig.a, "failed"))
+        rig.b.write(failed, 1)
+        rig.a.write(DEVICE, 2)
+
+
 def test_only_a_new_set_up_chooses_the_map_driver(rig: Rig) -> None:
     settings = rig.a.path("/etc/drystone/attach.env")
     cluster = f"DRYSTONE_CLUSTER={rig.addresses}"
@@ -334,7 +416,7 @@ def test_names_and_repeats(rig: Rig) -> None:
 def test_disks_of_a_domain_form_a_backup_group(rig: Rig) -> None:
     for name, labels in {"over-nbd": [], "chosen": ["--label=backup.group=shop"]}.items():
         rig.call("image", "create", name, "--pool=ssd", "--size=1M", *labels)
-    over_nbd = rig.call("attach", "show", "over-nbd", "--for=libvirt")
+    over_nbd = rig.call("attach", "show", "over-nbd", "--for=libvirt", "--accept-io-errors")
     xml = domain(block(DEVICE), block("/dev/drystone/ssd/chosen"), over_nbd)
 
     for machine in (uuid.uuid4(), uuid.uuid4()):
