@@ -210,6 +210,12 @@ pub const TESTS: &[Test] = &[
         run: on_demand::owners_and_restarts,
     },
     Test {
+        name: "a_failed_migration_to_a_device_leaves_no_admission",
+        about: "both drivers: a device that was open ends it, and one that went idle before its machine does not",
+        phases: ORDINARY,
+        run: on_demand::admissions,
+    },
+    Test {
         name: "a_device_gets_a_service_of_its_own",
         about: "map --shared and --own-service, through a crash of drystone map watch",
         phases: ORDINARY,

@@ -195,6 +195,73 @@ pub fn owners_and_restarts(context: &Context) -> Result<(), GuestError> {
     host.nodes.end(&[])
 }
 
+pub fn admissions(context: &Context) -> Result<(), GuestError> {
+    let host = Host::with_one_node(context)?;
+    host.nodes.command(&["image", "create", "clock", "--pool", POOL, "--size", "4MiB"])?;
+    let other = OtherHost::start(&host, &[])?;
+    let mut source = other.open()?;
+
+    for driver in [NBD, UBLK] {
+        let _services = host.services(driver)?;
+        ends_its_admission(&host, driver).map_err(|error| host.explained(error))?;
+        source.write("still here")?;
+    }
+
+    refuses_an_abandoned_admission(&host).map_err(|error| host.explained(error))?;
+    source.write("still here")?;
+    host.nodes.end(&[])
+}
+
+/// Waits until this host's admission is at a stage, or with `None` until it has ended.
+fn wait_admission(host: &Host, stage: Option<&str>) -> Result<(), GuestError> {
+    let mut cluster = host.nodes.admin()?;
+    let key = placement::key::successor(cluster.image(IMAGE)?.id);
+    wait_until(&format!("the admission to be {stage:?}"), || {
+        Ok(match (cluster.value::<Value>(&key)?, stage) {
+            (Some(record), Some(stage)) => {
+                let noted = record.pointer("/progress/stage");
+                noted.is_some_and(|noted| noted == stage || noted.get(stage).is_some())
+            }
+            (record, stage) => record.is_none() && stage.is_none(),
+        })
+    })
+}
+
+fn ends_its_admission(host: &Host, driver: &str) -> Result<(), GuestError> {
+    host.nodes.command(&["attach", "admit", IMAGE])?;
+    let device = host.map_with(driver, ON_DEMAND)?;
+    wait_idle(host, IMAGE)?;
+    wait_admission(host, Some("unopened"))?;
+
+    let machine = open(&device)?;
+    read(&device)?;
+    stays_held(host)?;
+    drop(machine);
+    wait_admission(host, None)?;
+
+    has(&refused(host.nodes.command(&[&["map"], ON_DEMAND].concat()))?, &["other"])?;
+    host.nodes.command(&["unmap", IMAGE]).map(drop)
+}
+
+/// The service cannot tell a new device of the NBD client from one that reconnects.
+fn refuses_an_abandoned_admission(host: &Host) -> Result<(), GuestError> {
+    let [mut attach, _watch] = host.services(NBD)?;
+    host.nodes.command(&["attach", "admit", IMAGE])?;
+    let device = host.map(NBD)?;
+    wait_admission(host, Some("open"))?;
+
+    // Its own device comes back.
+    attach.crash()?;
+    shows(&device, "still here")?;
+
+    attach.process.kill();
+    host.nodes.command(&["unmap", "--force", IMAGE])?;
+    attach.crash()?;
+    host.map_with(NBD, &["clock", "--on-demand"])?;
+    has(&refused(host.nodes.command(&["map", IMAGE]))?, &["other"])?;
+    host.nodes.command(&["unmap", "clock"]).map(drop)
+}
+
 /// Whether the image is still held when a device that was mapped later has released its own.
 fn stays_held(host: &Host) -> Result<(), GuestError> {
     for _ in 0..2 {
