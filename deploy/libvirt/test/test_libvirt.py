@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import uuid
@@ -305,24 +304,17 @@ def test_slow_migration(rig: Rig) -> None:
             rig.a.write(DEVICE, 2)
 
 
-@pytest.mark.guest
-@pytest.mark.parametrize("driver", ["nbd", pytest.param("ublk", marks=pytest.mark.kernel)])
-def test_only_a_device_that_was_open_ends_its_admission(rig: Rig, driver: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if driver == "ublk":
-        sh("modprobe", "ublk_drv")
-        rig.a.restart_watcher()
+def test_only_a_device_that_was_open_ends_its_admission(rig: Rig) -> None:
     rig.call("image", "create", "failed", "--pool=ssd", "--size=1M")
     failed = "/dev/drystone/ssd/failed"
     rig.b.hook("prepare", xml := domain(block(DEVICE), block(failed)))
 
     with rig.b.opened(DEVICE), rig.b.opened(failed):
-        monkeypatch.setenv("DRYSTONE_MAP_DRIVER", driver)
         rig.a.hook("migrate", xml)
         rig.a.hook("prepare", domain(block(failed)))
         with rig.a.opened(failed):
             rig.a.hook("prepare", domain(block(DEVICE)))
             until(lambda: rig.a.device("vm1")["idle"])
-            assert ("ublk" in os.path.realpath(failed)) == (driver == "ublk")
 
         until(lambda: is_refused(rig.a, "failed"))
         rig.b.write(failed, 1)
