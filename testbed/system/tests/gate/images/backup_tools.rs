@@ -174,7 +174,7 @@ fn a_snapshot_is_served_read_only_beside_its_image() {
     assert_eq!((old.size_bytes, old.write(0, &[3; 512])), (8 << 20, Err(1)));
     assert_eq!([old.read(0, 512), head.read(0, 512)], [1, 2].map(|byte| Ok(vec![byte; 512])));
     run("nbdinfo", &["--is", "read-only", &served.uri("i@s")]);
-    assert!(script(&cluster, "attach show i@s --for libvirt").contains("<readonly/>"));
+    assert!(script(&cluster, "attach show i@s --for libvirt --accept-io-errors").contains("<readonly/>"));
     assert!(script(&cluster, "attach show i@s --for qemu").contains(r#""read-only":true"#));
     // Clients reconnect by name.
     assert!(cluster.fails(&["image", "rename", "i", "j"]).contains("drystone attach"));
