@@ -1,13 +1,15 @@
 //! A core's devices: which one a connection uses, and the host program's memory on each.
 //!
-//! All are open, but a device pins memory and takes buffers only from its first connection on.
+//! An open device pins memory and takes buffers only from its first connection on. Where a host has more devices than stay open, one of
+//! the others is opened when a connection has its address.
 
-use crate::gid::GidEntry;
+use crate::closed::ClosedDevices;
+use crate::gid::{GidEntry, GidRank};
 use crate::shared::DeviceQueues;
-use crate::sizing::{ACTIVE_DEVICES_MAX, BUFFER_BYTES_MIN};
-use crate::{Device, RdmaError};
+use crate::sizing::{ACTIVE_DEVICES_MAX, BUFFER_BYTES_MIN, DEVICES_MAX};
+use crate::{Device, Devices, RdmaError};
 use collections::SortedMap;
-use reactor::Arena;
+use reactor::{Arena, Mono};
 use std::cmp::Reverse;
 use std::io;
 use std::net::IpAddr;
@@ -30,6 +32,17 @@ pub(crate) struct Card {
 }
 
 impl Card {
+    fn new(device: Device) -> Self {
+        Self {
+            device: Rc::new(device),
+            shared: None,
+            has_failed: false,
+            slots: SortedMap::new(),
+            watches_channel: false,
+            watches_events: false,
+        }
+    }
+
     /// Registers exactly these ranges of the host program's memory, as far as it can.
     fn set_lent(&self, wanted: &[Range<u64>]) -> io::Result<()> {
         let registered = self.device.lent();
@@ -63,6 +76,7 @@ fn is_between_hosts(local: Option<IpAddr>, remote: Option<IpAddr>) -> bool {
 pub(crate) struct Cards {
     /// A device that is gone leaves a gap.
     cards: Vec<Option<Card>>,
+    closed: ClosedDevices,
     /// The addresses of such devices. Their connections stay on TCP, and do not move into another network.
     lost: Vec<IpAddr>,
     /// Memory that the host program has lent.
@@ -70,16 +84,9 @@ pub(crate) struct Cards {
 }
 
 impl Cards {
-    pub(crate) fn new(devices: Vec<Device>) -> Self {
-        let card = |device| Card {
-            device: Rc::new(device),
-            shared: None,
-            has_failed: false,
-            slots: SortedMap::new(),
-            watches_channel: false,
-            watches_events: false,
-        };
-        Self { cards: devices.into_iter().map(card).map(Some).collect(), lost: Vec::new(), lent: Vec::new() }
+    pub(crate) fn new(Devices { open, closed }: Devices) -> Self {
+        let cards = open.into_iter().map(Card::new).map(Some).collect();
+        Self { cards, closed, lost: Vec::new(), lent: Vec::new() }
     }
 
     pub(crate) fn indices(&self) -> Range<usize> {
@@ -118,6 +125,7 @@ impl Cards {
     pub(crate) fn route(
         &mut self,
         arena: &Arena,
+        now: Mono,
         local: Option<IpAddr>,
         remote: Option<IpAddr>,
     ) -> Result<Route, RdmaError> {
@@ -126,11 +134,12 @@ impl Cards {
             return Err(RdmaError::NoDevice);
         }
 
-        let ranked = self
-            .indices()
-            .filter_map(|index| Some((index, self.get(index)?.device.select_gid(local, remote)?)));
-        let (card, (rank, gid)) =
-            ranked.min_by_key(|(_, (rank, _))| Reverse(*rank)).ok_or(RdmaError::PortDown)?;
+        let is_routed = self.best(local, remote).is_some_and(|(_, (rank, _))| rank.is_routed);
+        if !is_routed && self.cards.len() < DEVICES_MAX {
+            let device = self.closed.open_for(now, local, remote);
+            self.cards.extend(device.map(Card::new).map(Some));
+        }
+        let (card, (rank, gid)) = self.best(local, remote).ok_or(RdmaError::PortDown)?;
 
         // A GID selects an interface whatever the routes say, so another one would move the data into another network, or out of a
         // tunnel. The right one may yet appear, when its port comes up.
@@ -139,6 +148,14 @@ impl Cards {
             return Err(RdmaError::PortDown);
         }
         Ok(Route { card, shared: self.activate(card, arena)?, gid })
+    }
+
+    /// The index of the open device with the best GID for a connection, and that GID.
+    fn best(&self, local: Option<IpAddr>, remote: Option<IpAddr>) -> Option<(usize, (GidRank, GidEntry))> {
+        let ranked = self
+            .indices()
+            .filter_map(|index| Some((index, self.get(index)?.device.select_gid(local, remote)?)));
+        ranked.min_by_key(|(_, (rank, _))| Reverse(*rank))
     }
 
     fn activate(&mut self, index: usize, arena: &Arena) -> Result<Rc<DeviceQueues>, RdmaError> {

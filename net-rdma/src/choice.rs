@@ -109,7 +109,7 @@ impl Plan {
     }
 
     #[cfg(feature = "rdma")]
-    fn devices(&self) -> Result<Vec<crate::Device>, RdmaError> {
+    fn devices(&self) -> Result<crate::Devices, RdmaError> {
         let settings = self.settings.clone().or_environment()?;
         crate::Device::open_all(&crate::DeviceOptions {
             selectors: settings.devices.map(|list| list.0).unwrap_or_default(),

@@ -1,9 +1,10 @@
 //! A device, its protection domain, and registered memory.
 
+use crate::closed::ClosedDevices;
 use crate::gid::{GidEntry, GidRank, SourceAddresses};
 use crate::link::Span;
 use crate::settings::{DeviceSelector, Disabled};
-use crate::sizing::DEVICES_MAX;
+use crate::sizing::EARLY_DEVICES_MAX;
 use crate::{Gid, RdmaError};
 use rdma_sys as sys;
 use reactor::Arena;
@@ -34,6 +35,20 @@ pub struct DeviceOptions {
     pub traffic_class: Option<u8>,
     /// What is not used even if the device has it.
     pub disabled: Disabled,
+}
+
+/// The devices that connections may use.
+#[derive(Debug, Default)]
+pub struct Devices {
+    /// The best one first.
+    pub(crate) open: Vec<Device>,
+    pub(crate) closed: ClosedDevices,
+}
+
+impl From<Device> for Devices {
+    fn from(device: Device) -> Self {
+        Self { open: vec![device], closed: ClosedDevices::default() }
+    }
 }
 
 /// An open device with a protection domain.
@@ -130,23 +145,23 @@ impl Drop for ContextGuard {
 }
 
 impl Device {
-    /// Opens the devices that connections may use, the best one first. There is at least one. Their ports may be down: RDMA is used when
-    /// they are active.
-    pub fn open_all(options: &DeviceOptions) -> Result<Vec<Self>, RdmaError> {
-        let list = VerbsDeviceList::get()?;
+    /// Finds the devices that connections may use, and keeps the best ones open. There is at least one. Their ports may be down: RDMA is
+    /// used when they are active.
+    pub fn open_all(options: &DeviceOptions) -> Result<Devices, RdmaError> {
+        Self::open_among(&VerbsDeviceList::get()?, options)
+    }
+
+    fn open_among(list: &VerbsDeviceList, options: &DeviceOptions) -> Result<Devices, RdmaError> {
         let mut selectors = options.selectors.clone();
         if selectors.is_empty() {
             selectors.extend(list.devices().map(|(name, _)| DeviceSelector::named(name)));
         }
 
         let mut devices = Vec::new();
+        let mut closed = Vec::new();
         let mut first_error = None;
         for selector in selectors {
-            let opened = match list.devices().find(|(name, _)| *name == selector.name) {
-                Some((_, device)) => Self::open_one(selector, device, options),
-                None => Err(RdmaError::NoSuchDevice(selector.name)),
-            };
-            match opened {
+            match Self::open_listed(list, selector, options) {
                 Ok(device) => devices.push(device),
                 Err(error) => {
                     tracing::info!(%error, "an RDMA device is left out");
@@ -154,7 +169,9 @@ impl Device {
                 }
             }
             devices.sort_by_key(|device| Reverse(device.select_gid(None, None).map(|(rank, _)| rank)));
-            devices.truncate(DEVICES_MAX);
+            if devices.len() > EARLY_DEVICES_MAX {
+                closed.extend(devices.pop().map(|worst| worst.selector.clone()));
+            }
         }
 
         let best = devices.first().ok_or_else(|| first_error.unwrap_or(RdmaError::NoDevice))?;
@@ -165,20 +182,31 @@ impl Device {
                 "the RDMA port is not active; TCP is used until it is"
             );
         }
-        Ok(devices)
+        Ok(Devices { open: devices, closed: ClosedDevices::new(closed, options.clone()) })
     }
 
     /// Opens the best device.
     pub fn open(options: &DeviceOptions) -> Result<Self, RdmaError> {
-        Self::open_all(options)?.into_iter().next().ok_or(RdmaError::NoDevice)
+        Self::open_all(options)?.open.into_iter().next().ok_or(RdmaError::NoDevice)
     }
 
-    fn open_one(
+    /// Opens one device by its name.
+    pub(crate) fn open_selected(
         selector: DeviceSelector,
-        device: NonNull<sys::ibv_device>,
         options: &DeviceOptions,
     ) -> Result<Self, RdmaError> {
-        let name = selector.name.clone();
+        Self::open_listed(&VerbsDeviceList::get()?, selector, options)
+    }
+
+    fn open_listed(
+        list: &VerbsDeviceList,
+        selector: DeviceSelector,
+        options: &DeviceOptions,
+    ) -> Result<Self, RdmaError> {
+        let Some((name, device)) = list.devices().find(|(name, _)| *name == selector.name) else {
+            return Err(RdmaError::NoSuchDevice(selector.name));
+        };
+
         // SAFETY: a listed device.
         if unsafe { device.as_ref().transport_type } == sys::ibv_transport_type::IBV_TRANSPORT_IWARP {
             return Err(RdmaError::IWarp(name));
@@ -283,9 +311,7 @@ impl Device {
         local: Option<IpAddr>,
         remote: Option<IpAddr>,
     ) -> Option<(GidRank, GidEntry)> {
-        // Within a host the kernel takes the peer's address as ours, which says less than a configured one.
-        let routed = if local == remote { self.options.address.or(local) } else { local };
-        let source = SourceAddresses { routed, configured: self.options.address };
+        let source = SourceAddresses::of(local, remote, self.options.address);
         let port = self.port.borrow();
         port.gids
             .iter()
@@ -577,6 +603,23 @@ mod tests {
         context.ops.alloc_mw = Some(unsupported);
         domain.context = &raw mut context;
         assert!(!probe_window_support(NonNull::from(&mut domain)));
+    }
+
+    /// Debian's kernels have no soft iWARP, so the card is only an entry in a list. The library cannot open that.
+    #[test]
+    fn an_iwarp_card_is_left_out_unopened_even_if_it_is_named() {
+        // SAFETY: plain data, for which zero bytes are a valid value.
+        let mut card: sys::ibv_device = unsafe { std::mem::zeroed() };
+        card.transport_type = sys::ibv_transport_type::IBV_TRANSPORT_IWARP;
+        card.name.iter_mut().zip(b"irdma0").for_each(|(place, letter)| *place = *letter as libc::c_char);
+        let mut entry = &raw mut card;
+        let list = std::mem::ManuallyDrop::new(VerbsDeviceList { first: NonNull::from(&mut entry), len: 1 });
+
+        for selectors in [vec![], vec!["irdma0".parse().unwrap()]] {
+            let error =
+                Device::open_among(&list, &DeviceOptions { selectors, ..Default::default() }).unwrap_err();
+            assert!(matches!(&error, RdmaError::IWarp(name) if name == "irdma0"), "{error}");
+        }
     }
 
     #[test]

@@ -65,6 +65,13 @@ pub(crate) struct GidRank {
 }
 
 impl SourceAddresses {
+    /// Those of a connection between these addresses.
+    pub(crate) fn of(local: Option<IpAddr>, remote: Option<IpAddr>, configured: Option<IpAddr>) -> Self {
+        // Within a host the kernel takes the peer's address as ours, which says less than a configured one.
+        let routed = if local == remote { configured.or(local) } else { local };
+        Self { routed, configured }
+    }
+
     /// Ranks an entry of a port that is active, or not.
     pub(crate) fn rank(self, entry: GidEntry, is_active: bool) -> GidRank {
         let is = |ip: IpAddr| entry.is_roce_v2 && ip.to_canonical() == entry.gid.ip();

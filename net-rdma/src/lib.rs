@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `transport` | a core's connections: their negotiation, their completions and their ends |
 //! | `link` | the protocol over one queue pair: credits, windows, fetches and order |
-//! | `cards`, `device`, `events` | the choice of a device, its memory regions, and its asynchronous events |
+//! | `cards`, `closed`, `device`, `events` | the choice of a device, its memory regions, and its asynchronous events |
 //! | `path`, `shared`, and the four modules of queues | the verbs |
 //! | `workers` | threads that wait for the firmware, so that the core does not |
 //!
@@ -38,6 +38,8 @@
 #[cfg(feature = "rdma")]
 mod cards;
 mod choice;
+#[cfg(feature = "rdma")]
+mod closed;
 #[cfg(feature = "rdma")]
 mod completion;
 #[cfg(feature = "rdma")]
@@ -74,7 +76,7 @@ mod workers;
 
 pub use choice::{Choice, ChoiceError, MakeTcp, Plan, TRANSPORT_VARIABLE};
 #[cfg(feature = "rdma")]
-pub use device::{Device, DeviceLimits, DeviceOptions};
+pub use device::{Device, DeviceLimits, DeviceOptions, Devices};
 pub use error::RdmaError;
 pub use gid::{Gid, GidEntry};
 pub use offer::{OFFER_BYTES, Offer, OfferError};

@@ -9,6 +9,8 @@ use wire::BLOCK_BYTES;
 pub const CONNECTIONS_MAX: usize = reactor::CORE_CONNECTIONS_MAX;
 /// Devices that are kept open, to choose from by a connection's address.
 pub const DEVICES_MAX: usize = 8;
+/// Those that are opened before any connection is known. The other places are left for the devices that connections turn out to need.
+pub(crate) const EARLY_DEVICES_MAX: usize = DEVICES_MAX - ACTIVE_DEVICES_MAX;
 /// Devices that carry connections: one for clients and one for the nodes' own network. Together they hold under 7/16 of a node's
 /// buffers, so that writes, which are admitted up to a half, always find room.
 pub const ACTIVE_DEVICES_MAX: usize = 2;

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 fn transport() -> Box<dyn Transport> {
     let disabled = Settings::default().or_environment().unwrap().disabled.unwrap_or_default();
     let device = Device::open(&DeviceOptions { disabled, ..DeviceOptions::default() }).unwrap().emulated();
-    Box::new(RdmaTransport::over(net_tcp::TcpTransport::beneath(), vec![device]))
+    Box::new(RdmaTransport::over(net_tcp::TcpTransport::beneath(), device.into()))
 }
 
 /// Every scenario about the network, with each core's connections over the device.

@@ -28,7 +28,7 @@ use crate::peers::Peers;
 use crate::send_queue::SendChain;
 use crate::work_id::{WorkKind, WorkOwner, decode_work_id};
 use crate::workers::Workers;
-use crate::{Device, RdmaError};
+use crate::{Devices, RdmaError};
 use conn::RdmaConn;
 use endings::Endings;
 use io_uring::{opcode, types};
@@ -97,7 +97,7 @@ pub struct RdmaTransport {
 
 impl RdmaTransport {
     /// RDMA with `devices`, over `beneath`, which must pass on offers (`TcpTransport::beneath`).
-    pub fn over(beneath: Box<dyn Transport>, devices: Vec<Device>) -> Self {
+    pub fn over(beneath: Box<dyn Transport>, devices: Devices) -> Self {
         Self {
             tcp: Underlay::new(beneath),
             cards: Cards::new(devices),

@@ -112,7 +112,7 @@ impl RdmaTransport {
         let from = initiator.peer_address();
         let local = self.tcp.transport.own_address(conn).map(|local| local.ip());
         let remote = to.map(|to| to.ip()).or(from);
-        let Route { card, shared, gid } = self.cards.route(io.arena, local, remote)?;
+        let Route { card, shared, gid } = self.cards.route(io.arena, io.now, local, remote)?;
 
         let psn = initial_psn(io.now, conn);
         let mut path = Box::new(Path::new(shared, io.arena, gid, psn)?);

@@ -55,7 +55,7 @@ pub(super) fn scene(
     let over = played.clone();
     let stage: Play = Box::new(move |io| {
         let log = Log::default();
-        let mut rdma = RdmaTransport::over(Box::new(Beneath(log.clone())), Vec::new());
+        let mut rdma = RdmaTransport::over(Box::new(Beneath(log.clone())), crate::Devices::default());
         rdma.conns.insert(CONN, to, phase, io.now);
         let mut events = std::collections::VecDeque::new();
         let TransportIo { ring, arena, now, stats, .. } = io;

@@ -75,7 +75,7 @@ impl Crowd {
         let disabled = Disabled { windows: true, ..Disabled::default() };
         let device =
             Device::open(&DeviceOptions { disabled, ..DeviceOptions::default() }).map_err(rdma_error)?;
-        let transport = RdmaTransport::over(TcpTransport::beneath(), vec![device.emulated()]);
+        let transport = RdmaTransport::over(TcpTransport::beneath(), device.emulated().into());
 
         let options = CoreOptions { registered_bytes_max: 0, spin: Duration::ZERO, ..CoreOptions::default() };
         let stats = options.stats.clone();
