@@ -14,7 +14,7 @@
 //! Ticks are counted, not time: a process that was stopped for a while must not take its own absence for a disk that hangs.
 //!
 //! A device that nobody uses shows nothing. So one that had nothing to do for `disk_probe_s` is made to read one block,
-//! and again with every tick until that works.
+//! and again with every tick until that works. The two devices of a pair count separately.
 //!
 //! Where nobody else has the data clients wait, for as long as the kernel does: it ends every operation of a drive at
 //! some time, with an error if need be. What is given up may come back (`reopen`).
@@ -135,9 +135,11 @@ impl DiskWatch {
         if self.service_ns() == 0 { 0 } else { (self.service_ns() / 1000).max(1).next_power_of_two() }
     }
 
-    /// Whether the device is to be probed: after this many idle ticks, and then until a probe succeeds. With 0 it never is.
-    pub(crate) fn wants_probe(&self, after_ticks: u32) -> bool {
-        after_ticks > 0 && (self.idle >= after_ticks || self.last.probes_failed > 0)
+    /// Whether the device is to be probed: after this many idle ticks, and then until a probe succeeds. With 0 it never is. A pair counts
+    /// idle ticks for each of its devices, and gives the larger number.
+    pub(crate) fn wants_probe(&self, after_ticks: u32, idle_of_pair: Option<u32>) -> bool {
+        let idle = idle_of_pair.unwrap_or(self.idle);
+        after_ticks > 0 && (idle >= after_ticks || self.last.probes_failed > 0)
     }
 
     /// Takes what the device has done up to this tick.

@@ -543,10 +543,12 @@ pub enum ToControl {
         /// The rate.
         bytes_per_second: u64,
     },
-    /// A disk has become shorter while the node runs.
+    /// A disk, or the SSD in front of it, has become shorter while the node runs. A drive that is pulled has no bytes left.
     DiskTruncated {
         /// The disk.
         disk: wire::DiskUuid,
+        /// Says which of the two it is.
+        why: FailureReason,
     },
     /// A disk is larger than when it was prepared.
     DiskGrown {

@@ -57,7 +57,7 @@ impl DataCore {
             busy_ns,
             probes_failed: store.probes_failed(),
         });
-        if slice.watch.wants_probe(self.shared.config.disk_probe_s) {
+        if slice.watch.wants_probe(self.shared.config.disk_probe_s, store.tick_pair()) {
             store.probe(env);
             slice.has_unflushed |= store.has_backlog();
         }
@@ -212,6 +212,6 @@ impl DataCore {
 }
 
 /// Makes a reason that of the SSD. One that another slice of the disk has passed on may be so already.
-fn blame_ssd(why: FailureReason) -> FailureReason {
+pub(super) fn blame_ssd(why: FailureReason) -> FailureReason {
     if why.code.is_of_ssd() { why } else { DiskFailure::Ssd.with_text(format!("{}: {why}", compat::SSD)) }
 }

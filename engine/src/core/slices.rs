@@ -1,6 +1,7 @@
 //! The core takes what its stores have done. `crate::slices` has the rules.
 
 use super::DataCore;
+use super::disk_health::blame_ssd;
 use super::in_flight::inherit_bound;
 use super::route::ReadTarget;
 use crate::disk_health::Fault;
@@ -9,7 +10,7 @@ use crate::planted::Bug;
 use crate::slices::{SliceLife, slice_of_token};
 use crate::stalls::{HARD_DISK_STALL_NS, STALL_NS};
 use engine_store::{OpenError, OpenReport, SliceStore, StoreError};
-use placement::DiskFailure;
+use placement::{DiskFailure, FailureReason};
 use reactor::invariant::OrBug;
 use reactor::{DiskError, DiskOp, Env, Token};
 
@@ -178,8 +179,14 @@ impl DataCore {
             return self.report_damage(at, part);
         }
 
-        slice.life = SliceLife::Failed(error.to_string().into());
-        self.shared.send_control(ToControl::SliceOpened { slice: id, result: Err(error.to_string()) });
+        // This replaces the reason of a slice that had failed, and that reason may have named the SSD.
+        let is_of_ssd = matches!(error, OpenError::Disk(_))
+            && slice.store.as_deref().is_some_and(|store| store.blames_ssd(false));
+        let why = FailureReason::from(error.to_string());
+        let why = if is_of_ssd { blame_ssd(why) } else { why };
+
+        slice.life = SliceLife::Failed(why.clone());
+        self.shared.send_control(ToControl::SliceOpened { slice: id, result: Err(why.text) });
         self.reconsider_all(env);
     }
 

@@ -1,6 +1,6 @@
 //! Cores in the small world, a scripted director, and a scripted client.
 
-use super::world::{DiskMem, Due, Shared, World};
+use super::world::{DiskMem, Due, SSD, Shared, World};
 use crate::config::{DataCoreConfig, SliceConfig};
 use crate::metrics::CoreMetrics;
 use crate::msg::{Member, MeshMessage, PgUpdate, ToControl, ToData};
@@ -9,7 +9,7 @@ use crate::slab::Key;
 use crate::ticket;
 use crate::{DataCore, PgState};
 use collections::{SortedMap, SortedSet};
-use engine_store::{DiskPlan, Presence, StoreError, StoreOptions};
+use engine_store::{DiskPlan, Presence, SsdSuper, StoreError, StoreOptions};
 use placement::{PgRecord, Pool};
 use reactor::session::{hello_frame, parse_hello};
 use reactor::*;
@@ -140,25 +140,38 @@ impl Cluster {
         cluster
     }
 
-    pub(super) fn prepare(&mut self, node: usize) {
-        let plan = DiskPlan {
+    fn disk_plan(&self, node: usize) -> DiskPlan {
+        DiskPlan {
             cluster: CLUSTER,
             disk: DiskUuid(node as u128 + 1),
             node: Some(NodeId(node as u64 + 1)),
             disk_bytes: self.disk_bytes,
             slices: vec![slice(node)],
-        };
+        }
+    }
+
+    pub(super) fn prepare(&mut self, node: usize) {
+        let plan = self.disk_plan(node);
         let layout = plan.layout().unwrap();
         self.geometry.insert(node, SliceConfig { disk: DiskIndex(0), geometry: layout.slices[0].geometry() });
-        let mut disk = DiskMem { bytes: self.disk_bytes, ..Default::default() };
-        for (offset, bytes) in plan.writes().unwrap() {
-            for (at, chunk) in bytes.chunks(4096).enumerate() {
-                let mut block = vec![0; 4096];
-                block[..chunk.len()].copy_from_slice(chunk);
-                disk.blocks.insert(offset / 4096 + at as u64, block.into());
-            }
-        }
+
+        let disk = DiskMem::prepared(self.disk_bytes, plan.writes().unwrap());
         self.world.borrow_mut().disks.insert(node, disk);
+    }
+
+    /// The same with an SSD in front of the disk.
+    pub(super) fn prepare_pair(&mut self, node: usize) {
+        const SHARE_BYTES: u64 = 16 << 20;
+        const SSD_BYTES: u64 = 2 * SHARE_BYTES;
+
+        let mut table = SsdSuper::new(CLUSTER, DiskUuid(!(node as u128)), SSD_BYTES);
+        let pair = self.disk_plan(node).pair(&mut table, SHARE_BYTES, "").unwrap();
+        let geometry = pair.superblock.geometry(&pair.superblock.slices[0], SSD);
+        self.geometry.insert(node, SliceConfig { disk: DiskIndex(0), geometry });
+
+        let mut world = self.world.borrow_mut();
+        world.disks.insert(node, DiskMem::prepared(self.disk_bytes, pair.disk));
+        world.ssds.insert(node, DiskMem::prepared(SSD_BYTES, pair.ssd));
     }
 
     /// Starts a node's process and waits until its slice is open.
@@ -578,6 +591,10 @@ impl Cluster {
 
     pub(super) fn disk(&mut self, node: usize, change: impl FnOnce(&mut DiskMem)) {
         change(self.world.borrow_mut().disks.get_mut(&node).unwrap());
+    }
+
+    pub(super) fn ssd(&mut self, node: usize, change: impl FnOnce(&mut DiskMem)) {
+        change(self.world.borrow_mut().ssds.get_mut(&node).unwrap());
     }
 
     /// Why the node's slice failed, if it told its control core.

@@ -23,6 +23,7 @@ mod moves;
 mod near;
 mod newest;
 mod orphans;
+mod pairs;
 mod peering;
 mod priority;
 mod random;

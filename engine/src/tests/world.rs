@@ -16,6 +16,9 @@ const ARENA_BYTES: usize = 16 << 20;
 /// The identifiers that each process gets for the connections that it opens.
 const CONNS_PER_PROCESS: u64 = 1 << 20;
 
+/// The index of a node's SSD, if it has one.
+pub(super) const SSD: DiskIndex = DiskIndex(1);
+
 /// Blocks of a disk in memory, by number.
 type Blocks = SortedMap<u64, Box<[u8]>>;
 
@@ -36,6 +39,21 @@ pub(super) struct DiskMem {
     pub(super) free_at: u64,
 }
 
+impl DiskMem {
+    /// A device of this size after these writes, each given as its first byte and its bytes.
+    pub(super) fn prepared(bytes: u64, writes: Vec<(u64, Vec<u8>)>) -> Self {
+        let mut disk = Self { bytes, ..Self::default() };
+        for (offset, bytes) in writes {
+            for (at, chunk) in bytes.chunks(4096).enumerate() {
+                let mut block = vec![0; 4096];
+                block[..chunk.len()].copy_from_slice(chunk);
+                disk.blocks.insert(offset / 4096 + at as u64, block.into());
+            }
+        }
+        disk
+    }
+}
+
 struct End {
     node: usize,
     peer: ConnId,
@@ -49,7 +67,7 @@ struct End {
 pub(super) enum Due {
     Event(Event),
     /// A disk operation completes then.
-    Disk(Token, DiskOp),
+    Disk(DiskIndex, Token, DiskOp),
 }
 
 pub(super) struct World {
@@ -61,6 +79,8 @@ pub(super) struct World {
     ends: SortedMap<ConnId, End>,
     pub(super) listeners: SortedMap<SocketAddr, usize>,
     pub(super) disks: SortedMap<usize, DiskMem>,
+    /// The SSDs in front of some nodes' disks.
+    pub(super) ssds: SortedMap<usize, DiskMem>,
     /// Rises with every crash: what was due for the process before is not for the next one.
     pub(super) life: SortedMap<usize, u64>,
     /// Directions in which frames wait, with what waits.
@@ -89,6 +109,7 @@ impl World {
             ends: SortedMap::new(),
             listeners: SortedMap::new(),
             disks: SortedMap::new(),
+            ssds: SortedMap::new(),
             life: SortedMap::new(),
             held: SortedMap::new(),
             held_conns: SortedMap::new(),
@@ -122,9 +143,15 @@ impl World {
         env.next_conn = ConnId(self.next_conn);
         self.next_conn += CONNS_PER_PROCESS;
 
-        let info = DiskInfo { size_bytes: self.disks[&node].bytes, write_through: true, discard_bytes: 0 };
-        env.disks.push(DiskQueue { info, depth: usize::MAX, in_flight: 0 });
+        for device in std::iter::once(&self.disks[&node]).chain(self.ssds.get(&node)) {
+            let info = DiskInfo { size_bytes: device.bytes, write_through: true, discard_bytes: 0 };
+            env.disks.push(DiskQueue { info, depth: usize::MAX, in_flight: 0 });
+        }
         env
+    }
+
+    fn device(&mut self, node: usize, index: DiskIndex) -> Option<&mut DiskMem> {
+        if index == SSD { self.ssds.get_mut(&node) } else { self.disks.get_mut(&node) }
     }
 
     /// Carries out what a node's core has asked of its environment.
@@ -134,7 +161,7 @@ impl World {
                 Call::SetTimer { at, token } => {
                     self.at(at.0.max(self.now + 1), node, Due::Event(Event::Timer { token }));
                 }
-                Call::Submit { op, token, .. } => self.submit(node, op, token),
+                Call::Submit { disk, op, token, .. } => self.submit(node, disk, op, token),
                 Call::Listen { at, .. } => _ = self.listeners.insert(at, node),
                 Call::Connect { conn, to, .. } => self.connect(node, conn, to),
                 Call::Send { conn, frame } => self.send(conn, frame),
@@ -156,25 +183,26 @@ impl World {
 
         match due {
             Due::Event(event) => event,
-            Due::Disk(token, mut op) => {
-                env.disks[0].in_flight -= 1;
-                let result = self.perform(node, &mut op);
-                Event::DiskDone { disk: DiskIndex(0), token, result, op }
+            Due::Disk(disk, token, mut op) => {
+                env.disks[usize::from(disk.0)].in_flight -= 1;
+                let result = self.perform(node, disk, &mut op);
+                Event::DiskDone { disk, token, result, op }
             }
         }
     }
 
-    fn submit(&mut self, node: usize, op: DiskOp, token: Token) {
-        let mut at = self.now + 20_000 + self.random() % 20_000;
-        if let Some(disk) = self.disks.get_mut(&node) {
+    fn submit(&mut self, node: usize, index: DiskIndex, op: DiskOp, token: Token) {
+        let now = self.now;
+        let mut at = now + 20_000 + self.random() % 20_000;
+        if let Some(disk) = self.device(node, index) {
             if disk.hangs {
                 at = u64::MAX;
             } else if disk.slow_ns > 0 {
-                disk.free_at = disk.free_at.max(self.now) + disk.slow_ns;
+                disk.free_at = disk.free_at.max(now) + disk.slow_ns;
                 at = disk.free_at;
             }
         }
-        self.at(at, node, Due::Disk(token, op));
+        self.at(at, node, Due::Disk(index, token, op));
     }
 
     pub(super) fn new_conn(&mut self) -> ConnId {
@@ -371,8 +399,8 @@ impl World {
     }
 
     /// Carries out a disk operation at its completion.
-    fn perform(&mut self, node: usize, op: &mut DiskOp) -> Result<(), DiskError> {
-        let Some(disk) = self.disks.get_mut(&node) else { return Err(DiskError::Gone) };
+    fn perform(&mut self, node: usize, index: DiskIndex, op: &mut DiskOp) -> Result<(), DiskError> {
+        let Some(disk) = self.device(node, index) else { return Err(DiskError::Gone) };
         if let Some(error) = disk.broken {
             return Err(error);
         }

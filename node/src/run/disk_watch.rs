@@ -1,12 +1,13 @@
 //! What happens to a disk behind the node's back, for the control core. A file that somebody deletes keeps working and is lost
 //! with the process, so its copies have to be made elsewhere before that. The same holds behind an SSD whose table is wiped. A disk
-//! that is made larger has space that nobody uses, and one that is cut short has failed.
+//! that is made larger has space that nobody uses, and one that is cut short has failed. So has one whose SSD is cut short or pulled.
 
 use crate::disks::OwnDisk;
 use crate::disks::pairs::Watched;
 use admin::disk_status::unused_bytes;
 use engine::{MeshMessage, ToControl};
 use placement::{DiskFailure, compat};
+use reactor::DiskError;
 use reactor::backend::{DiskFile, Poster};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,7 @@ pub fn watch(own: &OwnDisk, control: Poster) {
     let (ssd, mut told) = (own.ssd.as_ref().map(Arc::downgrade).unwrap_or_default(), 0);
     let ssd_uuid = own.superblock.fast.as_ref().map(|fast| fast.ssd);
     let needed_bytes = prepared_bytes.min(own.file.info().size_bytes);
+    let share_end = own.superblock.fast.as_ref().map_or(0, |fast| fast.share.offset + fast.share.len);
     let look = move || {
         let table = ssd.upgrade().zip(ssd_uuid).and_then(|(ssd, uuid)| Watched::open(&ssd, uuid));
         let mut was_wiped = false;
@@ -49,9 +51,20 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             {
                 return tracing::error!(path, "what a disk holds is lost when this process ends: {why}");
             }
+
             let current_bytes = file.current_bytes();
-            if !is_cut_reported && current_bytes.iter().any(|bytes| *bytes < needed_bytes) {
-                is_cut_reported = control.post(ToControl::DiskTruncated { disk }.into_mesh()).is_ok();
+            let cut = if current_bytes.iter().any(|bytes| *bytes < needed_bytes) {
+                Some(DiskError::Truncated.to_string().into())
+            } else if ssd
+                .upgrade()
+                .is_some_and(|ssd| ssd.current_bytes().is_ok_and(|bytes| bytes < share_end))
+            {
+                Some(of_ssd("is gone, or has been cut short"))
+            } else {
+                None
+            };
+            if !is_cut_reported && let Some(why) = cut {
+                is_cut_reported = control.post(ToControl::DiskTruncated { disk, why }.into_mesh()).is_ok();
             }
 
             let unused_bytes = current_bytes.map_or(told, |bytes| unused_bytes(prepared_bytes, bytes));

@@ -36,7 +36,7 @@ impl ControlCore {
             ToControl::PortTraffic { bytes_per_second } => {
                 self.node.probes.set_port_traffic(bytes_per_second)
             }
-            ToControl::DiskTruncated { disk } => self.node.on_disk_truncated(disk),
+            ToControl::DiskTruncated { disk, why } => self.node.on_disk_truncated(disk, &why),
             ToControl::DiskGrown { disk, unused_bytes } => self.node.registrar.set_grown(disk, unused_bytes),
 
             ToControl::SliceOpened { slice, result } => self.on_slice_opened(slice, result),

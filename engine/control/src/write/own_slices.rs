@@ -34,9 +34,9 @@ impl NodeState {
 
     /// Gives up a disk's slices where other copies are there. Their cores may never notice the cut themselves: a write past the end
     /// of a file extends it, and what was lost then reads as bad blocks.
-    pub(crate) fn on_disk_truncated(&mut self, disk: DiskUuid) {
+    pub(crate) fn on_disk_truncated(&mut self, disk: DiskUuid, why: &FailureReason) {
         for slice in self.config.disk(disk).into_iter().flat_map(|disk| &disk.slices) {
-            let why = reactor::DiskError::Truncated.to_string().into();
+            let why = why.clone();
             self.feed.send(CoreId(slice.core), ToData::GiveUp { slice: slice.id, why, fault: Fault::Disk });
         }
     }

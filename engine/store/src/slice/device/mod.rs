@@ -204,13 +204,19 @@ impl SliceStore {
     /// follows a copy that could not be read: one bad stretch is no dead device. Nothing is written, and nothing is done
     /// while the device has something to do anyway.
     pub fn probe(&mut self, env: &mut dyn Env) {
-        let is_idle = self.device.queue.in_flight() == 0 && !self.has_backlog();
-        if !self.lifecycle.is_serving() || !is_idle {
+        if !self.lifecycle.is_serving() {
             return;
         }
-        let Ok(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
+
         let failed = self.device.probes_failed;
-        let first = self.device.pair.as_mut().map_or(0, |pair| pair.next_probed_block(failed));
+        let is_idle = self.device.queue.in_flight() == 0 && !self.has_backlog();
+        let first = match &mut self.device.pair {
+            Some(pair) => pair.next_probed_block(&self.device.queue, failed),
+            None => is_idle.then_some(0),
+        };
+        let Some(first) = first else { return };
+
+        let Ok(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
         let [.., spare_count] = self.superblock.current().count_blocks();
         let spare =
             if first == 0 { self.superblock.current().spare } else { spare_count.saturating_sub(first) };

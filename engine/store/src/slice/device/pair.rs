@@ -123,7 +123,10 @@ pub(crate) struct Pair {
     /// Flushes of the hard disk that the store still waits for.
     flushes: u32,
     count: CountKeeper,
-    probes_back: bool,
+    /// Seconds since each device has last done anything without an error, by `PairDevice`.
+    silent_s: [u32; 2],
+    /// The device that the last probe went to.
+    probed: PairDevice,
     /// The device of the last operation that failed.
     blamed: Option<PairDevice>,
 }
@@ -139,7 +142,8 @@ impl Pair {
             is_dirty: true,
             flushes: 0,
             count: CountKeeper::default(),
-            probes_back: false,
+            silent_s: [0; 2],
+            probed: PairDevice::Ssd,
             blamed: None,
         })
     }
@@ -161,12 +165,23 @@ impl Pair {
         count.durable.write_backs.saturating_sub(u64::from(copy == count.next_copy))
     }
 
-    /// The first block of the device that the next probe reads: each in turn, but the same again after a failure.
-    pub(crate) fn next_probed_block(&mut self, probes_failed: u32) -> u64 {
-        if probes_failed == 0 {
-            self.probes_back = !self.probes_back;
+    /// Chooses the device for a probe, and returns its first block: the one that has been silent for longer, but the same again after a
+    /// failure. `None` while that device has something to do anyway.
+    pub(crate) fn next_probed_block(&mut self, queue: &DeviceQueue, probes_failed: u32) -> Option<u64> {
+        let [ssd_s, hard_disk_s] = self.silent_s;
+        let more_silent = if ssd_s >= hard_disk_s { PairDevice::Ssd } else { PairDevice::HardDisk };
+        let device = if probes_failed > 0 { self.probed } else { more_silent };
+
+        let (backlog, first) = match device {
+            PairDevice::Ssd => (&self.ssd_backlog, 0),
+            PairDevice::HardDisk => (&self.disk_backlog, self.front_blocks()),
+        };
+        if !backlog.is_empty() || queue.start_times().any(|(id, _)| self.device_of(id) == Some(device)) {
+            return None;
         }
-        if self.probes_back { self.front_blocks() } else { 0 }
+
+        self.probed = device;
+        Some(first)
     }
 
     pub(crate) fn has_backlog(&self) -> bool {
@@ -262,6 +277,14 @@ impl SliceStore {
         self.device.pair.as_deref().map(Pair::front_blocks)
     }
 
+    /// Counts a second, and returns for how many one device of a pair has shown no sign of life. The other may be busy meanwhile: reads
+    /// need no SSD while their index is in memory.
+    pub fn tick_pair(&mut self) -> Option<u32> {
+        let pair = self.device.pair.as_deref_mut()?;
+        pair.silent_s = pair.silent_s.map(|seconds| seconds.saturating_add(1));
+        pair.silent_s.into_iter().max()
+    }
+
     /// An operation has failed whose completion the store will not get.
     pub fn blame(&mut self, token: Token) {
         if let Some(pair) = &mut self.device.pair {
@@ -299,8 +322,10 @@ impl SliceStore {
         let Some(pair) = self.device.pair.as_deref_mut().or_bug() else { return };
         let device = pair.device_of(self.device.queue.id_of(token)).or_bug();
         let is_back = device == Some(PairDevice::HardDisk);
-        if result.is_err() && kind != OpKind::Discard {
-            pair.blamed = device;
+        match (device, result) {
+            _ if kind == OpKind::Discard => {}
+            (Some(device), Ok(())) => pair.silent_s[device as usize] = 0,
+            _ => pair.blamed = device,
         }
 
         match op {

@@ -229,6 +229,33 @@ fn a_lost_ssd_takes_its_disks_out_and_does_not_block_its_successor() {
     });
 }
 
+/// A drive that is pulled has a size of zero. Nothing asks this one for anything: there is no pool, and disks are never probed.
+#[test]
+fn an_ssd_that_is_cut_short_is_named_by_its_idle_disks() {
+    use_short_leases();
+    isolated(|| {
+        let mut host = host(1);
+        host.create(&format!("--voters 1 --disk a --disk b {FAST}"));
+        host.edit("[node]", "[node]\ndisk_probe = 0");
+        host.start();
+        wait_until("both disks to serve", || {
+            let disks = host.json("disk ls");
+            let serves = |disk: &&Value| disk["up"] == true && disk["opening_percent"].is_null();
+            disks.as_array().unwrap().iter().filter(serves).count() == 2
+        });
+
+        let ssd = std::fs::OpenOptions::new().write(true).open(host.path("ssd")).unwrap();
+        ssd.set_len(0).unwrap();
+        host.wait_for_status("the SSD in front of it is gone, or has been cut short");
+        // A file grows again by a write, so the second disk may find only that the table is lost.
+        for disk in ["a", "b"] {
+            let path = format!("disk {} ", host.path(disk).display());
+            let names_ssd = |line: &str| line.contains(&path) && line.contains("the SSD in front of it");
+            wait_until("each disk to name its SSD", || host.ok("status").lines().any(names_ssd));
+        }
+    });
+}
+
 #[test]
 fn an_ssd_whose_table_is_wiped_is_noticed_protected_and_repaired() {
     use_short_leases();
