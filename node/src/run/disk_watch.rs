@@ -4,6 +4,7 @@
 
 use crate::disks::OwnDisk;
 use crate::disks::pairs::Watched;
+use crate::mapper::Block;
 use admin::disk_status::unused_bytes;
 use engine::{MeshMessage, ToControl};
 use placement::{DiskFailure, compat};
@@ -27,6 +28,8 @@ pub fn watch(own: &OwnDisk, control: Poster) {
     let ssd_uuid = own.superblock.fast.as_ref().map(|fast| fast.ssd);
     let needed_bytes = prepared_bytes.min(own.file.info().size_bytes);
     let share_end = own.superblock.fast.as_ref().map_or(0, |fast| fast.share.offset + fast.share.len);
+    // A partition keeps its size when its drive is pulled, but not its entry in sysfs.
+    let ssd_entry = own.ssd.as_ref().and_then(|ssd| Block::at(ssd.path())).filter(|entry| entry.0.exists());
     let look = move || {
         let table = ssd.upgrade().zip(ssd_uuid).and_then(|(ssd, uuid)| Watched::open(&ssd, uuid));
         let mut was_wiped = false;
@@ -53,12 +56,12 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             }
 
             let current_bytes = file.current_bytes();
+            let is_ssd_pulled = ssd_entry.as_ref().is_some_and(|entry| !entry.0.exists());
+            let is_ssd_cut =
+                ssd.upgrade().is_some_and(|ssd| ssd.current_bytes().is_ok_and(|bytes| bytes < share_end));
             let cut = if current_bytes.iter().any(|bytes| *bytes < needed_bytes) {
                 Some(DiskError::Truncated.to_string().into())
-            } else if ssd
-                .upgrade()
-                .is_some_and(|ssd| ssd.current_bytes().is_ok_and(|bytes| bytes < share_end))
-            {
+            } else if is_ssd_pulled || is_ssd_cut {
                 Some(of_ssd("is gone, or has been cut short"))
             } else {
                 None
