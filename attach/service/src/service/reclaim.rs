@@ -38,7 +38,17 @@ impl Reclaim {
     }
 
     fn keeps(&self, image: &str) -> bool {
-        self.former.user.image == image && !self.thread.is_finished() && !self.is_lost()
+        self.former.user.image == image
+            && !self.thread.is_finished()
+            && !self.is_lost()
+            && self.former.is_away()
+    }
+
+    /// Ends its thread, and returns the image if the machine is to have it.
+    fn finish(self) -> Option<OpenImage> {
+        self.thread.thread().unpark();
+        // A thread that has panicked has dropped its image too.
+        self.thread.join().ok().flatten()
     }
 
     /// What other machines are told.
@@ -110,13 +120,18 @@ impl Reclaims {
         }
 
         let own = reclaims.extract_if(.., |reclaim| reclaim.former.user == *user).next();
+        // The thread of a program that has just ended may not have noticed that, and its hold would be in the way.
+        let is_outdated =
+            |reclaim: &mut Reclaim| reclaim.former.user.image == user.image && !reclaim.former.is_away();
+        let outdated = Vec::from_iter(reclaims.extract_if(.., is_outdated));
         drop(reclaims);
-        let Some(Reclaim { is_back, thread, .. }) = own else { return Ok(None) };
+        for reclaim in outdated {
+            reclaim.finish();
+        }
 
-        is_back.store(true, Ordering::Relaxed);
-        thread.thread().unpark();
-        // A thread that has panicked has dropped its image too.
-        Ok(thread.join().ok().flatten())
+        let Some(own) = own else { return Ok(None) };
+        own.is_back.store(true, Ordering::Relaxed);
+        Ok(own.finish())
     }
 }
 

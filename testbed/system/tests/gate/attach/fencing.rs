@@ -425,3 +425,23 @@ fn a_disk_migrates_on_whether_or_not_its_source_writes() {
     }
     source.write(0, &[2; 512]).unwrap();
 }
+
+#[test]
+fn a_machine_starts_right_after_the_end_of_the_program_that_the_image_was_held_for() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let mut served = Attached::for_machines(&cluster);
+    let mut former = Qemu::start(&served);
+    assert!(former.writes());
+
+    served.replace(&cluster);
+    let socket = served.dir.path().join("i.sock");
+    let mut admin = cluster.admin();
+    let id = admin.image("i").unwrap().id;
+    wait_until("the image to be held again", || {
+        let hold = admin.get::<Hold>(&key::hold(id)).unwrap();
+        socket.exists() && hold.is_some_and(|(hold, _)| hold.program.pid == served.child.id())
+    });
+
+    drop(former);
+    Front::new().unwrap().connect(&socket).expect("the former program has ended");
+}
