@@ -39,7 +39,7 @@ const CORES: [&str; 2] = ["--cores", "2"];
 /// The lease of nodes in a test without a failover, as in the process tests.
 const LONG_LEASE_MS: u64 = 5_000;
 /// Bytes of the file that goes into an image and out again.
-const ROUND_TRIP_BYTES: usize = 12 << 20;
+pub const ROUND_TRIP_BYTES: usize = 12 << 20;
 
 /// What a node counts when it polls its drives.
 const POLLED: &str = "drystone_loop_disk_operations_polled_total";
@@ -93,7 +93,19 @@ impl Nodes {
         disks: &[Vec<PathBuf>],
         flags: &[&str],
     ) -> Result<Self, GuestError> {
-        let mut nodes = Self::prepare_at(context, dir, disks, 0, flags, &[Ipv4Addr::LOCALHOST])?;
+        Self::start_with_long_leases_at(context, dir, disks, 0, flags, &[Ipv4Addr::LOCALHOST])
+    }
+
+    /// The same with the arguments of `start_at`.
+    pub fn start_with_long_leases_at(
+        context: &Context,
+        dir: &Path,
+        disks: &[Vec<PathBuf>],
+        disk_bytes: u64,
+        flags: &[&str],
+        addresses: &[Ipv4Addr],
+    ) -> Result<Self, GuestError> {
+        let mut nodes = Self::prepare_at(context, dir, disks, disk_bytes, flags, addresses)?;
         nodes.fleet.variables.push((LEASE_VARIABLE, LONG_LEASE_MS.to_string().into()));
         nodes.start_all()
     }
@@ -130,7 +142,9 @@ impl Nodes {
                 fleet.add_disk(index, disk.clone())?;
             }
         }
-        Ok(Self { fleet, drystone, kind: ["--copies", COPIES], mixes_classes: false })
+
+        let copies = if disks.len() == 1 { "1" } else { COPIES };
+        Ok(Self { fleet, drystone, kind: ["--copies", copies], mixes_classes: false })
     }
 
     /// Starts all at once, since each needs the others to be ready.

@@ -20,7 +20,7 @@ const BLOCKS: u64 = 1024;
 /// Clients that a node greets in a second, at least: one or two when its core has stood still.
 const SERVED_MIN: u64 = 5;
 /// Packets of 4 KiB that an imported image of 12 MiB and its copies take between two devices, at least.
-const PACKETS_MIN: u64 = 3_000;
+pub const PACKETS_MIN: u64 = 3_000;
 /// The same of the conformance suite: a quarter of its longest stream.
 const SUITE_PACKETS_MIN: u64 = 6_000;
 /// Flags with which fio writes a whole image and verifies it.
@@ -53,7 +53,28 @@ impl Fabric {
         Ok(Self { nodes, _files: files })
     }
 
-    /// The same with an image, a client, and its first writes.
+    /// The same for a test without a failover, with this many nodes. With a single one, whatever goes over RDMA is a client's.
+    pub fn start_with_long_leases(
+        context: &Context,
+        count: usize,
+        flags: &[&str],
+        addresses: &[Ipv4Addr],
+    ) -> Result<Self, GuestError> {
+        let files = tempfile::tempdir_in("/dev/shm").map_err(GuestError::io("make a directory"))?;
+        let mut disks = super::cluster::disk_files(files.path());
+        disks.truncate(count);
+        let nodes = Nodes::start_with_long_leases_at(
+            context,
+            files.path(),
+            &disks,
+            DISK_BYTES / 2,
+            flags,
+            addresses,
+        )?;
+        Ok(Self { nodes, _files: files })
+    }
+
+    /// Three nodes with an image, a client, and its first writes.
     pub fn with_load(context: &Context, transport: &str) -> Result<(Self, Load), GuestError> {
         Self::start(context, transport)?.loaded()
     }

@@ -2,7 +2,7 @@
 
 use super::fabric::{BREAKS, Fabric};
 use super::hostile_peer::{Happened, HostilePeer};
-use super::keys;
+use super::keys::{self, Primary};
 use super::load::Load;
 use super::offers::{self, UnknownPeer, encoded, hello};
 use super::rdma::{self, Held};
@@ -10,7 +10,7 @@ use super::system::{LIMIT, wait_until};
 use super::{Context, say};
 use crate::error::{GuestError, demand};
 use net_rdma::Offer;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use wire::frame::{LINK_ABANDON, LINK_OFFER, LINK_SWITCH};
 use wire::{FrameKind, Header, SessionId, Status};
@@ -215,9 +215,9 @@ fn all(core: SocketAddr, read: &Header) -> Result<(), GuestError> {
     withheld_credits(core)
 }
 
-/// What a node's process has of the device beside the attacks: the memory of its data core, and a queue pair for each
+/// What a node's process has of the device beside the attacks: one region of memory for each data core, and a queue pair for each
 /// connection from the client, from other nodes, and to them, when all of these are there.
-fn settled(process: u32) -> Result<Held, GuestError> {
+fn settled(process: u32, cores: usize) -> Result<Held, GuestError> {
     let (mut held, mut looks) = (Held::by(process)?, 0);
     wait_until("a node's connections to settle", || {
         let now = Held::by(process)?;
@@ -225,18 +225,22 @@ fn settled(process: u32) -> Result<Held, GuestError> {
         held = now;
         Ok(looks == SAME_LOOKS)
     })?;
-    demand(held.pairs > 0 && held.regions == 1, || format!("a node with one data core has {held:?}"))?;
+    demand(held.pairs > 0 && held.regions == cores, || {
+        format!("a node with {cores} data cores has {held:?}")
+    })?;
     Ok(held)
 }
 
 /// Everything that a peer with a queue pair can do wrong, while others write and read; and what it took is given back.
 pub fn hostile_peers_harm_nobody(context: &Context) -> Result<(), GuestError> {
     let device = rdma::make()?;
-    let (fabric, mut load) = Fabric::with_load(context, "rdma")?;
-    let (victim, read) = keys::whole_object(&fabric.nodes)?;
-    let core = fabric.nodes.data_address(victim)?;
+    // The peers know one primary and one epoch, which a lapsed lease would change.
+    let fabric =
+        Fabric::start_with_long_leases(context, 3, &["--transport", "rdma"], &[Ipv4Addr::LOCALHOST])?;
+    let (fabric, mut load) = fabric.loaded()?;
+    let (Primary { index: victim, core, cores }, read) = keys::whole_object(&fabric.nodes)?;
     let process = fabric.nodes.pid(victim)?;
-    let own = settled(process)?;
+    let own = settled(process, cores)?;
     load.through(|| all(core, &read))?;
     wait_until(&format!("a node to have {own:?} again"), || Ok(Held::by(process)? == own))?;
     device.was_always_ready()?;
@@ -254,7 +258,7 @@ pub fn hostile_peers_harm_nobody(context: &Context) -> Result<(), GuestError> {
 
 /// One host makes offers and leaves them open: it gets few places, is told to ask later, and others use RDMA.
 pub fn open_offers(core: SocketAddr, load: &mut Load) -> Result<(), GuestError> {
-    const UNKNOWN_PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 9));
+    const UNKNOWN_PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9));
     let peer = HostilePeer::new(RECEIVES).map_err(rdma_error)?;
     let (mut open, mut answers) = (Vec::new(), Vec::new());
     for _ in 0..OFFERS {

@@ -57,6 +57,8 @@ pub struct HostilePeer {
     /// The number of the last work request that reads.
     reading: Option<u32>,
     lent: Option<Lent>,
+    /// The header of the last frame that has come.
+    pub(super) heard: Option<Header>,
     pub(super) shared: Rc<DeviceQueues>,
 }
 
@@ -80,7 +82,18 @@ impl HostilePeer {
         let (out, into) = (buffer()?, arena.alloc(PART_BYTES).map_err(no_memory)?);
         let receives = ReceiveBuffer::allocate(&arena, receives).map_err(no_memory)?;
         let (batch, reading, lent) = (WorkBatch::default(), None, None);
-        Ok(Self { pair, chain: SendChain::default(), batch, out, into, receives, reading, lent, shared })
+        Ok(Self {
+            pair,
+            chain: SendChain::default(),
+            batch,
+            out,
+            into,
+            receives,
+            reading,
+            lent,
+            heard: None,
+            shared,
+        })
     }
 
     pub(super) fn post_receive(&mut self, slot: u16) -> Result<(), RdmaError> {
@@ -149,8 +162,11 @@ impl HostilePeer {
         let each = done.into_iter().map(|done| match (done.result, decode_work_id(done.id).1) {
             (Err(status), _) => Happened::Failed(status_text(status)),
             (Ok(Transferred { imm, .. }), WorkKind::Receive(slot)) => {
+                let message = self.receives.get(usize::from(slot));
                 if imm >> 28 == MessageKind::Large as u32 {
-                    self.lent = self.receives.get(usize::from(slot)).and_then(named_in);
+                    self.lent = message.and_then(named_in);
+                } else if imm >> 28 == MessageKind::Frame as u32 {
+                    self.heard = message.and_then(|message| Some(Header::decode(message.head()).ok()?.0));
                 }
                 Happened::Message(imm)
             }

@@ -16,8 +16,18 @@ use wire::{BlockCrcs, FrameKind, Header, OBJECT_BLOCKS, ObjectId, SessionId};
 /// What is read beside a window.
 const BESIDE_BYTES: u32 = 4096;
 
-/// A read of the image's whole first object, and the index of the node that answers it.
-pub fn whole_object(nodes: &Nodes) -> Result<(usize, Header), GuestError> {
+/// Who answers for an object.
+pub struct Primary {
+    /// The index of its node.
+    pub index: usize,
+    /// Where the core that has its slice listens. The node's other cores refuse requests for the object.
+    pub core: SocketAddr,
+    /// The data cores of that node.
+    pub cores: usize,
+}
+
+/// A read of the image's whole first object, and who answers it.
+pub fn whole_object(nodes: &Nodes) -> Result<(Primary, Header), GuestError> {
     let mut admin = nodes.admin()?;
     let (image, pools) = (admin.image(IMAGE)?, admin.pools()?);
     let pool = pools.iter().find(|pool| pool.id == image.pool);
@@ -26,14 +36,14 @@ pub fn whole_object(nodes: &Nodes) -> Result<(usize, Header), GuestError> {
     let pg = pg_of(object, pool.pg_count);
     let record = admin.get::<PgRecord>(&key::pg(pg))?.map(|(record, _)| record).unwrap_or_default();
     let all: Vec<Node> = admin.list(key::NODES)?;
-    let serves = |node: &Node| {
+    let primary = all.iter().enumerate().find_map(|(index, node)| {
         let mut slices = node.disks.iter().flat_map(|disk| &disk.slices);
-        slices.any(|slice| Some(slice.id) == record.primary)
-    };
-    let index = all.iter().position(serves);
-    let index = index.ok_or_else(|| GuestError::Missing("the object's primary".into()))?;
+        let slice = slices.find(|slice| Some(slice.id) == record.primary)?;
+        Some(Primary { index, core: *node.cores.get(usize::from(slice.core))?, cores: node.cores.len() })
+    });
+    let primary = primary.ok_or_else(|| GuestError::Missing("the object's primary".into()))?;
     let range = Header { blocks: OBJECT_BLOCKS as u16, ..Header::new(FrameKind::Read, 2) };
-    Ok((index, Header { pg, epoch: record.epoch, object, ..range }))
+    Ok((primary, Header { pg, epoch: record.epoch, object, ..range }))
 }
 
 impl Attack {
@@ -41,7 +51,9 @@ impl Attack {
     fn borrow(&mut self, read: &Header) -> Result<Lent, GuestError> {
         let (request, _) = encoded(*read, &[]);
         self.say(FRAME, 0, &request)?;
-        self.wait_for(LARGE, "a large answer")?;
+        self.wait_for(LARGE, "a large answer").map_err(|error| {
+            GuestError::Demand(format!("{error}; the last frame was {:?}", self.peer.heard))
+        })?;
         self.peer.lent().cloned().ok_or_else(|| GuestError::Missing("the memory that a message names".into()))
     }
 
