@@ -11,15 +11,10 @@ use crate::program::{self, as_root};
 use cli_output as output;
 use serde_json::json;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 /// What makes the disk, and its packages.
-const PROGRAMS: [(&str, &str); 4] = [
-    ("sfdisk", "fdisk"),
-    ("syslinux", "syslinux"),
-    ("/usr/lib/syslinux/mbr/gptmbr.bin", "syslinux-common"),
-    ("mformat", "mtools"),
-];
+const PROGRAMS: [(&str, &str); 3] =
+    [("sfdisk", "fdisk"), ("syslinux", "syslinux"), ("/usr/lib/syslinux/mbr/gptmbr.bin", "syslinux-common")];
 /// What the system has beside Debian's base.
 const PACKAGES: &str = "systemd-sysv,udev,kmod,lvm2,libibverbs1,librdmacm1,libssl3,e2fsprogs,cryptsetup";
 const MAKE_DISK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/debian/make-disk");
@@ -71,16 +66,7 @@ pub fn run(tools: &Tools, cache: &Path) -> Result<bool, GuestError> {
         setting.vhost_user = way != "nbd";
         let mut host = setting.host(&dir.join(way))?;
         if boot == 1 {
-            let convert = [
-                "convert",
-                "-n",
-                "--target-is-zero",
-                "-O",
-                "raw",
-                "disk.raw",
-                &setting.shown(&host, &["--for=nbd"])?,
-            ];
-            program::run(Command::new("qemu-img").args(convert).current_dir(&dir))?;
+            setting.fill(&host, &dir.join("disk.raw"))?;
         }
         output::line(&format!("debian: boot by {way}; its console is in {}", host.dir.display()))?;
         let mut machine = setting.boot(&host, boot, "2G", if setting.vhost_user { &direct } else { &[] })?;

@@ -126,6 +126,13 @@ impl Setting {
         Ok(self.command(&[&["attach", "show", IMAGE, &socket], flags].concat())?.trim().to_owned())
     }
 
+    /// Copies a raw file into the empty image, through this host's service.
+    pub fn fill(&self, host: &Host, file: &Path) -> Result<(), GuestError> {
+        let mut command = Command::new("qemu-img");
+        command.args(["convert", "-n", "--target-is-zero", "-f", "raw", "-O", "raw"]);
+        program::run(command.arg(file).arg(self.shown(host, &["--for=nbd"])?)).map(drop)
+    }
+
     /// The recommended flags for a machine's memory and disk.
     fn recipe(&self, host: &Host, memory: &str) -> Result<String, GuestError> {
         let mut flags = vec!["--memory", memory];

@@ -4,8 +4,8 @@
 //! sources), `programs` builds what the guest runs, `run` boots (`boot`, `drives`) and follows what the guest writes
 //! into the directory that both share (`manifest`, `follow`). In the guest the same program runs as `guest inside`:
 //! `inside/` has the tests, by subject. docs/internals/guest.md explains how to add one. Two commands need no guest of that kind, but a
-//! `machine` with an image as its disk: `migrate` moves one to and fro, and `debian` boots a whole system. So does
-//! the test `luks`.
+//! `machine` with an image as its disk: `migrate` moves one to and fro, and `debian` boots a whole system. So do
+//! the tests `uefi` and `luks`.
 //!
 //! This room may know the parts of `demo` that start nodes, and the client. Start reading at `run`.
 
@@ -25,6 +25,7 @@ mod program;
 mod programs;
 mod run;
 mod served;
+mod uefi;
 
 use clap::{Parser, Subcommand};
 use cli_output as output;
@@ -56,7 +57,7 @@ enum Command {
         /// Only tests with this in their names; commas separate alternatives
         #[arg(long)]
         filter: Option<String>,
-        /// Only the conformance suites and one power cut, in two boots: the form for every change
+        /// Only the conformance suites, a machine over RDMA, and one power cut, in two boots: the form for every change
         #[arg(long, conflicts_with = "filter")]
         short: bool,
     },
@@ -123,7 +124,7 @@ fn carry_out(Cli { command, programs }: Cli) -> Result<bool, GuestError> {
         }
         Command::Ls => {
             let inside = inside::TESTS.iter().map(|test| (test.name, test.about));
-            for (name, about) in inside.chain([(luks::NAME, luks::ABOUT)]) {
+            for (name, about) in inside.chain([(uefi::NAME, uefi::ABOUT), (luks::NAME, luks::ABOUT)]) {
                 output::line(&format!("{name:<44} {about}"))?;
             }
             Ok(true)

@@ -63,6 +63,8 @@ pub struct Manifest {
     pub drystone: PathBuf,
     /// fio's engine.
     pub engine: PathBuf,
+    /// Where udev's package is unpacked.
+    pub unpacked: PathBuf,
     /// Test programs.
     pub test_programs: Vec<TestProgram>,
     /// Whether drives lose on a power cut what was not flushed.

@@ -1,4 +1,4 @@
-//! What the guest needs from elsewhere: programs of this machine, a kernel, virtme-ng. Fetched once.
+//! What the guest needs from elsewhere: programs of this machine, a kernel, virtme-ng, udev. Fetched once.
 //!
 //! Each part is complete when its stamp is written, which happens last: an interrupted download starts over.
 
@@ -33,7 +33,7 @@ const VIRTME: &str = "virtme-ng==1.42";
 /// Where kernels' modules are looked for, by us and in the guest.
 const MODULES: &str = "/lib/modules";
 /// Programs, on the machine and in the guest, and their packages.
-const PROGRAMS: [(&str, &str); 9] = [
+const PROGRAMS: [(&str, &str); 12] = [
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("qemu-img", "qemu-utils"),
     ("depmod", "kmod"),
@@ -43,7 +43,15 @@ const PROGRAMS: [(&str, &str); 9] = [
     ("rdma", "iproute2"),
     ("fio", "fio"),
     ("python3", "python3"),
+    (FIRMWARE, "ovmf"),
+    ("mformat", "mtools"),
+    ("objcopy", "binutils"),
 ];
+/// UEFI for QEMU.
+pub const FIRMWARE: &str = "/usr/share/ovmf/OVMF.fd";
+/// Packages that are only unpacked, and their release. Installed, udev would run on this machine and in every boot.
+const UNPACKED: [&str; 2] = ["udev", "systemd-boot-efi"];
+const UNPACKED_SUITE: &str = "bookworm";
 /// Written into a part's directory when it is complete; says which version it is.
 const STAMP: &str = "complete";
 
@@ -54,6 +62,8 @@ pub struct Tools {
     pub kernel: PathBuf,
     /// virtme-ng's directory.
     pub virtme: PathBuf,
+    /// Where the files of udev and of systemd's UEFI stub are.
+    pub unpacked: PathBuf,
     /// The kernel's version.
     pub version: String,
     /// Where `drystone` and fio's engine are, if they are not to be built.
@@ -93,7 +103,8 @@ pub fn prepare(cache: &Path, programs: Option<PathBuf>) -> Result<Tools, GuestEr
     install(cache, &PROGRAMS)?;
     let (kernel, version) = kernel(cache, &KERNEL)?;
     let virtme = virtme(&cache.join("virtme"))?;
-    Ok(Tools { kernel, virtme, version, programs })
+    let unpacked = unpacked(&cache.join("unpacked"))?;
+    Ok(Tools { kernel, virtme, unpacked, version, programs })
 }
 
 /// The same tools with Linux 6.1, which is fetched if it is missing.
@@ -153,25 +164,41 @@ fn fetch_kernel(dir: &Path, source: &KernelSource) -> Result<String, GuestError>
     let package = names.iter().find(|name| name.starts_with(source.prefix));
     let package = package.ok_or_else(|| GuestError::Missing(format!("a package {}…", source.prefix)))?;
     let version = package.trim_start_matches("linux-image-").to_owned();
-    let (packages, root) = (dir.join("packages"), dir.join("root"));
-    for path in [&packages, &root] {
-        std::fs::create_dir_all(path).map_err(GuestError::io(format!("make {}", path.display())))?;
-    }
-    apt.download(package, &packages)?;
-    let file = std::fs::read_dir(&packages)
-        .map_err(GuestError::io(format!("list {}", packages.display())))?
-        .find_map(|entry| {
-            Some(entry.ok()?.path()).filter(|path| path.extension().is_some_and(|e| e == "deb"))
-        });
-    let file = file.ok_or_else(|| GuestError::Missing("the downloaded kernel package".into()))?;
-    program::run(Command::new("dpkg-deb").arg("-x").arg(&file).arg(&root))?;
+    unpack(&apt, &[package], dir)?;
+
     let depmod = program::find("depmod").ok_or_else(|| GuestError::Missing("program depmod".into()))?;
     program::run(Command::new(depmod).arg("-b").arg(dir.join(source.base)).arg(&version))?;
-    // Unpacked: the package itself and apt's lists are not needed again.
-    for path in [packages, dir.join("apt")] {
+    Ok(version)
+}
+
+/// The directory with the files of the `UNPACKED` packages.
+fn unpacked(dir: &Path) -> Result<PathBuf, GuestError> {
+    let wanted = UNPACKED.join(" ");
+    if stamp(dir).as_ref() != Some(&wanted) {
+        recreate_dir(dir)?;
+        eprintln!("guest: downloading {wanted}");
+        unpack(&Apt::with(&dir.join("apt"), &[UNPACKED_SUITE])?, &UNPACKED, dir)?;
+        complete(dir, &wanted)?;
+    }
+    Ok(dir.join("root"))
+}
+
+/// Unpacks packages into `root` in a part's directory, and removes them and apt's lists, which are not needed again.
+fn unpack(apt: &Apt, packages: &[&str], dir: &Path) -> Result<(), GuestError> {
+    let downloads = dir.join("packages");
+    recreate_dir(&downloads)?;
+    packages.iter().try_for_each(|package| apt.download(package, &downloads))?;
+
+    let listing = || GuestError::io(format!("list {}", downloads.display()));
+    for file in std::fs::read_dir(&downloads).map_err(listing())? {
+        let file = file.map_err(listing())?.path();
+        program::run(Command::new("dpkg-deb").arg("-x").arg(file).arg(dir.join("root")))?;
+    }
+
+    for path in [downloads, dir.join("apt")] {
         std::fs::remove_dir_all(&path).map_err(GuestError::io(format!("remove {}", path.display())))?;
     }
-    Ok(version)
+    Ok(())
 }
 
 /// Makes the modules visible under their usual name. What the machine itself has there is left alone.

@@ -10,7 +10,7 @@ use crate::manifest::{ACKED, Ack, EXIT, LOG, Manifest, Phase, TestProgram};
 use crate::prepare::{Tools, install, recreate_dir, with_old_kernel};
 use crate::programs::{self, Built};
 use crate::served::Served;
-use crate::{inside, luks, program};
+use crate::{inside, luks, program, uefi};
 use cli_output as output;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -34,11 +34,12 @@ const CHECKER: &str = "consistency";
 const NODE_DISK: u64 = 512 << 20;
 const NODE_FILES: u64 = 512 << 20;
 
-/// Drives of the ordinary tests: without partitions, with them, one with sectors of 4 KiB to be pulled out, one with
+/// Drives of the ordinary tests: two without partitions, one with them, one with sectors of 4 KiB to be pulled out, one with
 /// zones, and one for the loop's own disks: two of the conformance suite's sizes, and one to measure on.
-/// `fast` is an SSD in front of others, to be pulled out, too. `worn` warns of its spare capacity and its reliability.
-const TEST_DRIVES: [DrivePlan; 7] = [
+/// `fast` and `idle` are SSDs in front of others, to be pulled out, too. `worn` warns of its spare capacity and its reliability.
+const TEST_DRIVES: [DrivePlan; 9] = [
     DrivePlan { bytes: NODE_DISK, partitions: &[], ..PLAIN },
+    DrivePlan { serial: "whole", bytes: NODE_DISK, partitions: &[], ..PLAIN },
     DrivePlan {
         serial: "parts",
         atomic_4k: true,
@@ -49,6 +50,7 @@ const TEST_DRIVES: [DrivePlan; 7] = [
     DrivePlan { serial: "loop", partitions: &[4 << 20, 8 << 20, 64 << 20], ..PLAIN },
     DrivePlan { serial: "zoned", zoned: true, bytes: NODE_DISK, partitions: &[], ..PLAIN },
     DrivePlan { serial: "fast", partitions: &[128 << 20], ..PLAIN },
+    DrivePlan { serial: "idle", partitions: &[128 << 20], ..PLAIN },
     DrivePlan { serial: "worn", critical_warning: 0b101, ..PLAIN },
 ];
 
@@ -86,7 +88,11 @@ const CUT_PLANS: [CutPlan; 3] = [
 ];
 
 /// What a short run tests in the boot that ends with its one power cut.
-const SHORT: [&str; 2] = ["disks_pass_the_conformance_suite", "net_rdma_passes_the_conformance_suite"];
+const SHORT: [&str; 3] = [
+    "disks_pass_the_conformance_suite",
+    "net_rdma_passes_the_conformance_suite",
+    "a_machine_is_served_over_rdma",
+];
 /// The drive on which the loop's own disks are.
 const LOOP: &str = "loop";
 
@@ -101,8 +107,19 @@ pub enum TestSelection<'a> {
     All,
     /// Those with one of these parts, separated by commas, in their names.
     Named(&'a str),
-    /// The conformance suites and a power cut: the form for every change.
+    /// The conformance suites, a machine over RDMA, and a power cut: the form for every change.
     Short,
+}
+
+impl TestSelection<'_> {
+    /// Whether it has a test of this name, provided that the test need not be named.
+    fn has(self, name: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Named(parts) => parts.split(',').any(|part| name.contains(part)),
+            Self::Short => SHORT.contains(&name),
+        }
+    }
 }
 
 /// A run.
@@ -217,8 +234,9 @@ impl<'a> Run<'a> {
         let cuts = [Phase::FirstCut, Phase::Cut, Phase::AfterCut];
         // Power cuts are one story: its parts make no sense apart.
         let with_cuts = cuts.iter().any(|phase| !tests_of(Some(*phase), self.wanted).is_empty());
-        let with_luks = !matches!(self.wanted, TestSelection::Named(parts) if !parts.split(',').any(|part| luks::NAME.contains(part)));
-        if tests_of(None, self.wanted).is_empty() && !with_luks {
+        let with_uefi = self.wanted.has(uefi::NAME);
+        let with_luks = self.wanted.has(luks::NAME);
+        if tests_of(None, self.wanted).is_empty() && !with_uefi && !with_luks {
             return Err(GuestError::Demand("no test has such a name; `guest ls` lists them".into()));
         }
         for (name, phase) in [("tests", Phase::Tests), ("old-kernel", Phase::OldKernel)] {
@@ -270,20 +288,34 @@ impl<'a> Run<'a> {
         for plan in CUT_PLANS.iter().filter(|_| with_cuts) {
             self.power_cuts(plan, &[])?;
         }
-        if with_luks { self.luks() } else { Ok(()) }
+        if with_uefi {
+            self.apart(uefi::NAME, "uefi", |run, dir| uefi::run(run.tools, dir, || run.go_on()))?;
+        }
+        if with_luks {
+            self.apart(luks::NAME, "luks", |run, dir| {
+                luks::run(run.tools, &run.cache, dir, &run.drystone, || run.go_on())
+            })?;
+        }
+        Ok(())
     }
 
-    /// The one test that has a system of its own.
-    fn luks(&mut self) -> Result<(), GuestError> {
-        let (name, dir, watch) = (luks::NAME, self.dir.join("luks"), Stopwatch::start());
-        match luks::run(self.tools, &self.cache, &dir, &self.drystone, || self.go_on()) {
+    /// Runs a test that has a machine of its own, with its files in the directory of that `boot`.
+    fn apart(
+        &mut self,
+        name: &str,
+        boot: &str,
+        test: impl FnOnce(&Self, &Path) -> Result<(), GuestError>,
+    ) -> Result<(), GuestError> {
+        let dir = self.dir.join(boot);
+        let watch = Stopwatch::start();
+        match test(self, &dir) {
             Ok(()) => {
                 self.passed += 1;
                 remove_images(&dir);
                 Ok(output::line(&format!("ok {name} ({} ms)", watch.elapsed().as_millis()))?)
             }
             Err(error) => {
-                self.failed.push(format!("{name} (boot 'luks')"));
+                self.failed.push(format!("{name} (boot '{boot}')"));
                 Ok(output::line(&format!("FAILED {name}: {error}"))?)
             }
         }
@@ -398,6 +430,7 @@ impl<'a> Run<'a> {
             nfs_ports,
             drystone: self.drystone.clone(),
             engine: self.engine.clone(),
+            unpacked: self.tools.unpacked.clone(),
             test_programs: self.test_programs.clone(),
             volatile: boot.drives.iter().any(Drive::is_volatile),
             cuts: boot.cuts,
@@ -469,8 +502,7 @@ fn tests_of(phase: Option<Phase>, wanted: TestSelection<'_>) -> Vec<String> {
         TestSelection::All => {
             !matches!(test.phases, [Phase::Long | Phase::Nfs | Phase::Figures | Phase::Kubernetes])
         }
-        TestSelection::Named(parts) => parts.split(',').any(|part| test.name.contains(part)),
-        TestSelection::Short => SHORT.contains(&test.name),
+        TestSelection::Named(_) | TestSelection::Short => wanted.has(test.name),
     };
     let of = inside::TESTS.iter().filter(|test| phase.is_none_or(|phase| test.phases.contains(&phase)));
     of.filter(fits).map(|test| test.name.to_owned()).collect()

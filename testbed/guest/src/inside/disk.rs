@@ -3,9 +3,10 @@
 use super::Context;
 use super::cluster::{check, prepare};
 use super::drive::Drive;
-use super::system::{Mount, tool, utf8};
+use super::system::{Mount, text, tool, utf8, wait_until};
 use crate::error::{GuestError, demand};
 use crate::program;
+use reactor::backend::{DiskFile, DiskOpenError};
 use std::path::Path;
 use std::process::Command;
 
@@ -76,6 +77,35 @@ pub fn disk_info_says_what_the_kernel_says(context: &Context) -> Result<(), Gues
         }
     }
     Ok(())
+}
+
+/// The ring of a killed node keeps its claim on a drive for some milliseconds. Here the claim ends once the next owner has met it.
+pub fn a_drive_is_taken_when_its_last_owner_lets_go(_: &Context) -> Result<(), GuestError> {
+    let drive = Drive::with_serial("blank")?.path();
+    let failed = |error: DiskOpenError| GuestError::Demand(error.to_string());
+    let last_owner = DiskFile::open(&drive).map_err(failed)?;
+
+    let beside = DiskFile::open(&drive);
+    demand(matches!(beside, Err(DiskOpenError::InUse(_))), || {
+        format!("a claimed drive opens as {beside:?}")
+    })?;
+
+    let (tell, told) = std::sync::mpsc::channel();
+    let next_owner = std::thread::Builder::new().spawn(move || {
+        let _ = tell.send(rustix::thread::gettid());
+        DiskFile::open(drive)
+    });
+    let next_owner = next_owner.map_err(GuestError::io("start a thread"))?;
+    let thread = told.recv().map_err(|_| GuestError::Missing("the thread's number".into()))?;
+
+    let waits_in = format!("/proc/self/task/{}/wchan", thread.as_raw_nonzero());
+    wait_until("the next owner to meet the claim", || {
+        Ok(next_owner.is_finished() || text(&waits_in).is_ok_and(|function| function.contains("nanosleep")))
+    })?;
+    drop(last_owner);
+
+    let opened = next_owner.join().map_err(|_| GuestError::Demand("the next owner has panicked".into()))?;
+    opened.map(drop).map_err(failed)
 }
 
 pub fn a_zoned_drive_is_refused(context: &Context) -> Result<(), GuestError> {

@@ -4,7 +4,8 @@
 //! is nodes on drives, `load` a client that writes while something happens to them, `pattern` blocks that say who wrote
 //! them, `hostile_peer` and `plain_peer` queue pairs without a transport. The tests themselves: `environment`, `disk`,
 //! `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`), `hostile` (with `keys` and `offers`), `map`, `database`,
-//! `outage` and `figures` (all four with `mapping`), `roce`, `scale` (with `crowd`), `csi`, `nfs`, `bond`, `power_cut`.
+//! `outage` and `figures` (all four with `mapping`), `roce`, `networks`, `scale` (with `crowd`), `vhost`, `udev`, `csi`, `nfs`,
+//! `bond`, `power_cut`.
 
 mod bond;
 mod cluster;
@@ -28,6 +29,7 @@ mod keys;
 mod load;
 mod map;
 mod mapping;
+mod networks;
 mod nfs;
 // Built without RDMA, fewer tests talk to a node by themselves.
 #[cfg_attr(not(feature = "rdma"), allow(dead_code))]
@@ -50,6 +52,7 @@ mod snapshot;
 mod system;
 mod ublk_handover;
 mod ublk_sharing;
+mod udev;
 mod vhost;
 
 use crate::error::{GuestError, demand};
@@ -132,6 +135,12 @@ pub const TESTS: &[Test] = &[
         run: disk::a_drive_in_use_is_refused,
     },
     Test {
+        name: "a_drive_is_taken_when_its_last_owner_lets_go",
+        about: "an exclusive claim that ends in a moment, as that of a killed node does, and one that stays",
+        phases: ORDINARY,
+        run: disk::a_drive_is_taken_when_its_last_owner_lets_go,
+    },
+    Test {
         name: "disk_info_says_what_the_kernel_says",
         about: "sector size, cache, atomic writes and poll queues of drives and partitions",
         phases: ORDINARY,
@@ -148,6 +157,12 @@ pub const TESTS: &[Test] = &[
         about: "partitions and a whole namespace: import, export and compare, fio with verification; drives are polled",
         phases: ORDINARY,
         run: serving::three_nodes_serve_an_image_from_drives,
+    },
+    Test {
+        name: "udev_settles_beside_a_node_with_whole_drives",
+        about: "Debian's udev with its rules for disks: events of the node's drives are handled, and the drives stay the node's",
+        phases: ORDINARY,
+        run: udev::udev_settles_beside_a_node_with_whole_drives,
     },
     Test {
         name: "a_mounted_image_outlives_its_service",
@@ -438,6 +453,12 @@ pub const TESTS: &[Test] = &[
         run: serving::an_ssd_is_pulled_and_takes_its_disks_out,
     },
     Test {
+        name: "an_idle_ssd_is_pulled_and_named",
+        about: "the same where nothing is read, written or probed",
+        phases: ORDINARY,
+        run: serving::an_idle_ssd_is_pulled_and_named,
+    },
+    Test {
         name: "disks_pass_the_conformance_suite",
         about: "NVMe partitions, interrupting and polled",
         phases: ORDINARY,
@@ -478,6 +499,12 @@ pub const TESTS: &[Test] = &[
         about: "verified I/O over RDMA, small and large; a node is killed and comes back",
         phases: ORDINARY,
         run: fabric::three_nodes_serve_over_rdma_and_one_dies,
+    },
+    Test {
+        name: "a_machine_is_served_over_rdma",
+        about: "vhost-user with default settings: verified large requests, counted on the device",
+        phases: ORDINARY,
+        run: vhost::a_machine_is_served_over_rdma,
     },
     Test {
         name: "a_machines_memory_is_registered_for_rdma",
@@ -551,6 +578,18 @@ pub const TESTS: &[Test] = &[
         about: "one thread on two devices; a device by setting; the nodes' class on every packet",
         phases: ORDINARY,
         run: roce::rdma_follows_the_route_and_the_traffic_class,
+    },
+    Test {
+        name: "rdma_stays_out_of_the_management_network",
+        about: "two networks: the storage network carries the data, by TCP if it has no RoCE, unless a device is named",
+        phases: ORDINARY,
+        run: networks::rdma_stays_out_of_the_management_network,
+    },
+    Test {
+        name: "a_client_finds_its_rdma_device_among_many",
+        about: "18 devices, of which a thread keeps few open: a connection uses the one that has its address",
+        phases: ORDINARY,
+        run: networks::a_client_finds_its_rdma_device_among_many,
     },
     Test {
         name: "tcp_takes_over_from_rdma_before_a_member_is_dropped",

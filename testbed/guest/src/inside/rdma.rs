@@ -20,7 +20,7 @@ pub const INTERFACES: [&str; 2] = [INTERFACE, OTHER_END];
 /// The address of a link that has none of IPv4: from the range for documentation.
 const ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 /// Jumbo frames, as networks for RoCE have them: a block of 4 KiB and its head are then two packets.
-const MTU: &str = "9000";
+pub const MTU: &str = "9000";
 /// What the kernel calls a GID that travels in UDP.
 const ROCE_V2: &str = "RoCE v2";
 /// What a device counts when a message finds no receive: that it has said so, and that it was told so.
@@ -30,7 +30,8 @@ const NOT_READY: [&str; 2] = ["send_rnr_err", "rcvd_rnr_err"];
 /// waits for that, and a client in this very process lets go only while somebody uses it.
 pub struct Rxe {
     /// Its name.
-    pub name: &'static str,
+    pub name: String,
+    interface: String,
     /// Index of its GID of RoCE v2 for that address.
     pub gid_index: u32,
 }
@@ -38,7 +39,7 @@ pub struct Rxe {
 /// A soft-RoCE device on an interface of its own.
 pub fn make() -> Result<Rxe, GuestError> {
     make_interfaces(ADDRESS.into())?;
-    make_rxe(INTERFACE)
+    make_device(NAME, INTERFACE, ADDRESS.into())
 }
 
 /// The same on an interface that has no address of IPv4.
@@ -52,20 +53,33 @@ pub fn make_v6() -> Result<Rxe, GuestError> {
 pub fn make_both() -> Result<([Rxe; 2], [Ipv4Addr; 2]), GuestError> {
     make_interfaces(ADDRESS.into())?;
     tool("ip", &["address", "add", &format!("{OTHER_ADDRESS}/24"), "dev", OTHER_END])?;
-    // Packets come from an address that the machine has itself.
+    INTERFACES.into_iter().try_for_each(accept_own_packets)?;
+    let devices = [
+        make_device(NAME, INTERFACE, ADDRESS.into())?,
+        make_device(OTHER_NAME, OTHER_END, OTHER_ADDRESS.into())?,
+    ];
+    Ok((devices, [ADDRESS, OTHER_ADDRESS]))
+}
+
+/// Lets an interface take packets that come from an address of this machine.
+pub fn accept_own_packets(interface: &str) -> Result<(), GuestError> {
     for (name, value) in [("accept_local", "1"), ("rp_filter", "0")] {
-        for interface in ["all", INTERFACE, OTHER_END] {
+        for interface in ["all", interface] {
             let path = format!("/proc/sys/net/ipv4/conf/{interface}/{name}");
             std::fs::write(&path, value).map_err(GuestError::io(format!("write {path}")))?;
         }
     }
-    let devices = [make_rxe(INTERFACE)?, make_device(OTHER_NAME, OTHER_END, OTHER_ADDRESS.into())?];
-    Ok((devices, [ADDRESS, OTHER_ADDRESS]))
+    Ok(())
 }
 
 /// Packets that have left the interface of `make` so far.
 pub fn packets_sent() -> Result<u64, GuestError> {
-    let path = format!("/sys/class/net/{INTERFACE}/statistics/tx_packets");
+    statistic(INTERFACE, "tx_packets")
+}
+
+/// One of an interface's counters.
+pub fn statistic(interface: &str, name: &str) -> Result<u64, GuestError> {
+    let path = format!("/sys/class/net/{interface}/statistics/{name}");
     text(&path)?.parse().map_err(|_| GuestError::Malformed { what: path, why: "no number".into() })
 }
 
@@ -86,18 +100,14 @@ fn make_interfaces(address: IpAddr) -> Result<(), GuestError> {
     Ok(())
 }
 
-/// A soft-RoCE device on an interface that is up and has `ADDRESS`.
-pub fn make_rxe(interface: &str) -> Result<Rxe, GuestError> {
-    make_device(NAME, interface, ADDRESS.into())
-}
-
-fn make_device(name: &'static str, interface: &str, address: IpAddr) -> Result<Rxe, GuestError> {
+/// A soft-RoCE device on an interface that is up and has this address.
+pub fn make_device(name: &str, interface: &str, address: IpAddr) -> Result<Rxe, GuestError> {
     for driver in ["rdma_rxe", "ib_uverbs", "rdma_ucm"] {
         module(driver, &[])?;
     }
     tool("rdma", &["link", "add", name, "type", "rxe", "netdev", interface])?;
     // Dropped from here on if anything below fails.
-    let mut device = Rxe { name, gid_index: 0 };
+    let mut device = Rxe { name: name.into(), interface: interface.into(), gid_index: 0 };
     let port = Path::new(DEVICES).join(name).join("ports/1");
     wait_until("the RDMA port to be active", || Ok(text(port.join("state"))?.ends_with("ACTIVE")))?;
     wait_until("a GID of RoCE v2 for the interface's address", || {
@@ -113,16 +123,16 @@ fn make_device(name: &'static str, interface: &str, address: IpAddr) -> Result<R
 impl Rxe {
     /// Takes its interface down, or up again.
     pub fn set(&self, state: &str) -> Result<(), GuestError> {
-        tool("ip", &["link", "set", INTERFACE, state]).map(|_| ())
+        tool("ip", &["link", "set", &self.interface, state]).map(|_| ())
     }
 
     /// Changes the largest frame of its interface.
     pub fn set_mtu(&self, bytes: u32) -> Result<(), GuestError> {
-        tool("ip", &["link", "set", INTERFACE, "mtu", &bytes.to_string()]).map(|_| ())
+        tool("ip", &["link", "set", &self.interface, "mtu", &bytes.to_string()]).map(|_| ())
     }
 
     fn counter(&self, name: &str) -> Result<u64, GuestError> {
-        let path = Path::new(DEVICES).join(self.name).join("ports/1/hw_counters").join(name);
+        let path = Path::new(DEVICES).join(&self.name).join("ports/1/hw_counters").join(name);
         text(path)?.parse().map_err(|_| GuestError::Malformed { what: name.into(), why: "no number".into() })
     }
 
@@ -131,9 +141,14 @@ impl Rxe {
         NOT_READY.iter().map(|name| self.counter(name)).sum()
     }
 
+    /// Packets that it has received, also from itself.
+    pub fn received(&self) -> Result<u64, GuestError> {
+        self.counter("rcvd_pkts")
+    }
+
     /// It has received at least this many packets. Connections fall back to TCP, where a test would pass just as well.
     pub fn has_carried(&self, packets_min: u64) -> Result<(), GuestError> {
-        let packets = self.counter("rcvd_pkts")?;
+        let packets = self.received()?;
         demand(packets >= packets_min, || format!("{}: only {packets} packets went over RDMA", self.name))
     }
 
@@ -176,8 +191,8 @@ impl Held {
 
 impl Drop for Rxe {
     fn drop(&mut self) {
-        let _ = tool("rdma", &["link", "delete", self.name]);
-        let _ = tool("ip", &["link", "delete", INTERFACE]);
+        let _ = tool("rdma", &["link", "delete", &self.name]);
+        let _ = tool("ip", &["link", "delete", &self.interface]);
     }
 }
 

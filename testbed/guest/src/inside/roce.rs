@@ -65,7 +65,7 @@ pub fn rdma_follows_the_route_and_the_traffic_class(context: &Context) -> Result
     wait_until("the client to use both devices", || {
         load.more()?;
         let regions = tool("rdma", &["resource", "show", "mr", "pid", &std::process::id().to_string()])?;
-        Ok(devices.iter().all(|device| regions.contains(device.name)))
+        Ok(devices.iter().all(|device| regions.contains(&device.name)))
     })?;
 
     // So its reads cross the link only if a setting names one device.

@@ -170,6 +170,28 @@ pub fn an_ssd_is_pulled_and_takes_its_disks_out(context: &Context) -> Result<(),
     std::fs::remove_file(&spare).map_err(GuestError::io("remove the spare disk"))
 }
 
+/// No request and no probe goes to the SSD, and its partition keeps its size.
+pub fn an_idle_ssd_is_pulled_and_named(context: &Context) -> Result<(), GuestError> {
+    let files = tempfile::tempdir_in("/dev/shm").map_err(GuestError::io("make a directory"))?;
+    let ssd = Drive::with_serial("idle")?;
+    let behind = vec![Drive::with_serial("blank")?.path(), Drive::with_serial("whole")?.path()];
+    for disk in &behind {
+        wipe(disk)?;
+        prepare_pair(&context.manifest.drystone, disk, &ssd.partition(1)?)?;
+    }
+    let disks = std::slice::from_ref(&behind);
+    let nodes = Nodes::start_with_long_leases(context, files.path(), disks, &["--disk-probe", "none"])?;
+    nodes.wait_for("both disks to serve", |status| {
+        status.disks.iter().filter(|disk| disk.up && disk.opening_percent.is_none()).count() == behind.len()
+    })?;
+
+    ssd.pull()?;
+    nodes.wait_for("both disks to blame the SSD", |status| {
+        status.disks.iter().filter(|disk| disk.blamed_ssd.is_some()).count() == behind.len()
+    })?;
+    nodes.end(&behind)
+}
+
 /// Forgets what an earlier test has left on a disk.
 pub fn wipe(disk: &Path) -> Result<(), GuestError> {
     super::system::tool("blkdiscard", &["--zeroout", utf8(disk)?]).map(|_| ())

@@ -54,11 +54,11 @@ pub fn utf8(path: &Path) -> Result<&str, GuestError> {
     path.to_str().ok_or_else(|| GuestError::Path(path.into()))
 }
 
-/// A mounted ext4 file system, unmounted when dropped.
+/// A mounted file system, unmounted when dropped.
 pub struct Mount(PathBuf);
 
 impl Mount {
-    /// Mounts what is on the device.
+    /// Mounts the ext4 that is on the device.
     pub fn of(device: &Path, at: &Path) -> Result<Self, GuestError> {
         module("ext4", &[])?;
         std::fs::create_dir_all(at).map_err(GuestError::io(format!("make {}", at.display())))?;
@@ -70,6 +70,13 @@ impl Mount {
     pub fn fresh(device: &Path, at: &Path) -> Result<Self, GuestError> {
         tool("mkfs.ext4", &["-q", "-F", utf8(device)?])?;
         Self::of(device, at)
+    }
+
+    /// Mounts an empty file system in memory.
+    pub fn in_memory(at: &Path) -> Result<Self, GuestError> {
+        std::fs::create_dir_all(at).map_err(GuestError::io(format!("make {}", at.display())))?;
+        tool("mount", &["-t", "tmpfs", "none", utf8(at)?])?;
+        Ok(Self(at.into()))
     }
 
     /// Where it is.
