@@ -5,7 +5,7 @@
 //! into the directory that both share (`manifest`, `follow`). In the guest the same program runs as `guest inside`:
 //! `inside/` has the tests, by subject. docs/internals/guest.md explains how to add one. Two commands need no guest of that kind, but a
 //! `machine` with an image as its disk: `migrate` moves one to and fro, and `debian` boots a whole system. So do
-//! the tests `uefi` and `luks`.
+//! the tests `uefi` and `luks`. `differential` plays the driver of two machines that boot nothing.
 //!
 //! This room may know the parts of `demo` that start nodes, and the client. Start reading at `run`.
 
