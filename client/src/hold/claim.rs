@@ -9,7 +9,7 @@ use crate::stored_hold::{Machine, StoredHold, boot_checksum};
 use placement::{Hold, key};
 use reactor::{Mono, WallMs};
 use wire::control::Write;
-use wire::{HoldNumber, ImageId, SessionId};
+use wire::{HoldNumber, ImageId, Revision, SessionId};
 
 /// What the image is taken for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -166,7 +166,10 @@ impl HoldClaim {
         }
 
         let next_migration = records.admission().filter(|_| !records.admits(&machine.host, now));
+        let mut admission_revision = None;
         if self.purpose == HoldPurpose::Succeed {
+            admission_revision = Some(records.admission().map_or(Revision(0), |item| item.mod_revision));
+
             // This host's admission is used up. That of the next migration is written again, so that it holds against this holder.
             let key = key::successor(self.id);
             writes.push(match next_migration {
@@ -194,6 +197,7 @@ impl HoldClaim {
             tenure: last.filter(continues).map_or(Some(number), |last| last.tenure),
             is_private: false,
             writes,
+            admission_revision,
         }
     }
 }

@@ -202,6 +202,8 @@ pub(super) struct HoldChange {
     pub is_private: bool,
     /// Further writes of the same transaction.
     pub writes: Vec<Write>,
+    /// Those writes replace the admission that has this revision. The next migration may be admitted at this very moment.
+    pub admission_revision: Option<Revision>,
 }
 
 impl HoldChange {
@@ -224,7 +226,13 @@ impl HoldChange {
         };
         let mut writes = vec![put(key::hold(id), &stored), alive];
         writes.extend_from_slice(&self.writes);
-        unless_changed(id, self.revision, writes)
+
+        // Nodes of 0.14.0 deny a restricted key the second comparison, which would fail the machine's writes.
+        let mut compares = vec![Compare::ModRevision { key: key::hold(id), revision: self.revision }];
+        if let Some(revision) = self.admission_revision.filter(|_| !cx.control.is_restricted()) {
+            compares.push(Compare::ModRevision { key: key::successor(id), revision });
+        }
+        MetaRequest::Txn { compares, writes }
     }
 }
 

@@ -59,6 +59,7 @@ impl Releases {
             tenure: cx.map.tenure(id),
             is_private: false,
             writes: Vec::new(),
+            admission_revision: None,
         };
         let request = change.transaction(cx, env.wall());
         // A client that can make no call renews no lease either.

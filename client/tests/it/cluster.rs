@@ -3,7 +3,7 @@
 use collections::{SortedMap, SortedSet};
 use placement::{Announcement, Image, Live, Node, PgRecord, Pool, Slice, key, pg_of};
 use std::net::SocketAddr;
-use wire::control::{Change, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, Write};
+use wire::control::{Change, Compare, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::layers::Referral;
 use wire::resend::{Coverage, FLAG_INQUIRY, UNRECOGNISED};
 use wire::shard::{Code, Position};
@@ -111,6 +111,8 @@ pub struct FakeCluster {
     stuck: SortedSet<u64>,
     /// How many renewals have arrived.
     pub renewals: usize,
+    /// Somebody else writes this key just before the next transaction.
+    pub before_next_txn: Option<(String, serde_json::Value)>,
     code: Option<Code>,
     /// Changes of each object, by its index.
     pub versions: SortedMap<u64, u64>,
@@ -187,6 +189,7 @@ impl FakeCluster {
             loses_snapshots: false,
             stuck: SortedSet::new(),
             renewals: 0,
+            before_next_txn: None,
             code: None,
             versions: SortedMap::new(),
             parent: None,
@@ -507,7 +510,17 @@ impl FakeCluster {
                 items.truncate(limit as usize);
                 MetaReply::Range { revision: self.revision, items, more }
             }
-            MetaRequest::Txn { writes, .. } => {
+            MetaRequest::Txn { compares, writes } => {
+                if let Some((changed, value)) = self.before_next_txn.take() {
+                    self.put(&changed, &value);
+                    if compares
+                        .iter()
+                        .any(|it| matches!(it, Compare::ModRevision { key, .. } if *key == changed))
+                    {
+                        return MetaReply::CompareFailed { index: 0 };
+                    }
+                }
+
                 let writes = writes
                     .into_iter()
                     .map(|write| match write {

@@ -190,3 +190,18 @@ fn a_destinations_note_does_not_admit_it_again() {
     assert!(!is_fenced(6, 7), "it was admitted again");
     assert!(!is_fenced(4, 5), "the holder has written the admission again");
 }
+
+#[test]
+fn a_successors_first_write_spares_an_admission_that_is_granted_at_that_moment() {
+    let mut world = after_the_source("b", "b", true);
+    let ticket = world.client.open(&mut world.env, "disk", OpenMode::Successor);
+    let image = world.wait_open(ticket).unwrap();
+    run_for(&mut world, 1_000);
+
+    let next = json!({"host": "c", "until_ms": 0, "lasts_ms": 60_000});
+    world.cluster.before_next_txn = Some((key::successor(IMAGE), next));
+    assert_eq!(world.perform(image, Op::Write { offset: 0, buf: filled(1, 7) }).result, Ok(()));
+
+    assert!(world.cluster.before_next_txn.is_none());
+    assert!(world.cluster.contains(&key::successor(IMAGE)));
+}
