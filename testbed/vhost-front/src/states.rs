@@ -98,6 +98,13 @@ impl Connection {
         self.tell(Req::REM_MEM_REG, &words([0, 0, MEMORY_BYTES, 0, 0]), &[])
     }
 
+    /// Replaces all memory with a new region at this address.
+    pub fn replace_memory(&self, at: usize, len: usize) -> io::Result<()> {
+        let file = File::from(memfd_create("other", MemfdFlags::CLOEXEC)?);
+        file.set_len(len as u64)?;
+        self.tell(Req::SET_MEM_TABLE, &words([1, at, len, at, 0]), &[file.as_fd()])
+    }
+
     /// Passes a guest's wish for a write cache on.
     pub fn enable_write_cache(&self) -> io::Result<()> {
         let body = [[WRITE_CACHE, 1, 0].map(u32::to_le_bytes).as_flattened(), &[1]].concat();

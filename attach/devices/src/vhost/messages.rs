@@ -23,7 +23,7 @@ const SETTLE_LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
 pub const CONFIG_IS_READ_ONLY: &str = "the disk's settings are the image's";
 
 fn carried(error: VhostError) -> Error {
-    Error::ReqHandlerError(std::io::Error::other(error.to_string()))
+    Error::ReqHandlerError(std::io::Error::other(error))
 }
 
 fn queue_number(index: u32) -> Result<u16> {

@@ -53,12 +53,29 @@ pub enum VhostError {
     /// QEMU, or the machine, has sent something invalid.
     #[error("the virtual machine breaks the protocol: {0}")]
     Protocol(&'static str),
-    /// A message cannot be read or obeyed.
+    /// QEMU has not shared the memory that a queue is in.
+    #[error(
+        "the virtual machine's memory is not shared: start it with the flags of `drystone attach show --memory`"
+    )]
+    NotShared,
+    /// A message cannot be read.
     #[error("QEMU's message is refused: {0}")]
-    Message(#[from] vhost::vhost_user::Error),
+    Message(vhost::vhost_user::Error),
     /// The I/O thread cannot continue.
     #[error("{0}")]
     Thread(#[from] crate::CallError),
+}
+
+impl From<vhost::vhost_user::Error> for VhostError {
+    /// Our own errors travel through the crate `vhost` inside one of its own.
+    fn from(error: vhost::vhost_user::Error) -> Self {
+        match error {
+            vhost::vhost_user::Error::ReqHandlerError(carrier) => {
+                carrier.downcast().unwrap_or_else(failed("obey QEMU's message"))
+            }
+            other => Self::Message(other),
+        }
+    }
 }
 
 /// For `map_err`.

@@ -219,7 +219,7 @@ impl Setup {
 
                 let options = DiskOptions { name, serial: &serial, offers_event_index: self.event_index };
                 if let Err(error) = vhost::serve(stream, image, options, &self.stop) {
-                    tracing::warn!(name, "a virtual machine's connection has ended: {error}");
+                    self.refusals.note(name, pid, error.to_string());
                 } else if !self.stop.load(Ordering::Relaxed) {
                     self.tokens.forget(&user);
                 }

@@ -111,7 +111,7 @@ impl Disk {
         }
 
         let ring = queue.at.and_then(|at| Ring::new(&self.guest, queue.size, at, self.suppression));
-        let mut ring = ring.ok_or(VhostError::Protocol("a queue outside the memory"))?;
+        let mut ring = ring.ok_or(VhostError::NotShared)?;
         if self.pending.as_ref().is_some_and(|pending| !pending.fits(&ring)) {
             return Err(VhostError::Protocol("a queue that is larger than was announced"));
         }

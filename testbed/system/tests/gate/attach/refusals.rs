@@ -123,6 +123,21 @@ fn the_socket_of_an_image_that_has_gone_refuses_until_it_is_asked_for_or_removed
 }
 
 #[test]
+fn memory_that_is_not_shared_is_named() {
+    let cluster = TestCluster::with_image(1, MIB);
+    let served = Attached::start(&cluster);
+    let mut front = Front::new().unwrap();
+    let connection = front.introduce(&control::add(&served.socket, "i").unwrap()).unwrap();
+
+    connection.replace_memory(1 << 30, 4096).unwrap();
+    front.start_queue(&connection).unwrap();
+    connection.set_enabled(true).unwrap();
+
+    assert!(connection.size_bytes().is_err());
+    assert!(note(&cluster, &served, LAST).unwrap().contains("memory is not shared"));
+}
+
+#[test]
 fn a_key_that_may_only_read_is_named() {
     let rig = ApiRig::closed(1);
     let dir = temp_dir();
