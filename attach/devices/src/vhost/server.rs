@@ -8,6 +8,7 @@ use super::{DiskOptions, VhostError, failed};
 use crate::control::{OpenImage, wait_briefly};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,6 +37,7 @@ pub fn serve(
     let mut mappings = Mappings::new(image.thread.clone());
     let end = converse(stream, &image, &mut mappings, options, stop);
     if matches!(end, Ok(End::Stopped)) {
+        hang_up(stream);
         image.leave_held();
         return Ok(());
     }
@@ -43,6 +45,14 @@ pub fn serve(
     // The machine may connect again, and then no earlier request must still use its memory.
     while !image.give_back()? && !stop.load(Ordering::Relaxed) {}
     end.map(drop)
+}
+
+/// Closing a socket with an unread message would reset the connection. QEMU before 10.1 aborts at that if a migration is just
+/// beginning, but not at a plain end.
+fn hang_up(mut stream: &UnixStream) {
+    if stream.shutdown(Shutdown::Both).is_ok() {
+        let _ = std::io::copy(&mut stream, &mut std::io::sink());
+    }
 }
 
 /// Answers QEMU's messages. The device exists for as long as this runs.

@@ -359,6 +359,18 @@ fn a_message_that_fails_ends_the_connection_unless_it_is_a_guests_wish() {
 }
 
 #[test]
+fn a_service_that_stops_amid_an_exchange_does_not_reset_the_connection() {
+    let (_cluster, mut served, mut front) = served();
+    let connection = served.plug(&mut front);
+
+    let error = std::thread::scope(|scope| {
+        scope.spawn(|| served.end());
+        std::iter::repeat_with(|| connection.size_bytes()).find_map(Result::err).unwrap()
+    });
+    assert_ne!(error.kind(), ErrorKind::ConnectionReset);
+}
+
+#[test]
 fn a_second_machine_is_turned_away_at_once() {
     let (_cluster, served, mut front) = served();
     let connection = served.plug(&mut front);
