@@ -38,9 +38,10 @@ pub struct Options {
     /// How many random histories
     #[arg(long, default_value_t = 1)]
     seeds: u64,
-    /// Instead of those, kill the service at each message of each exchange with QEMU, and try the longest requests
-    #[arg(long, conflicts_with_all = ["seeds", "nbd"])]
-    sweep: bool,
+    /// Instead of those, kill the service at each message of each exchange with QEMU, or of those with this in their names, and try the
+    /// longest requests
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["seeds", "nbd"])]
+    sweep: Option<String>,
     /// The image comes by NBD instead of vhost-user
     #[arg(long)]
     nbd: bool,
@@ -126,61 +127,66 @@ fn live(pair: &mut Pair, steps: &[Step]) -> Result<(), GuestError> {
     Ok(())
 }
 
-/// Kills the service before each message of each exchange, with requests in flight.
-fn sweep(pair: &mut Pair) -> Result<(), GuestError> {
-    use Step::*;
-    // What comes before the trap, and after it.
-    let exchanges: [(&str, &[Step], &[Step]); 9] = [
-        ("a pause and a resumption", &[], &[Pause, Resume]),
-        ("a reset", &[], &[Reset]),
-        ("a split of memory", &[], &[SplitMemory]),
-        ("a new module", &[Unplug], &[Plug]),
-        ("an ejection", &[Plug], &[Unplug]),
-        ("the start of a migration", &[], &[BeginMigration, OfferReads, Settle, FinishMigration]),
-        ("its cancellation", &[BeginMigration], &[CancelMigration]),
-        ("a resumption during it", &[BeginMigration, Pause], &[Resume, Settle, FinishMigration]),
-        ("the destination's start", &[FinishMigration], &[Resume]),
-    ];
-    for (name, before, after) in exchanges {
-        sweep_exchange(pair, name, |call| [before, &[Offer(4), Trap(call)], after].concat())?;
-    }
-
-    sweep_exchange(pair, "a reconnection", |call| vec![Offer(4), TrapSuccessor(call)])?;
-    sweep_exchange(pair, "a reconnection during a migration", |call| {
-        vec![
-            BeginMigration,
-            OfferReads,
-            Settle,
-            Offer(4),
-            TrapSuccessor(call),
-            OfferReads,
-            Settle,
-            FinishMigration,
-        ]
-    })?;
-
-    let longest =
-        [Direction::Write, Direction::Read].map(|direction| Alone(Shape::Data(direction, Layout::Longest)));
-    live(pair, &longest)
+/// Something that QEMU and the service exchange messages for.
+struct Exchange {
+    name: &'static str,
+    before: &'static [Step],
+    trap: fn(u32) -> Step,
+    after: &'static [Step],
 }
 
-/// Moves the trap on until the exchange ends before it.
-fn sweep_exchange(pair: &mut Pair, name: &str, steps: impl Fn(u32) -> Vec<Step>) -> Result<(), GuestError> {
-    let mut kills = 0;
-    for call in (1..CALLS_MAX).step_by(CALLS_OF_A_MESSAGE) {
+const EXCHANGES: [Exchange; 10] = {
+    use Step::*;
+    const MIGRATION: &[Step] = &[BeginMigration, OfferReads, Settle, FinishMigration];
+    const fn exchange(name: &'static str, before: &'static [Step], after: &'static [Step]) -> Exchange {
+        Exchange { name, before, trap: Trap, after }
+    }
+
+    [
+        exchange("a pause and a resumption", &[], &[Pause, Resume]),
+        exchange("a reset", &[], &[Reset]),
+        exchange("a split of memory", &[], &[SplitMemory]),
+        exchange("a new module", &[Unplug], &[Plug]),
+        exchange("an ejection", &[Plug], &[Unplug]),
+        Exchange { trap: TrapSuccessor, ..exchange("a reconnection", &[], &[]) },
+        exchange("the cancellation of a migration", &[BeginMigration], &[CancelMigration]),
+        exchange("the start of a migration's destination", &[FinishMigration], &[Resume]),
+        exchange("a resumption during a migration", &[BeginMigration, Pause], MIGRATION),
+        Exchange {
+            trap: TrapSuccessor,
+            ..exchange("a reconnection during a migration", &[BeginMigration, OfferReads, Settle], MIGRATION)
+        },
+    ]
+};
+
+/// Kills the service before each message of the exchanges that have this part in their names, with requests in flight.
+fn sweep(pair: &mut Pair, part: &str) -> Result<(), GuestError> {
+    for exchange in EXCHANGES.iter().filter(|exchange| exchange.name.contains(part)) {
+        let kills = sweep_exchange(pair, exchange)?;
+        demand(kills > 0, || format!("no trap has sprung in {}", exchange.name))?;
+        output::line(&format!(
+            "differential: the service was killed at {kills} points of {}",
+            exchange.name
+        ))?;
+    }
+
+    let longest = |direction| Step::Alone(Shape::Data(direction, Layout::Longest));
+    live(pair, &[Direction::Write, Direction::Read].map(longest))
+}
+
+/// Moves the trap on until the exchange ends before it. Returns how often it has sprung.
+fn sweep_exchange(pair: &mut Pair, exchange: &Exchange) -> Result<usize, GuestError> {
+    for (kills, call) in (1..CALLS_MAX).step_by(CALLS_OF_A_MESSAGE).enumerate() {
         let before = pair.kills_by_traps();
-        live(pair, &steps(call))?;
-        live(pair, &[Step::OfferReads, Step::Settle])?;
+        let trap = [Step::Offer(4), (exchange.trap)(call)];
+        live(pair, &[exchange.before, &trap, exchange.after, &[Step::OfferReads, Step::Settle]].concat())?;
+
         pair.make_sure_of_service()?;
         if pair.kills_by_traps() == before {
-            demand(kills > 0, || format!("no trap has sprung in {name}"))?;
-            return Ok(output::line(&format!(
-                "differential: the service was killed at {kills} points of {name}"
-            ))?);
+            return Ok(kills);
         }
-        kills += 1;
     }
-    Err(GuestError::Demand(format!("{name} takes more than {CALLS_MAX} calls")))
+    Err(GuestError::Demand(format!("{} takes more than {CALLS_MAX} calls", exchange.name)))
 }
 
 pub fn run(tools: &Tools, cache: &Path, options: &Options) -> Result<bool, GuestError> {
@@ -191,8 +197,8 @@ pub fn run(tools: &Tools, cache: &Path, options: &Options) -> Result<bool, Guest
         let mut pair = Pair::new(tools, &dir, seed, !options.nbd)?;
 
         let mut random = Rng::with_seed(seed);
-        if options.sweep {
-            sweep(&mut pair)?;
+        if let Some(part) = &options.sweep {
+            sweep(&mut pair, part)?;
         } else if options.short {
             live(&mut pair, &[hazards(), round(&mut random)].concat())?;
         } else {

@@ -368,16 +368,9 @@ impl Pair {
             &flags,
         )?;
 
-        let own = self.machines[0].depart()?;
-        let image = match self.machines[1].depart() {
-            // QEMU rightly gives up if the service dies while it is asked for a log.
-            Err(_) if self.is_service_in_doubt => {
-                self.machines[1].await_migration("failed")?;
-                self.machines[1].depart()?
-            }
-            departure => departure?,
-        };
-        let departures = [own, image];
+        // QEMU before 10.1 aborts if the service dies just when it is asked to log.
+        self.services[0].disarm()?;
+        let departures = [self.machines[0].depart()?, self.machines[1].depart()?];
         self.migration = Some(Migration { departures, destinations });
         Ok(())
     }
