@@ -181,7 +181,10 @@ impl Setting {
         command.args(["attach", "-v", "--threads=2", "--socket"]).arg(dir.join("nbd.sock"));
         command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdout(Stdio::null()).stderr(log);
         let service = start(&mut command)?;
-        wait_for("a service", || UnixStream::connect(dir.join("nbd.sock")).ok())?;
+
+        // The socket of a service that was killed listens for a moment longer.
+        let is_own = |stream: &UnixStream| net_tcp::peer_process(stream) == Some(service.0.id());
+        wait_for("a service", || UnixStream::connect(dir.join("nbd.sock")).ok().filter(is_own))?;
         Ok(service)
     }
 

@@ -677,8 +677,9 @@ pub fn run(share: &Path) -> Result<bool, GuestError> {
 }
 
 fn run_all(share: &Path) -> Result<bool, GuestError> {
-    let manifest = Manifest::read(share)?;
+    let mut manifest = Manifest::read(share)?;
     say(share, "the guest is up")?;
+    manifest.drystone = copy_into_memory(&manifest.drystone)?;
     for driver in ["nvme", "virtio_scsi", "sd_mod"] {
         system::module(driver, &[])?;
     }
@@ -703,6 +704,24 @@ fn run_all(share: &Path) -> Result<bool, GuestError> {
     }
     demand(!context.manifest.tests.is_empty(), || "the host asked for no test".into())?;
     Ok(all_passed)
+}
+
+/// The host's files are not cached, so each start of a program there would fetch its pages again, and have them emulated again. The
+/// programs beside it are linked.
+fn copy_into_memory(program: &Path) -> Result<PathBuf, GuestError> {
+    const DIR: &str = "/var/programs";
+    let failed = || GuestError::io(format!("copy {} into memory", program.display()));
+    std::fs::create_dir(DIR).map_err(failed())?;
+    let copy = crate::programs::keep(program, Path::new(DIR))?;
+
+    for file in std::fs::read_dir(support_os::paths::directory_of(program)).map_err(failed())? {
+        let file = file.map_err(failed())?;
+        if file.path() != program {
+            std::os::unix::fs::symlink(file.path(), Path::new(DIR).join(file.file_name()))
+                .map_err(failed())?;
+        }
+    }
+    Ok(copy)
 }
 
 /// Appends a line for the host.
