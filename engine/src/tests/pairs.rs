@@ -71,7 +71,7 @@ fn a_dead_ssd_is_found_while_its_hard_disk_serves_reads() {
     // A whole object goes past the SSD.
     let header =
         Header { object: object(OBJECTS), blocks: OBJECT_BLOCKS as u16, ..Header::new(FrameKind::Write, 0) };
-    let request = cluster.request(conn, header, Some(vec![7; OBJECT_BYTES as usize]));
+    let request = cluster.request(conn, header, Some(vec![7; OBJECT_BYTES]));
     assert_eq!(cluster.status(request), Status::Ok);
     cluster.pass(10_000);
 
