@@ -528,6 +528,9 @@ impl Holds {
                 && images.rivals(handle).next().is_none(),
             has_grace: is_disk && self.grace.protects(now, &cx.map, records),
             is_admission_abandoned: records.is_admission_abandoned(&cx.machine(), &self.is_former),
+            is_succeeded_by_rival: images
+                .rivals(handle)
+                .any(|(_, rival)| rival.fence.is_successor() && !rival.is_closing),
             is_reservation_overdue: self
                 .acquisitions
                 .iter()

@@ -17,13 +17,15 @@ use crate::control::{CallId, CallResult};
 use crate::stored_hold::Machine;
 use collections::SortedMap;
 use placement::{Successor, key};
-use reactor::Env;
+use reactor::{Env, Mono};
 use serde::{Deserialize, Serialize};
 use wire::control::{Compare, MetaReply, MetaRequest};
 use wire::{ImageId, Revision};
 
 /// How long an admission outlasts its last successor, in milliseconds.
 const REOPENING_MS: u64 = 10_000;
+/// The pause after a denial, in milliseconds. The key may be suspended only for a while.
+const DENIED_PAUSE_MS: u64 = 5_000;
 
 /// Tells whether the process of a host has ended.
 pub(super) type HasEnded<'a> = &'a dyn Fn(&str, u32) -> bool;
@@ -129,6 +131,8 @@ struct UsedAdmission {
     /// The situation at the last read, unless that has to be repeated.
     checked: Option<Situation>,
     call: Option<CallId>,
+    /// It is not read before this.
+    next_try: Mono,
     /// The call writes the final stage.
     is_ending: bool,
 }
@@ -155,6 +159,7 @@ impl UsedAdmissions {
             final_stage: Stage::Closed,
             checked: None,
             call: None,
+            next_try: Mono(0),
             is_ending: false,
         };
         self.0.insert(records.id, used);
@@ -178,7 +183,7 @@ impl UsedAdmissions {
     pub(super) fn update(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
         for (&id, used) in self.0.iter_mut() {
             let situation = Situation::of(cx, id);
-            if used.call.is_none() && used.checked != Some(situation) {
+            if used.call.is_none() && used.checked != Some(situation) && env.now() >= used.next_try {
                 used.call = cx.call(env, HoldRecords::request(id)).ok();
                 used.checked = used.call.and(Some(situation));
             }
@@ -203,9 +208,12 @@ impl UsedAdmissions {
             }
             Ok(MetaReply::Applied { .. }) => used.is_ending,
             Ok(MetaReply::CompareFailed { .. }) => false,
-            Err(error) if error.denial().is_none() => {
-                // The next tick tries again.
+            Err(error) => {
+                // A later tick tries again.
                 used.checked = None;
+                if error.denial().is_some() {
+                    used.next_try = env.now().plus_ms(DENIED_PAUSE_MS);
+                }
                 return;
             }
             _ => {

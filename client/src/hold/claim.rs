@@ -56,6 +56,8 @@ pub(super) struct Kinship {
     pub has_grace: bool,
     /// This host's admission beside it is abandoned: see `admission`.
     pub is_admission_abandoned: bool,
+    /// A rival of the handle is its successor already.
+    pub is_succeeded_by_rival: bool,
     /// Its successor has had the time to reserve the image: see `ReservationWait`.
     pub is_reservation_overdue: bool,
 }
@@ -106,6 +108,11 @@ impl HoldClaim {
             return Ok(ClaimRuling::Granted(hold.number));
         }
 
+        // The admission names only a host, so it would also let in the other programs there.
+        if self.purpose == HoldPurpose::Take && kinship.is_succeeded_by_rival {
+            return Err(records.refusal_by_destination(hold));
+        }
+
         // A live holder on another machine of the same name has not ended, whatever its process ID means here.
         let has_ended =
             kinship.is_former_self && !(records.has_sign_of_life() && last.is_of_other_boot(machine));
@@ -130,9 +137,10 @@ impl HoldClaim {
         };
         let is_in_the_way = records.has_sign_of_life() && !must_yield;
 
-        // The source of a migration may be a successor itself that has not written yet, or its service may be restarting.
+        // The source of a migration may be a successor itself that has not written yet, or its service may be restarting or silent.
         let is_vacant = hold.free || last.suspended || is_reserved;
-        if self.purpose == HoldPurpose::Take && (is_in_the_way && is_admitted || is_vacant && is_next) {
+        let may_have_source = is_vacant || !last.is_on(machine);
+        if self.purpose == HoldPurpose::Take && (is_in_the_way && is_admitted || may_have_source && is_next) {
             return Ok(ClaimRuling::Admitted(last.hold));
         }
         if is_in_the_way {

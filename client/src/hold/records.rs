@@ -107,7 +107,7 @@ impl HoldRecords<'_> {
         (is_foreign && !self.admits(host, now)).then(|| AdminError::held_by(&hold))
     }
 
-    fn refusal_by_destination(&self, hold: &Hold) -> AdminError {
+    pub(super) fn refusal_by_destination(&self, hold: &Hold) -> AdminError {
         let host = self.successor().map_or_else(|| "another host".to_owned(), |successor| successor.host);
         AdminError::Held {
             host,

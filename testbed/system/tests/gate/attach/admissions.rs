@@ -10,6 +10,7 @@ use serde_json::Value;
 use testbed_system::api::ApiRig;
 use testbed_system::nbd::{Attached, Raw, serving};
 use testbed_system::{TestCluster, said, temp_dir, wait_until};
+use testbed_vhost_front::Front;
 
 const MIB: u64 = 1 << 20;
 const IN_USE: &str = "in use by";
@@ -127,6 +128,42 @@ fn a_destination_whose_service_was_away_comes_back_and_no_other_machine_does() {
         assert!(transfer(&mut guest, Some(2)).is_some());
         assert!(sources.iter_mut().all(|source| source.write(0, &[3; 512]).is_err()));
     }
+}
+
+#[test]
+fn a_destination_takes_nothing_from_a_source_whose_service_has_been_away_for_long() {
+    let cluster = TestCluster::with_image(1, MIB);
+    let [mut here, there] = [Attached::for_machines(&cluster), Attached::elsewhere(&cluster)];
+    let mut source = Front::new().unwrap();
+    let _lost = here.plug(&mut source);
+    admit(&cluster, "i");
+
+    kill(&mut here);
+    let mut admin = cluster.admin();
+    let sign_of_life = key::holder_alive(admin.image("i").unwrap().id);
+    wait_until("the source's lease to end", || admin.range(&sign_of_life).unwrap().is_empty());
+    let _destination = machine(control::add(&there.socket, "i").unwrap());
+
+    here.replace(&cluster);
+    let connection =
+        source.connect(&control::add(&here.socket, "i").unwrap()).expect("the source is not fenced");
+    assert!(transfer(&mut (source, connection), Some(1)).is_some());
+}
+
+#[test]
+fn a_machine_that_has_arrived_keeps_other_programs_of_its_host_out_before_its_first_write() {
+    let cluster = TestCluster::with_image(1, MIB);
+    let [here, there] = [Attached::start(&cluster), Attached::elsewhere(&cluster)];
+    let mut source = Raw::connect(&here.socket, "i");
+    admit(&cluster, "i");
+    let mut destination = machine(control::add(&there.socket, "i").unwrap());
+
+    assert_refused(connect(&there.socket, "i"), "the destination of a migration");
+    source.write(0, &[1; 512]).unwrap();
+
+    drop(source);
+    assert_refused(connect(&there.socket, "i"), "the destination of a migration");
+    assert!(transfer(&mut destination, Some(2)).is_some());
 }
 
 #[test]
