@@ -25,6 +25,7 @@ mod previous_holders;
 mod records;
 mod release;
 mod reservation;
+mod stored_admission;
 
 pub(crate) use claim::{HoldClaim, HoldPurpose};
 pub(crate) use lease::is_volume_at_risk;

@@ -1,7 +1,7 @@
 //! The keys of one image's hold, and the requests that read and write them.
 
-use super::admission::{HasEnded, StoredAdmission};
 use super::previous_holders::PreviousHolders;
+use super::stored_admission::{HasEnded, StoredAdmission};
 use crate::context::ClientContext;
 use crate::error::AdminError;
 use crate::fence::{HoldGrant, HoldState};
