@@ -50,7 +50,7 @@ pub struct Features {
 
 impl Features {
     pub fn accepted(bits: u64, is_read_only: bool) -> Result<Self, VhostError> {
-        // A machine keeps what an earlier service has offered, so the event index is always accepted.
+        // A running machine keeps its features if the service restarts without `--event-index`.
         if bits & !offered(is_read_only, true) != 0 {
             return Err(VhostError::Protocol("a feature that was not offered"));
         }
