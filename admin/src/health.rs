@@ -292,7 +292,7 @@ impl ClusterStatus {
         let id = cluster.id()?;
         let mut recently_active = SortedSet::new();
         let state = cluster.wait_until(grace, |cluster, timed_out| {
-            let state = ClusterState::summary(cluster)?;
+            let state = ClusterState::for_status(cluster)?;
             recently_active.extend(active_pgs(&state));
 
             if timed_out || state.expected_pgs().all(|pg| recently_active.contains(&pg)) {
@@ -326,7 +326,7 @@ impl ClusterStatus {
         }
 
         let id = cluster.id()?;
-        let state = ClusterState::summary(cluster)?;
+        let state = ClusterState::for_status(cluster)?;
 
         recent.0.retain(|_, expiry| !expiry.passed());
         for pg in active_pgs(&state) {

@@ -89,6 +89,15 @@ impl ClusterState {
         Self::summary_with(cluster, None)
     }
 
+    /// Like `summary`, but with all images if a backup job has to cover them.
+    pub(crate) fn for_status(cluster: &mut Cluster) -> Result<Self, Error> {
+        let state = Self::summary(cluster)?;
+        if state.view.backups.has_jobs() && !state.view.has_all_images() {
+            return Self::with_problems(cluster);
+        }
+        Ok(state)
+    }
+
     /// Like `summary`, with the images of a further set.
     pub(crate) fn summary_with(cluster: &mut Cluster, further: Option<ImageSet>) -> Result<Self, Error> {
         Self::summary_of(cluster, &reads_summary(), further)

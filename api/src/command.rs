@@ -135,6 +135,7 @@ mod tests {
         let known = [
             "backup/create from_key",
             "backup/restore to_key",
+            "backup/set from_key",
             "cluster/admit control",
             "cluster/admit token",
             "disk/add disk",

@@ -11,11 +11,18 @@
 //! | `/backups/role-changes` | how often images were promoted or demoted | promotes or demotes |
 //! | `/replicas/IMAGE` | [`Replica`] | has a standby, or an image that has been one. That of a promoted image outlasts it, as a tombstone |
 
+mod coverage;
+mod schedule;
+
+pub use coverage::{BackupSummary, CoverageScan, JobState, Side};
+pub use schedule::{Cadence, SCHEDULES_MAX, Schedule, Timetable, fits, is_drill, is_excluded};
+
 use crate::s3_endpoint::EndpointSettings;
 use collections::SortedMap;
 use placement::layers::key_of;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use wire::access::SecretId;
 use wire::{ClusterId, ImageId, Layer};
 
 /// Prefix of the few records that `status` and every service read.
@@ -39,7 +46,9 @@ pub const REPLICAS: &str = "/replicas/";
 
 /// Images whose label of this name has the same value are backed up at one instant.
 pub const GROUP_LABEL: &str = "backup.group";
-/// The label of the clones that a drill makes. No job copies them.
+/// No job copies an image whose label of this name is `true`.
+pub const EXCLUDE_LABEL: &str = "backup.exclude";
+/// The label of the clones that a drill makes, whose value is the clone's name. No job copies them.
 pub const DRILL_LABEL: &str = "backup.drill";
 /// How the names of the snapshots that a job takes begin.
 pub const POINT_PREFIX: &str = "backup-";
@@ -48,10 +57,6 @@ pub const POINT_PREFIX: &str = "backup-";
 pub const JOBS_MAX: usize = 16;
 /// Entries of an [`Excerpt`].
 pub const EXCERPT_MAX: usize = 5;
-/// Distinct times in a [`Coverage`].
-pub const COVERAGE_TIMES_MAX: usize = 64;
-/// An image is late when its last backup is older than this many periods.
-const LATE_PERIODS: u64 = 2;
 
 pub fn job_key(job: &str) -> String {
     format!("{JOBS}{job}")
@@ -102,6 +107,9 @@ pub struct Job {
     pub keep_last: u32,
     /// Maps the length of a period, in seconds, to the number of such periods whose first point is kept.
     pub keep: SortedMap<u64, u32>,
+    /// Further schedules, each for some of the job's images. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<Schedule>,
     /// The most bytes of data that are pulled in a second. Null if there is no limit.
     pub bandwidth: Option<u64>,
     /// When the job was created, in milliseconds since 1970.
@@ -123,6 +131,19 @@ impl Excerpt {
         Self { count: all.len() as u64, first: all.iter().take(EXCERPT_MAX).cloned().collect() }
     }
 
+    pub fn push(&mut self, entry: &str) {
+        self.count = self.count.saturating_add(1);
+        if self.first.len() < EXCERPT_MAX {
+            self.first.push(entry.to_owned());
+        }
+    }
+
+    pub fn append(&mut self, other: &Self) {
+        self.count = self.count.saturating_add(other.count);
+        self.first.extend(other.first.iter().cloned());
+        self.first.truncate(EXCERPT_MAX);
+    }
+
     /// The entries with this separator, and the number of the others.
     pub fn joined(&self, separator: &str) -> String {
         let text = self.first.join(separator);
@@ -133,47 +154,55 @@ impl Excerpt {
     }
 }
 
-/// How old the backups of a job's images are. Ages follow from it by the reader's clock, so they grow also if the job never runs again.
+/// What both sites know of a job's runs. The times are by the target's clock, in milliseconds since 1970.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Coverage {
-    /// Times in milliseconds since 1970, the oldest first, each with the number of images whose last complete point is of then. An
-    /// image without a point counts from when it should have got its first.
-    pub points: Vec<(u64, u64)>,
-    /// The images without any complete point.
-    pub uncovered: u64,
-    /// When the source's images were last listed. An image that was created since has no backup.
-    pub listed_ms: u64,
+#[serde(default)]
+pub struct RunRecord {
+    /// When the last run began that has ended, well or badly, and that was not only for some images.
+    pub started_ms: u64,
+    /// When the last run ended.
+    pub finished_ms: Option<u64>,
+    /// A run renews this time while it works, and sets it to 0 at its end. So it lies in the past if that run was cut off.
+    pub busy_until_ms: u64,
+    /// Why the last run was given up.
+    pub error: Option<String>,
+    /// The images that it has failed to copy, each with the reason.
+    pub failures: Excerpt,
 }
 
-impl Coverage {
-    /// Beyond [`COVERAGE_TIMES_MAX`], neighbouring times count as the oldest of them.
-    pub fn of(times: &SortedMap<u64, u64>, uncovered: u64, listed_ms: u64) -> Self {
-        let times = Vec::from_iter(times.iter().map(|(ms, count)| (*ms, *count)));
-        let chunks = times.chunks(times.len().div_ceil(COVERAGE_TIMES_MAX).max(1));
-        let points =
-            chunks.filter_map(|chunk| Some((chunk.first()?.0, chunk.iter().map(|(_, count)| count).sum())));
-        Self { points: points.collect(), uncovered, listed_ms }
+impl RunRecord {
+    /// Whether a run is in progress.
+    pub fn is_busy(&self, now_ms: u64) -> bool {
+        now_ms < self.busy_until_ms
     }
 
-    fn count_before(&self, end_ms: u64) -> u64 {
-        let earlier = self.points.iter().filter(|(ms, _)| *ms < end_ms);
-        earlier.map(|(_, count)| *count).fold(0, u64::saturating_add)
+    /// Whether the last run may have stopped between two steps. Only the holder of the job's lease can tell.
+    pub fn was_cut_off(&self) -> bool {
+        self.busy_until_ms > 0 || self.error.is_some()
     }
+}
+
+/// What a target remembers of its source's list of images.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SourceListing {
+    /// The number of images that the job is to back up.
+    pub images: u64,
+    /// The oldest [`EXCERPT_MAX`] of those that had no standby, each with the time of its creation.
+    pub absent: Vec<(String, u64)>,
+    /// The images that are left out.
+    pub excluded: Excerpt,
 }
 
 /// What a job's last run has found.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobStatus {
-    pub coverage: Coverage,
-    /// When the last run ended.
-    pub finished_ms: Option<u64>,
-    /// When a service is to begin the next one.
+    #[serde(flatten)]
+    pub runs: RunRecord,
+    pub listing: SourceListing,
+    /// When a service is to begin the next run.
     pub next_run_ms: u64,
-    /// Why the last run was given up.
-    pub error: Option<String>,
-    /// The images that it has failed to copy, each with the reason.
-    pub failures: Excerpt,
     /// What its streams have warned of.
     pub warnings: Excerpt,
     /// The images that are writable at both sites, and have the higher or the same term at the source.
@@ -193,7 +222,8 @@ pub struct JobStatus {
 impl JobStatus {
     /// Whether a service is to run the job. A time that is too far ahead comes from a wrong clock.
     pub fn is_due(&self, job: &Job, date_ms: u64) -> bool {
-        self.next_run_ms <= date_ms || self.next_run_ms - date_ms > late_after_ms(job.every_s)
+        let two_periods_ms = job.every_s.saturating_mul(2 * 1000);
+        self.next_run_ms <= date_ms || self.next_run_ms - date_ms > two_periods_ms
     }
 }
 
@@ -201,14 +231,31 @@ impl JobStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PullerReport {
+    /// The shortest period of its runs, in seconds.
     pub every_s: u64,
-    pub coverage: Coverage,
+    pub timetable: Option<Timetable>,
+    #[serde(flatten)]
+    pub runs: RunRecord,
     /// The images that are writable at both sites, and were promoted at the target.
     pub superseded: Excerpt,
-    /// See `JobStatus::failures`.
-    pub failures: Excerpt,
-    /// When the report arrived, by the source's clock.
+    /// The name of the cluster that pulls, if it has one.
+    pub site: Option<String>,
+    /// The secret that the job pulls with, so that a rotation of its key does not lock it out unnoticed.
+    pub secret: Option<SecretId>,
+    /// When the report was sent, by the target's clock.
+    pub sent_ms: Option<u64>,
+    /// When it arrived, by the source's clock.
     pub received_ms: u64,
+}
+
+impl PullerReport {
+    /// A report that 0.14.0 has stored has only the period.
+    pub fn timetable(&self) -> Timetable {
+        self.timetable.clone().unwrap_or_else(|| Timetable {
+            cadences: vec![Cadence { every_s: self.every_s, ..Cadence::default() }],
+            ..Timetable::default()
+        })
+    }
 }
 
 /// The intent to promote some standbys. While it exists, no job changes any standby.
@@ -280,6 +327,13 @@ pub struct Replica {
     /// When its job moved it to the trash, because its source was removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retired_ms: Option<u64>,
+    /// Its source is left out of the job, so it neither gets points nor loses any.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub excluded: bool,
+    /// The further schedules of its job that have ever applied to it. Their rules go on keeping its points, so that no rename at the
+    /// source can prune them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<String>,
 }
 
 impl Replica {
@@ -293,107 +347,5 @@ impl Replica {
     /// Whether no cluster has given data up since its last snapshot. The counts are the source's and this cluster's.
     pub fn is_trusted(&self, [source_losses, own_losses]: [u64; 2]) -> bool {
         self.own_losses == Some(own_losses) && self.source_losses.is_none_or(|count| count == source_losses)
-    }
-}
-
-/// A cluster's part in a backup job.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(rename = "BackupSide")]
-pub enum Side {
-    /// It pulls, and keeps the backups.
-    Target,
-    /// It is pulled from.
-    Source,
-}
-
-impl Side {
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Target => "target",
-            Self::Source => "source",
-        }
-    }
-}
-
-/// How well a backup job protects its images at this moment.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-pub struct BackupSummary {
-    /// The job's name. At its source that is followed by `@` and the ID of the cluster that pulls.
-    pub job: String,
-    /// This cluster's part in the job.
-    pub side: Side,
-    /// The period of the runs, in seconds.
-    pub every_s: u64,
-    /// The number of images that the job covers.
-    pub images: u64,
-    /// The number of those that have no backup at all.
-    pub uncovered: u64,
-    /// The number of those that have had no backup for two periods.
-    pub late: u64,
-    /// The age of the oldest of their last backups, in seconds. An image without one counts from when it should have got its first.
-    pub age_s: u64,
-}
-
-fn late_after_ms(every_s: u64) -> u64 {
-    every_s.saturating_mul(LATE_PERIODS * 1000)
-}
-
-impl BackupSummary {
-    /// `heard_ms` is when the job was last known to work.
-    pub(crate) fn new(
-        job: &str,
-        side: Side,
-        every_s: u64,
-        coverage: &Coverage,
-        heard_ms: u64,
-        date_ms: u64,
-    ) -> Self {
-        let oldest_ms = coverage.points.iter().map(|(ms, _)| *ms).fold(heard_ms, u64::min);
-        Self {
-            job: job.to_owned(),
-            side,
-            every_s,
-            images: coverage.count_before(u64::MAX),
-            uncovered: coverage.uncovered,
-            late: coverage.count_before(date_ms.saturating_sub(late_after_ms(every_s))),
-            age_s: date_ms.saturating_sub(oldest_ms) / 1000,
-        }
-    }
-
-    /// Whether an image is late, or the job has not even listed its source for two periods.
-    pub fn is_late(&self) -> bool {
-        self.late > 0 || self.age_s.saturating_mul(1000) > late_after_ms(self.every_s)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const HOUR_MS: u64 = 3_600_000;
-
-    #[test]
-    fn images_become_late_without_any_run() {
-        let coverage = Coverage::of(&[(HOUR_MS, 2), (3 * HOUR_MS, 5)].into(), 0, 3 * HOUR_MS);
-        let at = |hours: u64| {
-            let summary =
-                BackupSummary::new("j", Side::Target, 3_600, &coverage, 3 * HOUR_MS, hours * HOUR_MS);
-            (summary.late, summary.age_s / 3_600, summary.is_late())
-        };
-        assert_eq!([3, 4, 6].map(at), [(0, 2, false), (2, 3, true), (7, 5, true)]);
-
-        let never_run = BackupSummary::new("j", Side::Target, 3_600, &Coverage::default(), 0, 3 * HOUR_MS);
-        assert!(never_run.is_late() && never_run.images == 0);
-    }
-
-    #[test]
-    fn many_times_are_merged_towards_the_older() {
-        let times = SortedMap::from_iter((1..=1000).map(|ms| (ms, 1)));
-        let coverage = Coverage::of(&times, 0, 0);
-
-        assert!(coverage.points.len() <= COVERAGE_TIMES_MAX);
-        assert_eq!(coverage.count_before(u64::MAX), 1000);
-        assert!((1..=1000).all(|end| coverage.count_before(end) >= end - 1));
     }
 }

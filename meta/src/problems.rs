@@ -80,6 +80,7 @@ pub fn reads_images() -> Vec<String> {
 pub fn reads() -> Vec<String> {
     let others = [
         crate::backup::BACKUPS,
+        crate::backup::REPLICAS,
         key::SCRUBS,
         key::HOLDS,
         placement::files::SERVICES,

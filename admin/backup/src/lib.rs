@@ -4,7 +4,7 @@
 //!
 //! - [`operations`] has the commands. [`run`] is one run of a job, and [`promotion`] finishes a promotion: services call both, too.
 //! - `site` lists a cluster's images, `source` connects to a job's source, and [`accounts`] follows its keys.
-//! - `points` chooses among an image's backups, and `commit` packs the transactions of many images.
+//! - `points` chooses among an image's backups, `retention` says which of them stay, and `commit` packs the transactions of many images.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -15,6 +15,7 @@ pub mod listing;
 pub mod operations;
 mod points;
 pub mod promotion;
+mod retention;
 pub mod run;
 mod scans;
 mod site;

@@ -1,15 +1,16 @@
 //! What `backup ls` shows: the jobs, and the points of one job's standbys.
 
-use crate::run::{is_running, split_failure};
 use crate::site::{Site, Snapshots};
 use admin::Error;
 use admin::cluster::Cluster;
+use admin::health::ClusterStatus;
 use admin::operations::RequiredRole;
-use meta::backup::{BACKUPS, BackupSummary, Excerpt, Job, Side};
+use meta::backup::{BACKUPS, BackupSummary, Excerpt, Job};
 use meta::txn::backup::jobs;
 use meta::txn::snapshots::GROUP_MAX;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::time::Duration;
 
 /// A backup job of this cluster, or one that pulls from it.
 #[derive(Serialize, JsonSchema)]
@@ -20,12 +21,6 @@ pub struct ListedJob {
     pub settings: Option<Job>,
     /// Whether a run is in progress. False at its source.
     pub running: bool,
-    /// When the last run ended, in milliseconds since 1970. Null at its source, and before the first.
-    pub finished_ms: Option<u64>,
-    /// Why the last run was given up. Null if it was not.
-    pub error: Option<String>,
-    /// The images that the last run has failed to copy, each with the reason.
-    pub failures: Excerpt,
     /// What the streams of the last run have warned of.
     pub warnings: Excerpt,
 }
@@ -39,25 +34,14 @@ fn require_operator(cluster: &mut Cluster) -> Result<(), Error> {
 pub fn jobs(cluster: &mut Cluster) -> Result<Vec<ListedJob>, Error> {
     require_operator(cluster)?;
     let backups = cluster.keys(&[BACKUPS.to_owned()])?.view()?.backups;
+    let now_ms = cluster.clock()?.date_ms;
 
     let mut listed = Vec::new();
-    for summary in backups.summaries(cluster.clock()?.date_ms) {
-        let mut status = backups.statuses.get(&summary.job).cloned().unwrap_or_default();
-        if let Some(report) = backups.pullers.get(&summary.job) {
-            status.failures = report.failures.clone();
-            status.ahead = report.superseded.clone();
-        }
-        for split in [&status.behind, &status.ahead] {
-            status.failures.count = status.failures.count.saturating_add(split.count);
-            status.failures.first.extend(split.first.iter().map(|name| split_failure(name)));
-        }
-
+    for summary in ClusterStatus::read_with_grace(cluster, Duration::ZERO)?.backups {
+        let status = backups.statuses.get(&summary.job).cloned().unwrap_or_default();
         listed.push(ListedJob {
             settings: backups.jobs.get(&summary.job).cloned().flatten(),
-            running: summary.side == Side::Target && is_running(cluster, &summary.job)?,
-            finished_ms: status.finished_ms,
-            error: status.error,
-            failures: status.failures,
+            running: status.runs.is_busy(now_ms),
             warnings: status.warnings,
             summary,
         });
@@ -72,6 +56,8 @@ pub fn jobs(cluster: &mut Cluster) -> Result<Vec<ListedJob>, Error> {
 pub enum CopyRole {
     /// It receives the job's backups.
     Standby,
+    /// It keeps its points, and gets no more, because its source is left out of the job.
+    Excluded,
     /// It was demoted, and has received none since.
     Demoted,
     /// It is writable.
@@ -84,6 +70,7 @@ impl CopyRole {
     pub fn name(self) -> &'static str {
         match self {
             Self::Standby => "standby",
+            Self::Excluded => "excluded",
             Self::Demoted => "demoted",
             Self::Promoted => "promoted",
             Self::Retired => "in the trash",
@@ -133,6 +120,7 @@ pub fn copies(cluster: &mut Cluster, job: &str) -> Result<Vec<ListedCopy>, Error
             let role = match entry.image.standby {
                 _ if entry.is_retired() => CopyRole::Retired,
                 _ if entry.is_demoted() => CopyRole::Demoted,
+                true if entry.replica.excluded => CopyRole::Excluded,
                 true => CopyRole::Standby,
                 false => CopyRole::Promoted,
             };

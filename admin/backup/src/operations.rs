@@ -3,8 +3,10 @@
 pub mod demote;
 pub mod drill;
 pub mod job;
+pub mod job_plan;
 pub mod promote;
 pub mod restore;
+pub mod set;
 
 use crate::site::{Entry, grouped};
 use admin::Error;
@@ -21,6 +23,7 @@ use wire::access::Key;
 
 pub(crate) const OPERATIONS: &[Definition] = &[
     Definition::of::<job::CreateJob>("backup/create").connecting_out().substituting(from_key_flag),
+    Definition::of::<set::SetJob>("backup/set").connecting_out().substituting(from_key_flag),
     Definition::of::<job::RunJob>("backup/run").connecting_out(),
     Definition::of::<job::RemoveJob>("backup/rm"),
     Definition::of::<restore::RestoreImages>("backup/restore").connecting_out().substituting(to_key_flag),

@@ -1,20 +1,15 @@
-//! Chooses among the points of a group's standbys: the one to go back to, and those that have expired.
+//! Chooses among the points of a group's standbys the one to go back to.
 
 use crate::site::{Entry, Snapshots, grouped};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::data::stream::retention::RetentionPolicy;
 use admin::present_access;
 use collections::SortedSet;
-use meta::backup::Job;
-use meta::date::{WEEK_S, date};
+use meta::date::date;
 use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{counted, format_seconds, some_of};
 use placement::files::Kind;
 use placement::layers::Snapshot;
-
-/// The copy of a removed image stays in the trash at least this long, however little the job keeps.
-const RETIRED_MIN_S: u64 = WEEK_S;
 
 /// The point of each member, whose points come the oldest first. Without `at_ms` that is its last one.
 ///
@@ -136,36 +131,4 @@ impl<'a> Choice<'a> {
 
 pub(crate) fn points_in(snapshots: &[Snapshot]) -> Vec<&Snapshot> {
     snapshots.iter().filter(|snapshot| snapshot.is_point()).collect()
-}
-
-/// The points of each member that no rule keeps. What one member keeps, all do.
-pub(crate) fn expired<'a>(job: &Job, members: &[Vec<&'a Snapshot>]) -> Vec<Vec<&'a Snapshot>> {
-    let policy = RetentionPolicy { last: job.keep_last, periods: job.keep.clone() };
-
-    let mut kept_ms = SortedSet::new();
-    for points in members {
-        let times = Vec::from_iter(points.iter().map(|point| Some(point.created_ms)));
-        let surplus = SortedSet::from_iter(policy.surplus(&times));
-        let kept = points.iter().enumerate().filter(|(index, _)| !surplus.contains(index));
-        kept_ms.extend(kept.map(|(_, point)| point.created_ms));
-    }
-
-    let is_expired = |point: &&Snapshot| !point.protected && !kept_ms.contains(&point.created_ms);
-    members.iter().map(|points| points.iter().copied().filter(is_expired).collect()).collect()
-}
-
-/// The most points that a job keeps of one image.
-pub(crate) fn kept_max(job: &Job) -> u64 {
-    job.keep.values().map(|count| u64::from(*count)).sum::<u64>() + u64::from(job.keep_last.max(1))
-}
-
-/// How far back a job's longest rule reaches, in seconds.
-pub(crate) fn retention_s(job: &Job) -> u64 {
-    let of_periods = job.keep.iter().map(|(period_s, count)| period_s.saturating_mul((*count).into()));
-    of_periods.fold(job.every_s.saturating_mul(job.keep_last.into()), u64::max)
-}
-
-/// How long the copy of a removed image stays in the trash: as long as any rule would have kept its last point.
-pub(crate) fn retired_for_s(job: &Job) -> u64 {
-    retention_s(job).max(RETIRED_MIN_S)
 }

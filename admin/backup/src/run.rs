@@ -2,35 +2,34 @@
 //! wherever the last one was cut off.
 //!
 //! `selection` compares the two lists of images, and `upkeep` follows removals and renames. Then a few workers each take a `batch` of
-//! groups: they snapshot them, bring what differs by `transfer`, complete the points, and `prune`.
+//! groups: they snapshot them, bring what differs by `transfer`, complete the points, and `prune`. The streams
+//! share the pools' `room`, and `record` tells both sites of the run.
 
 mod batch;
 mod prune;
+mod record;
+mod room;
 mod selection;
 mod transfer;
 mod upkeep;
 
 use crate::site::{Entry, Site};
-use crate::source::{JobSource, OtherSite, change_status};
+use crate::source::{JobSource, OtherSite};
 use crate::{accounts, promotion};
 use admin::cluster::{Cluster, Contact};
 use admin::cluster_lock::ClusterLock;
 use admin::data::stream::bandwidth::Bandwidth;
 use admin::{Error, Failure as _, Kind};
-use collections::{SortedMap, SortedSet};
-use meta::backup::{Coverage, Excerpt, Job, JobStatus, PullerReport};
-use meta::date::Period;
-use meta::txn::backup::pull::PullEdit;
-use meta::txn::edit::{Edit, sending_key};
+use collections::SortedSet;
+use meta::backup::Timetable;
 use meta::txn::send_history::printable;
 use meta::txn::snapshots::GROUP_MAX;
-use meta::txn::store_addresses;
-use placement::files::SERVICES;
 use placement::layers::ALL_IMAGES;
+use room::Reservations;
 use schemars::JsonSchema;
 use selection::{Selection, Unit};
 use serde::Serialize;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use support_os::Stop;
 use support_os::deadline::Stopwatch;
 use support_os::process::parallel_map;
@@ -40,15 +39,11 @@ use wire::PoolId;
 const WORKERS: usize = 4;
 /// The batches that each worker should get, so that one large image does not leave the others idle.
 const BATCHES_PER_WORKER: usize = 4;
-/// When a run that was given up is repeated, and when the sites are compared again while they disagree, in milliseconds.
-const RETRY_MS: u64 = 60_000;
-/// When a run is repeated for the images that have failed.
-const RETRY_IMAGES_MS: u64 = 600_000;
 
 /// The images that a run is for.
 #[derive(Clone, Copy)]
 pub enum RunScope<'a> {
-    /// Those that have no point of the present period. Nothing is done unless the job is due.
+    /// Those that have no point of the present period of one of their schedules. Nothing is done unless the job is due.
     Due,
     All,
     /// The demoted ones that match these patterns, also if they have no standby yet.
@@ -75,20 +70,18 @@ pub struct RunReport {
     pub warnings: Vec<String>,
     /// The images that are writable at both sites. They are not pulled.
     pub split: Vec<String>,
+    /// It has stopped early, because a schedule with a shorter period was due.
+    #[serde(skip)]
+    pub(crate) has_given_way: bool,
 }
 
 /// The line among a run's failures for an image that is writable at both sites.
-pub(crate) fn split_failure(image: &str) -> String {
+pub fn split_failure(image: &str) -> String {
     format!("{image}: it is writable at both sites")
 }
 
 fn lock_name(job: &str) -> String {
     format!("backup/{job}")
-}
-
-/// Whether some process is running a job.
-pub(crate) fn is_running(cluster: &mut Cluster, job: &str) -> Result<bool, Error> {
-    Ok(!cluster.range(&sending_key(ALL_IMAGES, &lock_name(job)))?.is_empty())
 }
 
 /// Takes a job's lease, for which it waits as long as another process has it. `on_wait` is told of that process.
@@ -133,27 +126,14 @@ pub fn run(
     }
 
     let error = match run_locked(cluster, &job, scope, &lock, started_ms, stop) {
-        Err(error) if !matches!(error, Error::Interrupted) => error,
-        result => return result,
+        Ok(report) => return Ok(report),
+        Err(error) => error,
     };
 
-    // This cluster answers, so one that does not is the source.
-    let now_ms = cluster.clock()?.date_ms;
+    // If this cluster takes the record, then one that does not answer is the source.
     let error = if error.kind() == Kind::Unreachable { OtherSite::Source.explain(error) } else { error };
-    change_status(cluster, name, |status| {
-        status.error = Some(printable(&error.to_string()));
-        status.finished_ms = Some(now_ms);
-        status.next_run_ms = next_period_ms(&job.job, now_ms).min(now_ms + RETRY_MS);
-    })?;
+    record::given_up(cluster, &job, scope, started_ms, &error)?;
     Err(error)
-}
-
-fn period_of(job: &Job) -> Period {
-    Period { seconds: job.every_s, at_s: job.at_s }
-}
-
-fn next_period_ms(job: &Job, ms: u64) -> u64 {
-    period_of(job).begin_after_ms(ms, 1)
 }
 
 fn run_locked(
@@ -165,6 +145,7 @@ fn run_locked(
     stop: &Stop,
 ) -> Result<RunReport, Error> {
     let stopwatch = Stopwatch::start();
+    let heartbeat = record::start_heartbeat(&cluster.contact, &job.job.name)?;
     promotion::finish(cluster)?;
     let mut local = Site::read(cluster)?;
     local.require_confirmed()?;
@@ -178,6 +159,7 @@ fn run_locked(
     let run = Run {
         job,
         scope,
+        timetable: job.job.timetable(),
         remote: &remote,
         jobs: promotion::job_names(cluster)?,
         contact: cluster.contact.clone(),
@@ -186,6 +168,8 @@ fn run_locked(
         role_changes: [local.role_changes, remote.role_changes],
         is_metered,
         bandwidth: job.job.bandwidth.map(Bandwidth::new),
+        reservations: Reservations::default(),
+        give_way_ms: OnceLock::new(),
         started_ms,
         stopwatch,
         stop,
@@ -206,7 +190,8 @@ fn run_locked(
 
     let selection = Selection::of(&run, &local);
     run.tally().report.failures.extend(selection.refusals.iter().cloned());
-    run.pull(selection.due_units(&run));
+    run.pull(selection.units(&run));
+    prune::excluded_images(&run, &mut source, &local, &selection.excluded)?;
 
     let Tally { mut report, fatal, .. } = std::mem::take(&mut *run.tally());
     report.split = [selection.behind, selection.ahead].concat();
@@ -216,6 +201,8 @@ fn run_locked(
         return Err(error);
     }
 
+    // A beat after the end would make the job look busy.
+    drop(heartbeat);
     let local = Site::read(cluster)?;
     run.publish(cluster, &mut source, &local, Some(&report))?;
     Ok(report)
@@ -235,6 +222,7 @@ struct Tally {
 struct Run<'a> {
     job: &'a JobSource,
     scope: RunScope<'a>,
+    timetable: Timetable,
     remote: &'a Site,
     /// The names of this cluster's jobs.
     jobs: SortedSet<String>,
@@ -248,6 +236,9 @@ struct Run<'a> {
     /// Some key of the source has a quota or a bill, for which the job's snapshots must not count.
     is_metered: bool,
     bandwidth: Option<Bandwidth>,
+    reservations: Reservations,
+    /// See `Run::gives_way`.
+    give_way_ms: OnceLock<u64>,
     started_ms: u64,
     stopwatch: Stopwatch,
     /// The caller's way to end the run.
@@ -273,6 +264,19 @@ impl Run<'_> {
 
     fn is_stopped(&self) -> bool {
         self.stop.is_requested() || self.abort.is_requested()
+    }
+
+    /// Whether work for a schedule with this period is left to the next run, because a more frequent one is due. So a night's streams do
+    /// not hold up an hourly database. The first such work always goes ahead, and the slower schedule cannot starve.
+    fn gives_way(&self, every_s: u64) -> bool {
+        if !matches!(self.scope, RunScope::Due) || every_s <= self.timetable.every_s() {
+            return false;
+        }
+
+        let now_ms = self.now_ms();
+        let is_due = now_ms >= *self.give_way_ms.get_or_init(|| self.timetable.next_run_ms(now_ms));
+        self.tally().report.has_given_way |= is_due;
+        is_due
     }
 
     fn fail(&self, image: &str, why: impl std::fmt::Display) {
@@ -315,121 +319,12 @@ impl Run<'_> {
 
         parallel_map(&batches, WORKERS, |units| {
             if !self.is_stopped()
+                && !units.first().is_some_and(|unit| unit.is_due && self.gives_way(unit.every_s))
                 && let Err(error) = batch::pull(self, units)
             {
                 self.tally().fatal.get_or_insert(error);
                 self.abort.request();
             }
         });
-    }
-
-    /// Records the state of the backups at both sites. `report` is given at the run's end.
-    fn publish(
-        &self,
-        cluster: &mut Cluster,
-        source: &mut Cluster,
-        local: &Site,
-        report: Option<&RunReport>,
-    ) -> Result<(), Error> {
-        let job = &self.job.job;
-        let selection = Selection::of(self, local);
-        let coverage = self.coverage(local, &selection);
-        let master_keys = self.master_keys(source, &selection)?;
-        let s3_endpoint =
-            store_addresses::settings(&source.keys(&[meta::s3_endpoint::S3_ENDPOINT.to_owned()])?)?;
-
-        let names = |names: &[String]| Excerpt::of(&Vec::from_iter(names.iter().map(|name| printable(name))));
-        let now_ms = self.now_ms();
-        change_status(cluster, &job.name, |status| {
-            status.coverage = coverage.clone();
-            status.behind = names(&selection.behind);
-            status.ahead = names(&selection.ahead);
-            status.s3_endpoint = s3_endpoint.clone();
-            if let Some(ids) = &master_keys {
-                status.master_keys.clone_from(ids);
-            }
-            if let Some(report) = report {
-                self.record_end(status, report, now_ms);
-            }
-        })?;
-
-        // The backups matter more than their report, which the source's full metadata may refuse.
-        let report = PullerReport {
-            every_s: job.every_s,
-            coverage,
-            superseded: names(&selection.ahead),
-            failures: report
-                .map_or_else(|| self.job.status.failures.clone(), |report| Excerpt::of(&report.failures)),
-            received_ms: 0,
-        };
-        let edit = PullEdit::Report { puller: self.job.puller.clone(), report: Some(Box::new(report)) };
-        if let Err(error) = source.edit::<()>(Edit::Pull(edit)) {
-            tracing::warn!("the source of backup job {} will not know of this run: {error}", job.name);
-        }
-        Ok(())
-    }
-
-    fn record_end(&self, status: &mut JobStatus, report: &RunReport, now_ms: u64) {
-        status.error = None;
-        status.finished_ms = Some(now_ms);
-        status.failures = Excerpt::of(&report.failures);
-        status.warnings = Excerpt::of(&report.warnings);
-
-        // A run for some images leaves the schedule to the next one.
-        if matches!(self.scope, RunScope::Demoted(_)) {
-            return;
-        }
-
-        let mut next_run_ms = next_period_ms(&self.job.job, self.started_ms);
-        if !report.split.is_empty() {
-            next_run_ms = next_run_ms.min(now_ms + RETRY_MS);
-        }
-        if !report.failures.is_empty() {
-            next_run_ms = next_run_ms.min(now_ms + RETRY_IMAGES_MS);
-        }
-        status.next_run_ms = next_run_ms;
-        status.role_changes = self.role_changes;
-    }
-
-    fn coverage(&self, local: &Site, selection: &Selection<'_>) -> Coverage {
-        let job = &self.job.job;
-        let mut times: SortedMap<u64, u64> = SortedMap::new();
-        let mut uncovered = 0;
-        let mut count = |point_ms: Option<u64>, created_ms: u64| {
-            let waiting_since_ms = created_ms.max(job.created_ms).min(self.started_ms);
-            *times.entry(point_ms.unwrap_or(waiting_since_ms)).or_default() += 1;
-            uncovered += u64::from(point_ms.is_none());
-        };
-
-        let mut counted = SortedSet::new();
-        for member in &selection.members {
-            count(member.local.and_then(|entry| entry.replica.point_ms), member.remote.image.created_ms);
-            counted.extend(member.local.map(Entry::id));
-        }
-        // The source may hide an image, or have a lower term. Its standby ages all the same.
-        for entry in
-            local.standbys().filter(|entry| entry.belongs_to(&job.name) && !counted.contains(&entry.id()))
-        {
-            count(entry.replica.point_ms, entry.image.created_ms);
-        }
-        Coverage::of(&times, uncovered, self.started_ms)
-    }
-
-    /// The master keys that the stores' objects may need. `None` while no service of the source says.
-    fn master_keys(
-        &self,
-        source: &mut Cluster,
-        selection: &Selection<'_>,
-    ) -> Result<Option<Vec<String>>, Error> {
-        let is_store =
-            |entry: &Entry| placement::files::Kind::of(entry.name()) == Some(placement::files::Kind::Store);
-        if !selection.members.iter().any(|member| is_store(member.remote)) {
-            return Ok(Some(Vec::new()));
-        }
-
-        let view = source.keys(&[SERVICES.to_owned()])?.view()?;
-        let lists = Vec::from_iter(view.files.records.values().filter_map(|record| record.master_keys()));
-        let ids = SortedSet::from_iter(lists.iter().copied().flatten().map(|id| printable(id)));
-        Ok((!lists.is_empty()).then(|| ids.into_iter().take(meta::backup::COVERAGE_TIMES_MAX).collect()))
     }
 }

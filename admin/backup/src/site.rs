@@ -4,7 +4,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::data::stream::replicate::source_identity;
 use collections::{SortedMap, SortedSet};
-use meta::backup::{DRILL_LABEL, GROUP_LABEL, REPLICAS, ROLE_CHANGES, Replica};
+use meta::backup::{GROUP_LABEL, Job, REPLICAS, ROLE_CHANGES, Replica, fits, is_drill, is_excluded};
 use meta::selection::{NUMBERS_MAX, of_numbers};
 use meta::txn::backup::standby;
 use meta::txn::disks::LOSSES;
@@ -15,7 +15,6 @@ use placement::layers::{self, ImageOptions, Snapshot};
 use placement::restored::RESTORED;
 use placement::tenants::{TENANTS, tenant_in};
 use placement::{Image, ImageState};
-use wire::access::{Right, Rights};
 use wire::{ClusterId, ImageId, PoolId};
 
 /// An image with its records.
@@ -56,7 +55,12 @@ impl Entry {
     }
 
     pub fn is_drill(&self) -> bool {
-        self.options.labels.contains_key(DRILL_LABEL)
+        is_drill(self.name(), &self.options.labels)
+    }
+
+    /// Whether this image of a job's source is left out, by a label or by the job's patterns.
+    pub fn is_excluded_from(&self, job: &Job) -> bool {
+        is_excluded(&job.images, self.name(), &self.options.labels)
     }
 
     pub fn belongs_to(&self, job: &str) -> bool {
@@ -72,8 +76,7 @@ impl Entry {
 
     /// Whether its name fits one of these patterns, which are those of keys. No patterns mean all names.
     pub fn matches(&self, patterns: &[String]) -> bool {
-        let rights = Rights { images: patterns.to_vec(), ..Rights::default() };
-        rights.to_image("", self.name()) > Right::None
+        fits(patterns, self.name())
     }
 }
 
@@ -188,6 +191,11 @@ impl Site {
 
     pub fn standbys(&self) -> impl Iterator<Item = &Entry> {
         self.live().filter(|entry| entry.image.standby)
+    }
+
+    /// The images that a job backs up, if this is its source.
+    pub fn pulled_by(&self, job: &Job) -> impl Iterator<Item = &Entry> {
+        self.live().filter(|entry| !entry.image.standby && !entry.is_excluded_from(job))
     }
 
     /// The group that an image's label names. Each tenant has groups of its own, so that none can hold up another's backups.

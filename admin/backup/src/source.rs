@@ -3,8 +3,10 @@
 use admin::cluster::{Cluster, Contact};
 use admin::{Error, Failure as _, Kind};
 use drystone::KeySource;
-use meta::backup::{Job, JobStatus, puller_name, source_key_key};
+use meta::backup::{Job, JobStatus, PullerReport, puller_name, source_key_key};
 use meta::txn::backup::jobs;
+use meta::txn::backup::pull::PullEdit;
+use meta::txn::edit::Edit;
 use wire::ClusterId;
 use wire::access::{Denial, Key, KeyRole};
 
@@ -12,6 +14,7 @@ use wire::access::{Denial, Key, KeyRole};
 pub(crate) struct JobSource {
     pub job: Job,
     pub status: JobStatus,
+    pub key: Option<Key>,
     pub contact: Contact,
     /// What the source calls the job.
     pub puller: String,
@@ -27,6 +30,7 @@ impl JobSource {
         Ok(Self {
             status: jobs::status_of(&keys, name),
             contact: contact_of(&job.from, key),
+            key,
             puller: puller_name(name, cluster.id()?),
             job,
         })
@@ -44,12 +48,39 @@ impl JobSource {
         let found = identify(source)?;
         if found != self.job.source {
             let why = format!(
-                "cluster {found} answers there, and the job pulls from {}: `drystone backup create --help` says how to replace the job",
-                self.job.source
+                "cluster {found} answers there, and the job pulls from {}: if it has taken that one's place, run `drystone backup set {} --from {}`",
+                self.job.source, self.job.name, self.job.from
             );
             return Err(Error::refused(format!("pull from {}", self.job.from), why));
         }
         Ok(())
+    }
+
+    /// Tells the source what the job promises, and what its status in `cluster` says of its runs.
+    pub fn report_to(&self, cluster: &mut Cluster, source: &mut Cluster) -> Result<(), Error> {
+        // The job may have been changed during a run, or removed, and its source told so.
+        let Self { job, status, key, .. } = Self::read(cluster, &self.job.name)?;
+        let timetable = job.timetable();
+
+        let report = PullerReport {
+            every_s: timetable.every_s(),
+            timetable: Some(timetable),
+            runs: status.runs,
+            superseded: status.ahead,
+            site: cluster.name()?,
+            secret: key.map(|key| key.secret().id()),
+            sent_ms: Some(cluster.clock()?.date_ms),
+            received_ms: 0,
+        };
+        source.edit(Edit::Pull(PullEdit::Report {
+            puller: self.puller.clone(),
+            report: Some(Box::new(report)),
+        }))
+    }
+
+    /// Like [`Self::report_to`], by a connection of its own.
+    pub fn report(&self, cluster: &mut Cluster) -> Result<(), Error> {
+        self.report_to(cluster, &mut self.connect()?)
     }
 }
 
@@ -77,7 +108,7 @@ impl OtherSite {
         let (site, key_hint) = match self {
             Self::Source => (
                 "the source",
-                "a job needs a key of its source with the role backup: `drystone backup create --from-key-file FILE` gives it one",
+                "a job needs a key of its source with the role backup: --from-key-file gives it one, to a job that exists by `drystone backup set JOB --from-key-file FILE`",
             ),
             Self::Destination => (
                 "the destination",

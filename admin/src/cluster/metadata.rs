@@ -290,8 +290,8 @@ impl Cluster {
 
     /// The sums of a voter, with all that was changed before this call. `None` if the caller has to read the keys and sum them.
     pub(crate) fn sums(&mut self) -> Result<Option<Assessment>, Error> {
-        // A mirror has the keys at hand.
-        if self.mirrors(key::STATS) {
+        // A mirror has the keys at hand, but for the images, all of which the coverage of backup jobs is about.
+        if self.mirrors(key::STATS) && self.range(meta::backup::BACKUPS)?.is_empty() {
             return Ok(None);
         }
 

@@ -33,7 +33,7 @@ pub mod source;
 mod verify;
 
 pub use original::find_original;
-pub use pipe::is_backfillfull;
+pub use pipe::{is_backfillfull, room_in};
 
 use meta::txn::backups::identity;
 

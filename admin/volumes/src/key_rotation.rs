@@ -12,8 +12,9 @@ use admin::operations::{
 };
 use admin::plan::{Plan, warning};
 use clap::Args;
+use meta::backup::PULLERS;
 use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
-use meta::txn::{Keys, counted, some_of};
+use meta::txn::{Keys, counted, listed, some_of};
 use placement::access::KeyRecord;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -64,8 +65,28 @@ impl Finish {
         Ok(clients)
     }
 
+    /// The backup jobs that pull with an older secret. They are connected only now and then, but their reports say which they have.
+    fn older_jobs(&self, cluster: &mut Cluster, newest: SecretId) -> Result<Vec<String>, Error> {
+        let record = find_key(&read_key(cluster, &self.name)?, &self.name)?;
+        let is_older = |id: SecretId| id != newest && record.secrets.iter().any(|own| own.verifier.id == id);
+
+        let backups = cluster.keys(&[PULLERS.to_owned()])?.view()?.backups;
+        let older = backups.pullers.iter().filter(|(_, report)| report.secret.is_some_and(is_older));
+        Ok(older.map(|(puller, _)| backups.display_name(puller)).collect())
+    }
+
     /// Who would be locked out.
     fn obstacle(&self, cluster: &mut Cluster, newest: SecretId) -> Result<Option<String>, Error> {
+        let jobs = self.older_jobs(cluster, newest)?;
+        if let Some((job, _)) = jobs.first().and_then(|job| job.split_once('@')) {
+            return Ok(Some(format!(
+                "an older secret of key {} is still used by backup {}: `drystone backup set {job} --from-key-file FILE` at the site \
+                 that pulls gives it the new one",
+                self.name,
+                listed(&jobs, "job", "jobs")
+            )));
+        }
+
         let clients = self.older_clients(cluster, newest)?;
         if clients.connected.is_empty() {
             return Ok(clients.incomplete_note());

@@ -8,8 +8,11 @@ use admin_backup::listing::{self, ListedCopy, ListedJob};
 use admin_backup::operations::demote::Demote;
 use admin_backup::operations::drill::Drill;
 use admin_backup::operations::job::{CreateJob, RemoveJob, RunJob};
+use admin_backup::operations::job_plan::{describe_rules, describe_schedule};
 use admin_backup::operations::promote::Promote;
 use admin_backup::operations::restore::RestoreImages;
+use admin_backup::operations::set::SetJob;
+use admin_backup::run::split_failure;
 use meta::date::date;
 use meta::txn::format_seconds;
 
@@ -22,8 +25,16 @@ pub enum BackupCommand {
   drystone backup create main --from 10.0.0.1 --from-key-file backup.key --every 1h --hourly 24 --daily 14
 
 `drystone key create offsite --role backup --output backup.key` at the source makes the key. `drystone serve` runs the job.
-To change a job, or to point it at a source that was rebuilt, create it again with --replace.")]
+`drystone backup set` changes it. The label backup.exclude=true leaves an image out.")]
     Create(WithConsent<CreateJob>),
+    /// Change some settings of a job, or give some of its images a further schedule
+    #[command(after_help = "Examples:
+  drystone backup set main --from-key-file new.key
+  drystone backup set main --daily 30 --weekly none
+  drystone backup set main --schedule db --image 'db*' --every 1h --hourly 24
+
+If points would be removed, it first says how many.")]
+    Set(WithConsent<SetJob>),
     /// List the backup jobs, or the images of one
     #[command(alias = "list")]
     #[command(after_help = "Examples:
@@ -76,26 +87,13 @@ pub fn run(global: &Global, command: BackupCommand) -> Result<(), Error> {
         BackupCommand::Ls { job: None } => list_jobs(global, cluster),
         BackupCommand::Ls { job: Some(job) } => list_copies(global, cluster, &job),
         BackupCommand::Create(change) => global.change(cluster, change),
+        BackupCommand::Set(change) => global.change(cluster, change),
         BackupCommand::Run(change) => global.change(cluster, change),
         BackupCommand::Rm(change) => global.change(cluster, change),
         BackupCommand::Restore(change) => global.change(cluster, change),
         BackupCommand::Promote(change) => global.change(cluster, change),
         BackupCommand::Demote(change) => global.change(cluster, change),
         BackupCommand::Drill(change) => global.change(cluster, change),
-    }
-}
-
-fn state_of(job: &ListedJob) -> &'static str {
-    if job.running {
-        "running"
-    } else if job.error.is_some() || job.failures.count > 0 {
-        "failing"
-    } else if job.summary.is_late() {
-        "late"
-    } else if job.settings.is_some() && job.finished_ms.is_none() {
-        "waiting"
-    } else {
-        "ok"
     }
 }
 
@@ -107,15 +105,32 @@ fn list_jobs(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
         .with(">EVERY", |job| format_seconds(job.summary.every_s))
         .with(">IMAGES", |job| job.summary.images)
         .with(">UNCOVERED", |job| job.summary.uncovered)
-        .with(">OLDEST", |job| format_seconds(job.summary.age_s))
-        .with("STATE", state_of);
+        .with(">OLDEST", |job| or_dash(job.summary.point_age_s.map(format_seconds)))
+        .with("KEEPS", |job| {
+            or_dash(job.settings.as_ref().map(|settings| describe_rules(&settings.own_schedule())))
+        })
+        .with("STATE", |job| job.summary.state.name());
     global.either(&jobs, &table.text())?;
 
     for job in &jobs {
-        let said = job.error.iter().chain(&job.failures.first).chain(&job.warnings.first);
-        global.remark(said.map(|line| format!("{}: {line}", job.summary.job)));
+        global.remark(remarks_on(job).iter().map(|line| format!("{}: {line}", job.summary.job)));
     }
     Ok(())
+}
+
+/// What does not fit into a job's row.
+fn remarks_on(ListedJob { summary, settings, warnings, .. }: &ListedJob) -> Vec<String> {
+    let mut lines = Vec::from_iter(settings.iter().flat_map(|job| &job.schedules).map(describe_schedule));
+    for (what, images) in [("left out", &summary.excluded), ("late", &summary.late_images)] {
+        if !images.first.is_empty() {
+            lines.push(format!("{what}: {}", images.joined(", ")));
+        }
+    }
+
+    lines.extend(summary.error.iter().chain(&summary.failures.first).cloned());
+    lines.extend(summary.split.first.iter().map(|name| split_failure(name)));
+    lines.extend(warnings.first.iter().cloned());
+    lines
 }
 
 fn list_copies(global: &Global, cluster: &mut Cluster, job: &str) -> Result<(), Error> {

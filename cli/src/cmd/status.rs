@@ -126,11 +126,17 @@ fn text(status: &ClusterStatus) -> String {
 }
 
 fn backup_line(job: &meta::backup::BackupSummary) -> String {
-    let state = match job.uncovered {
-        0 => format!("the oldest backup is {} old", meta::txn::format_seconds(job.age_s)),
-        count => format!("{count} without a backup yet"),
-    };
-    format!("backup job {}: {}, {state}", job.job, meta::txn::counted(job.images, "image", "images"))
+    let mut parts = vec![meta::txn::counted(job.images, "image", "images")];
+    if job.uncovered > 0 {
+        parts.push(format!("{} without a backup yet", job.uncovered));
+    }
+    if let Some(age_s) = job.point_age_s {
+        parts.push(format!("the oldest backup is {} old", meta::txn::format_seconds(age_s)));
+    }
+    if job.excluded.count > 0 {
+        parts.push(format!("{} left out", job.excluded.count));
+    }
+    format!("backup job {}: {} ({})", job.job, parts.join(", "), job.state.name())
 }
 
 /// A consequence stands under its cause, without a remedy of its own.

@@ -13,7 +13,9 @@ impl<S: Source> Classifier<'_, S> {
             let name = key.trim_start_matches(JOBS);
             let event = |action| AuditEvent::new(action, "backup_job", name);
             let event = match self.new_value::<Job>(key) {
-                Some(job) if self.existed(key) => event("changed").with("from", job.from),
+                Some(job) if self.existed(key) => {
+                    event("changed").with_changes(&self.old_value::<Job>(key), &job)
+                }
                 Some(job) => event("created").with("from", job.from),
                 None if self.deletes(key) => event("removed"),
                 None => continue,

@@ -176,7 +176,10 @@ impl<S: Source> Classifier<'_, S> {
         let new_stage = options.receiving.map_or(Stage::Whole, |claim| claim.stage);
         let drops_parked = matches!(old_stage, Stage::Parked(_)) && new_stage != old_stage;
         if self.claim(&key::generation(id)) {
-            self.events.push(image_event("began_import"));
+            // A standby gets a stream in every run of its job.
+            if !self.is_standby(id) {
+                self.events.push(image_event("began_import"));
+            }
         } else if self.rolls_back_to(id).is_some() || drops_parked {
             self.events.push(image_event("undid_import"));
         }
@@ -393,7 +396,9 @@ impl<S: Source> Classifier<'_, S> {
             let is_taken_over = old.is_of_job() && !new.is_of_job();
             (old.backup != new.backup || is_taken_over) && old.name == new.name && old.lineage == new.lineage
         });
-        let is_routine = is_marked || (is_temporary(&new) && old.as_ref().is_none_or(is_temporary));
+        let is_routine = is_marked
+            || self.is_step_of_backup_job(id, old.as_ref(), &new)
+            || (is_temporary(&new) && old.as_ref().is_none_or(is_temporary));
         if !is_routine {
             let snapshot_event = |action| AuditEvent::new(action, "snapshot", format!("@{name}"));
             let event = match &old {
@@ -415,6 +420,20 @@ impl<S: Source> Classifier<'_, S> {
         if old.is_none() {
             self.claim(&key_of(layers::LAYERS, id));
         }
+    }
+
+    /// Whether a snapshot comes, is confirmed or goes as every run of a backup job has it, at either site. Entries for each image and run
+    /// would push all else out of the trail.
+    fn is_step_of_backup_job(&self, id: ImageId, old: Option<&Snapshot>, new: &Snapshot) -> bool {
+        let is_of_run = new.is_of_job() || (new.sent_from.is_some() && self.is_standby(id));
+        let is_routine = |old: &Snapshot| {
+            *old == Snapshot { hidden: old.hidden, in_transit: old.in_transit, ..new.clone() }
+        };
+        is_of_run && old.is_none_or(is_routine)
+    }
+
+    fn is_standby(&self, id: ImageId) -> bool {
+        self.old_value::<Image>(&key::image(id)).is_some_and(|image| image.standby)
     }
 
     fn classify_options(&mut self, id: ImageId) {

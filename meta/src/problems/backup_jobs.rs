@@ -1,8 +1,9 @@
-//! Backup jobs that are late, and sites that disagree about which of them has an image.
+//! Backup jobs that are late or failing, and sites that disagree about which of them has an image.
 
 use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::backup::{BackupSummary, Excerpt, JobStatus, Side};
-use crate::txn::{counted, format_seconds, last_word, plural, some_of};
+use crate::date::date;
+use crate::txn::{counted, last_word, plural, some_of};
 use crate::view::View;
 use placement::ImageState;
 use placement::layers::Snapshot;
@@ -17,9 +18,7 @@ fn problem(kind: ProblemKind, job: &str, what: &str, remedy: impl Into<String>) 
 
 pub(super) fn check(facts: &Facts) -> Vec<Problem> {
     let backups = &facts.view.backups;
-    let summaries = backups.summaries(facts.date_ms);
-    let late_jobs = summaries.iter().filter(|summary| summary.is_late());
-    let mut problems: Vec<Problem> = late_jobs.map(|summary| late(facts.view, summary)).collect();
+    let mut problems = Vec::new();
 
     for (job, _) in backups.jobs.iter().filter(|(_, record)| record.is_none()) {
         let remedy = "upgrade this cluster, or create the job again with --replace";
@@ -41,39 +40,51 @@ pub(super) fn check(facts: &Facts) -> Vec<Problem> {
         // This cluster's own job may have found the same.
         let is_known = backups.statuses.values().any(|status| status.behind == report.superseded);
         if !is_known {
-            problems.extend(split(puller, &report.superseded, "which has promoted"));
+            problems.extend(split(&backups.display_name(puller), &report.superseded, "which has promoted"));
         }
     }
     problems
 }
 
-fn late(view: &View, summary: &BackupSummary) -> Problem {
-    let BackupSummary { job, side, late, age_s, .. } = summary;
-    let age = format_seconds(*age_s);
-    let mut what = match late {
-        0 => format!("has not compared the two sites for {age}"),
-        _ => format!(
-            "is late for {}: the oldest has had no backup for {age}",
-            counted(*late, "image", "images")
-        ),
-    };
+/// The problem of a job whose summary shows a failure, a late image or a missing run.
+pub(super) fn late(view: &View, summary: &BackupSummary) -> Option<Problem> {
+    let BackupSummary { job, side, late_images, failures, .. } = summary;
 
-    let status = view.backups.statuses.get(job);
-    if let Some(reason) = status.and_then(|status| status.error.as_ref().or(status.failures.first.first())) {
-        what += &format!(" ({reason})");
+    let mut findings = Vec::new();
+    if summary.late > 0 {
+        let images = counted(summary.late, "image", "images");
+        findings.push(if late_images.first.is_empty() {
+            format!("is late for {images}, of which no copy is left here")
+        } else {
+            format!("is late for {images} ({})", late_images.joined(", "))
+        });
+    }
+    if let Some(error) = &summary.error {
+        findings.push(format!("has failed: {error}"));
+    } else if failures.count > 0 {
+        findings.push(format!("has failed for {}", failures.joined("; ")));
+    }
+    if summary.overdue {
+        findings.push(match summary.finished_ms {
+            Some(ms) => format!("has not finished a run since {}", date(ms)),
+            None => "has never finished a run".to_owned(),
+        });
+    }
+    if findings.is_empty() {
+        return None;
     }
 
     let remedy = match side {
-        Side::Target if view.files.services.is_empty() => {
+        Side::Target if view.files.services.is_empty() && !summary.has_failed() => {
             "start `drystone serve`, which runs the job: `systemctl enable --now drystone-serve`".to_owned()
         }
         Side::Target => format!("`drystone backup run {job}` runs it now, and says what fails"),
         Side::Source => {
-            "see `drystone status` in the cluster that pulls; if that is gone, see `drystone backup rm --help`".to_owned()
+            "see `drystone status` in the cluster that pulls, and run the job there; if that is gone, see `drystone backup rm --help`".to_owned()
         }
     };
-    problem(ProblemKind::BackupLate, job, &what, remedy)
-        .caused_by(ProblemKind::RestoreUnconfirmed, Scope::Metadata)
+    let problem = problem(ProblemKind::BackupLate, job, &findings.join(", and "), remedy);
+    Some(problem.caused_by(ProblemKind::RestoreUnconfirmed, Scope::Metadata))
 }
 
 /// `relation` says what the other site has done with the images.

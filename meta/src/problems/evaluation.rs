@@ -6,7 +6,7 @@ use super::{
     Facts, Problem, access, backup_jobs, backups, clients, clocks, damage, disks, files, late, layout,
     limits, metadata, misses, network, nodes, pgs, pools, quotas, restore, services, work,
 };
-use crate::backup::BackupSummary;
+use crate::backup::{BackupSummary, CoverageScan};
 use crate::healing::{Ledger, Occupancy, SafeFill, SafeLevel};
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;
@@ -106,6 +106,8 @@ enum Step {
     SumProvisioned,
     /// It is repeated until the estimate is complete.
     SafeFill(SafeFill),
+    /// It is repeated until all images have been looked at. Its first turn begins the scan.
+    Backups(Option<CoverageScan>),
     CountPgs(PoolId, Range<u32>),
     Pool(PoolId, fn(&mut Evaluation, &Facts, &Pool)),
 }
@@ -130,6 +132,7 @@ impl Evaluation {
         let down_nodes = view.nodes().keys().filter(|node| !view.live().contains_key(node));
         steps.extend(down_nodes.copied().map(Step::DownNode));
         steps.extend(CHECKS.iter().copied().map(Step::Cluster));
+        steps.push_back(Step::Backups(None));
         steps.extend(IMAGE_CHECKS.iter().copied().map(Step::Images));
 
         let room = view.room();
@@ -160,8 +163,7 @@ impl Evaluation {
         let view = facts.view;
         let Some(step) = self.steps.pop_front() else {
             let found = std::mem::take(&mut self.found);
-            let backups = view.backups.summaries(facts.date_ms);
-            return Some(Assessment { problems: fold(found.problems), backups, ..found });
+            return Some(Assessment { problems: fold(found.problems), ..found });
         };
 
         match step {
@@ -170,6 +172,9 @@ impl Evaluation {
             Step::DownNode(node) => self.found.problems.extend(nodes::down(view, node)),
             Step::SumProvisioned => self.found.provisioned = view.provisioned(),
             Step::SafeFill(estimate) => self.estimate_safe_fill(facts, estimate),
+            Step::Backups(scan) => {
+                self.scan_backups(view, scan.unwrap_or_else(|| CoverageScan::new(view, facts.date_ms)))
+            }
             Step::CountPgs(pool, indices) => {
                 let tally = self.found.pgs.entry(pool).or_default();
                 for index in indices {
@@ -179,6 +184,16 @@ impl Evaluation {
             Step::Pool(pool, check) => check(self, facts, view.pools().get(&pool)?),
         }
         None
+    }
+
+    fn scan_backups(&mut self, view: &View, mut scan: CoverageScan) {
+        match scan.step(view) {
+            Some(summaries) => {
+                self.found.problems.extend(summaries.iter().filter_map(|job| backup_jobs::late(view, job)));
+                self.found.backups = summaries;
+            }
+            None => self.steps.push_front(Step::Backups(Some(scan))),
+        }
     }
 
     fn estimate_safe_fill(&mut self, facts: &Facts, mut estimate: SafeFill) {

@@ -1,5 +1,7 @@
 //! The images without which the list of problems would be another. `status` reads only these.
 //!
+//! The coverage of backup jobs is about all images, so `status` takes it from a voter's sums.
+//!
 //! A check that looks at further images has to add them here. The tests of `engine/control` compare both lists for every kind.
 
 use super::{backup_jobs, backups, work};

@@ -2,7 +2,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | `jobs` | creating and removing a job |
+//! | `jobs` | creating, changing and removing a job |
 //! | `pull` | all that a job may change at its source |
 //! | `standby` | what a job does to its copies |
 //! | `roles` | demotion and promotion |
@@ -14,7 +14,7 @@ pub mod pull;
 pub mod roles;
 pub mod standby;
 
-use crate::backup::JOBS_MAX;
+use crate::backup::{JOBS_MAX, SCHEDULES_MAX};
 use collections::{SortedMap, SortedSet};
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
@@ -28,12 +28,14 @@ const BATCH_BYTES_MAX: usize = 200 << 10;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum BackupRefusal {
     #[error(
-        "{0:?} is no name of a backup job: it has 1 to {max} letters, digits, '_' or '-', and begins with a letter or digit",
+        "{0:?} is no name of a backup job or schedule: it has 1 to {max} letters, digits, '_' or '-', and begins with a letter or digit",
         max = jobs::NAME_BYTES_MAX
     )]
     Name(String),
     #[error("a cluster has at most {JOBS_MAX} backup jobs")]
     TooManyJobs,
+    #[error("a backup job has at most {SCHEDULES_MAX} schedules besides its own")]
+    TooManySchedules,
     #[error("a promotion is in progress")]
     Promoting,
     #[error("image {0:?} is no standby")]

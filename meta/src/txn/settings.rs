@@ -14,6 +14,8 @@ use wire::control::MetaRequest;
 pub fn of(image: &Image, options: &ImageOptions) -> ImageSettings {
     let mut labels = options.labels.clone();
     labels.remove(super::files::STOPPED_BY_REPAIR);
+    // The clone of a drill that is sent somewhere is put to use there.
+    labels.remove(crate::backup::DRILL_LABEL);
 
     ImageSettings {
         labels,

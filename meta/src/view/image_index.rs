@@ -149,6 +149,11 @@ impl View {
         totals
     }
 
+    /// Whether this view goes by its own records of images, and not by a node's sums.
+    pub fn has_all_images(&self) -> bool {
+        self.reported_totals.is_none()
+    }
+
     /// Has this view, which lacks some images, go by a node's sums.
     pub fn set_image_totals(&mut self, totals: ImageTotals) {
         self.reported_totals = Some(totals);

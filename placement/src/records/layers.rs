@@ -202,6 +202,9 @@ pub struct Snapshot {
     /// `image send` took it for this target, and will remove it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_to: Option<String>,
+    /// A backup job took it, and has not confirmed yet that its copy has become a point.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_transit: bool,
     /// `image send` brought it from this source, and may prune it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_from: Option<String>,

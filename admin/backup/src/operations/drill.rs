@@ -59,7 +59,7 @@ impl Drill {
     }
 
     fn edit(&self, new: &NewClone) -> Edit {
-        let labels = vec![(DRILL_LABEL.to_owned(), self.job.clone())];
+        let labels = vec![(DRILL_LABEL.to_owned(), new.name.clone())];
         Edit::Clone { new: new.clone(), labels, flatten: false, remove_snapshot: false }
     }
 }

@@ -1,10 +1,10 @@
 //! Creating, running and removing a backup job.
 
-use super::{contact_of, key_of, require_no_failures, warning_notes};
-use crate::points::kept_max;
+use super::job_plan::{PlannedJob, reach_source, stored_job};
+use super::{key_of, require_no_failures, warning_notes};
 use crate::run::{self, RunReport, RunScope};
-use crate::site::{Entry, Site, Snapshots};
-use crate::source::{JobSource, identify};
+use crate::site::Snapshots;
+use crate::source::JobSource;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
@@ -15,28 +15,20 @@ use admin::operations::{
 use admin::plan::Plan;
 use admin::units::{ByteRate, ByteSize, Lifetime, TimeOfDay};
 use clap::Args;
-use collections::{SortedMap, SortedSet};
-use meta::backup::{Excerpt, Job, PULLERS};
+use collections::SortedMap;
+use meta::backup::{Job, PULLERS};
 use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
 use meta::txn::backup::jobs;
 use meta::txn::backup::pull::{PullEdit, snapshot_owner};
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::GROUP_MAX;
-use meta::txn::{AdminError, counted, format_seconds, some_of};
-use placement::layers::SNAPSHOTS_MAX;
-use placement::{Node, key};
+use meta::txn::{AdminError, counted, some_of};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::path::PathBuf;
 
-/// The daily points that a job keeps if it is given no rule.
+/// The daily points that a new job keeps if it is given no rule.
 const DEFAULT_DAILY: u32 = 7;
-/// The metadata of one point, in bytes.
-const POINT_BYTES: u64 = 450;
-/// The points of a job may take this fraction of the metadata's space, which holds two copies and a log.
-const METADATA_SHARE: u64 = 4;
-/// The snapshots that a standby needs besides its points.
-const SPARE_SNAPSHOTS: u64 = 16;
 
 /// Creates a job that pulls the images of another cluster into this one.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -85,81 +77,30 @@ pub struct CreateJob {
     /// Pull at most this many bytes per second, like 200MiB [default: none].
     #[arg(long, value_name = "RATE|none")]
     pub bandwidth: Option<OrNone<ByteRate>>,
-    /// Take the place of the job of this name, with all settings given again. Its copies stay.
+    /// Take the place of the job of this name, with all settings given again. Its copies and further schedules stay, and so do its
+    /// rules unless any is given.
     #[arg(long)]
     #[serde(default)]
     pub replace: bool,
 }
 
 impl CreateJob {
-    fn retention(&self) -> (u32, SortedMap<u64, u32>) {
-        let counts =
-            [(HOUR_S, self.hourly), (DAY_S, self.daily), (WEEK_S, self.weekly), (MONTH_S, self.monthly)];
-        let mut periods =
-            SortedMap::from_iter(counts.into_iter().filter_map(|(period_s, count)| Some((period_s, count?))));
-        if periods.is_empty() && self.keep.is_none() {
-            periods.insert(DAY_S, DEFAULT_DAILY);
-        }
-        (self.keep.unwrap_or(0), periods)
-    }
-
-    fn check_numbers(&self) -> Result<(), Error> {
+    /// `Job::keep_last` and `Job::keep`. Rules that nobody has mentioned must not cost a job that is replaced its points.
+    fn retention(&self, former: Option<&Job>) -> Result<(u32, SortedMap<u64, u32>), Error> {
         let counts = [self.keep, self.hourly, self.daily, self.weekly, self.monthly];
         require(!counts.contains(&Some(0)), "keep 0 points", "leave that rule out")?;
-        require(self.every.is_none_or(|every| every.0 > 0), "run a job every 0 s", "give a period like 1h")
+        if counts.iter().all(Option::is_none) {
+            return Ok(match former {
+                Some(former) => (former.keep_last, former.keep.clone()),
+                None => (0, [(DAY_S, DEFAULT_DAILY)].into()),
+            });
+        }
+
+        let rules =
+            [(HOUR_S, self.hourly), (DAY_S, self.daily), (WEEK_S, self.weekly), (MONTH_S, self.monthly)];
+        let periods = rules.into_iter().filter_map(|(period_s, count)| Some((period_s, count?)));
+        Ok((self.keep.unwrap_or(0), periods.collect()))
     }
-}
-
-/// Refuses a job whose points would not fit.
-fn check_room(cluster: &mut Cluster, job: &Job, images: usize) -> Result<(), Error> {
-    let points = kept_max(job);
-    if points + SPARE_SNAPSHOTS > SNAPSHOTS_MAX as u64 {
-        let why = format!("a job keeps at most {} of each image", SNAPSHOTS_MAX as u64 - SPARE_SNAPSHOTS);
-        return Err(Error::refused(format!("keep {points} points"), why));
-    }
-
-    let needed = images as u64 * points * POINT_BYTES;
-    let smallest = cluster.list::<Node>(key::NODES)?.iter().filter_map(|node| node.meta_bytes).min();
-    match smallest.map(|bytes| bytes / METADATA_SHARE) {
-        Some(room) if needed > room => Err(Error::NoRoom {
-            what: format!("keep {points} points of {}", counted(images, "image", "images")),
-            why: format!(
-                "they take {} of metadata, and this cluster has room for {}",
-                ByteSize(needed),
-                ByteSize(room)
-            ),
-        }),
-        _ => Ok(()),
-    }
-}
-
-/// Says what to type if images here have the names that new standbys need, as those of two `drystone start` do.
-fn describe_taken_names(local: &Site, remote: &Site, job: &Job) -> Option<String> {
-    let is_new = |entry: &&Entry| {
-        entry.matches(&job.images)
-            && !entry.image.standby
-            && !entry.is_drill()
-            && local.find_live(entry.identity()).is_none()
-    };
-    let wanted = SortedSet::from_iter(remote.live().filter(is_new).map(Entry::name));
-
-    // A run frees the names of its own standbys.
-    let in_the_way = local.live().filter(|entry| !entry.image.standby && wanted.contains(entry.name()));
-    let commands = Vec::from_iter(in_the_way.map(Entry::trash_command));
-    (!commands.is_empty()).then(|| {
-        format!(
-            "images of the source are not copied while others have their names here. If those are not needed, this frees the names: {}",
-            Excerpt::of(&commands).joined(", ")
-        )
-    })
-}
-
-pub struct PlannedJob {
-    job: Job,
-    /// The text of its key.
-    key: Option<String>,
-    /// The warnings of a plan that is not shown.
-    warnings: Vec<String>,
 }
 
 impl Operation for CreateJob {
@@ -169,19 +110,11 @@ impl Operation for CreateJob {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         jobs::check_name(&self.name).map_err(AdminError::from)?;
-        self.check_numbers()?;
+        let former = stored_job(cluster, &self.name)?;
+        let (keep_last, keep) = self.retention(former.as_ref())?;
 
         let key = key_of(self.from_key_file.as_deref(), self.from_key.as_ref())?;
-        let key_text = key.as_ref().map(|key| key.reveal());
-        let mut source = contact_of(&self.from, key)?.connect()?;
-        let source_id = identify(&mut source)?;
-        require(
-            source_id != cluster.id()?,
-            "pull from this very cluster",
-            "create the job in the one that is to keep the backups",
-        )?;
-
-        let (keep_last, keep) = self.retention();
+        let (mut source, source_id) = reach_source(cluster, &self.from, key)?;
         let job = Job {
             name: self.name.clone(),
             from: self.from.clone(),
@@ -192,61 +125,15 @@ impl Operation for CreateJob {
             at_s: self.start.map_or(0, |start| start.0),
             keep_last,
             keep,
+            schedules: former.map(|former| former.schedules).unwrap_or_default(),
             bandwidth: self.bandwidth.map(|limit| limit.or_zero(|rate| rate.0)).filter(|rate| *rate > 0),
             created_ms: cluster.clock()?.date_ms,
         };
-        let keys = cluster.keys(&jobs::reads(&job.name))?;
-        jobs::create(&keys, &job, key_text.as_deref(), self.replace)?;
-
-        let remote = Site::read(&mut source)?;
-        let images = remote.live().filter(|entry| entry.matches(&job.images)).count();
-        check_room(cluster, &job, images)?;
-
-        let effect = format!(
-            "every {} it pulls {}, and keeps up to {} of each",
-            format_seconds(job.every_s),
-            counted(images, "image", "images"),
-            counted(kept_max(&job), "point", "points")
-        );
-        let mut plan = Plan::new(format!("create backup job {}", job.name), effect);
-        for pattern in &job.images {
-            if !remote.live().any(|entry| entry.matches(std::slice::from_ref(pattern))) {
-                plan.warn(format_args!(
-                    "no image of the source fits {pattern} yet; file systems are fs/NAME, and stores s3/NAME"
-                ));
-            }
-        }
-        if let Some(warning) = describe_taken_names(&Site::read(cluster)?, &remote, &job) {
-            plan.warn(warning);
-        }
-        if key_text.is_none() {
-            plan.warn("the source is open, so the connection is not encrypted");
-        }
-        if cluster.range(placement::access::ACCESS)?.iter().all(|item| item.key != placement::access::ACCESS)
-        {
-            plan.warn("this cluster is open, so whoever reaches it can read and remove the backups");
-        }
-        if cluster.range(placement::files::SERVICES)?.is_empty() {
-            plan.warn(
-                "no `drystone serve` runs here, and without one only `drystone backup run` runs the job",
-            );
-        }
-
-        if crate::promotion::job_names(cluster)?.contains(&job.name) {
-            plan.warn("the next run prunes the points that the new rules do not keep");
-            return Ok(Planned::Confirm(PlannedJob { job, key: key_text, warnings: Vec::new() }, plan));
-        }
-        Ok(Planned::Proceed(PlannedJob { job, key: key_text, warnings: plan.warnings.clone() }, plan))
+        PlannedJob::plan(cluster, Some(&mut source), job, key, self.replace)
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, planned: PlannedJob) -> ApplyResult<Self> {
-        let PlannedJob { job, key, warnings } = planned;
-        let reads = jobs::reads(&job.name);
-        cluster
-            .apply("the backup job", &reads, |keys| jobs::create(keys, &job, key.as_deref(), self.replace))?;
-
-        let text = format!("created backup job {}: `drystone backup ls` shows how far it is", job.name);
-        Ok(Outcome { notes: warnings, reply: job, text })
+        planned.apply(cluster, self.replace)
     }
 }
 
@@ -326,6 +213,14 @@ impl RemoveJob {
     fn is_at_source(&self) -> bool {
         self.name.contains('@')
     }
+
+    /// The long name of the job that pulls from this cluster.
+    fn puller(&self, cluster: &mut Cluster) -> Result<String, Error> {
+        let backups = cluster.keys(&[PULLERS.to_owned()])?.view()?.backups;
+        let puller =
+            backups.find_puller(&self.name).ok_or_else(|| AdminError::not_found(jobs::NOUN, &self.name))?;
+        Ok(puller.to_owned())
+    }
 }
 
 impl Operation for RemoveJob {
@@ -336,9 +231,7 @@ impl Operation for RemoveJob {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let what = format!("remove backup job {}", self.name);
         if self.is_at_source() {
-            if cluster.range(PULLERS)?.iter().all(|item| item.key.strip_prefix(PULLERS) != Some(&self.name)) {
-                return Err(AdminError::not_found(jobs::NOUN, &self.name).into());
-            }
+            self.puller(cluster)?;
             let effect = "its snapshots and its report go; if it still runs, it pulls everything again until its key is removed";
             return Ok(Planned::Confirm((), Plan::with(what, [effect])));
         }
@@ -355,7 +248,8 @@ impl Operation for RemoveJob {
         let name = &self.name;
         let mut outcome = done(format!("removed backup job {name}"))?;
         if self.is_at_source() {
-            forget_puller(cluster, name)?;
+            let puller = self.puller(cluster)?;
+            forget_puller(cluster, &puller)?;
             return Ok(outcome);
         }
 

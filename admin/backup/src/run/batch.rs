@@ -9,6 +9,7 @@ use super::transfer::Puller;
 use crate::commit::{commit_each, commit_to_images};
 use crate::scans::Scanner;
 use crate::site::Snapshots;
+use admin::data::stream::receive::find_image;
 use admin::words::dated_name;
 use admin::{Error, Failure as _, Kind};
 use collections::SortedMap;
@@ -61,6 +62,8 @@ pub(super) enum Outcome {
 
 pub(super) struct UnitWork<'a> {
     group: Option<&'a str>,
+    /// See `Unit::every_s`.
+    every_s: u64,
     pub tasks: Vec<Task<'a>>,
     pub outcome: Outcome,
 }
@@ -76,8 +79,9 @@ impl<'a> UnitWork<'a> {
         };
         Self {
             group: unit.group.as_deref(),
+            every_s: unit.every_s,
             tasks: unit.members.iter().map(task).collect(),
-            outcome: Outcome::Open,
+            outcome: if unit.is_due { Outcome::Open } else { Outcome::Complete },
         }
     }
 
@@ -143,6 +147,11 @@ pub(super) fn pull<'a>(run: &'a Run<'a>, units: &'a [Unit<'a>]) -> Result<(), Er
     work.complete_arrived()?;
 
     for unit in 0..work.units.len() {
+        let UnitWork { outcome, every_s, .. } = work.units[unit];
+        if outcome == Outcome::Open && run.gives_way(every_s) {
+            break;
+        }
+
         work.stream(unit, &remote)?;
         work.complete_arrived()?;
     }
@@ -449,7 +458,24 @@ impl<'a> BatchWork<'a> {
                 self.fail(index, &error);
                 if error.kind() == Kind::Full {
                     self.units[unit].outcome = Outcome::OutOfRoom;
+                    self.discard_stream(index)?;
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees what has arrived of a stream that does not fit, which would keep the pool full for all other images.
+    fn discard_stream(&mut self, index: TaskIndex) -> Result<(), Error> {
+        let name = self.task(index).member.local_name();
+        self.task_mut(index).standby = find_image(&mut self.puller.local, name)?.map(|image| image.id);
+        if self.task(index).standby.is_none() {
+            return Ok(());
+        }
+
+        for result in self.commit(&[index], |_, standby| standby.discard_stream())? {
+            if let Err(error) = result {
+                self.run.warn(name, format_args!("what has arrived of it stays: {error}"));
             }
         }
         Ok(())
@@ -458,9 +484,7 @@ impl<'a> BatchWork<'a> {
     fn stream_member(&mut self, index: TaskIndex, remote: &Snapshots) -> Result<(), Error> {
         let Some(snapshot) = self.task(index).snapshot.clone() else { return Ok(()) };
         let mut member = self.task(index).member;
-        if member.local.is_none()
-            && admin::data::stream::receive::find_image(&mut self.puller.local, member.name())?.is_some()
-        {
+        if member.local.is_none() && find_image(&mut self.puller.local, member.name())?.is_some() {
             return Err(Error::refused(
                 "make its standby",
                 "another image has that name here: rename that one, or see `drystone trash move --help`",

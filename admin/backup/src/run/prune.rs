@@ -6,9 +6,11 @@
 
 use super::Run;
 use super::batch::{Outcome, Task, UnitWork};
+use super::selection::Member;
 use super::transfer::Puller;
 use crate::commit::commit_to_images;
-use crate::points::{expired, points_in, retention_s};
+use crate::points::points_in;
+use crate::retention::{expired, policy_of, retention_s};
 use crate::site::{Site, Snapshots};
 use admin::cluster::Cluster;
 use admin::data::stream::receive;
@@ -60,6 +62,7 @@ pub(super) fn both_sites<'a>(puller: &mut Puller<'a>, units: &[UnitWork<'a>]) ->
         )?,
         puller,
     };
+    pruner.confirm_points(&standbys)?;
     pruner.prune_source(&tasks, &standbys)?;
     pruner.prune_standbys(units)
 }
@@ -67,6 +70,28 @@ pub(super) fn both_sites<'a>(puller: &mut Puller<'a>, units: &[UnitWork<'a>]) ->
 impl Pruner<'_, '_> {
     fn origin(&self, snapshot: &Snapshot) -> String {
         identity(self.puller.run.remote.cluster, snapshot)
+    }
+
+    /// Tells the source which of the job's snapshots have become points. It comes before the older ones are removed, so that the source
+    /// always knows of one.
+    fn confirm_points(&mut self, standbys: &SortedMap<ImageId, ImageId>) -> Result<(), Error> {
+        let mut arrived = Vec::new();
+        for (image, standby) in standbys {
+            let own = standby::snapshots_of(&self.keys, *standby)?;
+            let last_point =
+                own.iter().rfind(|own| own.is_point()).map(|own| identity(self.local_cluster, own));
+            let in_transit = self.remote.of(*image).iter().filter(|theirs| theirs.in_transit);
+            let original = in_transit.filter(|theirs| Some(self.origin(theirs)) == last_point);
+            arrived.extend(original.map(|theirs| (*image, theirs.lineage.layer)));
+        }
+
+        let run = self.puller.run;
+        for snapshots in arrived.chunks(GROUP_MAX) {
+            let edit =
+                PullEdit::ConfirmSnapshots { puller: run.job.puller.clone(), snapshots: snapshots.to_vec() };
+            edit_source(run, &mut self.puller.source, edit, "it does not know of the new points")?;
+        }
+        Ok(())
     }
 
     /// The identities of the snapshots that a later stream, in either direction, may build on or finish.
@@ -88,8 +113,7 @@ impl Pruner<'_, '_> {
         tasks: &[&Task<'_>],
         standbys: &SortedMap<ImageId, ImageId>,
     ) -> Result<(), Error> {
-        let puller_name = &self.puller.run.job.puller;
-        let owner = snapshot_owner(puller_name);
+        let owner = snapshot_owner(&self.puller.run.job.puller);
 
         let mut going = Vec::new();
         for image in tasks.iter().map(|task| task.member.remote.id()) {
@@ -105,17 +129,7 @@ impl Pruner<'_, '_> {
             );
         }
 
-        for snapshots in going.chunks(GROUP_MAX) {
-            let edit =
-                PullEdit::RemoveSnapshots { puller: puller_name.clone(), snapshots: snapshots.to_vec() };
-            match self.puller.source.edit::<()>(Edit::Pull(edit)) {
-                Err(Error::Plan(refusal)) => {
-                    self.puller.run.warn("the source", format_args!("older snapshots stay: {refusal}"))
-                }
-                removed => removed?,
-            }
-        }
-        Ok(())
+        remove_at_source(self.puller.run, &mut self.puller.source, &going)
     }
 
     fn prune_standbys(&mut self, units: &[UnitWork<'_>]) -> Result<(), Error> {
@@ -135,10 +149,12 @@ impl Pruner<'_, '_> {
             }
 
             let points = Vec::from_iter(members.iter().map(|(_, snapshots, _)| points_in(snapshots)));
-            let expired = expired(&self.puller.run.job.job, &points);
+            let policy =
+                policy_of(&self.puller.run.job.job, unit.tasks.iter().filter_map(|task| task.member.local));
+            let expired = expired(&policy, &points);
             for ((task, snapshots, replica), expired) in members.iter().zip(expired) {
                 unverified.extend(self.leftovers(task, snapshots, &replica.identity).cloned());
-                if unit.outcome == Outcome::Failed {
+                if matches!(unit.outcome, Outcome::Failed | Outcome::Open) {
                     continue;
                 }
 
@@ -213,6 +229,51 @@ impl Pruner<'_, '_> {
         }
         Ok(())
     }
+}
+
+/// Sends an edit whose refusal, as by the source's full metadata, costs no backup. `consequence` says what it does cost.
+fn edit_source(run: &Run<'_>, source: &mut Cluster, edit: PullEdit, consequence: &str) -> Result<(), Error> {
+    match source.edit::<()>(Edit::Pull(edit)) {
+        Err(Error::Plan(refusal)) => {
+            run.warn("the source", format_args!("{consequence}: {refusal}"));
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+fn remove_at_source(run: &Run<'_>, source: &mut Cluster, going: &[(ImageId, Layer)]) -> Result<(), Error> {
+    for snapshots in going.chunks(GROUP_MAX) {
+        let edit =
+            PullEdit::RemoveSnapshots { puller: run.job.puller.clone(), snapshots: snapshots.to_vec() };
+        edit_source(run, source, edit, "older snapshots stay")?;
+    }
+    Ok(())
+}
+
+/// Removes the job's snapshots of the images that are left out. That of the last point stays as long as this site has the point, so
+/// that an image which is included again needs no full stream.
+pub(super) fn excluded_images(
+    run: &Run<'_>,
+    source: &mut Cluster,
+    local: &Site,
+    excluded: &[Member<'_>],
+) -> Result<(), Error> {
+    let owner = snapshot_owner(&run.job.puller);
+    for some in excluded.chunks(GROUP_MAX) {
+        let snapshots =
+            Snapshots::read(source, &Vec::from_iter(some.iter().map(|member| member.remote.id())))?;
+
+        let mut going = Vec::new();
+        for remote in some.iter().map(|member| member.remote) {
+            let has_copy = local.find(remote.identity()).is_some();
+            let own = snapshots.of(remote.id()).iter().filter(|own| own.sent_to.as_ref() == Some(&owner));
+            let unneeded = own.filter(|own| own.in_transit || !has_copy);
+            going.extend(unneeded.map(|own| (own.image, own.lineage.layer)));
+        }
+        remove_at_source(run, source, &going)?;
+    }
+    Ok(())
 }
 
 /// Removes the points of promoted images that no rule of the job reaches any more. The last one stays until the other site has a

@@ -1,9 +1,9 @@
 //! Compares the images of a job's source with this cluster's, by their identities.
 
-use super::{Run, RunScope, period_of};
+use super::{Run, RunScope};
 use crate::promotion::is_unowned;
 use crate::site::{Entry, Site, grouped};
-use meta::backup::SourceImage;
+use meta::backup::{Cadence, SourceImage};
 use meta::txn::backup::BackupRefusal;
 use meta::txn::backup::standby::Upstream;
 use placement::ImageState;
@@ -40,24 +40,42 @@ impl<'a> Member<'a> {
 pub(super) struct Unit<'a> {
     pub group: Option<String>,
     pub members: Vec<Member<'a>>,
+    /// The shortest period of its schedules, in seconds.
+    pub every_s: u64,
+    /// It is to get a point. Otherwise the run only tidies up behind its last one.
+    pub is_due: bool,
+}
+
+impl<'a> Unit<'a> {
+    fn of(run: &Run<'_>, group: Option<String>, members: Vec<Member<'a>>) -> Self {
+        // A group is never divided, so the schedule of one member is that of all.
+        let applies =
+            |cadence: &&Cadence| members.iter().any(|member| member.remote.matches(&cadence.images));
+        let cadences = Vec::from_iter(run.timetable.cadences.iter().filter(applies));
+
+        let every_s = cadences.iter().map(|cadence| cadence.every_s).min().unwrap_or(run.job.job.every_s);
+        let is_due = is_due(run, &members, &cadences);
+        Self { group, members, every_s, is_due }
+    }
 }
 
 /// Whether a run is for a unit with these members.
 ///
 /// A scheduled run adds at most one point to a standby in each period. The source can cause runs, by changing roles or by failing, and
 /// could otherwise push all good points out of a rule that keeps the newest few.
-fn is_due(run: &Run<'_>, members: &[Member<'_>]) -> bool {
+fn is_due(run: &Run<'_>, members: &[Member<'_>], cadences: &[&Cadence]) -> bool {
     match run.scope {
         RunScope::All => true,
         RunScope::Demoted(patterns) => {
             members.iter().any(|member| member.remote.is_demoted() && member.remote.matches(patterns))
         }
         RunScope::Due => {
-            let period = period_of(&run.job.job);
             let standbys =
                 members.iter().filter_map(|member| member.local).filter(|local| !local.is_demoted());
-            let mut points_ms = standbys.filter_map(|standby| standby.replica.point_ms);
-            points_ms.all(|ms| period.begin_ms(ms) != period.begin_ms(run.started_ms))
+            let points_ms = Vec::from_iter(standbys.filter_map(|standby| standby.replica.point_ms));
+            cadences.iter().map(|cadence| cadence.period()).any(|period| {
+                points_ms.iter().all(|ms| period.begin_ms(*ms) != period.begin_ms(run.started_ms))
+            })
         }
     }
 }
@@ -65,6 +83,10 @@ fn is_due(run: &Run<'_>, members: &[Member<'_>]) -> bool {
 #[derive(Default)]
 pub(super) struct Selection<'a> {
     pub members: Vec<Member<'a>>,
+    /// The images that a label or the job's patterns leave out. Their standbys stay as they are.
+    pub excluded: Vec<Member<'a>>,
+    /// The images that the job should pull, and whose standbys belong to another. They are among the refusals.
+    pub of_other_jobs: Vec<&'a Entry>,
     /// The images that must not be pulled, each with the reason.
     pub refusals: Vec<String>,
     /// See `JobStatus::behind`.
@@ -87,6 +109,9 @@ impl<'a> Selection<'a> {
                 Some(primary) => selection.behind.push(primary.name().to_owned()),
                 None if local.tombstone_of(remote).is_some() => selection.add_removed(remote),
                 None if is_wanted(run, remote) => selection.members.push(Member { remote, local: None }),
+                None if !remote.image.standby && remote.is_excluded_from(&run.job.job) => {
+                    selection.excluded.push(Member { remote, local: None })
+                }
                 None => {}
             }
         }
@@ -94,7 +119,15 @@ impl<'a> Selection<'a> {
     }
 
     fn add_known(&mut self, run: &Run<'_>, remote: &'a Entry, standby: &'a Entry) {
+        let is_excluded = remote.is_excluded_from(&run.job.job);
         if !standby.belongs_to(run.name()) && !is_unowned(standby, &run.jobs) {
+            self.add_of_other_job(remote, standby, is_excluded);
+            return;
+        }
+
+        // A change of sites has to bring every image's last state, or the copy would take over without it.
+        if is_excluded && !remote.is_demoted() && !standby.is_demoted() {
+            self.excluded.push(Member { remote, local: Some(standby) });
             return;
         }
 
@@ -111,6 +144,23 @@ impl<'a> Selection<'a> {
         }
     }
 
+    fn add_of_other_job(&mut self, remote: &'a Entry, standby: &Entry, is_excluded: bool) {
+        if remote.image.standby {
+            return;
+        }
+        if is_excluded {
+            self.excluded.push(Member { remote, local: None });
+            return;
+        }
+
+        let other = standby.replica.job.as_deref().unwrap_or_default();
+        self.of_other_jobs.push(remote);
+        self.refusals.push(format!(
+            "{}: job {other} has its standby: remove one of the two jobs, and see --schedule in `drystone backup set --help`",
+            remote.name()
+        ));
+    }
+
     /// A pull would bring back an image that was removed after its promotion. Once it is demoted, the source's job retires it.
     fn add_removed(&mut self, remote: &Entry) {
         if !remote.image.standby {
@@ -120,22 +170,31 @@ impl<'a> Selection<'a> {
         }
     }
 
-    pub fn due_units(&self, run: &Run<'_>) -> Vec<Unit<'a>> {
+    /// The units that the run works on, those with the shortest period first.
+    ///
+    /// A run that was cut off may have completed points without telling the source or pruning, so then all units are looked at.
+    pub fn units(&self, run: &Run<'_>) -> Vec<Unit<'a>> {
         // The label of a demoted image is still in place.
         let group_of = |member: &Member<'_>| run.remote.group_of(member.remote);
         let groups = grouped(self.members.iter().copied(), group_of).into_iter();
 
-        let due = groups.filter(|members| is_due(run, members));
-        due.map(|members| Unit { group: members.first().and_then(group_of), members }).collect()
+        let mut units =
+            Vec::from_iter(groups.map(|members| Unit::of(run, members.first().and_then(group_of), members)));
+        let tidies_all = matches!(run.scope, RunScope::Due) && run.job.status.runs.was_cut_off();
+        units.retain(|unit| unit.is_due || tidies_all);
+        units.sort_by_key(|unit| (!unit.is_due, unit.every_s));
+        units
     }
 }
 
 /// Whether an image without a standby is to get one.
 fn is_wanted(run: &Run<'_>, remote: &Entry) -> bool {
-    // Only a promotion asks for a demoted image. And one that is being imported has no contents yet.
-    let is_offered = match run.scope {
-        RunScope::Demoted(_) if remote.is_demoted() => true,
-        _ => remote.image.state() != ImageState::Importing,
-    };
-    is_offered && !remote.is_drill() && remote.matches(&run.job.job.images)
+    match run.scope {
+        // Only a promotion asks for a demoted image. It needs also one that a label excludes, since this site is to serve it.
+        RunScope::Demoted(_) if remote.is_demoted() => {
+            !remote.is_drill() && remote.matches(&run.job.job.images)
+        }
+        // An image that is being imported has no contents yet.
+        _ => remote.image.state() != ImageState::Importing && !remote.is_excluded_from(&run.job.job),
+    }
 }

@@ -1,6 +1,7 @@
 //! Brings one snapshot of the source into its standby, by a run of `image send` whose receiver is a thread.
 
 use super::Run;
+use super::room::Reservation;
 use super::selection::{Member, Selection};
 use crate::site::{Site, Snapshots};
 use admin::Error;
@@ -9,9 +10,10 @@ use admin::context::Bar;
 use admin::data::stream::local::{self, LocalReceiver};
 use admin::data::stream::remote::Route;
 use admin::data::stream::replicate::{SendJob, SendReport, replicate};
-use admin::data::stream::{is_backfillfull, parents};
+use admin::data::stream::{is_backfillfull, parents, room_in};
 use admin::data::transfer::TransferOptions;
 use admin::periodic::PeriodicThread;
+use admin::units::ByteSize;
 use collections::{SortedMap, SortedSet};
 use meta::txn::backup::pull::snapshot_owner;
 use meta::txn::backups::identity;
@@ -40,8 +42,8 @@ impl<'a> Puller<'a> {
         Ok(Self { run, local: run.contact.connect()?, source: run.job.connect()?, receiver: None })
     }
 
-    /// Pulls a snapshot, unless the standby has it. The stream ends when the pool reaches `backfillfull`, because the remaining space
-    /// is reserved for this cluster's own clients.
+    /// Pulls a snapshot, unless the standby has it. The stream has to fit below `backfillfull`, because the remaining space is reserved
+    /// for this cluster's own clients. It ends if those fill the pool meanwhile.
     pub fn pull(&mut self, member: Member<'_>, snapshot: &Snapshot) -> Result<SendReport, Error> {
         let mut job = self.job_for(member, snapshot)?;
         let pools = match member.local {
@@ -53,9 +55,7 @@ impl<'a> Puller<'a> {
             what: "pull it".to_owned(),
             why: "the pool is full up to backfillfull".to_owned(),
         };
-        if is_backfillfull(&mut self.local, pools)? {
-            return Err(no_room());
-        }
+        let _reservation = self.reserve_room(&job, snapshot, pools)?;
 
         let out_of_room = Stop::never();
         let report = match self.replicate(&job, Some((pools, out_of_room.clone()))) {
@@ -69,6 +69,48 @@ impl<'a> Puller<'a> {
             self.run.warn(member.name(), warning);
         }
         Ok(report)
+    }
+
+    /// The data that the pools take until one of them reaches `backfillfull`.
+    fn free_bytes(&mut self, pools: ImagePools) -> Result<u64, Error> {
+        let room = room_in(&mut self.local, pools)?;
+        Ok(room.first().copied().filter(|_| !room.contains(&0)).unwrap_or(0))
+    }
+
+    /// Fails unless the stream fits. If it only fits without the run's other streams, this waits for those.
+    fn reserve_room(
+        &mut self,
+        job: &SendJob,
+        snapshot: &Snapshot,
+        pools: ImagePools,
+    ) -> Result<Reservation<'a>, Error> {
+        let run = self.run;
+
+        // Measuring a stream costs a scan, which is spared where the whole disk would fit.
+        let free_bytes = self.free_bytes(pools)?;
+        if let Some(reservation) = run.reservations.reserve(pools.data, snapshot.disk_bytes, free_bytes) {
+            return Ok(reservation);
+        }
+
+        let measured = self.replicate(&SendJob { dry_run: true, ..job.clone() }, None)?;
+        let bytes = measured.transfers.iter().map(|transfer| transfer.data_bytes).sum();
+
+        // Every stream ends or times out, so this wait needs no limit of its own.
+        while !run.is_stopped() {
+            let free_bytes = self.free_bytes(pools)?;
+            if bytes > free_bytes {
+                let what = format!("pull its {}", ByteSize(bytes));
+                let why =
+                    format!("the pool takes {} more until it reaches backfillfull", ByteSize(free_bytes));
+                return Err(Error::NoRoom { what, why });
+            }
+
+            match run.reservations.reserve(pools.data, bytes, free_bytes) {
+                Some(reservation) => return Ok(reservation),
+                None => std::thread::park_timeout(ROOM_CHECK_EVERY),
+            }
+        }
+        Err(Error::Interrupted)
     }
 
     /// Verifies and repairs the standby's copy of `point`, and only then prunes the backups with the identities in `expired`.
@@ -131,7 +173,7 @@ impl<'a> Puller<'a> {
             None => (namesake(image.pool).or(only), image.names_pool.and_then(namesake)),
         };
         let Some(pool) = pool else {
-            let why = "this cluster has no pool with the name of its source's: create that, or replace the job by one with --pool";
+            let why = "this cluster has no pool with the name of its source's: create that, or name another with `drystone backup set JOB --pool POOL`";
             return Err(Error::refused("make its standby", why));
         };
 

@@ -1,10 +1,10 @@
-//! What a run does to standbys without a stream: it follows the source's removals and renames, and looks after a restore.
+//! What a run does to standbys without a stream: it follows the source's removals, renames and exclusions, and looks after a restore.
 
 use super::Run;
-use super::selection::Selection;
+use super::selection::{Member, Selection};
 use crate::commit::{commit_to_images, commit_with_names, settle_images};
-use crate::points::retired_for_s;
 use crate::promotion::is_unowned;
+use crate::retention::{retired_for_s, schedules_of};
 use crate::scans::Scanner;
 use crate::site::{Entry, Site, Snapshots};
 use crate::source::{JobSource, change_status};
@@ -69,7 +69,7 @@ pub(super) fn keep_writes_of_restored_standbys(
     change_status(cluster, &job.job.name, |status| status.metadata_group.clone_from(&group))
 }
 
-/// Follows the source's removals, renames and returns from the trash. Returns whether anything has changed here.
+/// Follows the source's removals, renames, exclusions and returns from the trash. Returns whether anything has changed here.
 pub(super) fn follow_source(
     run: &Run<'_>,
     cluster: &mut Cluster,
@@ -80,7 +80,12 @@ pub(super) fn follow_source(
     let removed = find_removed(run, source, local)?;
     retire(run, cluster, &removed)?;
 
-    let members = Selection::of(run, local).members;
+    let Selection { mut members, excluded, .. } = Selection::of(run, local);
+    let has_enrolled = enrol(run, cluster, &members, &excluded)?;
+
+    // The standby of an image that is left out still holds its backups, under its name.
+    let is_known = |member: &Member<'_>| local.find(member.remote.identity()).is_some();
+    members.extend(excluded.into_iter().filter(is_known));
     let renamed = members.iter().filter_map(|member| Some((member.local?, member.name())));
     let renamed = Vec::from_iter(renamed.filter(|(standby, name)| standby.name() != *name));
     let wanted_names = SortedSet::from_iter(members.iter().map(|member| member.name()));
@@ -92,7 +97,52 @@ pub(super) fn follow_source(
     let returned = Vec::from_iter(returned.filter(|(entry, _)| entry.is_retired()));
     give_names(run, cluster, &returned, standby::revive)?;
 
-    Ok(had_tombstones || !removed.is_empty() || !renamed.is_empty() || !returned.is_empty())
+    Ok(had_tombstones || has_enrolled || !removed.is_empty() || !renamed.is_empty() || !returned.is_empty())
+}
+
+/// Records in each standby whether it is left out, and which schedules keep its points. Returns whether any has changed.
+fn enrol(
+    run: &Run<'_>,
+    cluster: &mut Cluster,
+    members: &[Member<'_>],
+    excluded: &[Member<'_>],
+) -> Result<bool, Error> {
+    struct Enrolment<'a> {
+        standby: &'a Entry,
+        is_excluded: bool,
+        schedules: Vec<String>,
+    }
+
+    let mut changed = Vec::new();
+    for (some, is_excluded) in [(members, false), (excluded, true)] {
+        for member in some {
+            let Some(standby) = member.local else { continue };
+            let schedules = schedules_of(&run.job.job, standby, member.name());
+            let schedules = Vec::from_iter(schedules.iter().map(|schedule| schedule.name.clone()));
+            if standby.replica.excluded != is_excluded || standby.replica.schedules != schedules {
+                changed.push(Enrolment { standby, is_excluded, schedules });
+            }
+        }
+    }
+
+    let plan = |keys: &Keys, change: &Enrolment<'_>| {
+        Standby::of_job(keys, change.standby.id())?.enrol(change.is_excluded, &change.schedules)
+    };
+    let enrolled = commit_to_images(cluster, &changed, |change| change.standby.id(), plan)?;
+
+    // Nothing would finish the stream of an image that is left out.
+    let standbys = excluded.iter().filter_map(|member| member.local);
+    let unfinished = Vec::from_iter(standbys.filter(|standby| standby.options.receiving.is_some()));
+    let plan = |keys: &Keys, standby: &&Entry| Standby::of_job(keys, standby.id())?.discard_stream();
+    let discarded = commit_to_images(cluster, &unfinished, |standby| standby.id(), plan)?;
+
+    let standbys = changed.iter().map(|change| change.standby).chain(unfinished.iter().copied());
+    for (standby, result) in standbys.zip(enrolled.into_iter().chain(discarded)) {
+        if let Err(error) = result {
+            run.fail(standby.name(), error);
+        }
+    }
+    Ok(!changed.is_empty() || !unfinished.is_empty())
 }
 
 /// Removes the tombstones that no image at the source is waiting for. Returns whether there were any.

@@ -135,11 +135,17 @@ fn watch_room(contact: Contact, pools: ImagePools, stop: Stop) -> Result<Periodi
 }
 
 pub fn is_backfillfull(cluster: &mut Cluster, pools: ImagePools) -> Result<bool, Error> {
+    Ok(room_in(cluster, pools)?.contains(&0))
+}
+
+/// The bytes that each of these pools takes until it reaches `backfillfull`, that of the data first. A pool of which no slice is up has
+/// no limit here, since its requests fail by themselves.
+pub fn room_in(cluster: &mut Cluster, pools: ImagePools) -> Result<Vec<u64>, Error> {
     let keys = cluster.keys(&crate::state::without_images(reads_map()))?;
     let view = &keys.view()?;
     let reports = NodeReports::of(&keys)?;
 
     let percent = view.settings().backfillfull_percent;
-    let mut records = pools.iter().filter_map(|pool| view.pools().get(&pool));
-    Ok(records.any(|pool| available_below(percent, view, pool, reports.slices()) == Some(0)))
+    let room_of = |pool| available_below(percent, view, view.pools().get(&pool)?, reports.slices());
+    Ok(pools.iter().map(|pool| room_of(pool).unwrap_or(u64::MAX)).collect())
 }

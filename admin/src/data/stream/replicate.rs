@@ -383,7 +383,8 @@ impl<'a> SendSession<'a> {
             self.warn("the receiver is too old to look for lost blocks in the backups: update it");
         }
 
-        if self.job.dry_run {
+        // A job's dry run only measures the stream, and its standby takes any.
+        if self.job.dry_run && self.job.upstream.is_none() {
             self.remote.call::<()>(&Request::Check { base })?;
         }
         Ok(())

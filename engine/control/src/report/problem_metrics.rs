@@ -131,7 +131,7 @@ fn backup_jobs(jobs: &[BackupSummary]) -> [MetricFamily; 2] {
         ),
         gauges(
             "backup_late_images",
-            "Images that have had no backup for two of their job's periods.",
+            "Images that have no backup from the last run of their job that should have ended.",
             of_each(|job| job.late),
         ),
     ]

@@ -1,7 +1,9 @@
-//! Creating and removing backup jobs, and recording their runs.
+//! Creating, changing and removing backup jobs, and recording their runs.
 
 use super::BackupRefusal;
-use crate::backup::{JOBS, JOBS_MAX, Job, JobStatus, accounts_of, job_key, source_key_key, status_key};
+use crate::backup::{
+    JOBS, JOBS_MAX, Job, JobStatus, SCHEDULES_MAX, accounts_of, job_key, source_key_key, status_key,
+};
 use crate::txn::access::{AccessRefusal, check_pattern};
 use crate::txn::{AdminError, Keys, TxnBuilder, find_pool};
 use placement::access::KEY_PATTERNS_MAX;
@@ -52,7 +54,15 @@ pub fn create(
     may_replace: bool,
 ) -> Result<MetaRequest, AdminError> {
     check_name(&job.name)?;
-    check_patterns(&job.images)?;
+    if job.schedules.len() > SCHEDULES_MAX {
+        return Err(BackupRefusal::TooManySchedules.into());
+    }
+    for schedule in &job.schedules {
+        check_name(&schedule.name)?;
+    }
+
+    let further = job.schedules.iter().map(|schedule| &schedule.images);
+    check_patterns(&Vec::from_iter(further.chain([&job.images]).flatten().cloned()))?;
     keys.require(Feature::BackupJobs)?;
     if let Some(pool) = &job.pool {
         find_pool(keys, pool)?;

@@ -1,7 +1,7 @@
 //! All that a backup job changes at its source: its own snapshots, and its report. These are the edits of the role `backup`.
 
 use super::Batch;
-use crate::backup::{COVERAGE_TIMES_MAX, EXCERPT_MAX, JOBS_MAX, POINT_PREFIX, PULLERS, PullerReport};
+use crate::backup::{EXCERPT_MAX, JOBS_MAX, POINT_PREFIX, PULLERS, PullerReport, SCHEDULES_MAX};
 use crate::txn::send_history::printable;
 use crate::txn::snapshots::{self, GROUP_MAX, LayerError, NewSnapshot};
 use crate::txn::{AdminError, Keys, TxnBuilder, put};
@@ -20,6 +20,8 @@ use wire::{ClusterId, ImageId, Layer};
 pub enum PullEdit {
     /// Takes a snapshot of each image, at one instant. Returns a `Vec<Snapshot>`.
     TakeSnapshots { puller: String, images: Vec<ImageId>, name: String, created_ms: u64, exempt: bool },
+    /// Records that the copies of these snapshots of the job have become points. This cluster's `status` goes by that.
+    ConfirmSnapshots { puller: String, snapshots: Vec<(ImageId, Layer)> },
     /// Removes those of these snapshots that the job has taken, and that nobody has protected.
     RemoveSnapshots { puller: String, snapshots: Vec<(ImageId, Layer)> },
     /// Replaces the job's report, or removes it.
@@ -38,7 +40,9 @@ impl PullEdit {
     fn count(&self) -> usize {
         match self {
             Self::TakeSnapshots { images, .. } | Self::FindRemoved { images } => images.len(),
-            Self::RemoveSnapshots { snapshots, .. } => snapshots.len(),
+            Self::ConfirmSnapshots { snapshots, .. } | Self::RemoveSnapshots { snapshots, .. } => {
+                snapshots.len()
+            }
             Self::Report { .. } => 0,
         }
     }
@@ -54,6 +58,7 @@ impl PullEdit {
                 format!("take a snapshot whose name does not begin with {POINT_PREFIX}"),
             )),
             Self::TakeSnapshots { puller, .. }
+            | Self::ConfirmSnapshots { puller, .. }
             | Self::RemoveSnapshots { puller, .. }
             | Self::Report { puller, .. } => check_puller(puller),
             Self::FindRemoved { .. } => Ok(()),
@@ -63,7 +68,7 @@ impl PullEdit {
     pub(in crate::txn) fn reads(&self) -> Vec<String> {
         match self {
             Self::TakeSnapshots { images, name, .. } => snapshots::reads_create(&new_snapshots(images, name)),
-            Self::RemoveSnapshots { snapshots, .. } => {
+            Self::ConfirmSnapshots { snapshots, .. } | Self::RemoveSnapshots { snapshots, .. } => {
                 let of_each = snapshots
                     .iter()
                     .map(|(image, layer)| [key::image(*image), layers::snapshot_key(*image, *layer)]);
@@ -89,9 +94,13 @@ impl PullEdit {
                 for snapshot in &mut taken {
                     snapshot.sent_to = Some(snapshot_owner(puller));
                     snapshot.exempt = *exempt;
+                    snapshot.in_transit = true;
                     txn.writes.push(put(snapshot.key(), snapshot)?);
                 }
                 Ok((json!(taken), Batch::of([txn.finish()]).finish()))
+            }
+            Self::ConfirmSnapshots { puller, snapshots } => {
+                Ok((Value::Null, confirm_snapshots(keys, puller, snapshots)?))
             }
             Self::RemoveSnapshots { puller, snapshots } => {
                 Ok((Value::Null, remove_snapshots(keys, puller, snapshots)?))
@@ -116,6 +125,22 @@ fn check_puller(puller: &str) -> Result<(), AdminError> {
 
 fn new_snapshots(images: &[ImageId], name: &str) -> Vec<NewSnapshot> {
     images.iter().map(|&image| NewSnapshot { image, name: name.to_owned(), period_s: None }).collect()
+}
+
+fn confirm_snapshots(
+    keys: &Keys,
+    puller: &str,
+    wanted: &[(ImageId, Layer)],
+) -> Result<MetaRequest, AdminError> {
+    let owner = snapshot_owner(puller);
+    let mut txn = TxnBuilder::new(keys);
+    for &(image, layer) in wanted {
+        let Some(snapshot) = keys.get::<Snapshot>(&layers::snapshot_key(image, layer))? else { continue };
+        if snapshot.in_transit && !snapshot.hidden && snapshot.sent_to.as_ref() == Some(&owner) {
+            txn.put(snapshot.key(), &Snapshot { in_transit: false, ..snapshot })?;
+        }
+    }
+    Ok(Batch::of([txn.finish()]).finish())
 }
 
 fn remove_snapshots(
@@ -158,9 +183,17 @@ fn store_report(
 
     // The report comes from another site, and reaches this one's terminals.
     let mut report = PullerReport { received_ms: now_ms, ..report.clone() };
-    report.coverage.points.truncate(COVERAGE_TIMES_MAX);
-    for excerpt in [&mut report.superseded, &mut report.failures] {
+    report.site = report.site.as_deref().map(printable);
+    report.runs.error = report.runs.error.as_deref().map(printable);
+    for excerpt in [&mut report.superseded, &mut report.runs.failures] {
         excerpt.first = excerpt.first.iter().take(EXCERPT_MAX).map(|line| printable(line)).collect();
+    }
+
+    // Every node matches each image against these patterns.
+    if let Some(timetable) = &mut report.timetable {
+        timetable.cadences.truncate(1 + SCHEDULES_MAX);
+        let further = timetable.cadences.iter().map(|cadence| &cadence.images);
+        super::jobs::check_patterns(&Vec::from_iter(further.chain([&timetable.images]).flatten().cloned()))?;
     }
 
     txn.put(key, &report)?;

@@ -350,6 +350,29 @@ impl<'a> Standby<'a> {
         Ok(txn.finish())
     }
 
+    /// Records whether the job leaves the standby out, and the schedules whose rules keep its points. One that is left out also leaves
+    /// its group, whose later points it will lack.
+    pub fn enrol(&self, is_excluded: bool, schedules: &[String]) -> Result<MetaRequest, AdminError> {
+        let replica = Replica {
+            excluded: is_excluded,
+            schedules: schedules.to_vec(),
+            group: self.replica.group.clone().filter(|_| !is_excluded),
+            ..self.replica.clone()
+        };
+
+        let mut txn = self.txn();
+        txn.put(replica_key(self.image.id), &replica)?;
+        Ok(txn.finish())
+    }
+
+    /// Frees what has arrived of an unfinished stream. If that is the first, the standby goes with it.
+    pub fn discard_stream(&self) -> Result<MetaRequest, AdminError> {
+        match self.snapshots()?.last() {
+            Some(last) => self.rewind(last.lineage.layer),
+            None => self.remove_if_unfinished(),
+        }
+    }
+
     /// Has a job take the standby over without pulling it.
     pub fn assign_to(&self, job: &str) -> Result<MetaRequest, AdminError> {
         let mut txn = self.txn();

@@ -97,6 +97,7 @@ def back_up(api, source):
     key = source.call("key/create", {"name": "offsite", "role": "backup"}, wait=60).key
     source.call("image/create", {"name": "pulled", "pool": "p", "size": "1M"}, wait=60)
     api.call("backup/create", {"name": "j", "from": address, "from_key": key, "images": ["pulled"], "pool": "p"}, wait=60)
+    api.call("backup/set", {"name": "j", "keep": 3}, wait=60)
     api.call("backup/run", {"name": "j"}, wait=60)
     api.call("backup/drill", {"job": "j", "prefix": "drill-"}, wait=60)
     api.call("backup/restore", {"job": "j", "as": "returned", "to": address, "to_key": source.key}, wait=60)

@@ -105,9 +105,10 @@ fn peak_bytes(pid: u32) -> u64 {
 /// Waits until a service has finished a run that began after this call, or is beginning.
 fn await_run(target: &mut Cluster, since_ms: u64) {
     let has_ended = poll_until(RUN_LIMIT, POLL, || {
-        let status: meta::backup::JobStatus = target.value(&meta::backup::status_key("j")).unwrap().unwrap();
-        assert_eq!((status.error, status.failures.count), (None, 0), "{:?}", status.failures.first);
-        status.coverage.listed_ms >= since_ms && status.finished_ms > Some(status.coverage.listed_ms)
+        let meta::backup::JobStatus { runs, .. } =
+            target.value(&meta::backup::status_key("j")).unwrap().unwrap();
+        assert_eq!((runs.error, runs.failures.count), (None, 0), "{:?}", runs.failures.first);
+        runs.started_ms >= since_ms
     });
     assert!(has_ended);
 }

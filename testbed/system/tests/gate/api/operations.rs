@@ -103,6 +103,7 @@ fn every_operation_is_planned_and_carried_out() {
             "backup/restore",
             "backup/rm",
             "backup/run",
+            "backup/set",
             "image/import",
             "image/send",
             "s3/object-get",
@@ -220,6 +221,7 @@ fn a_backup_job_is_managed_through_the_service() {
 
     let restore = json!({"job": "j", "as": "b", "to": address, "to_key": remote.key});
     api.post("backup/create", job).ok();
+    api.post("backup/set", json!({"name": "j", "keep": 3, "daily": "none"})).ok();
     api.post("backup/run", json!({"name": "j"})).ok();
     api.post("backup/drill", json!({"job": "j", "prefix": "drill-"})).ok();
     api.post("backup/restore", restore).ok();

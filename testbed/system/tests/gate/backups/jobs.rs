@@ -33,10 +33,11 @@ fn a_run_streams_only_what_has_changed_and_prunes_by_its_rules() {
         assert_eq!(site.data("status")["health"], "ok");
     }
     let log = sites.second.run("log");
-    assert!(
-        log.contains("backup job j") && !log.contains("/replicas/") && !log.contains("/snapshots/"),
-        "{log}"
-    );
+    assert!(log.contains("backup job j") && !log.contains("/replicas/"), "{log}");
+    for site in [&sites.first, &sites.second] {
+        let log = site.run("log");
+        assert!(!log.contains("@backup-") && !log.contains("/snapshots/"), "{log}");
+    }
 
     sites.second.run("backup rm j --yes");
     assert!(
@@ -247,6 +248,13 @@ fn mistakes_are_refused() {
         (format!("backup create k/l --from {first}"), "invalid", "no name of a backup job"),
         (format!("backup create k --from {first} --keep 0"), "invalid", "keep 0 points"),
         (format!("backup create k --from {first} --hourly 100000"), "invalid", "at most"),
+        ("backup set k --keep 1".to_owned(), "not_found", "k"),
+        ("backup set j --keep 0".to_owned(), "invalid", "keep 0 points"),
+        ("backup set j --daily none".to_owned(), "invalid", "without any rule"),
+        ("backup set j --schedule s --keep 1".to_owned(), "invalid", "--every"),
+        ("backup set j --schedule s/t --every 1h --keep 1".to_owned(), "invalid", "no name of"),
+        ("backup set j --remove-schedule s".to_owned(), "not_found", "s"),
+        (format!("backup set j --from {second}"), "invalid", "this very cluster"),
         (format!("backup create k --from {first} --pool q"), "not_found", "q"),
         ("backup run k".to_owned(), "not_found", "k"),
         ("backup promote j --force --yes".to_owned(), "invalid", "no standby"),

@@ -191,6 +191,7 @@ key/edit {"name": "other", "read_only": true}
 key/rm {"name": "other"}
 trash/move-tenant {"name": "other"}
 backup/create {"name": "", "from": ""}
+backup/set {"name": "none"}
 backup/run {"name": "none"}
 backup/rm {"name": "none"}
 backup/restore {"job": "none", "to": ""}

@@ -1,0 +1,125 @@
+//! "Ok" means that every image has its backup: what both sites say of an image that has none.
+
+use meta::problems::ProblemKind;
+use serde_json::{Value, json};
+use testbed_system::sending::{MIB, script, snapshots, write};
+use testbed_system::sites::{Sites, await_problem, copy_of, points, problem};
+use testbed_system::{TestCluster, wait_until};
+
+fn summary(site: &TestCluster) -> Value {
+    site.data("status")["backups"][0].clone()
+}
+
+#[track_caller]
+fn assert_ok(sites: &Sites, images: u64) {
+    for site in [&sites.first, &sites.second] {
+        let job = summary(site);
+        assert!(job["state"] == "ok" && job["images"] == images && job["uncovered"] == 0, "{job}");
+        assert_eq!(problem(site, ProblemKind::BackupLate), None);
+    }
+}
+
+#[test]
+fn an_image_without_its_point_is_named_until_a_run_brings_it() {
+    let sites = Sites::new(&["a", "b", "c"], "--every 1000d");
+    sites.second.run("cluster rename offsite");
+    sites.first.run("trash move b");
+    sites.run();
+    assert_ok(&sites, 2);
+    assert_eq!(summary(&sites.first)["job"], "j@offsite");
+
+    // An image that is newer than the run is counted, and is no problem.
+    sites.first.run("image create new -p p -s 1M");
+    let job = summary(&sites.first);
+    assert!(job["state"] == "ok" && job["images"] == 3 && job["uncovered"] == 1, "{job}");
+
+    sites.first.run("trash restore b");
+    assert!(await_problem(&sites.first, ProblemKind::BackupLate).contains("is late for 1 image (b)"));
+    sites.second.run("image rm c --yes");
+    assert!(await_problem(&sites.second, ProblemKind::BackupLate).contains("no copy is left"));
+
+    sites.run();
+    assert_ok(&sites, 4);
+    sites.assert_backed_up(&["a", "b", "c", "new"]);
+
+    sites.first.run("backup rm j@offsite --yes");
+    assert!(snapshots(&sites.first, "a").is_empty() && summary(&sites.first).is_null());
+}
+
+#[test]
+fn a_disk_that_comes_back_from_a_drill_is_backed_up() {
+    let sites = Sites::new(&["db"], "");
+    sites.run();
+    sites.second.run("backup drill j --prefix drill-");
+    sites.first.run("trash move db");
+    sites.second.run(&format!(
+        "image send drill-db --as db --restore --yes --to {}",
+        sites.first.fleet.cluster_flag()
+    ));
+
+    // The label is also ignored where an earlier release has let it come along.
+    assert!(!sites.first.run("image info db").contains("backup.drill"));
+    sites.first.run("image label db backup.drill=j");
+
+    write(&sites.first, "db", 10, 0, 4096);
+    sites.run();
+    sites.assert_backed_up(&["db"]);
+    assert_ok(&sites, 1);
+}
+
+#[test]
+fn a_disk_that_does_not_fit_fails_alone_at_once_and_takes_no_room() {
+    let sites = Sites::new(&["db"], "--keep 9");
+    sites.run();
+
+    let capacity = || sites.second.data("status")["pools"][0]["capacity_bytes"].as_u64().unwrap();
+    let size = capacity() / 25 / MIB * MIB;
+    script(&sites.second, "set nearfull 1%; set backfillfull 3%");
+    sites.first.run(&format!("image create scratch -p p -s {size}"));
+    write(&sites.first, "scratch", 10, 0, size);
+    write(&sites.first, "db", 11, 0, 4096);
+
+    let refusal = sites.second.fails(&["backup", "run", "j"]);
+    assert!(
+        refusal.contains("cannot back up 1 image: scratch: ") && refusal.contains("backfillfull"),
+        "{refusal}"
+    );
+    sites.assert_backed_up(&["db"]);
+    assert!(copy_of(&sites.second, "scratch").is_null() && snapshots(&sites.first, "scratch").is_empty());
+
+    for site in [&sites.first, &sites.second] {
+        let said = problem(site, ProblemKind::BackupLate).expect("the first failed run shows");
+        assert!(said.contains("has failed for scratch: "), "{said}");
+        assert!(site.run("status").contains("2 images, 1 without a backup yet, the oldest backup is"));
+    }
+
+    sites.first.run("image label scratch backup.exclude=true");
+    sites.run();
+    assert_ok(&sites, 1);
+    assert_eq!(summary(&sites.second)["excluded"], json!({"count": 1, "first": ["scratch"]}));
+}
+
+#[test]
+fn what_has_arrived_is_freed_when_the_pool_fills_during_a_stream() {
+    let sites = Sites::new(&["a"], "");
+    sites.run();
+    let complete = points(&sites.second, "a");
+    let used = || sites.second.data("status")["pools"][0]["used_bytes"].as_u64().unwrap();
+
+    let mut run = sites.start_slow_run("a", 10);
+    sites.second.run("pool create other --copies 1 --pgs 8");
+    let size = sites.second.data("status")["pools"][0]["capacity_bytes"].as_u64().unwrap() / 25 / MIB * MIB;
+    sites.second.run(&format!("image create ballast -p other -s {size}"));
+    write(&sites.second, "ballast", 11, 0, size);
+    wait_until("the stream to take room", || used() > MIB);
+    script(&sites.second, "set nearfull 1%; set backfillfull 2%");
+
+    assert!(!run.wait().unwrap().success());
+    wait_until("the room to be freed", || used() == MIB);
+    assert_eq!(snapshots(&sites.second, "a"), complete);
+
+    sites.second.run("set backfillfull 90%");
+    sites.second.run("backup set j --bandwidth none");
+    sites.run();
+    sites.assert_backed_up(&["a"]);
+}
