@@ -11,8 +11,11 @@ import { bandwidth, bytes, count, counted, duration, millis, perSecond, share } 
 import { diskState, space } from "./hardware.js";
 import { live, RARELY_MS, status, watch } from "./live.js";
 import {
+  ago,
+  badge,
   card,
   empty,
+  facts,
   fullness,
   heading,
   icon,
@@ -196,14 +199,39 @@ function capacity(now) {
   ];
 }
 
-/** @param {Status} now */
-function backups(now) {
-  return now.backups.map(({ job, side, images, uncovered, age_s: age }) => {
-    const state = uncovered ? `${uncovered} without a backup yet` : `the oldest backup is ${duration(age * 1000)} old`;
-    const place = side === "target" ? "kept here" : "kept at another site";
-    return h("p", {}, h("b", {}, job), ` ${counted(images, "image")}, ${place}: ${state}.`);
-  });
+/** @type {Record<string, Tone>} */
+const BACKUP_TONES = { ok: "ok", running: "ok", waiting: "idle", late: "warning", failing: "warning" };
+
+/** @param {Status["backups"][number]["failures"]} excerpt */
+function someOf(excerpt, separator = ", ") {
+  if (!excerpt?.count) return null;
+  const more = excerpt.count - excerpt.first.length;
+  return [...excerpt.first, ...(more ? [`${count(more)} more`] : [])].join(separator);
 }
+
+/** @param {Status["backups"][number]} job */
+function backupJob(job) {
+  const state = job.state ?? "ok";
+  const failure = job.error ?? someOf(job.failures, "; ");
+  const place = job.side === "target" ? "kept here" : "kept at another site";
+  return h(
+    "div",
+    { "data-key": job.job },
+    h("p", {}, h("b", {}, job.job), " ", badge(BACKUP_TONES[state] ?? "idle", state)),
+    facts([
+      ["Images", [`${count(job.images)}, ${place}`, job.uncovered > 0 && `; ${count(job.uncovered)} without a backup yet`]],
+      ["Oldest backup", job.point_age_s != null && `${duration(job.point_age_s * 1000)} old`],
+      ["Period", duration(job.every_s * 1000)],
+      ["Last run", job.finished_ms ? [ago(job.finished_ms), failure ? `, failed: ${failure}` : ", succeeded"] : "none yet"],
+      ["Late", someOf(job.late_images)],
+      ["Writable at both sites", someOf(job.split)],
+      ["Left out", someOf(job.excluded)],
+    ]),
+  );
+}
+
+/** @param {Status} now */
+const backups = (now) => now.backups.map(backupJob);
 
 /** @param {Answer<"rates/images">} answer */
 export function busiest({ items }) {
