@@ -4,7 +4,7 @@
 //! |---|---|
 //! | export | `source` holds one instant, `changes` finds the blocks, `send` reads them, `format` has the bytes. `diff` only lists the blocks |
 //! | import | `receive` applies them, and `claim` keeps the target closed while it is not whole. `settings` has what a copy takes along, and `original` finds the image that it stems from. `rbd` applies Ceph's differences in the same way |
-//! | `image send` | `replicate` decides what to send, `parents` what a clone can share, `exposure` what a loss has outdated, and `retention` what to prune. `remote` calls the `receiver` over a `channel`, within a `bandwidth`; `local` runs that as a thread. `verify` finds lost blocks there, and `lease` serialises and records the runs |
+//! | `image send` | `replicate` decides what to send, `parents` what a clone can share, `exposure` what a loss has outdated, `retention` what to prune, and `prune` whether that is safe. `remote` calls the `receiver` over a `channel`, within a `bandwidth`; `local` runs that as a thread. `verify` finds lost blocks there, and `lease` serialises and records the runs |
 //! | `image move` | `relocate` streams each snapshot into a staging image, through a `pipe` |
 
 pub mod bandwidth;
@@ -20,6 +20,7 @@ pub mod lost;
 mod original;
 pub mod parents;
 mod pipe;
+pub mod prune;
 pub mod rbd;
 pub mod receive;
 pub mod receiver;

@@ -1,11 +1,13 @@
-//! The snapshots that imports and `image send` recognise, make room for, verify and remove.
+//! The snapshots that imports, `image send` and backup jobs recognise, make room for, verify and remove.
 
+use super::backup::BackupRefusal;
+use super::backup::standby::snapshots_of;
 use super::{AdminError, Keys, TxnBuilder, image_of, images, layers_of, snapshots};
 use crate::backup::PROMOTION;
 use collections::SortedSet;
-use placement::key;
 use placement::layers::{self, Snapshot, key_of};
 use placement::trouble::{self, LostBlocks};
+use placement::{Image, key};
 use wire::control::MetaRequest;
 use wire::{ClusterId, ImageId, Layer};
 
@@ -75,34 +77,41 @@ pub fn make_room(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest,
 
 /// The prefixes that `prune` reads.
 pub fn reads_prune(image: ImageId, layer: Layer) -> Vec<String> {
-    [snapshots::reads(image, layer), images::reads_options(image), vec![PROMOTION.to_owned()]].concat()
+    let others = vec![key_of(layers::SNAPSHOTS, image), PROMOTION.to_owned()];
+    [snapshots::reads(image, layer), images::reads_options(image), others].concat()
 }
 
-/// Removes a backup that came from this source. Any other snapshot stays, and so do protected ones and the one that came
-/// last. Returns whether it is removed.
+/// Removes those of these snapshots that are backups from this source. Protected ones stay, and so does the one that came last, or of a
+/// standby the last point. Returns whether any is removed.
 pub fn prune(
     keys: &Keys,
-    image: ImageId,
-    layer: Layer,
+    id: ImageId,
+    going: &[Layer],
     source: &str,
 ) -> Result<(bool, MetaRequest), AdminError> {
-    let is_last = images::options_of(keys, image)?.copy_of.is_some_and(|copy| copy.layer == layer);
-    match keys.get::<Snapshot>(&layers::snapshot_key(image, layer))? {
-        Some(Snapshot { sent_from: Some(from), hidden: false, protected: false, .. })
-            if from == source && !is_last =>
-        {
-            let mut txn = TxnBuilder::new(keys);
-            if image_of(keys, image)?.standby {
-                // A promotion may have chosen this point.
-                if keys.contains(PROMOTION) {
-                    return Err(super::backup::BackupRefusal::Promoting.into());
-                }
-                txn.require_unchanged(PROMOTION.to_owned());
-            }
+    let mut txn = TxnBuilder::new(keys);
+    let Some(image) = keys.get::<Image>(&key::image(id))? else { return Ok((false, txn.finish())) };
 
-            txn.include(snapshots::remove(keys, image, layer)?);
-            Ok((true, txn.finish()))
+    let last = if image.standby {
+        // A promotion may have chosen any point.
+        if keys.contains(PROMOTION) {
+            return Err(BackupRefusal::Promoting.into());
         }
-        _ => Ok((false, TxnBuilder::new(keys).finish())),
+        txn.require_unchanged(PROMOTION.to_owned());
+        txn.require_unchanged(key::image(id));
+        snapshots_of(keys, id)?.iter().rfind(|snapshot| snapshot.is_point()).map(|point| point.lineage.layer)
+    } else {
+        images::options_of(keys, id)?.copy_of.map(|copy| copy.layer)
+    };
+
+    let mut has_removed = false;
+    for &layer in going {
+        let Some(snapshot) = keys.get::<Snapshot>(&layers::snapshot_key(id, layer))? else { continue };
+        let is_backup = !snapshot.hidden && snapshot.sent_from.as_deref() == Some(source);
+        if is_backup && !snapshot.protected && Some(layer) != last {
+            txn.include(snapshots::remove(keys, id, layer)?);
+            has_removed = true;
+        }
     }
+    Ok((has_removed, txn.finish()))
 }

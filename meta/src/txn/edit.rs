@@ -432,7 +432,7 @@ impl Edit {
                 no_result(generations::roll_back(keys, *image, *layer, holder)?)
             }
             Self::Prune { image, layer, source } => {
-                with_result(backups::prune(keys, *image, *layer, source)?)
+                with_result(backups::prune(keys, *image, &[*layer], source)?)
             }
             Self::Clone { new, labels, flatten, remove_snapshot } => {
                 let (image, creation) = clones::create(keys, new, now_ms)?;

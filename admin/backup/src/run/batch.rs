@@ -148,7 +148,8 @@ pub(super) fn pull<'a>(run: &'a Run<'a>, units: &'a [Unit<'a>]) -> Result<(), Er
 
     for unit in 0..work.units.len() {
         let UnitWork { outcome, every_s, .. } = work.units[unit];
-        if outcome == Outcome::Open && run.gives_way(every_s) {
+        // Whether the first unit gives way was decided before the batch began.
+        if unit > 0 && outcome == Outcome::Open && run.gives_way(every_s) {
             break;
         }
 

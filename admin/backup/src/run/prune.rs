@@ -2,7 +2,7 @@
 //!
 //! Promoted images get no new points, so theirs expire by age.
 //!
-//! Invariant: a standby's point goes only if the last one has the same blocks, or has just been verified where it differs.
+//! This module only chooses. Whether a point may go is decided as for `image send`, by `admin::data::stream::prune`.
 
 use super::Run;
 use super::batch::{Outcome, Task, UnitWork};
@@ -13,18 +13,22 @@ use crate::points::points_in;
 use crate::retention::{expired, policy_of, retention_s};
 use crate::site::{Site, Snapshots};
 use admin::cluster::Cluster;
+use admin::context::Bar;
+use admin::data::stream::prune::{VerifyMode, last_copies, lost_in};
 use admin::data::stream::receive;
+use admin::data::stream::replicate::SendJob;
+use admin::data::transfer::TransferOptions;
 use admin::{Error, users};
 use collections::{SortedMap, SortedSet};
-use meta::backup::POINT_PREFIX;
+use meta::backup::{POINT_PREFIX, Replica};
 use meta::txn::backup::pull::{PullEdit, snapshot_owner};
 use meta::txn::backup::roles;
 use meta::txn::backup::standby::{self, Standby};
-use meta::txn::backups::identity;
+use meta::txn::backups::{self, identity};
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys, images};
-use placement::files::is_volume;
+use placement::Image;
 use placement::layers::Snapshot;
 use placement::trouble::LOST;
 use wire::control::MetaRequest;
@@ -39,6 +43,16 @@ struct Pruner<'p, 'a> {
     local_cluster: ClusterId,
     keys: Keys,
     remote: Snapshots,
+    /// This cluster has lost blocks of some image.
+    has_damage: bool,
+}
+
+/// A standby as its run has left it.
+struct Backups<'t> {
+    task: &'t Task<'t>,
+    image: Image,
+    replica: Replica,
+    snapshots: Vec<Snapshot>,
 }
 
 pub(super) fn both_sites<'a>(puller: &mut Puller<'a>, units: &[UnitWork<'a>]) -> Result<(), Error> {
@@ -60,6 +74,7 @@ pub(super) fn both_sites<'a>(puller: &mut Puller<'a>, units: &[UnitWork<'a>]) ->
             &mut puller.source,
             &Vec::from_iter(tasks.iter().map(|task| task.member.remote.id())),
         )?,
+        has_damage: !puller.local.first_page(LOST)?.items.is_empty(),
         puller,
     };
     pruner.confirm_points(&standbys)?;
@@ -133,45 +148,55 @@ impl Pruner<'_, '_> {
     }
 
     fn prune_standbys(&mut self, units: &[UnitWork<'_>]) -> Result<(), Error> {
-        let has_damage = !self.puller.local.first_page(LOST)?.items.is_empty();
-        let mut unverified = Vec::new();
+        let run = self.puller.run;
+        let mut going = Vec::new();
 
         for unit in units {
-            let mut members = Vec::new();
+            let mut copies = Vec::new();
             for task in &unit.tasks {
                 let Some(Ok(standby)) = task.standby.map(|standby| Standby::read(&self.keys, standby)) else {
                     continue;
                 };
                 // Until a point has arrived, any snapshot of a demoted image may be the only one that both sites have.
                 if standby.replica.handover.is_none() {
-                    members.push((task, standby.snapshots()?, standby.replica));
+                    let snapshots = standby.snapshots()?;
+                    copies.push(Backups { task, image: standby.image, replica: standby.replica, snapshots });
                 }
             }
 
-            let points = Vec::from_iter(members.iter().map(|(_, snapshots, _)| points_in(snapshots)));
-            let policy =
-                policy_of(&self.puller.run.job.job, unit.tasks.iter().filter_map(|task| task.member.local));
-            let expired = expired(&policy, &points);
-            for ((task, snapshots, replica), expired) in members.iter().zip(expired) {
-                unverified.extend(self.leftovers(task, snapshots, &replica.identity).cloned());
-                if matches!(unit.outcome, Outcome::Failed | Outcome::Open) {
+            let policy = policy_of(&run.job.job, unit.tasks.iter().filter_map(|task| task.member.local));
+            let points = Vec::from_iter(copies.iter().map(|copy| points_in(&copy.snapshots)));
+            for (copy, expired) in copies.iter().zip(expired(&policy, &points)) {
+                going.extend(self.leftovers(copy.task, &copy.snapshots, &copy.replica.identity).cloned());
+
+                // After a loss of data at either site, the last point may be worse than those before it.
+                let has_sound_point = matches!(unit.outcome, Outcome::Complete | Outcome::OutOfRoom)
+                    && copy.replica.is_trusted(run.losses);
+                if !has_sound_point {
                     continue;
                 }
 
-                let is_same = |point: &&Snapshot| {
-                    replica.unchanged_from.is_some_and(|first| point.lineage.layer >= first)
-                };
-                let is_sound = !has_damage || !self.may_be_damaged(replica.image)?;
-                if is_sound && !is_volume(task.member.name()) && expired.iter().all(is_same) {
-                    unverified.extend(expired.into_iter().cloned());
-                } else if !is_sound || !expired.is_empty() {
-                    self.verify_and_prune(task, snapshots, &expired)?;
+                match self.verify(copy, expired) {
+                    Ok(expendable) => going.extend(expendable),
+                    Err(error) => {
+                        let error = run.triage(copy.task.member.remote, error)?;
+                        let name = copy.task.member.name();
+                        run.fail(
+                            name,
+                            format_args!("its last point is not verified, so none is pruned: {error}"),
+                        );
+
+                        // The failure may have left requests in flight.
+                        self.puller.local = run.contact.connect()?;
+                    }
                 }
             }
         }
 
-        let plan = |keys: &Keys, image, layers: &[Layer]| Standby::of_job(keys, image)?.prune(layers);
-        remove(self.puller.run, &mut self.puller.local, unverified, plan)
+        remove(run, &mut self.puller.local, going, |keys, image, layers| {
+            let source = Standby::read(keys, image)?.replica.identity;
+            Ok(backups::prune(keys, image, layers, &source)?.1)
+        })
     }
 
     /// The snapshots that never became points. The newest stays, and so do those from which the source's clones may inherit.
@@ -197,37 +222,42 @@ impl Pruner<'_, '_> {
         })
     }
 
-    /// Whether an image, or one that it inherits from, may have lost blocks.
-    fn may_be_damaged(&mut self, image: ImageId) -> Result<bool, Error> {
-        let objects: Option<SortedSet<u64>> = self.puller.local.dry_run(Edit::FindDamage { image })?;
-        Ok(objects.is_none_or(|objects| !objects.is_empty()))
-    }
+    /// Verifies a standby's last point, and repairs it if need be. Returns those of the expired points that can go.
+    fn verify(&mut self, copy: &Backups<'_>, expired: Vec<&Snapshot>) -> Result<Vec<Snapshot>, Error> {
+        let points = points_in(&copy.snapshots);
+        let Some(last_point) = points.last() else { return Ok(Vec::new()) };
+        let bar = Bar::hidden();
+        let timeout = Some(SendJob::DEFAULT_TIMEOUT);
+        let pace = TransferOptions { timeout, ..TransferOptions::new(&bar, self.puller.run.stop) };
 
-    fn verify_and_prune(
-        &mut self,
-        task: &Task<'_>,
-        snapshots: &[Snapshot],
-        expired: &[&Snapshot],
-    ) -> Result<(), Error> {
-        let last_point = snapshots
-            .iter()
-            .rfind(|snapshot| snapshot.is_point())
-            .map(|point| identity(self.local_cluster, point));
-        let theirs = self.remote.of(task.member.remote.id());
-        let Some(original) = theirs.iter().find(|snapshot| Some(self.origin(snapshot)) == last_point) else {
-            return Ok(());
-        };
-
-        let expired = expired.iter().map(|point| identity(self.local_cluster, point)).collect();
-        if let Err(error) = self.puller.prune(task.member, original, expired) {
-            let run = self.puller.run;
-            let error = run.triage(task.member.remote, error)?;
-            run.fail(
-                task.member.name(),
-                format_args!("its last point is not verified, so none is pruned: {error}"),
-            );
+        let mut going = Vec::from_iter(expired.into_iter().cloned());
+        if !going.is_empty() {
+            let names = Vec::from_iter(points.iter().map(|point| point.name.as_str()));
+            let needed = last_copies(&mut self.puller.local, &copy.image, &names, pace)?.backups;
+            going.retain(|point| !needed.contains(&point.name));
         }
-        Ok(())
+
+        // Most images have not changed, and their records prove that there is nothing to read.
+        let is_same =
+            |point: &Snapshot| copy.replica.unchanged_from.is_some_and(|first| point.lineage.layer >= first);
+        if !self.has_damage && going.iter().all(is_same) {
+            return Ok(going);
+        }
+
+        let local = &mut self.puller.local;
+        if lost_in(local, &copy.image, last_point, &going, VerifyMode::Partial, pace, &mut || Ok(()))?
+            .is_empty()
+        {
+            return Ok(going);
+        }
+
+        let origin = identity(self.local_cluster, last_point);
+        let theirs = self.remote.of(copy.task.member.remote.id());
+        let Some(original) = theirs.iter().find(|snapshot| self.origin(snapshot) == origin) else {
+            return Err(Error::refused("repair its lost blocks", "the source no longer has the snapshot"));
+        };
+        self.puller.repair(copy.task.member, original)?;
+        Ok(going)
     }
 }
 

@@ -113,18 +113,10 @@ impl<'a> Puller<'a> {
         Err(Error::Interrupted)
     }
 
-    /// Verifies and repairs the standby's copy of `point`, and only then prunes the backups with the identities in `expired`.
-    pub fn prune(
-        &mut self,
-        member: Member<'_>,
-        point: &Snapshot,
-        expired: SortedSet<String>,
-    ) -> Result<(), Error> {
-        let job = SendJob { expired, resends_all: false, ..self.job_for(member, point)? };
-        let report = self.replicate(&job, None)?;
-
-        self.run.tally().report.pruned += report.pruned_target.len() as u64;
-        if !report.repaired.is_empty() {
+    /// Has the whole of the standby's copy of `point` read, and pulls again what is lost of it.
+    pub fn repair(&mut self, member: Member<'_>, point: &Snapshot) -> Result<(), Error> {
+        let job = SendJob { verify: true, resends_all: false, ..self.job_for(member, point)? };
+        if !self.replicate(&job, None)?.repaired.is_empty() {
             self.run.warn(
                 member.name(),
                 "its last point had lost blocks, which were pulled again: earlier points may still lack them",

@@ -8,11 +8,11 @@ mod kinship;
 use super::channel::Channel;
 use super::exposure::{LossExposure, read_losses};
 use super::format::{Reader, SnapshotRef};
-use super::lost::{request_check, stored_ledger, volume_losses};
+use super::lost::{request_check, volume_losses};
 use super::parents::ParentQuery;
+use super::prune::{self, VerifyMode};
 use super::receive::{self, SendInfo, StreamTarget, Takeover};
 use super::replicate::source_identity;
-use super::verify::{self, VerifyScope};
 use super::{identity, settings};
 use crate::cluster::{Cluster, Contact};
 use crate::context::{Bar, Unattended};
@@ -133,14 +133,6 @@ pub(super) struct Renaming {
     pub former: Option<String>,
     /// The names that no image has any more.
     pub gone: Vec<String>,
-}
-
-/// How much of a backup is read in order to verify it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum VerifyMode {
-    /// Only objects with known damage, and the blocks that it does not share with the backups to be pruned.
-    Partial,
-    Full,
 }
 
 pub(super) type Reply<T> = Result<T, RemoteError>;
@@ -433,12 +425,15 @@ impl Receiver<'_> {
         let is_unfinished_stale = unfinished.is_some() && has_loss_since_checkpoint(cluster, &image)?;
         let mut skipped = Vec::new();
         let mut is_damaged = false;
-        if is_copy
-            && placement::files::is_volume(&image.name)
-            && let Some((newest, earlier)) = snapshots.split_last_mut()
-        {
-            skipped = self.skipped_in(&image, &newest.snapshot)?;
-            self.keep_last_copies(&image, earlier, skipped.clone())?;
+        if is_copy && placement::files::is_volume(&image.name) && !snapshots.is_empty() {
+            let names = Vec::from_iter(snapshots.iter().map(|backup| backup.snapshot.name.as_str()));
+            let last =
+                prune::last_copies(cluster, &image, &names, TransferOptions::new(&Bar::hidden(), self.stop))?;
+            for backup in &mut snapshots {
+                backup.is_prunable &= !last.backups.contains(&backup.snapshot.name);
+            }
+
+            skipped = last.skipped;
             is_damaged = matches!(
                 volume_losses(&mut self.cluster)?.verdict(image.id),
                 Some(VolumeVerdict::Damaged(_))
@@ -459,25 +454,6 @@ impl Receiver<'_> {
             identity: (!is_new).then_some(own_identity),
             is_original,
         })
-    }
-
-    /// For each range that the newest backup lacks, keeps the last of the earlier `backups` that does not.
-    fn keep_last_copies(
-        &mut self,
-        image: &Image,
-        backups: &mut [Backup],
-        mut missing: Vec<Range<u64>>,
-    ) -> Result<(), Error> {
-        for backup in backups.iter_mut().rev() {
-            if missing.is_empty() {
-                break;
-            }
-
-            let still_missing = intersection(&missing, &self.skipped_in(image, &backup.snapshot)?);
-            backup.is_prunable &= still_missing == missing;
-            missing = still_missing;
-        }
-        Ok(())
     }
 
     /// Brings the warning of `status` up to date for a volume with losses. A backup has no leader that would.
@@ -505,13 +481,6 @@ impl Receiver<'_> {
         if thread.join().unwrap_or(false) { Ok(()) } else { request_check(&mut self.cluster, image.id) }
     }
 
-    fn skipped_in(&mut self, image: &Image, backup: &SnapshotRef) -> Result<Vec<Range<u64>>, Error> {
-        let open = self.cluster.open(&format!("{}@{}", image.name, backup.name), OpenMode::Maintenance)?;
-        let ledger = stored_ledger(&mut self.cluster, open, TransferOptions::new(&Bar::hidden(), self.stop));
-        self.cluster.close(open);
-        Ok(ledger?.skipped().collect())
-    }
-
     fn verify(
         &mut self,
         channel: &mut Channel,
@@ -528,15 +497,9 @@ impl Receiver<'_> {
         let backup = backup.ok_or_else(|| Error::Changed { what: format!("image {}", image.name) })?;
         snapshots.retain(|snapshot| going.contains(&identity(cluster_id, snapshot)));
 
-        let mut scopes = VerifyScope::not_shared(&backup, &snapshots);
-        match verify::damaged_objects(cluster, &image)? {
-            Some(indexes) if mode == VerifyMode::Partial => scopes.push(VerifyScope::Objects(indexes)),
-            _ => scopes = vec![VerifyScope::Since(None)],
-        }
-
         let bar = Bar::hidden();
         let pace = TransferOptions { depth: self.hello.depth, ..TransferOptions::new(&bar, self.stop) };
-        verify::lost_ranges(cluster, &image, &backup, &scopes, pace, &mut || channel.keep_alive())
+        prune::lost_in(cluster, &image, &backup, &snapshots, mode, pace, &mut || channel.keep_alive())
     }
 
     fn check(&mut self, base: Option<&SnapshotRef>) -> Result<(), Error> {
@@ -629,15 +592,4 @@ impl Receiver<'_> {
         }
         Ok(removed)
     }
-}
-
-/// Both lists are in order and without overlap, and so is the result.
-fn intersection(ranges: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
-    let mut common = Vec::new();
-    for range in ranges {
-        let first = others.partition_point(|other| other.end <= range.start);
-        let touching = others.iter().skip(first).take_while(|other| other.start < range.end);
-        common.extend(touching.map(|other| other.start.max(range.start)..other.end.min(range.end)));
-    }
-    common
 }

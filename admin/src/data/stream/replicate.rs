@@ -4,12 +4,12 @@
 //! A run finishes a transfer that was cut off, takes a snapshot, and sends it against the newest one that both sides have.
 //! It prunes before and after, so a lower number to keep also helps a target that is full.
 //!
-//! Backups share blocks, so a new one inherits what the target has lost. A run therefore has its backup verified, and sends
-//! such blocks again. Invariant: nothing is pruned on the target unless its newest backup has just passed that check.
+//! A run has its backup verified, and sends again what the target has lost. Invariant: nothing is pruned on the target unless its
+//! newest backup has just passed that check, which is `super::prune`.
 
 mod job;
 mod kinship;
-mod prune;
+mod surplus;
 
 pub use job::{SendJob, SendReport, Transfer};
 
@@ -17,9 +17,8 @@ use super::exposure::{LossExposure, read_losses};
 use super::format::SnapshotRef;
 use super::identity;
 use super::lease::SendLease;
-use super::receiver::{
-    Backup, Hello, NAMES_POOL_VERSION, RESTORE_VERSION, Request, TargetState, VERSION, VerifyMode,
-};
+use super::prune::VerifyMode;
+use super::receiver::{Backup, Hello, NAMES_POOL_VERSION, RESTORE_VERSION, Request, TargetState, VERSION};
 use super::remote::RemoteReceiver;
 use super::send::{OutgoingStream, unique_identity};
 use super::source::ExportSource;

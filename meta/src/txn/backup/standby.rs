@@ -435,23 +435,6 @@ impl<'a> Standby<'a> {
         Ok(txn.finish())
     }
 
-    /// Removes those of these snapshots that a job has brought or left, and that are neither protected nor the last point.
-    pub fn prune(&self, going: &[Layer]) -> Result<MetaRequest, AdminError> {
-        let snapshots = self.snapshots()?;
-        let last_point =
-            snapshots.iter().rfind(|snapshot| snapshot.is_point()).map(|point| point.lineage.layer);
-
-        let mut txn = self.txn();
-        for snapshot in &snapshots {
-            let layer = snapshot.lineage.layer;
-            let is_own = snapshot.sent_from.as_ref() == Some(&self.replica.identity);
-            if going.contains(&layer) && is_own && !snapshot.protected && Some(layer) != last_point {
-                txn.include(snapshots::remove(self.keys, self.image.id, layer)?);
-            }
-        }
-        Ok(txn.finish())
-    }
-
     /// Removes a standby whose first stream has not ended. Any other stays.
     pub fn remove_if_unfinished(&self) -> Result<MetaRequest, AdminError> {
         let id = self.image.id;

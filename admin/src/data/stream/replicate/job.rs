@@ -4,7 +4,7 @@ use crate::data::stream::bandwidth::Bandwidth;
 use crate::data::stream::remote::Route;
 use crate::data::stream::retention::RetentionPolicy;
 use crate::data::transfer::{DEFAULT_DEPTH, LostRange};
-use collections::{SortedMap, SortedSet};
+use collections::SortedMap;
 use meta::txn::backup::standby::Upstream;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -49,8 +49,6 @@ pub struct SendJob {
     /// The run is a part of the backup job whose snapshots have this `Snapshot::sent_to`. The job takes and removes those, and keeps
     /// its own lease and history, so the run only reads the source. It ignores I/O limits.
     pub backup_job: Option<String>,
-    /// The identities of backups to prune besides those that `keep` does not keep.
-    pub expired: SortedSet<String>,
     /// The target's image is, or becomes, the standby of this one.
     pub upstream: Option<Upstream>,
     /// No snapshot that the target has is a base, since a loss of data may have changed it.
@@ -81,7 +79,6 @@ impl SendJob {
             bandwidth: None,
             ignore_limits: false,
             backup_job: None,
-            expired: SortedSet::new(),
             upstream: None,
             resends_all: false,
         }

@@ -217,6 +217,20 @@ fn clones_share_their_parent_and_its_lost_block_stops_their_pruning() {
 }
 
 #[test]
+fn a_lost_block_that_no_scrub_has_found_is_pulled_again_before_a_point_is_pruned() {
+    let sites = Sites::new(&["a"], "--keep 2");
+    sites.run();
+    write(&sites.first, "a", 10, MIB, MIB);
+    sites.run();
+
+    damage::spoil(&sites.second, &sites.first.export("a")[MIB as usize + 8192..]);
+    let report = sites.run();
+    assert!(report["warnings"].to_string().contains("pulled again"), "{report}");
+    assert_eq!(points(&sites.second, "a").len(), 2);
+    sites.assert_backed_up(&["a"]);
+}
+
+#[test]
 fn a_missing_master_key_is_a_warning_at_the_target() {
     let Sites { first, second } = Sites::new(&[], "");
     let file = first.dir.path().join("master.keys");

@@ -5,6 +5,7 @@ use admin::data::stream::bandwidth::Bandwidth;
 use admin::data::stream::local::LocalReceiver;
 use admin::data::stream::remote::Route;
 use admin::data::stream::replicate::{SendJob, replicate};
+use admin::data::stream::retention::RetentionPolicy;
 use admin::data::transfer::TransferOptions;
 use drystone::OpenMode;
 use serde_json::{Value, json};
@@ -295,8 +296,6 @@ fn a_job_pulls_through_a_thread_within_its_bandwidth_and_only_reads_the_source()
         timeout: Duration::from_secs(30),
         ..SendJob::new(spec, Route::Local(receiver.clone()))
     };
-    let first = source.snapshot("i@1").unwrap().1;
-    let expired = [meta::txn::backups::identity(source.id().unwrap(), &first)].into();
     let mut pull =
         |job: &SendJob, stop: &Stop| replicate(&mut source, job, TransferOptions::new(&Bar::hidden(), stop));
 
@@ -308,7 +307,8 @@ fn a_job_pulls_through_a_thread_within_its_bandwidth_and_only_reads_the_source()
     assert_eq!(pull(&job("i@1"), &Stop::never()).unwrap().transfers[0].data_bytes, 4 * MIB);
     assert!(stopwatch.elapsed() >= Duration::from_millis(400));
 
-    assert_eq!(pull(&SendJob { expired, ..job("i@2") }, &Stop::never()).unwrap().pruned_target, ["1"]);
+    let keep = RetentionPolicy { last: 1, ..RetentionPolicy::default() };
+    assert_eq!(pull(&SendJob { keep, ..job("i@2") }, &Stop::never()).unwrap().pruned_target, ["1"]);
     assert!(pair.there.export("i@2") == pattern(1, 4 << 20));
     assert_eq!(pair.here.records(), before);
 }

@@ -3,7 +3,8 @@
 use super::{PlannedStream, SNAPSHOT_PREFIX, SendSession};
 use crate::data::stream::format::SnapshotRef;
 use crate::data::stream::identity;
-use crate::data::stream::receiver::{Backup, Request, VerifyMode};
+use crate::data::stream::prune::VerifyMode;
+use crate::data::stream::receiver::{Backup, Request};
 use crate::{Error, users};
 use collections::SortedSet;
 use meta::selection::ImageSet;
@@ -89,8 +90,7 @@ impl SendSession<'_> {
 
         let mut surplus = Vec::new();
         for (index, Backup { snapshot, .. }) in backups.into_iter().enumerate() {
-            let has_expired = by_rules.contains(&index) || self.job.expired.contains(&snapshot.id);
-            if has_expired && !needed.contains(&snapshot.id) {
+            if by_rules.contains(&index) && !needed.contains(&snapshot.id) {
                 surplus.push(snapshot.clone());
             }
         }
