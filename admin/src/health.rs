@@ -276,6 +276,14 @@ pub struct ClusterStatus {
     pub backups: Vec<meta::backup::BackupSummary>,
 }
 
+/// The backup jobs as [`ClusterStatus::backups`] has them, without the cost of the rest.
+pub fn backup_jobs(cluster: &mut Cluster) -> Result<Vec<meta::backup::BackupSummary>, Error> {
+    match cluster.sums()? {
+        Some(sums) => Ok(sums.backups),
+        None => Ok(Evaluation::run(&ClusterState::for_status(cluster)?.facts(), &|_| false).backups),
+    }
+}
+
 impl ClusterStatus {
     /// Reads the status at this instant, with no grace period for inactive placement groups.
     pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {

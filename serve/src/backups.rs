@@ -2,8 +2,9 @@
 
 use admin::Error;
 use admin::cluster::Contact;
+use admin_backup::promotion;
 use admin_backup::run::{RunScope, run};
-use admin_backup::{accounts, promotion};
+use admin_backup::watch::watch;
 use collections::SortedMap;
 use meta::backup::Job;
 use meta::view::View;
@@ -68,7 +69,7 @@ impl JobThreads {
         if self.watcher.is_due(now) {
             let contact = contact.clone();
             let job = self.job.name.clone();
-            self.watcher.spawn(now, move |_| accounts::watch(&mut contact.connect()?, &job));
+            self.watcher.spawn(now, move |_| watch(&mut contact.connect()?, &job));
         }
     }
 }

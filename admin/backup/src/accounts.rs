@@ -2,36 +2,15 @@
 
 use crate::commit::commit_each;
 use crate::site::Entry;
-use crate::source::{JobSource, change_status};
+use crate::source::JobSource;
+use admin::Error;
 use admin::cluster::Cluster;
-use admin::{Error, Failure as _, Kind};
 use collections::SortedMap;
-use meta::backup::ROLE_CHANGES;
 use meta::txn::backup::accounts::{self, AccountState, Activation, DormantAccount};
 use meta::txn::{AdminError, Keys, some_of};
 use placement::tenants::tenant_in;
 use wire::access::Right;
 use wire::control::MetaRequest;
-
-/// Copies the source's accounts. It makes a run due if either site has promoted or demoted an image since the last one, and if the
-/// source refuses the job's key: that run fails, and so `status` says it long before the night's backup is lost.
-pub fn watch(cluster: &mut Cluster, job: &str) -> Result<(), Error> {
-    let job = JobSource::read(cluster, job)?;
-    let mut source = match job.connect() {
-        Err(error) if error.kind() == Kind::Denied && job.status.runs.error.is_none() => {
-            change_status(cluster, &job.job.name, |status| status.next_run_ms = 0)?;
-            return Err(error);
-        }
-        source => source?,
-    };
-    fetch(cluster, &mut source, &job)?;
-
-    let role_changes = [cluster.value(ROLE_CHANGES)?.unwrap_or(0), source.value(ROLE_CHANGES)?.unwrap_or(0)];
-    if role_changes != job.status.role_changes && job.status.next_run_ms > 0 {
-        change_status(cluster, &job.job.name, |status| status.next_run_ms = 0)?;
-    }
-    Ok(())
-}
 
 /// Brings the dormant accounts up to date. Returns whether the source has any whose usage is limited or billed.
 pub(crate) fn fetch(cluster: &mut Cluster, source: &mut Cluster, job: &JobSource) -> Result<bool, Error> {

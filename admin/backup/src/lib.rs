@@ -3,13 +3,14 @@
 //! The rules of its records are in `meta::txn::backup`, and its streams are those of `image send`.
 //!
 //! - [`operations`] has the commands. [`run`] is one run of a job, and [`promotion`] finishes a promotion: services call both, too.
-//! - `site` lists a cluster's images, `source` connects to a job's source, and [`accounts`] follows its keys.
+//! - `site` lists a cluster's images, `source` connects to a job's source, and `accounts` follows its keys. Between runs a
+//!   service calls [`watch`].
 //! - `points` chooses among an image's backups, `retention` says which of them stay, and `commit` packs the transactions of many images.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod accounts;
+mod accounts;
 mod commit;
 pub mod listing;
 pub mod operations;
@@ -20,6 +21,7 @@ pub mod run;
 mod scans;
 mod site;
 mod source;
+pub mod watch;
 
 use admin::operations::Definition;
 

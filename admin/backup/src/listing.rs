@@ -3,14 +3,12 @@
 use crate::site::{Site, Snapshots};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::health::ClusterStatus;
 use admin::operations::RequiredRole;
 use meta::backup::{BACKUPS, BackupSummary, Excerpt, Job};
 use meta::txn::backup::jobs;
 use meta::txn::snapshots::GROUP_MAX;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::time::Duration;
 
 /// A backup job of this cluster, or one that pulls from it.
 #[derive(Serialize, JsonSchema)]
@@ -37,7 +35,7 @@ pub fn jobs(cluster: &mut Cluster) -> Result<Vec<ListedJob>, Error> {
     let now_ms = cluster.clock()?.date_ms;
 
     let mut listed = Vec::new();
-    for summary in ClusterStatus::read_with_grace(cluster, Duration::ZERO)?.backups {
+    for summary in admin::health::backup_jobs(cluster)? {
         let status = backups.statuses.get(&summary.job).cloned().unwrap_or_default();
         listed.push(ListedJob {
             settings: backups.jobs.get(&summary.job).cloned().flatten(),

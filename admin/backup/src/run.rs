@@ -39,6 +39,8 @@ use wire::PoolId;
 const WORKERS: usize = 4;
 /// The batches that each worker should get, so that one large image does not leave the others idle.
 const BATCHES_PER_WORKER: usize = 4;
+/// When a run is repeated for the images that have failed or are late, in milliseconds.
+pub(crate) const RETRY_IMAGES_MS: u64 = 600_000;
 
 /// The images that a run is for.
 #[derive(Clone, Copy)]

@@ -2,7 +2,7 @@
 //! covered is not its to say: `meta::backup::CoverageScan` finds that out.
 
 use super::selection::Selection;
-use super::{Run, RunReport, RunScope};
+use super::{RETRY_IMAGES_MS, Run, RunReport, RunScope};
 use crate::site::{Entry, Site};
 use crate::source::{JobSource, change_status};
 use admin::cluster::{Cluster, Contact};
@@ -17,8 +17,6 @@ use std::time::Duration;
 
 /// When a run that was given up is repeated, and when the sites are compared again while they disagree, in milliseconds.
 const RETRY_MS: u64 = 60_000;
-/// When a run is repeated for the images that have failed.
-const RETRY_IMAGES_MS: u64 = 600_000;
 /// How often a run says that it is still at work.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(60);
 /// How long the sites believe that, in milliseconds.

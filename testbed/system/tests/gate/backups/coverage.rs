@@ -1,5 +1,7 @@
 //! "Ok" means that every image has its backup: what both sites say of an image that has none.
 
+use admin_backup::watch::watch;
+use meta::backup::{JobStatus, status_key};
 use meta::problems::ProblemKind;
 use serde_json::{Value, json};
 use testbed_system::sending::{MIB, script, snapshots, write};
@@ -35,6 +37,13 @@ fn an_image_without_its_point_is_named_until_a_run_brings_it() {
 
     sites.first.run("trash restore b");
     assert!(await_problem(&sites.first, ProblemKind::BackupLate).contains("is late for 1 image (b)"));
+
+    // A service does not wait for the next period, but for ten minutes after the last run.
+    let mut admin = sites.second.admin();
+    watch(&mut admin, "j").unwrap();
+    let status: JobStatus = admin.value(&status_key("j")).unwrap().unwrap();
+    assert_eq!(Some(status.next_run_ms - 600_000), status.runs.finished_ms);
+
     sites.second.run("image rm c --yes");
     assert!(await_problem(&sites.second, ProblemKind::BackupLate).contains("no copy is left"));
 

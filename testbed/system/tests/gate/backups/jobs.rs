@@ -1,7 +1,7 @@
 //! What a job copies, keeps and says.
 
-use admin_backup::accounts;
 use admin_backup::run::{RunScope, run};
+use admin_backup::watch::watch;
 use meta::problems::ProblemKind;
 use support_os::Stop;
 use testbed_system::files::rig::Rig;
@@ -113,7 +113,7 @@ fn a_source_that_causes_runs_pushes_no_point_out() {
     ] {
         script(&sites.first, lines);
         // These are the two steps of a service.
-        accounts::watch(&mut admin, "j").unwrap();
+        watch(&mut admin, "j").unwrap();
         run(&mut admin, "j", RunScope::Due, &Stop::never(), &|_| {}).unwrap();
         assert!(last_point(&sites.second, "a") == contents, "after {lines}");
     }

@@ -1,7 +1,7 @@
 //! Changing a job costs no points that its plan has not counted, and no data is sent twice.
 
-use admin_backup::accounts;
 use admin_backup::run::{RunScope, run};
+use admin_backup::watch::watch;
 use meta::problems::ProblemKind;
 use serde_json::json;
 use support_os::Stop;
@@ -161,7 +161,7 @@ fn a_rotation_waits_for_the_job_and_a_forced_one_shows() {
     // These are the two steps of a service, long before the next period.
     sites.first.run(&format!("key rotate offsite --output {key}"));
     sites.first.run("key rotate offsite --finish --force --yes");
-    wait_until("the key to be refused", || accounts::watch(&mut sites.second.admin(), "j").is_err());
+    wait_until("the key to be refused", || watch(&mut sites.second.admin(), "j").is_err());
     assert!(run_if_due(&sites).is_err());
     assert!(problem(&sites.second, ProblemKind::BackupLate).unwrap().contains("has failed: at the source"));
 
