@@ -178,8 +178,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Drystone backup job {{ $labels.subject }} is late"
-          description: "See drystone_backup_late_images and drystone_backup_age_seconds. `drystone backup ls` in the cluster that pulls says why."
+          summary: "Drystone backup job {{ $labels.subject }} is late or failing"
+          description: "See drystone_backup_late_images and drystone_backup_age_seconds. `drystone status` names the images, and says why."
           runbook: "docs/operate/troubleshooting.md#backup_late"
       - alert: DrystoneBackupSplit
         expr: max by (subject) (drystone_problem{kind="backup_split"})

@@ -225,8 +225,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, subject: main}
             exp_annotations:
-              summary: "Drystone backup job main is late"
-              description: "See drystone_backup_late_images and drystone_backup_age_seconds. `drystone backup ls` in the cluster that pulls says why."
+              summary: "Drystone backup job main is late or failing"
+              description: "See drystone_backup_late_images and drystone_backup_age_seconds. `drystone status` names the images, and says why."
               runbook: "docs/operate/troubleshooting.md#backup_late"
       - alertname: DrystoneBackupSplit
         eval_time: 6m
