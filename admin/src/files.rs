@@ -5,7 +5,7 @@ mod details;
 mod mounting;
 mod names;
 pub(crate) mod object_lock;
-pub(crate) mod offline;
+pub mod offline;
 mod ports;
 mod readiness;
 mod removal;

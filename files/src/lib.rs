@@ -46,7 +46,7 @@ mod space_grants;
 mod state;
 
 pub use check::{FILE_SYSTEM, check, check_with_probe};
-pub use extract::EXTRACTOR;
+pub use extract::{EXTRACTOR, look_up};
 pub use leader::{FileSystemVolume, Leader, Request};
 pub use planted::Bug;
 pub use repair::{REPAIR_RULES, repair, survey};

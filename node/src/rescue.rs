@@ -6,7 +6,6 @@
 mod data;
 mod devices;
 mod disks;
-mod keys;
 mod manifest;
 mod target;
 mod tree;

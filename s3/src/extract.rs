@@ -1,17 +1,81 @@
-//! The walk through all objects, for a rescue. A bucket is a directory, and so is each part of a key before a slash.
+//! The objects of a snapshot, without a leader: a walk through all for a rescue, and the lookup of one path.
+//!
+//! A bucket is a directory, and so is each part of a key before a slash.
 
 use crate::rows::{Columns, Cursor, ObjectRow, Table, read_record};
 use crate::uploads::{extents_from, parts_after};
 use s3_protocol::{Bucket, BucketId, Details, LockMode, Object, PARTS_MAX, Part, Placement};
 use volume::extract::{Claim, Content, ExtractError, Extractor, Metadata, PAGE_ROWS, Piece, Sink};
-use volume::{Database, Result, WallTime, params};
+use volume::lookup::{DirectoryEntry, ENTRIES_MAX, Found};
+use volume::{Database, Device, Result, WallTime, params};
 
 pub const EXTRACTOR: Extractor = Extractor { contents: &crate::CONTENTS, walk };
 
 const NS_PER_MS: i64 = 1_000_000;
 
+fn buckets(db: &Database) -> Result<Vec<Bucket>> {
+    db.query_all("SELECT record FROM buckets", [], |row| read_record(row, 0))
+}
+
+/// A `volume::lookup::LookUp` of `BUCKET/KEY`. It finds current versions. A key that ends with a slash means a folder.
+pub fn look_up(device: Box<dyn Device>, path: &[u8], from: u64) -> Result<Found> {
+    let db = Database::open_snapshot(device, &crate::CONTENTS)?;
+    let Ok(path) = str::from_utf8(path) else { return Ok(Found::Nothing) };
+    let path = path.trim_start_matches('/');
+    let (name, key) = path.split_once('/').unwrap_or((path, ""));
+
+    let mut buckets = buckets(&db)?;
+    if name.is_empty() {
+        buckets.sort_by(|one, other| one.name.cmp(&other.name));
+        return Ok(Found::Directory(buckets.iter().map(|bucket| folder(&bucket.name)).collect()));
+    }
+    let Some(bucket) = buckets.iter().find(|bucket| bucket.name == name) else { return Ok(Found::Nothing) };
+
+    let is_folder = key.is_empty() || key.ends_with('/');
+    let object = first_from(&db, bucket.id, key.as_bytes())?.filter(|object| object.entry.key == key);
+    if let Some(object) = object.filter(|_| !is_folder) {
+        return with_content(&db, &object, |content| Found::of(&db, content, from))?;
+    }
+
+    let prefix = if is_folder { key.to_owned() } else { format!("{key}/") };
+    let entries = list(&db, bucket.id, &prefix)?;
+    Ok(if entries.is_empty() && !key.is_empty() { Found::Nothing } else { Found::Directory(entries) })
+}
+
+fn folder(name: &str) -> DirectoryEntry {
+    DirectoryEntry { name: name.into(), size: None, modified_ms: None }
+}
+
+/// The first current object whose key is not less than this one.
+fn first_from(db: &Database, bucket: BucketId, key: &[u8]) -> Result<Option<Object>> {
+    let sql = "SELECT * FROM objects WHERE bucket = ? AND key >= ? ORDER BY key LIMIT 1";
+    let row =
+        db.query_row(sql, params![bucket.0, key], |row| ObjectRow::read(row, Table::Objects, Columns::All))?;
+    Ok(row.map(|row| row.object))
+}
+
+/// The objects and the folders in a folder. It seeks past each of those folders, however many objects that has.
+fn list(db: &Database, bucket: BucketId, prefix: &str) -> Result<Vec<DirectoryEntry>> {
+    let mut entries = Vec::new();
+    let mut next = prefix.as_bytes().to_vec();
+    while entries.len() <= ENTRIES_MAX {
+        let Some(Object { entry, .. }) = first_from(db, bucket, &next)? else { break };
+        let Some(rest) = entry.key.strip_prefix(prefix) else { break };
+
+        if let Some((name, _)) = rest.split_once('/') {
+            entries.push(folder(name));
+            next = Cursor::past(&format!("{prefix}{name}/")).key;
+        } else {
+            let modified_ms = Some(entry.modified_ms);
+            entries.push(DirectoryEntry { name: rest.into(), size: Some(entry.size), modified_ms });
+            next = [entry.key.as_bytes(), &[0]].concat();
+        }
+    }
+    Ok(entries)
+}
+
 fn walk(db: &Database, sink: &mut dyn Sink) -> Result<(), ExtractError> {
-    for bucket in db.query_all("SELECT record FROM buckets", [], |row| read_record::<Bucket>(row, 0))? {
+    for bucket in buckets(db)? {
         sink.enter(bucket.name.as_bytes())?;
         show_objects(db, sink, bucket.id)?;
 
@@ -107,13 +171,18 @@ fn show(
     claim: Claim,
     object: &Object,
 ) -> Result<(), ExtractError> {
+    with_content(db, object, |content| sink.file(name.as_bytes(), claim, &metadata(object), content))?
+}
+
+/// Shows what an object consists of.
+fn with_content<T>(db: &Database, object: &Object, show: impl FnOnce(&Content<'_>) -> T) -> Result<T> {
     let size = object.entry.size;
     let pieces = |from: u64| Ok(Vec::from_iter(piece_at(db, object, from)?));
     let content = match object.details.header(Details::SEALED_KEY) {
         Some(sealed_key) => Content::Encrypted { size, sealed_key, parts: encrypted_parts(db, object)? },
         None => Content::Regular { size, pieces: &pieces },
     };
-    sink.file(name.as_bytes(), claim, &metadata(object), &content)
+    Ok(show(&content))
 }
 
 /// An object without parts, as the part with the number 0.

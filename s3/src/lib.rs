@@ -37,7 +37,7 @@ mod uploads;
 
 pub use check::{STORE, check, check_with_policies};
 pub use encryption::{read_store_keys, store_keys_on};
-pub use extract::EXTRACTOR;
+pub use extract::{EXTRACTOR, look_up};
 pub use leader::{Leader, Request, StoreStats, StoreVolume};
 pub use planted::Bug;
 pub use repair::{REPAIR_RULES, repair, survey};

@@ -27,6 +27,7 @@ mod growth;
 mod identity;
 mod inputs;
 mod leader;
+pub mod lookup;
 pub mod lost;
 #[cfg(test)]
 mod memory_image;

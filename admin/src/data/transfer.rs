@@ -6,7 +6,7 @@ mod read;
 
 pub use export::{Sink, export};
 pub use meta::problems::LostRange;
-pub use read::OnLost;
+pub use read::{OnLost, read_range};
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};

@@ -1,4 +1,4 @@
-//! Opens the database of a store directly, so that the store need not run.
+//! Opens the database of a volume directly, so that the volume need not run.
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -11,6 +11,8 @@ use volume_client::{ClientConfig, VolumeReader};
 
 /// A database that has not given its buckets and keys after this time counts as unreadable.
 pub(crate) const OPENING_LIMIT: Duration = Duration::from_secs(10);
+/// The lookup of one path fails after this time.
+pub const LOOKUP_LIMIT: Duration = Duration::from_secs(300);
 /// A pass over the objects of a store fails after this time.
 pub(crate) const SCAN_LIMIT: Duration = Duration::from_secs(3600);
 
@@ -33,7 +35,7 @@ pub(crate) fn failed(what: impl Into<String>, error: &volume_client::Error) -> E
 }
 
 /// `spec` is `IMAGE[@SNAPSHOT]`.
-pub(crate) fn read<T>(
+pub fn read<T>(
     cluster: &Cluster,
     spec: &str,
     limit: Duration,

@@ -21,6 +21,7 @@ pub mod quota;
 pub mod repair;
 mod repair_space;
 mod revocation;
+pub mod snapshot_files;
 mod store;
 
 use admin::operations::Definition;

@@ -26,6 +26,13 @@ pub use volume::Findings;
 pub use volume::lost::{Damaged, Probe};
 pub use volume_client::{ChangeLog, ClientConfig, Error, TaskId};
 
+/// What it takes to read one file of a snapshot.
+pub mod lookup {
+    pub use files::look_up;
+    pub use volume::extract::Piece;
+    pub use volume::lookup::{DirectoryEntry, ENTRIES_MAX, FileMap, Found, LookUp};
+}
+
 /// What the repair of a file system takes.
 pub mod repair {
     pub use files::REPAIR_RULES;

@@ -1,9 +1,8 @@
 //! Copies a rescued file's data, and finds what is lost of it.
 
 use super::devices::Source;
-use super::keys::Keys;
 use engine_rescue::BlockState;
-use s3_crypto::{DataKey, PackageSpan};
+use s3_crypto::{DataKey, KeyRing, PackageSpan};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use volume::Range;
@@ -18,7 +17,7 @@ const LOST_RANGES_MAX: usize = 10_000;
 pub struct Data<'a> {
     pub source: &'a Source,
     pub losses: Losses,
-    pub keys: Keys,
+    pub keys: KeyRing,
 }
 
 /// A file that is being filled, and its lost ranges so far.

@@ -3,7 +3,6 @@
 use super::data::Data;
 use super::devices::{Scratch, Source};
 use super::disks::{LockedDisks, refused};
-use super::keys::Keys;
 use super::target::{Location, OWN_DIRECTORY, Target};
 use super::tree::{MANIFEST, TreeOutcome, TreeWriter};
 use crate::Error;
@@ -11,7 +10,7 @@ use engine_rescue::OpenImage;
 use placement::files::{DATA_AT, Kind, VOLUME_BYTES};
 use placement::losses::LEDGER_AT;
 use rustix::time::{ClockId, clock_gettime};
-use s3_crypto::MasterKeys;
+use s3_crypto::{KeyRing, MasterKeys};
 use s3_protocol::KeySelection;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -100,7 +99,7 @@ fn write_tree(
         ));
     }
 
-    let data = Data { source, losses: Losses::load(&db)?, keys: Keys { given: master_keys, store_keys } };
+    let data = Data { source, losses: Losses::load(&db)?, keys: KeyRing { given: master_keys, store_keys } };
     let mut writer = TreeWriter::new(target, data, outcome)?;
     walk(&db, &mut writer)?;
     Ok(writer.finish()?)

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod data_key;
+mod key_ring;
 mod master;
 mod packages;
 #[cfg(test)]
@@ -15,6 +16,7 @@ mod secret;
 mod store_key;
 
 pub use data_key::{CustomerKey, DataKey, KeyWrapper, SealedBy};
+pub use key_ring::KeyRing;
 pub use master::{MasterKey, MasterKeyError, MasterKeyFile, MasterKeys};
 pub use packages::{PackageSealer, PackageSpan};
 pub use store_key::StoreKey;

@@ -19,7 +19,7 @@ pub use blocking::BlockingClient;
 pub use gateway::{Gateway, StoreProtocol};
 pub use keys::KeyError;
 pub use reader::{ObjectChunk, ObjectReader};
-pub use s3::{REPAIR_RULES, STORE, store_keys_on};
+pub use s3::{REPAIR_RULES, STORE, look_up, store_keys_on};
 pub use store::Store;
 pub use volume_client::{ClientConfig, VolumeReader};
 pub use writer::ObjectWriter;

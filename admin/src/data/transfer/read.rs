@@ -1,7 +1,8 @@
 //! Many reads in flight, delivered in order. A read that meets a lost block can be split until only such blocks fail.
 
-use super::{CHUNK_BYTES, Pipeline, write_failed};
+use super::{CHUNK_BYTES, Pipeline, TransferOptions, write_failed};
 use crate::Error;
+use crate::cluster::{Cluster, OpenImage};
 use crate::context::ProgressEvent;
 use client::{Op, SubmitError};
 use collections::SortedMap;
@@ -100,6 +101,27 @@ impl ReorderWindow {
         }
         Some(first.remove_entry())
     }
+}
+
+/// Reads any bytes of an image, and passes them to `write` in order. A lost block is an error.
+pub fn read_range(
+    cluster: &mut Cluster,
+    image: OpenImage,
+    wanted: Range<u64>,
+    pace: TransferOptions<'_>,
+    mut write: impl FnMut(&[u8]) -> std::io::Result<()>,
+) -> Result<(), Error> {
+    let start = wanted.start - wanted.start % BLOCK_BYTES as u64;
+    let end = wanted.end.next_multiple_of(BLOCK_BYTES as u64);
+    let chunks =
+        (start..end).step_by(CHUNK_BYTES as usize).map(|offset| offset..end.min(offset + CHUNK_BYTES));
+
+    Pipeline::new(cluster, image, "read", pace).run(|pipeline| {
+        pipeline.read_in_order(chunks, &mut OnLost::Fail, |offset, bytes| {
+            let index_of = |address: u64| (address.saturating_sub(offset) as usize).min(bytes.len());
+            write(&bytes[index_of(wanted.start)..index_of(wanted.end)])
+        })
+    })
 }
 
 impl Pipeline<'_> {

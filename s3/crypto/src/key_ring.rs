@@ -1,16 +1,16 @@
-//! The keys with which a rescue opens encrypted objects.
+//! The keys with which a command opens encrypted objects without their store's leader.
 
-use s3_crypto::{DataKey, Error, KeyWrapper, MasterKeys, SealedBy, StoreKey};
+use crate::{DataKey, Error, KeyWrapper, MasterKeys, SealedBy, StoreKey};
 use s3_protocol::SealedStoreKey;
 
 #[derive(Default)]
-pub struct Keys {
+pub struct KeyRing {
     /// Each is also tried as a client's key.
     pub given: MasterKeys,
     pub store_keys: Vec<SealedStoreKey>,
 }
 
-impl Keys {
+impl KeyRing {
     /// Opens an object's key, or says why that cannot be done.
     pub fn open(&self, sealed: &[u8]) -> Result<DataKey, String> {
         let SealedBy::Store(id) = SealedBy::of(sealed).map_err(|why| why.to_string())? else {
