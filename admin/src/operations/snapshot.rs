@@ -379,6 +379,9 @@ impl Operation for RollBack {
         let spec = &self.snapshot;
         let (image, snapshot) = cluster.snapshot(spec)?;
         cluster.check_right(Edit::Nothing { image: image.id })?;
+        if image.standby {
+            return Err(Error::Plan(meta::txn::snapshots::LayerError::Standby(image.name).into()));
+        }
 
         let effect = format!(
             "it becomes what it was at {}; data that no snapshot has is destroyed",

@@ -32,7 +32,7 @@ import {
 import { createAction, poolFirst, poolNames } from "./pools.js";
 import { isTenant, owns } from "./rights.js";
 import { href, param } from "./route.js";
-import { commonFacts, parentLink, snapshotCard } from "./snapshots.js";
+import { commonFacts, parentLink, snapshotCard, standbyNotice } from "./snapshots.js";
 import { filter, listing, table } from "./table.js";
 
 /** @typedef {Item<"images">} Image */
@@ -180,14 +180,18 @@ export function imageView() {
     [
       "I/O limits",
       describeLimits(found.limits) || muted("none"),
-      !isTenant() && rowAction("image/set", "Edit", "limits", editLimits),
+      !isTenant() && !found.standby && rowAction("image/set", "Edit", "limits", editLimits),
     ],
     ...commonFacts(name, found),
   ];
-  const buttons = [action("image/resize", "Resize", () => resize(name, found.disk_bytes)), removalAction(name, found.state)];
+  const buttons = [
+    !found.standby && action("image/resize", "Resize", () => resize(name, found.disk_bytes)),
+    removalAction(name, found.state),
+  ];
 
   return [
     heading(name, null, owns(found.pool_name, name) && buttons),
+    found.standby && standbyNotice(),
     h(
       "div.columns",
       {},
@@ -204,7 +208,7 @@ export function imageView() {
       ),
     ),
     snapshotCard(name, found),
-    card("Attach it", null, attachLines(name)),
+    !found.standby && card("Attach it", null, attachLines(name)),
   ];
 }
 

@@ -10,12 +10,12 @@ import { h } from "./dom.js";
 import { countLimit, nameField, orZero, poolField } from "./fields.js";
 import { bytes, count, counted, exactDuration, moment } from "./format.js";
 import { live } from "./live.js";
-import { action, ago, card, empty, icon, imageLink, labels, loaded, muted, rowAction, tag } from "./parts.js";
+import { action, ago, card, empty, icon, imageLink, labels, loaded, muted, notice, rowAction, tag } from "./parts.js";
 import { poolsFor } from "./pools.js";
 import { isOffered, kindOf, owns, shortName } from "./rights.js";
 
 /** @typedef {Answer<"image/family">} Family */
-/** @typedef {Pick<Item<"images">, "pool_name" | "parent" | "schedule" | "created_ms" | "labels"> & {state: string}} Subject */
+/** @typedef {Pick<Item<"images">, "pool_name" | "parent" | "schedule" | "created_ms" | "labels"> & {state: string, standby?: boolean}} Subject */
 
 /** Of snapshots and of clones, this many are shown until the reader asks for all. */
 const BRANCHES_MAX = 12;
@@ -127,7 +127,7 @@ export const commonFacts = (image, subject) => [
   [
     "Schedule",
     describeSchedule(subject.schedule),
-    mayManage(image, subject) && rowAction("snap/schedule", "Edit", "schedule", () => setSchedule(image, subject.schedule)),
+    mayChange(image, subject) && rowAction("snap/schedule", "Edit", "schedule", () => setSchedule(image, subject.schedule)),
   ],
   ["Created", moment(subject.created_ms)],
   ["Labels", Object.keys(subject.labels).length > 0 && labels(subject.labels)],
@@ -136,16 +136,27 @@ export const commonFacts = (image, subject) => [
 /** Any key may call `snap/schedule` to read a schedule, so another operation decides. @param {string} image @param {Subject} subject */
 const mayManage = (image, subject) => owns(subject.pool_name, image) && isOffered("snap/rollback");
 
+/** A disk says so by a field, and a volume by its state. @param {Subject} subject */
+export const isStandby = ({ state, standby }) => Boolean(standby) || state === "standby";
+
+/** Only its backup job changes a standby. @param {string} image @param {Subject} subject */
+const mayChange = (image, subject) => mayManage(image, subject) && !isStandby(subject);
+
+export const standbyNotice = () =>
+  notice(
+    "idle",
+    "It is a standby, which only its backup job changes. Clone a snapshot to use its data. A promotion makes it writable.",
+  );
+
 /** @param {string} image @param {Subject} subject @param {string} snapshot */
 function snapshotActions(image, subject, snapshot) {
   const pools = poolsFor(kindOf(image));
   const mustStop = kindOf(image) !== "" && subject.state !== "stopped";
   return [
     pools.length > 0 && rowAction("image/clone", "Clone", snapshot, () => clone(snapshot, pools, subject.pool_name)),
-    mayManage(image, subject) && [
+    mayChange(image, subject) &&
       rowAction("snap/rollback", "Roll back", `to ${snapshot}`, () => (mustStop ? stopAndRollBack : rollBack)(image, snapshot)),
-      rowAction("snap/rm", "Remove", snapshot, () => removeSnapshot(snapshot)),
-    ],
+    mayManage(image, subject) && rowAction("snap/rm", "Remove", snapshot, () => removeSnapshot(snapshot)),
   ];
 }
 
@@ -207,7 +218,7 @@ function tree(family, current, subject) {
 export const snapshotCard = (image, subject) =>
   card(
     "Snapshots and clones",
-    mayManage(image, subject) && action("snap/create", "Take snapshot", () => takeSnapshot(image)),
+    mayChange(image, subject) && action("snap/create", "Take snapshot", () => takeSnapshot(image)),
     loaded(live("image/family", { name: image }), (root) =>
       root.snapshots.length > 0
         ? h("ul.tree", {}, tree(root, image, subject))

@@ -27,7 +27,7 @@ import {
 import { createAction, poolFirst } from "./pools.js";
 import { owns, seesContents } from "./rights.js";
 import { go, param } from "./route.js";
-import { snapshotCard } from "./snapshots.js";
+import { isStandby, snapshotCard } from "./snapshots.js";
 import { listing, table } from "./table.js";
 import { unserved, volumeFacts, volumeHeading, volumeLink, volumeState } from "./volumes.js";
 
@@ -154,7 +154,7 @@ export function storeView() {
   if (!store) return absent(name || "Store", source, "There is no such store");
 
   const image = `s3/${name}`;
-  const isOwn = owns(store.pool_name, image);
+  const isOwn = owns(store.pool_name, image) && !isStandby(store);
   const about = facts([
     ["State", volumeState(store)],
     [
@@ -182,11 +182,12 @@ export function storeView() {
         null,
         loaded(source, () => about),
       ),
-      card(
-        "Connect to it",
-        null,
-        loaded(source, () => connectLines(store)),
-      ),
+      !isStandby(store) &&
+        card(
+          "Connect to it",
+          null,
+          loaded(source, () => connectLines(store)),
+        ),
     ),
     seesContents() && [
       card("Access keys", addKey, unserved(store) || accessKeyTable(name, isOwn)),

@@ -6,7 +6,7 @@ import { removalAction, startVolume, stopVolume } from "./actions.js";
 import { h } from "./dom.js";
 import { action, badge, empty, heading, imageLink, muted, notice, prose } from "./parts.js";
 import { owns, shortName } from "./rights.js";
-import { commonFacts } from "./snapshots.js";
+import { commonFacts, isStandby, standbyNotice } from "./snapshots.js";
 
 /** @typedef {Item<"file-systems"> | Item<"stores">} Volume */
 
@@ -32,11 +32,13 @@ export const volumeLink = (image) => imageLink(image, shortName(image));
 export function volumeHeading(image, volume) {
   const isStopped = volume.state === "stopped";
   const buttons = [
-    isStopped ? action("fs/start", "Start", () => startVolume(image)) : action("fs/stop", "Stop", () => stopVolume(image)),
+    !isStandby(volume) &&
+      (isStopped ? action("fs/start", "Start", () => startVolume(image)) : action("fs/stop", "Stop", () => stopVolume(image))),
     removalAction(image, volume.state),
   ];
   return [
     heading(volume.name, null, owns(volume.pool_name, image) && buttons),
+    isStandby(volume) && standbyNotice(),
     isStopped && notice("warning", "It is stopped. Clients cannot use it until it is started."),
   ];
 }

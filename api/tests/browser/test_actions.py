@@ -39,6 +39,22 @@ def test_an_image_from_its_creation_to_the_trash_and_back(page, cluster):
     assert info("twin")["state"] == "ready"
 
 
+def test_a_standby_offers_only_what_it_allows(page, cluster):
+    cluster.call("image create -p ssd -s 1M spare")
+    cluster.call("snap create spare@one")
+    cluster.call("backup demote --yes --image spare")
+
+    visit(page, "image", name="spare")
+    expect(page.get_by_text("It is a standby")).to_be_visible()
+    expect(button(page, "Clone spare@one")).to_be_visible()
+    for label in ["Resize", "Take snapshot", "Roll back to spare@one", "Edit schedule", "Edit limits"]:
+        expect(button(page, label)).to_have_count(0)
+    expect(page.get_by_role("region", name="Attach it")).to_have_count(0)
+
+    cluster.call("backup promote --yes --force --image spare")
+    expect(button(page, "Resize")).to_be_visible()
+
+
 @pytest.mark.nightly
 def test_limits_a_schedule_and_a_restore_under_another_name(page, cluster):
     name = f"limited{MARKUP}"
