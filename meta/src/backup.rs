@@ -17,7 +17,7 @@ mod schedule;
 pub use coverage::{BackupSummary, CoverageScan, JobState, Side};
 pub use schedule::{Cadence, SCHEDULES_MAX, Schedule, Timetable, fits, is_drill, is_excluded};
 
-use crate::s3_endpoint::EndpointSettings;
+use crate::s3_endpoint::{Addresses, EndpointSettings};
 use collections::SortedMap;
 use placement::layers::key_of;
 use schemars::JsonSchema;
@@ -334,6 +334,15 @@ pub struct Replica {
     /// source can prune them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub schedules: Vec<String>,
+    /// The name of its pool at the site that it was last pulled from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// The same for its names pool.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub names_pool: Option<String>,
+    /// The addresses that its promotion had to leave out, because other stores have them here. The other site gets them back.
+    #[serde(skip_serializing_if = "Addresses::is_empty")]
+    pub displaced: Addresses,
 }
 
 impl Replica {

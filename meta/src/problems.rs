@@ -37,6 +37,7 @@ mod work;
 
 pub use crate::names::name_of;
 pub use access::{SecretChangeWait, left_out_of_secret};
+pub use backup_jobs::missing_master_keys;
 pub use compat::{ClusterProblem, ImageProblem};
 pub use damage::{awaits_shards, bad_data_digest, may_heal};
 pub use disks::{MergeSource, merge_sources};

@@ -35,6 +35,26 @@ pub struct EndpointSettings {
     pub tenant_ports: TenantPorts,
 }
 
+/// Some of the addresses at which a store answers.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Addresses {
+    pub port: Option<u16>,
+    pub domains: Vec<String>,
+}
+
+impl Addresses {
+    pub fn is_empty(&self) -> bool {
+        self.port.is_none() && self.domains.is_empty()
+    }
+
+    /// Each address in words, such as `port 9000`.
+    pub fn describe(&self) -> Vec<String> {
+        let port = self.port.map(|port| format!("port {port}"));
+        port.into_iter().chain(self.domains.iter().map(|domain| format!("domain {domain}"))).collect()
+    }
+}
+
 /// The scheme and port of a proxy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ProxyAddress {

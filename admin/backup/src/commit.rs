@@ -3,13 +3,15 @@
 use crate::site::Entry;
 use admin::Error;
 use admin::cluster::Cluster;
-use meta::txn::backup::{BackupRefusal, Batch, standby};
+use collections::SortedSet;
+use meta::txn::backup::{BackupRefusal, Batch, standby, user_snapshots};
 use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys, store_addresses};
 use placement::files::Kind;
 use placement::key;
-use wire::ImageId;
+use placement::layers::UserSnapshot;
 use wire::control::MetaRequest;
+use wire::{ImageId, Layer};
 
 /// Plans and commits the step of each item, which is atomic. Returns the results in the order of the items.
 ///
@@ -73,6 +75,44 @@ pub(crate) fn commit_with_names(
         reads
     };
     commit_each(cluster, items, reads, |keys, (entry, name)| Ok(((), plan(keys, entry.id(), name)?)))
+}
+
+/// The copy of a user's snapshot, and what it is to become.
+pub(crate) struct HandOver {
+    pub image: ImageId,
+    pub layer: Layer,
+    pub record: UserSnapshot,
+}
+
+/// Makes copies their users' own snapshots again. Returns a warning for each that does not get its name or its protection.
+pub(crate) fn hand_over_snapshots(cluster: &mut Cluster, steps: &[HandOver]) -> Result<Vec<String>, Error> {
+    // Two snapshots may have had one name at different times. The steps of one transaction would both take it.
+    let mut names = SortedSet::new();
+    let (first, rivals): (Vec<&HandOver>, Vec<&HandOver>) =
+        steps.iter().partition(|step| names.insert((step.image, &step.record.name)));
+    let reads = |some: &[&HandOver]| {
+        some.iter()
+            .flat_map(|step| user_snapshots::reads_hand_over(step.image, step.layer, &step.record))
+            .collect()
+    };
+
+    let mut warnings = Vec::new();
+    for steps in [first, rivals] {
+        let results = commit_each(cluster, &steps, reads, |keys, step| {
+            user_snapshots::hand_over(keys, step.image, step.layer, &step.record)
+        })?;
+
+        for (step, result) in steps.iter().zip(results) {
+            let why = match result {
+                Ok(true) => continue,
+                Ok(false) => "another snapshot has that name".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            let image = cluster.image_by_id(step.image)?.name;
+            warnings.push(format!("snapshot {image}@{} keeps the name of its copy: {why}", step.record.name));
+        }
+    }
+    Ok(warnings)
 }
 
 /// Waits until all nodes act on the last snapshots and rollbacks of these images, whichever process has made them.

@@ -5,22 +5,26 @@
 //! - [`operations`] has the commands. [`run`] is one run of a job, and [`promotion`] finishes a promotion: services call both, too.
 //! - `site` lists a cluster's images, `source` connects to a job's source, and `accounts` follows its keys. Between runs a
 //!   service calls [`watch`].
-//! - `points` chooses among an image's backups, `retention` says which of them stay, and `commit` packs the transactions of many images.
+//! - `request` finds the copies that a person asks for, `points` chooses among their backups, and `retention` says which of those stay.
+//! - [`get`] reads one file from a point, `takeover` foresees what would not work, and `commit` packs the transactions of many images.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod accounts;
 mod commit;
+pub mod get;
 pub mod listing;
 pub mod operations;
 mod points;
 pub mod promotion;
+mod request;
 mod retention;
 pub mod run;
 mod scans;
 mod site;
 mod source;
+mod takeover;
 pub mod watch;
 
 use admin::operations::Definition;

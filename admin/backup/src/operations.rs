@@ -13,11 +13,13 @@ use admin::Error;
 use admin::audit::Since;
 use admin::cluster::{Cluster, Contact};
 use admin::operations::fields::SecretText;
-use admin::operations::{Definition, Fields};
+use admin::operations::{Definition, Fields, Outcome};
 use admin::units::Expiry;
 use drystone::KeySource;
 use meta::txn::{counted, some_of};
-use serde::{Deserialize, Deserializer};
+use placement::layers::Snapshot;
+use schemars::{JsonSchema, Schema};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::path::Path;
 use wire::access::Key;
 
@@ -31,6 +33,60 @@ pub(crate) const OPERATIONS: &[Definition] = &[
     Definition::of::<demote::Demote>("backup/demote"),
     Definition::of::<drill::Drill>("backup/drill"),
 ];
+
+/// What a restore or a drill has made of the backups.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline, transform = extend_done)]
+pub struct Recovered {
+    /// What was done, in a sentence.
+    pub done: String,
+    /// The images that were made or overwritten.
+    pub images: Vec<RecoveredImage>,
+    /// What was left out, and what would not work.
+    pub warnings: Vec<String>,
+}
+
+/// Declares a reply to be a `Done` with further fields. Generated clients know the replies of both routes by that type.
+fn extend_done(schema: &mut Schema) {
+    schema.remove("type");
+    schema.insert("$ref".to_owned(), "#/components/schemas/Done".into());
+}
+
+/// An image that has the contents of a point.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "BackupRecoveredImage")]
+pub struct RecoveredImage {
+    /// The image's name.
+    pub image: String,
+    /// The name of its pool.
+    pub pool: String,
+    /// The name of the point's snapshot.
+    pub point: String,
+    /// The point's time, in milliseconds since 1970.
+    pub point_ms: u64,
+    /// The snapshots of users that the image has got with the point.
+    pub snapshots: Vec<String>,
+}
+
+impl Recovered {
+    fn outcome(done: String, images: Vec<RecoveredImage>, warnings: Vec<String>) -> Outcome<Self> {
+        let notes = warning_notes(&warnings);
+        Outcome { text: done.clone(), reply: Self { done, images, warnings }, notes }
+    }
+}
+
+impl RecoveredImage {
+    /// An image without snapshots.
+    fn new(image: &str, pool: &str, point: &Snapshot) -> Self {
+        Self {
+            image: image.to_owned(),
+            pool: pool.to_owned(),
+            point: point.name.clone(),
+            point_ms: point.created_ms,
+            snapshots: Vec::new(),
+        }
+    }
+}
 
 fn from_key_flag(fields: &Fields) -> Option<(&str, &str)> {
     fields.get("from_key")?.is_string().then_some(("from-key-file", "FILE"))
@@ -59,7 +115,7 @@ fn contact_of(addresses: &str, key: Option<Key>) -> Result<Contact, Error> {
 }
 
 /// Parses the value of `--at`: a date, or how long ago. A day without a time means its end, so that its own points count.
-fn parse_time(text: &str) -> Result<Since, String> {
+pub(crate) fn parse_time(text: &str) -> Result<Since, String> {
     match Expiry::of_data(text)? {
         Expiry::At(ms) => Ok(Since::At(ms)),
         Expiry::After(seconds) => Ok(Since::Ago(seconds)),
@@ -73,7 +129,7 @@ fn deserialize_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option
 }
 
 /// The time of `--at` by the cluster's clock, in milliseconds since 1970.
-fn time_of(cluster: &mut Cluster, at: Option<Since>) -> Result<Option<u64>, Error> {
+pub(crate) fn time_of(cluster: &mut Cluster, at: Option<Since>) -> Result<Option<u64>, Error> {
     let Some(at) = at else { return Ok(None) };
     Ok(Some(at.at_ms(cluster.clock()?.date_ms)))
 }

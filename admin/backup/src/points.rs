@@ -11,14 +11,18 @@ use meta::txn::{counted, format_seconds, some_of};
 use placement::files::Kind;
 use placement::layers::Snapshot;
 
+/// Times are shown and typed in whole seconds.
+pub(crate) fn is_at_or_before(point: &Snapshot, at_ms: u64) -> bool {
+    point.created_ms / 1000 <= at_ms / 1000
+}
+
 /// The point of each member, whose points come the oldest first. Without `at_ms` that is its last one.
 ///
 /// A member may have a point that the others have lost to pruning. So with `at_ms`, the last one up to then that all have comes first.
 fn choose<'a>(members: &[Vec<&'a Snapshot>], at_ms: Option<u64>) -> Vec<Option<&'a Snapshot>> {
     let Some(at_ms) = at_ms else { return members.iter().map(|points| points.last().copied()).collect() };
 
-    // Times are shown and typed in whole seconds.
-    let is_early = |point: &&Snapshot| point.created_ms / 1000 <= at_ms / 1000;
+    let is_early = |point: &&Snapshot| is_at_or_before(point, at_ms);
     let early: Vec<Vec<&Snapshot>> =
         members.iter().map(|points| points.iter().copied().filter(is_early).collect()).collect();
     let is_shared = |ms: &u64| {
@@ -72,7 +76,8 @@ impl<'a> Choice<'a> {
             let snapshots = Snapshots::read(cluster, &images)?;
             for group in some {
                 let members = Vec::from_iter(group.iter().map(|entry| points_in(snapshots.of(entry.id()))));
-                choice.add(group, choose(&members, at_ms), at_ms.is_some());
+                let may_be_mixed = at_ms.is_some() || group.iter().any(|entry| entry.is_retired());
+                choice.add(group, choose(&members, at_ms), may_be_mixed);
             }
         }
         Ok(choice)
@@ -117,6 +122,14 @@ impl<'a> Choice<'a> {
             warnings.push(format!(
                 "these have no such point, and are left out: {}",
                 some_of(&self.without_point)
+            ));
+        }
+        let excluded = self.all().map(|chosen| chosen.entry).filter(|entry| entry.replica.excluded);
+        let excluded = Vec::from_iter(excluded.map(Entry::name));
+        if !excluded.is_empty() {
+            warnings.push(format!(
+                "the job no longer backs these up, so their points may be old: {}",
+                some_of(&excluded)
             ));
         }
         if !self.mixed.is_empty() {

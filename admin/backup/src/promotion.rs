@@ -1,9 +1,12 @@
 //! Finishes the promotion that is on record. The command does, and a service if the command dies. Several may at once.
 
 use crate::accounts::{self, Activations};
-use crate::commit::{commit_each, commit_to_images, commit_with_names, settle_images};
+use crate::commit::{
+    HandOver, commit_each, commit_to_images, commit_with_names, hand_over_snapshots, settle_images,
+};
 use crate::points::{Choice, Chosen};
-use crate::site::{Entry, Site};
+use crate::site::{Entry, Site, Snapshots};
+use crate::takeover;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::present_access::{self, PlannedAccess};
@@ -11,7 +14,8 @@ use collections::SortedSet;
 use meta::backup::{JOBS, PROMOTION, Promotion};
 use meta::s3_endpoint::EndpointSettings;
 use meta::txn::backup::accounts::{self as rules, AccountState};
-use meta::txn::backup::{jobs, roles, standby};
+use meta::txn::backup::{jobs, roles, standby, user_snapshots};
+use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys, store_addresses};
 use placement::files::Kind;
 use placement::{Image, key};
@@ -76,8 +80,11 @@ pub(crate) fn accounts_for(
     choice: &Choice<'_>,
 ) -> Vec<String> {
     let Some(job) = &promotion.job else { return Vec::new() };
-    let pool_of = |entry: &Entry| site.pools.get(&entry.image.pool).map_or("", String::as_str);
-    let images = Vec::from_iter(choice.all().map(|chosen| (pool_of(chosen.entry), chosen.entry)));
+
+    // A key that names the original's pool is needed although it does not reach the copy yet.
+    let entries = choice.all().map(|chosen| chosen.entry);
+    let pools = entries.flat_map(|entry| [(site.pool_of(entry), entry), (site.source_pool_of(entry), entry)]);
+    let images = Vec::from_iter(pools);
 
     let mut names = Vec::new();
     for (name, account) in accounts::dormant(keys, job) {
@@ -115,7 +122,17 @@ pub fn finish(cluster: &mut Cluster) -> Result<PromotionReport, Error> {
             report.warnings.extend(adopt_s3_endpoint(cluster, &wanted)?);
         }
     }
-    open(cluster, &promotion, &prepared, &mut report)?;
+    return_snapshots(cluster, &prepared, &mut report)?;
+
+    // The steps of one transaction do not see each other, so two stores in it could both take one port.
+    let entries = Vec::from_iter(prepared.iter().map(|chosen| chosen.entry));
+    let displaced = takeover::displaced_addresses(cluster, &entries)?;
+    let (contested, others): (Vec<&Chosen<'_>>, Vec<&Chosen<'_>>) =
+        prepared.iter().partition(|chosen| displaced.contains_key(&chosen.entry.id()));
+    open(cluster, &promotion, &others, &mut report)?;
+    for store in contested {
+        open(cluster, &promotion, &[store], &mut report)?;
+    }
 
     cluster.apply("the promotion", &roles::reads(), |keys| roles::end_promotion(keys, promotion.id))?;
     Ok(report)
@@ -169,6 +186,35 @@ fn prepare<'a>(
     Ok(prepared)
 }
 
+/// Gives users the snapshots that the source still had at its last run, and those that it had at the chosen point.
+fn return_snapshots(
+    cluster: &mut Cluster,
+    prepared: &[&Chosen<'_>],
+    report: &mut PromotionReport,
+) -> Result<(), Error> {
+    for some in prepared.chunks(GROUP_MAX) {
+        let snapshots =
+            Snapshots::read(cluster, &Vec::from_iter(some.iter().map(|chosen| chosen.entry.id())))?;
+
+        let mut steps = Vec::new();
+        for Chosen { entry, point } in some {
+            for copy in snapshots.of(entry.id()) {
+                if let Some(record) = copy.of_user.as_deref()
+                    && (record.removed_ms.is_none() || user_snapshots::is_in_point(copy, point))
+                {
+                    steps.push(HandOver {
+                        image: entry.id(),
+                        layer: copy.lineage.layer,
+                        record: record.clone(),
+                    });
+                }
+            }
+        }
+        report.warnings.extend(hand_over_snapshots(cluster, &steps)?);
+    }
+    Ok(())
+}
+
 fn open(
     cluster: &mut Cluster,
     promotion: &Promotion,
@@ -188,9 +234,10 @@ fn open(
         let name = chosen.entry.name();
         match result {
             Ok(left_out) if left_out.is_empty() => {}
-            Ok(left_out) => report
-                .warnings
-                .push(format!("{name} lacks what other stores have here: {}", left_out.join(", "))),
+            Ok(left_out) => report.warnings.push(format!(
+                "{name} lacks what other stores have here: {}",
+                left_out.describe().join(", ")
+            )),
             Err(error) => {
                 report.failures.push(format!("{name}: {error}"));
                 continue;
@@ -214,20 +261,6 @@ pub(crate) fn adopt_s3_endpoint(
     cluster: &mut Cluster,
     wanted: &EndpointSettings,
 ) -> Result<Option<String>, Error> {
-    let reads = store_addresses::reads();
-    let present = store_addresses::settings(&cluster.keys(&reads)?)?;
-    if present == *wanted || *wanted == EndpointSettings::default() {
-        return Ok(None);
-    }
-    if present != EndpointSettings::default() {
-        return Ok(Some("the shared S3 endpoint differs from the source's, and stays as it is".to_owned()));
-    }
-
-    match cluster.apply("the S3 endpoint", &reads, |keys| store_addresses::set_endpoint(keys, wanted)) {
-        Ok(()) => Ok(None),
-        Err(Error::Plan(refusal)) => {
-            Ok(Some(format!("the source's shared S3 endpoint is left out: {refusal}")))
-        }
-        Err(error) => Err(error),
-    }
+    cluster
+        .change("the S3 endpoint", &store_addresses::reads(), |keys| takeover::adopt_endpoint(keys, wanted))
 }

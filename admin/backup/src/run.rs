@@ -10,6 +10,7 @@ mod prune;
 mod record;
 mod room;
 mod selection;
+mod snapshots;
 mod transfer;
 mod upkeep;
 

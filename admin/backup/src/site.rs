@@ -6,7 +6,7 @@ use admin::data::stream::replicate::source_identity;
 use collections::{SortedMap, SortedSet};
 use meta::backup::{GROUP_LABEL, Job, REPLICAS, ROLE_CHANGES, Replica, fits, is_drill, is_excluded};
 use meta::selection::{NUMBERS_MAX, of_numbers};
-use meta::txn::backup::standby;
+use meta::txn::backup::standby::{self, Original};
 use meta::txn::disks::LOSSES;
 use meta::txn::snapshots::LayerError;
 use meta::txn::{AdminError, Keys, last_word};
@@ -74,7 +74,7 @@ impl Entry {
         format!("`drystone trash move {force}{}`", last_word(self.name()))
     }
 
-    /// Whether its name fits one of these patterns, which are those of keys. No patterns mean all names.
+    /// Whether its name fits one of these patterns. No patterns mean all names.
     pub fn matches(&self, patterns: &[String]) -> bool {
         fits(patterns, self.name())
     }
@@ -145,8 +145,8 @@ impl Site {
         Ok(site)
     }
 
-    /// Images come in the order of their creation. An original that returns from the trash takes its identity back from the image
-    /// that was restored in its place.
+    /// Images come in the order of their creation. If two live ones claim an identity, as when an original returns from the trash
+    /// during its restore, the older one has it.
     fn add(&mut self, image: Image, options: ImageOptions, stored: Option<Replica>) {
         let is_taken = |replica: &Replica| self.find(&replica.identity).is_some_and(Entry::is_live);
         let replica =
@@ -198,6 +198,27 @@ impl Site {
         self.live().filter(|entry| !entry.image.standby && !entry.is_excluded_from(job))
     }
 
+    pub fn pool_of(&self, entry: &Entry) -> &str {
+        self.pools.get(&entry.image.pool).map_or("", String::as_str)
+    }
+
+    /// The pool of a copy's original. Until a run has recorded that, the copy's own is the best guess.
+    pub fn source_pool_of<'a>(&'a self, copy: &'a Entry) -> &'a str {
+        copy.replica.pool.as_deref().unwrap_or(self.pool_of(copy))
+    }
+
+    /// What the standby of one of this site's images follows.
+    pub fn original<'a>(&'a self, entry: &'a Entry) -> Original<'a> {
+        let name_of = |pool: PoolId| self.pools.get(&pool).map(String::as_str);
+        Original {
+            image: &entry.image,
+            options: &entry.options,
+            replica: &entry.replica,
+            pool: name_of(entry.image.pool),
+            names_pool: entry.image.names_pool.and_then(name_of),
+        }
+    }
+
     /// The group that an image's label names. Each tenant has groups of its own, so that none can hold up another's backups.
     pub fn group_of(&self, entry: &Entry) -> Option<String> {
         let label = entry.options.labels.get(GROUP_LABEL).filter(|label| !label.is_empty())?;
@@ -225,7 +246,12 @@ impl Snapshots {
     }
 
     pub fn of(&self, image: ImageId) -> &[Snapshot] {
-        self.0.get(&image).map_or(&[], Vec::as_slice)
+        self.get(image).unwrap_or_default()
+    }
+
+    /// `None` for an image that was not read.
+    pub fn get(&self, image: ImageId) -> Option<&[Snapshot]> {
+        self.0.get(&image).map(Vec::as_slice)
     }
 }
 

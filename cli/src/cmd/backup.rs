@@ -1,9 +1,12 @@
 //! `drystone backup`: jobs that pull another cluster's images, and the ways back from them.
 
+mod get;
+
 use super::{Global, Table, or_dash};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
+use admin_backup::get::GetFile;
 use admin_backup::listing::{self, ListedCopy, ListedJob};
 use admin_backup::operations::demote::Demote;
 use admin_backup::operations::drill::Drill;
@@ -55,11 +58,19 @@ If points would be removed, it first says how many.")]
 
 If the cluster that pulls is gone, run this at the source, with the name that `drystone backup ls` shows there.")]
     Rm(WithConsent<RemoveJob>),
-    /// Send backups to their source, or to a new cluster
+    /// Bring disks, machines or all images back to their source or to a new cluster, also removed ones
     #[command(after_help = "Examples:
+  drystone backup restore main vm1 --to 10.0.0.1 --to-key-file admin.key
+  drystone backup restore main --group shop --at 2d --overwrite --to 10.0.0.1 --to-key-file admin.key
   drystone backup restore main vm1 --at 2d --as vm1-old --to 10.0.0.1 --to-key-file admin.key
   drystone backup restore main --to 10.0.2.1 --to-key-file admin.key")]
     Restore(WithConsent<RestoreImages>),
+    /// Copy one file or object out of a backup, or list a directory in it
+    #[command(after_help = "Examples:
+  drystone backup get main fs/home anna --at 2031-04-01
+  drystone backup get main fs/home anna/report.odt --at 2031-04-01
+  drystone backup get main s3/main photos/2031/cat.jpg cat-old.jpg --at 3d")]
+    Get(GetFile),
     /// Make standbys writable, so that this site takes over
     #[command(after_help = "Examples:
   drystone backup promote main
@@ -74,7 +85,7 @@ Without --force the source must have demoted its images, and no write is lost.")
 
 Writes that the other site never gets stay in a protected snapshot. `drystone backup promote --force` takes a demotion back.")]
     Demote(WithConsent<Demote>),
-    /// Clone the last backups, to try them out while the job goes on
+    /// Clone the last backups to try them out, and say what would not work after a takeover
     #[command(after_help = "Example:
   drystone backup drill main --prefix drill-")]
     Drill(WithConsent<Drill>),
@@ -91,6 +102,7 @@ pub fn run(global: &Global, command: BackupCommand) -> Result<(), Error> {
         BackupCommand::Run(change) => global.change(cluster, change),
         BackupCommand::Rm(change) => global.change(cluster, change),
         BackupCommand::Restore(change) => global.change(cluster, change),
+        BackupCommand::Get(request) => get::run(global, cluster, &request),
         BackupCommand::Promote(change) => global.change(cluster, change),
         BackupCommand::Demote(change) => global.change(cluster, change),
         BackupCommand::Drill(change) => global.change(cluster, change),

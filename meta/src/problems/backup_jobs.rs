@@ -103,7 +103,7 @@ fn split(job: &str, images: &Excerpt, relation: &str) -> Option<Problem> {
 }
 
 /// The source's master keys that a service here lacks. Without any service that answers S3, all are missing.
-fn missing_master_keys(view: &View, job: &str, status: &JobStatus) -> Option<Problem> {
+pub fn missing_master_keys(view: &View, job: &str, status: &JobStatus) -> Option<Problem> {
     let gateways = Vec::from_iter(view.files.records.values().filter(|record| record.has_s3()));
     let is_everywhere = |id: &String| {
         !gateways.is_empty()

@@ -5,6 +5,7 @@
 //! | `jobs` | creating, changing and removing a job |
 //! | `pull` | all that a job may change at its source |
 //! | `standby` | what a job does to its copies |
+//! | `user_snapshots` | the copies of the snapshots that users have taken |
 //! | `roles` | demotion and promotion |
 //! | `accounts` | the dormant copies of keys, tenants and quotas |
 
@@ -13,6 +14,7 @@ pub mod jobs;
 pub mod pull;
 pub mod roles;
 pub mod standby;
+pub mod user_snapshots;
 
 use crate::backup::{JOBS_MAX, SCHEDULES_MAX};
 use collections::{SortedMap, SortedSet};

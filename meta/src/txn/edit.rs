@@ -202,7 +202,7 @@ pub enum Edit {
     FileSystem { image: ImageId, change: FsChange },
     /// Replaces the dormant settings of a copy.
     StoreSettings { image: ImageId, settings: Box<ImageSettings> },
-    /// Puts them into effect. Returns what `settings::apply` does.
+    /// Puts them into effect. Returns the addresses that were left out, in words.
     ApplySettings { image: ImageId, name: String },
     /// Asks a file system's leader to flush, if it takes such requests. Returns that leader's lease as an `Option`.
     RequestFlush { image: ImageId },
@@ -479,7 +479,8 @@ impl Edit {
             Self::ApplySettings { image, name } => {
                 // The name has decided whether the other stores were read.
                 files::check_same_kind(files::kind_of(keys, &image_of(keys, *image)?)?, name)?;
-                with_result(settings::apply(keys, *image)?)
+                let (left_out, request) = settings::apply(keys, *image)?;
+                with_result((left_out.describe(), request))
             }
             Self::Claim { image, owner, .. } => with_result(claim::take(keys, *image, *owner, now_ms)?),
             Self::ClaimStandby { image, owner, upstream } => {

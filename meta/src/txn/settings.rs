@@ -4,6 +4,7 @@
 use super::files::{FilesRefusal, FsChange, kind_of};
 use super::images::{self, change_options, options_of};
 use super::{AdminError, Keys, TxnBuilder, image_of, io_limits, require_ready, store_addresses};
+use crate::s3_endpoint::Addresses;
 use placement::files::{EXPORTS_MAX, FsOptions, Kind};
 use placement::layers::{ImageOptions, ImageSettings};
 use placement::{Image, key};
@@ -74,24 +75,23 @@ pub fn reads_apply(image: ImageId, is_store: bool) -> Vec<String> {
 }
 
 /// Puts an image's dormant settings into effect. What has been set on the copy itself takes precedence, and of two I/O limits the
-/// stricter one does. Returns the port and the domains that were left out because other stores have them.
-pub fn apply(keys: &Keys, id: ImageId) -> Result<(Vec<String>, MetaRequest), AdminError> {
+/// stricter one does. Returns the addresses that were left out because other stores have them.
+pub fn apply(keys: &Keys, id: ImageId) -> Result<(Addresses, MetaRequest), AdminError> {
     let image = image_of(keys, id)?;
     let image = if image.importing { image } else { require_ready(image)? };
     let present = options_of(keys, id)?;
     let mut txn = TxnBuilder::new(keys);
-    let Some(dormant) = present.dormant else { return Ok((Vec::new(), txn.finish())) };
+    let Some(dormant) = present.dormant else { return Ok((Addresses::default(), txn.finish())) };
 
     let mut fs = merge_volume_options(present.fs, dormant.fs.clone());
-    let mut left_out = Vec::new();
+    let mut left_out = Addresses::default();
     if Kind::of(&image.name) == Some(Kind::Store) {
         let wanted = fs.clone();
         store_addresses::drop_taken(keys, id, &mut fs)?;
         store_addresses::guard(keys, &mut txn)?;
 
-        left_out.extend(wanted.port.filter(|_| fs.port.is_none()).map(|port| format!("port {port}")));
-        let taken = wanted.domains.iter().filter(|domain| !fs.domains.contains(domain));
-        left_out.extend(taken.map(|domain| format!("domain {domain}")));
+        left_out.port = wanted.port.filter(|_| fs.port.is_none());
+        left_out.domains.extend(wanted.domains.into_iter().filter(|domain| !fs.domains.contains(domain)));
     }
 
     let (_, request) = change_options(keys, id, |options| {

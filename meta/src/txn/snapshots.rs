@@ -172,11 +172,16 @@ pub fn create_marked(
     Ok((snapshot, request))
 }
 
+pub(super) fn check_snapshot_name(name: &str) -> Result<(), LayerError> {
+    if name.len() > SNAPSHOT_NAME_BYTES_MAX || check_name(name).is_err() {
+        return Err(LayerError::Name(name.to_owned()));
+    }
+    Ok(())
+}
+
 /// The key of a name that a snapshot may get.
 fn free_name_key(keys: &Keys, image: &Image, name: &str) -> Result<String, AdminError> {
-    if name.len() > SNAPSHOT_NAME_BYTES_MAX || check_name(name).is_err() {
-        return Err(LayerError::Name(name.to_owned()).into());
-    }
+    check_snapshot_name(name)?;
 
     let key = layers::snapshot_name_key(image.id, name);
     if keys.contains(&key) {
@@ -279,6 +284,7 @@ pub fn rename(
         sent_from: None,
         exempt: false,
         backup: None,
+        of_user: None,
         ..snapshot
     };
     txn.put(snapshot.key(), &snapshot)?;

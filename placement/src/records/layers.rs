@@ -220,6 +220,22 @@ pub struct Snapshot {
     /// What it is to a standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupMark>,
+    /// It is a standby's copy of a snapshot that a user has taken at the source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub of_user: Option<Box<UserSnapshot>>,
+}
+
+/// What a user's snapshot is at a job's source. A restore or a promotion gives its copy this name and this protection.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UserSnapshot {
+    /// Its name there. The copy's differs after a rename, and after a later snapshot has taken the name.
+    pub name: String,
+    /// See `Snapshot::protected`. The copy is not protected, because the source has no say in what the backup site keeps.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protected: bool,
+    /// The time of the first run that has found it removed, by this cluster's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removed_ms: Option<u64>,
 }
 
 /// What a snapshot is to a standby, or to an image that has been one.

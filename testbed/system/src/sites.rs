@@ -62,6 +62,14 @@ pub fn last_point(cluster: &TestCluster, image: &str) -> Vec<u8> {
     cluster.export(&format!("{image}@{}", points(cluster, image).pop().expect("a point")))
 }
 
+/// A value for `--at` that is after all points so far, and before all that follows. Times count in whole seconds.
+pub fn past_instant(cluster: &TestCluster) -> String {
+    let mut admin = cluster.admin();
+    let now_ms = admin.clock().unwrap().date_ms;
+    wait_until("the next second", || admin.clock().unwrap().date_ms / 1000 > now_ms / 1000);
+    meta::date::date(now_ms).replace(" UTC", "Z").replace(' ', "T")
+}
+
 /// The sentence of `status` for a kind of problem.
 pub fn problem(cluster: &TestCluster, kind: ProblemKind) -> Option<String> {
     let output = cluster.command(&["--json", "status"]).output().unwrap();

@@ -1,13 +1,14 @@
 //! Making standbys writable: after the other site has demoted its images, or by force because it is lost.
 
 use super::{matching, require_no_failures, require_whole_groups, time_of, warning_notes};
-use crate::accounts::{self, Activations};
 use crate::commit::commit_to_images;
 use crate::points::{Choice, describe_returning_keys};
 use crate::promotion::{self, accounts_for, candidates, is_unowned, job_names, retired_since};
+use crate::request::describe_uncopied;
 use crate::run::{self, RunScope};
 use crate::site::{Entry, Site, Snapshots};
 use crate::source::JobSource;
+use crate::{accounts, takeover};
 use admin::Error;
 use admin::audit::Since;
 use admin::cluster::Cluster;
@@ -17,8 +18,9 @@ use admin::plan::Plan;
 use clap::Args;
 use collections::SortedMap;
 use meta::backup::{PROMOTION, Promotion};
+use meta::txn::backup::accounts::{self as rules, Activation};
 use meta::txn::backup::standby::Standby;
-use meta::txn::backup::{accounts as rules, jobs, roles};
+use meta::txn::backup::{jobs, roles};
 use meta::txn::backups::identity;
 use meta::txn::{counted, some_of};
 use schemars::JsonSchema;
@@ -112,19 +114,26 @@ impl Promote {
 
         if let Some(job) = &self.job {
             let keys = cluster.keys(&rules::reads(job))?;
-            let mut activations = Activations::default();
+            let mut applied = Vec::new();
             for name in accounts_for(&keys, &site, promotion, &choice) {
-                activations.add(&name, rules::activate(&keys, job, &name)?.0);
+                if rules::activate(&keys, job, &name)?.0 == Activation::Applied {
+                    applied.push(name);
+                }
             }
-            if !activations.applied.is_empty() {
+            if !applied.is_empty() {
                 plan.extend([format!(
                     "these keys become what they are at the source: {}",
-                    some_of(&activations.applied)
+                    some_of(&applied)
                 )]);
             }
-            for warning in activations.warnings() {
-                plan.warn(warning);
-            }
+        }
+
+        let mut obstacles = takeover::obstacles(cluster, &site, self.job.as_deref(), &promoted)?;
+        if let Some(job) = self.job.as_ref().filter(|_| self.images.is_empty()) {
+            obstacles.extend(describe_uncopied(cluster, job)?);
+        }
+        for obstacle in obstacles {
+            plan.warn(obstacle);
         }
         Ok(plan)
     }
@@ -300,14 +309,31 @@ impl Operation for Promote {
             what: "ask the source".to_owned(),
             why: format!("{error}; if it is lost, give --force"),
         })?;
-        let demoted = self.require_demoted(cluster, &job, &Site::read(&mut source)?)?;
+        let remote = Site::read(&mut source)?;
+        let demoted = self.require_demoted(cluster, &job, &remote)?;
         require(demoted > 0, "promote anything", "the source has demoted no image that is a standby here")?;
 
         let effects = [
             "their last changes are pulled, so that no write is lost",
             "they become writable, with the settings and keys of their sources",
         ];
-        let plan = Plan::with(format!("promote {}", counted(demoted, "image", "images")), effects);
+        let mut plan = Plan::with(format!("promote {}", counted(demoted, "image", "images")), effects);
+
+        let site = Site::read(cluster)?;
+        let standbys = site.standbys().filter(|entry| entry.belongs_to(name) && entry.matches(&self.images));
+        for obstacle in takeover::obstacles(cluster, &site, Some(name), &Vec::from_iter(standbys))? {
+            plan.warn(obstacle);
+        }
+
+        // The promotion itself pulls whatever else has no copy.
+        let is_outside = |entry: &&Entry| {
+            let is_asked_for = entry.matches(&self.images) && !entry.is_drill();
+            is_asked_for && !entry.matches(&job.job.images) && site.find_live(entry.identity()).is_none()
+        };
+        let outside = Vec::from_iter(remote.live().filter(is_outside).map(Entry::name));
+        if !outside.is_empty() {
+            plan.warn(format_args!("the job leaves these images of the source out: {}", some_of(&outside)));
+        }
         Ok(Planned::Confirm((promotion, false), plan))
     }
 

@@ -5,6 +5,7 @@
 use super::Run;
 use super::prune;
 use super::selection::{Member, Unit};
+use super::snapshots;
 use super::transfer::Puller;
 use crate::commit::{commit_each, commit_to_images};
 use crate::scans::Scanner;
@@ -156,6 +157,7 @@ pub(super) fn pull<'a>(run: &'a Run<'a>, units: &'a [Unit<'a>]) -> Result<(), Er
         work.stream(unit, &remote)?;
         work.complete_arrived()?;
     }
+    snapshots::record(&mut work.puller, &work.units, &remote, work.time_ms)?;
     prune::both_sites(&mut work.puller, &work.units)
 }
 
@@ -234,7 +236,7 @@ impl<'a> BatchWork<'a> {
     fn follow_settings_of(&mut self, indexes: &[TaskIndex]) -> Result<(), Error> {
         let run = self.run;
         let results = self.commit(indexes, |Task { member, .. }, standby| {
-            standby.follow(&member.upstream(run), &member.remote.image, &member.remote.options)
+            standby.follow(&member.upstream(run), &run.remote.original(member.remote))
         })?;
 
         for (index, result) in indexes.iter().zip(results) {
@@ -388,6 +390,10 @@ impl<'a> BatchWork<'a> {
             return Ok(None);
         }
 
+        if !snapshots::missing(self.run, local_cluster, &own, theirs).is_empty() {
+            return Ok(None);
+        }
+
         // A volume's stream also carries its record of lost data.
         let settled = standby
             .settled_at()?
@@ -495,6 +501,7 @@ impl<'a> BatchWork<'a> {
         if !self.resume(index, &snapshot, remote)? {
             member.local = None;
         }
+        snapshots::pull_missing(&mut self.puller, member, remote.of(member.remote.id()))?;
         let report = self.puller.pull(member, &snapshot)?;
 
         let is_new = member.local.is_none();

@@ -24,6 +24,7 @@ use meta::backup::{POINT_PREFIX, Replica};
 use meta::txn::backup::pull::{PullEdit, snapshot_owner};
 use meta::txn::backup::roles;
 use meta::txn::backup::standby::{self, Standby};
+use meta::txn::backup::user_snapshots;
 use meta::txn::backups::{self, identity};
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::GROUP_MAX;
@@ -218,7 +219,8 @@ impl Pruner<'_, '_> {
         let cluster = self.local_cluster;
         older.iter().filter(move |snapshot| {
             let is_leftover = snapshot.backup.is_none() && snapshot.sent_from.as_deref() == Some(own);
-            is_leftover && !snapshot.protected && !of_users.contains(&identity(cluster, snapshot))
+            let is_needed = snapshot.protected || user_snapshots::is_needed(snapshot, snapshots);
+            is_leftover && !is_needed && !of_users.contains(&identity(cluster, snapshot))
         })
     }
 

@@ -159,10 +159,15 @@ impl<'a> Puller<'a> {
         let namesake = |pool| named(self.run.remote.pools.get(&pool));
 
         let image = &member.remote.image;
+        let replica = &member.remote.replica;
         let only = if let [only] = pools.as_slice() { Some(only) } else { None };
         let (pool, names_pool): (Option<&Pool>, _) = match &self.run.job.job.pool {
             Some(name) => (named(Some(name)), None),
-            None => (namesake(image.pool).or(only), image.names_pool.and_then(namesake)),
+            // An image that a takeover has moved into a pool of another name remembers the one that it came from.
+            None => (
+                namesake(image.pool).or(named(replica.pool.as_ref())).or(only),
+                image.names_pool.and_then(namesake).or(named(replica.names_pool.as_ref())),
+            ),
         };
         let Some(pool) = pool else {
             let why = "this cluster has no pool with the name of its source's: create that, or name another with `drystone backup set JOB --pool POOL`";

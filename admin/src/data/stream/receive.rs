@@ -44,6 +44,8 @@ pub struct SendInfo<'a> {
     pub frees_space: bool,
     /// The stream is the present state of an image that is in use, so its access keys are newer than the target's.
     pub is_present: bool,
+    /// See `SendJob::is_intermediate`.
+    pub is_intermediate: bool,
 }
 
 /// The prefix of the snapshots that keep what a stream would have destroyed.
@@ -260,6 +262,11 @@ pub fn receive(
         }
     }
 
+    // Between the streams of one restore, the image has the contents of an earlier snapshot, which nobody must take for the result.
+    let continues_restore = target.sent.is_some_and(|sent| sent.is_restore)
+        && find_image(cluster, name)?.is_some_and(|image| image.importing);
+    let is_intermediate = target.sent.is_some_and(|sent| sent.is_intermediate);
+
     let mut claim = claim_target(cluster, header, target)?;
     let applied = cluster.open_exactly(&claim.image, OpenMode::Import).and_then(|mut open| {
         let received = apply(cluster, &mut claim, &mut open, changes, target.sent, pace);
@@ -267,11 +274,15 @@ pub fn receive(
         received
     });
     if applied.is_ok() {
-        claim.release(cluster)?;
+        if is_intermediate {
+            claim.settle(cluster)?;
+        } else {
+            claim.release(cluster)?;
+        }
         return applied;
     }
 
-    let cleanup = clean_up(cluster, &mut claim);
+    let cleanup = clean_up(cluster, &mut claim, continues_restore);
     // The user of `image send` needs no advice, even if the cleanup has failed: the next run continues by itself.
     if target.sent.is_none() {
         note_how_to_continue(context, name, cleanup, claim.reached(header));
@@ -338,7 +349,9 @@ pub(super) fn apply(
 
     // The dialect has to be in force before the policies that it restricts can be served.
     if let Some(settings) = &settings {
-        let has_own = !is_new && sent.is_some_and(|sent| sent.is_restore || sent.record.is_original);
+        let gets_own_data = !is_new && sent.is_some_and(|sent| sent.is_restore || sent.record.is_original);
+        // A standby gets its settings from its job, which knows more of them than a stream does.
+        let has_own = gets_own_data || claim.image.standby;
         settings::adopt(cluster, &claim.image, settings, has_own)?;
     }
 
@@ -383,7 +396,7 @@ fn follow_original(
 }
 
 /// Restores the image after a failure, and parks what has arrived for a later attempt.
-fn clean_up(cluster: &mut Cluster, claim: &mut Claim) -> Result<(), Error> {
+fn clean_up(cluster: &mut Cluster, claim: &mut Claim, stays_closed: bool) -> Result<(), Error> {
     match claim.record.stage {
         Stage::Filling if claim.record.reached_bytes == 0 => claim.abandon(cluster),
         Stage::Changing(_) if cluster.is_busy() => {
@@ -391,7 +404,7 @@ fn clean_up(cluster: &mut Cluster, claim: &mut Claim) -> Result<(), Error> {
         }
         _ => {
             claim.rewind(cluster)?;
-            claim.release(cluster)
+            if stays_closed { Ok(()) } else { claim.release(cluster) }
         }
     }
 }
@@ -578,9 +591,11 @@ fn plan_restore(
     let base = base.map(|base| find_base(cluster_id, &snapshots, base)).transpose()?;
     let back_to = base.map(|base| base.lineage.layer);
 
-    // An earlier attempt may have kept the contents already.
+    // An earlier attempt may have kept the contents already, or the stream before this one may have brought them.
     let last_kept = snapshots.iter().rfind(|snapshot| snapshot.name.starts_with(KEPT));
-    for snapshot in base.filter(|base| !may_be_pruned(base)).into_iter().chain(last_kept) {
+    let last_arrived = snapshots.last().filter(|last| last.sent_from.is_some() && Some(*last) != base);
+    let lasting = base.into_iter().chain(last_arrived).filter(|snapshot| !may_be_pruned(snapshot));
+    for snapshot in lasting.chain(last_kept) {
         if (ImageView { image, snapshot: None, open }).is_equal_to(cluster, snapshot, stop)? {
             let is_base = Some(snapshot.lineage.layer) == back_to;
             return Ok(Preparation { back_to: back_to.filter(|_| !is_base), keep_as: None });

@@ -85,6 +85,9 @@ pub(super) struct Hello {
     /// See `SendInfo::is_present`.
     #[serde(default)]
     pub is_present: bool,
+    /// See `SendJob::is_intermediate`.
+    #[serde(default)]
+    pub is_intermediate: bool,
 }
 
 impl Hello {
@@ -220,6 +223,9 @@ pub(super) struct Backup {
     /// Whether the snapshot came from this source by `image send` or was taken for it, and is not protected.
     #[serde(rename = "may_go")]
     pub is_prunable: bool,
+    /// It arrived before a loss of data, and may differ from its original.
+    #[serde(default)]
+    pub predates_loss: bool,
 }
 
 /// Serves one sender, and reports any failure to it.
@@ -410,6 +416,7 @@ impl Receiver<'_> {
             backups.retain(|snapshot| snapshot.lineage.layer != *layer);
         }
 
+        let trusted_from = cluster.options(image.id)?.copy_of.and_then(|copy| copy.trusted_from);
         let mut snapshots = Vec::new();
         for snapshot in backups {
             let is_protected = snapshot.protected || before_loss.as_ref() == Some(&snapshot.name);
@@ -418,6 +425,7 @@ impl Receiver<'_> {
             snapshots.push(Backup {
                 time_ms: if snapshot.undated { None } else { Some(snapshot.created_ms) },
                 is_prunable: is_backup && !is_protected,
+                predates_loss: trusted_from.is_some_and(|layer| snapshot.lineage.layer < layer),
                 snapshot: SnapshotRef { id: identity(cluster_id, &snapshot), name: snapshot.name },
             });
         }
@@ -545,6 +553,7 @@ impl Receiver<'_> {
             is_restore: self.hello.restore,
             frees_space,
             is_present: self.hello.is_present,
+            is_intermediate: self.hello.is_intermediate,
         });
         let target = StreamTarget {
             name: &self.hello.name,

@@ -197,6 +197,7 @@ impl<'a> SendSession<'a> {
             sender: Some(format!("{cluster_id}:{}", image.name)),
             restore: job.restore,
             is_present: !job.restore || is_in_use(cluster, &image, named)?,
+            is_intermediate: job.is_intermediate,
             ignore_limits: ignores_limits(job),
             upstream: job.upstream.clone().map(Box::new),
         })?;
@@ -269,7 +270,9 @@ impl<'a> SendSession<'a> {
         let has_arrived = self.common().any(|common| common.key() == snapshot.key());
         let has_just_arrived = has_arrived && !self.report.transfers.is_empty();
         if has_arrived && (!self.job.restore || has_just_arrived) {
-            self.abort_unfinished()?;
+            if !self.job.is_intermediate {
+                self.abort_unfinished()?;
+            }
             self.check_restored(&snapshot)?;
         } else {
             if self.job.restore && (has_arrived || self.target_has_name(&snapshot.name)) {
@@ -306,7 +309,21 @@ impl<'a> SendSession<'a> {
     fn base_for(&self, snapshot: &Snapshot) -> Option<Snapshot> {
         let bases = self.bases();
         let itself = bases.iter().find(|base| base.key() == snapshot.key());
-        itself.or(bases.first()).copied().cloned()
+        itself.copied().or_else(|| self.predecessor_of(snapshot)).or(bases.first().copied()).cloned()
+    }
+
+    /// The snapshot that the source has taken last before this one, among those that a standby has and can trust. A standby also gets
+    /// users' snapshots, and one that arrives late would be a poor base.
+    fn predecessor_of(&self, snapshot: &Snapshot) -> Option<&Snapshot> {
+        if self.job.upstream.is_none() || self.target_state.needs_all {
+            return None;
+        }
+
+        let trusted = self.target_state.snapshots.iter().filter(|backup| !backup.predates_loss);
+        let common = trusted.filter_map(|backup| self.source_snapshots.get(&backup.snapshot.id));
+        common
+            .filter(|base| base.lineage.layer < snapshot.lineage.layer)
+            .max_by_key(|base| base.lineage.layer)
     }
 
     fn new_alias(&mut self) -> Result<SnapshotRef, Error> {
@@ -684,6 +701,11 @@ impl<'a> SendSession<'a> {
 
         self.target_state.needs_all = false;
         self.source_snapshots.insert(reference.id.clone(), snapshot.clone());
-        self.target_state.snapshots.push(Backup { snapshot: reference, time_ms, is_prunable: true });
+        self.target_state.snapshots.push(Backup {
+            snapshot: reference,
+            time_ms,
+            is_prunable: true,
+            predates_loss: false,
+        });
     }
 }

@@ -34,8 +34,8 @@ pub fn outgoing(
     Ok(passed_on)
 }
 
-/// Gives an image its source's policy dialect at once, and keeps the other settings dormant. An image that `has_own` settings, because
-/// it gets its own data back, takes nothing but a stricter dialect.
+/// Gives an image its source's policy dialect at once, and keeps the other settings dormant. An image that `has_own` settings takes
+/// nothing but a stricter dialect.
 pub(super) fn adopt(
     cluster: &mut Cluster,
     image: &Image,

@@ -3,10 +3,12 @@
 //! A promotion is one record, which any process can finish. It first rolls every standby back to its point, which it notes, and
 //! only then opens them. So no member of a group is open while another holds half a stream or a later snapshot.
 
+use super::pull::snapshot_owner;
 use super::standby::{self, Standby, end_handover, next_hold};
 use super::{BackupRefusal, Batch};
 use crate::backup::{POINT_PREFIX, PROMOTION, Promotion, ROLE_CHANGES, Replica, replica_key};
 use crate::key::LOSSES;
+use crate::s3_endpoint::Addresses;
 use crate::txn::files::FsChange;
 use crate::txn::images::options_of;
 use crate::txn::snapshots::{self, LayerError, NewSnapshot};
@@ -76,6 +78,9 @@ pub fn demote(keys: &Keys, id: ImageId, demotion: &Demotion<'_>) -> Result<MetaR
         own_losses: trusted_losses(keys, &earlier)?,
         stopped: options.fs.stopped,
         stopped_by_user: options.fs.stopped_by_user,
+        pool: former.pool,
+        names_pool: former.names_pool,
+        displaced: former.displaced,
         ..Replica::default()
     };
     txn.put(replica_key(id), &replica)?;
@@ -166,11 +171,11 @@ pub fn prepare(keys: &Keys, id: ImageId, promotion: u64, point: Layer) -> Result
     Ok(txn.finish())
 }
 
-/// Opens a standby that is prepared, with its source's settings and the next term. Returns the port and the domains that other stores
-/// have here. Reads `standby::reads`, and for a store `store_addresses::reads`.
-pub fn promote(keys: &Keys, id: ImageId, promotion: u64) -> Result<(Vec<String>, MetaRequest), AdminError> {
+/// Opens a standby that is prepared, with its source's settings and the next term. Returns the addresses that other stores have
+/// here. Reads `standby::reads`, and for a store `store_addresses::reads`.
+pub fn promote(keys: &Keys, id: ImageId, promotion: u64) -> Result<(Addresses, MetaRequest), AdminError> {
     let Some(standby) = awaiting(keys, id, promotion)? else {
-        return Ok((Vec::new(), TxnBuilder::new(keys).finish()));
+        return Ok((Addresses::default(), TxnBuilder::new(keys).finish()));
     };
     let Some((_, point)) = standby.replica.promoting.filter(|(chooser, _)| *chooser == promotion) else {
         return Err(BackupRefusal::Unsettled(standby.image.name).into());
@@ -209,11 +214,20 @@ pub fn promote(keys: &Keys, id: ImageId, promotion: u64) -> Result<(Vec<String>,
         txn.put(handover.key(), &end_handover(&handover, layer == point))?;
     }
 
-    let Replica { identity, term, job, .. } = standby.replica;
-    txn.put(
-        replica_key(id),
-        &Replica { image: id, identity, term: term.saturating_add(1), job, ..Replica::default() },
-    )?;
+    // An image whose demotion is taken back has no dormant settings, and still lacks what it lacked.
+    let is_taken_back = options_of(keys, id)?.dormant.is_none() && standby.replica.handover.is_some();
+    let former = standby.replica;
+    let replica = Replica {
+        image: id,
+        identity: former.identity,
+        term: former.term.saturating_add(1),
+        job: former.job,
+        pool: former.pool,
+        names_pool: former.names_pool,
+        displaced: if is_taken_back { former.displaced } else { left_out.clone() },
+        ..Replica::default()
+    };
+    txn.put(replica_key(id), &replica)?;
     Ok((left_out, Batch::of([txn.finish()]).finish()))
 }
 
@@ -221,7 +235,11 @@ pub fn promote(keys: &Keys, id: ImageId, promotion: u64) -> Result<(Vec<String>,
 pub fn is_former_backup(snapshot: &Snapshot, identity: &str) -> bool {
     let is_incomplete_point =
         snapshot.name.starts_with(POINT_PREFIX) && snapshot.sent_from.as_deref() == Some(identity);
-    !snapshot.protected && (snapshot.is_point() || (snapshot.backup.is_none() && is_incomplete_point))
+    // The promotion has handed all other copies of users' snapshots over to their users.
+    let is_removed_at_source = snapshot.of_user.as_ref().is_some_and(|record| record.removed_ms.is_some());
+
+    let is_leftover = snapshot.backup.is_none() && (is_incomplete_point || is_removed_at_source);
+    !snapshot.protected && (snapshot.is_point() || is_leftover)
 }
 
 /// Removes those of these snapshots of a promoted image that are former backups. Reads `standby::reads`.
@@ -240,22 +258,56 @@ pub fn prune_promoted(keys: &Keys, id: ImageId, going: &[Layer]) -> Result<MetaR
     Ok(txn.finish())
 }
 
-/// Lets an image that was restored from a backup take the place of its original, so that the job continues the same standby. Reads
-/// the image and its replica.
+/// Lets an image that was restored from a backup take the place of its original, so that the job continues the same standby. `copy` is
+/// the record of that standby. Reads `standby::reads`.
+///
+/// If the original is in the trash, it is `replaced`. It gets a new identity, so that it cannot take the points back by returning.
 pub fn inherit_identity(
     keys: &Keys,
     id: ImageId,
-    identity: &str,
-    term: u64,
+    copy: &Replica,
+    replaced: Option<ImageId>,
 ) -> Result<MetaRequest, AdminError> {
     require_ready(image_of(keys, id)?)?;
 
     let mut txn = TxnBuilder::new(keys);
     txn.require_unchanged(key::image(id));
-    txn.put(
-        replica_key(id),
-        &Replica { image: id, identity: identity.to_owned(), term, ..Replica::default() },
-    )?;
+    let heir = Replica { image: id, identity: copy.identity.clone(), term: copy.term, ..Replica::default() };
+    txn.put(replica_key(id), &heir)?;
+
+    if let Some(original) = replaced.filter(|original| keys.contains(&key::image(*original))) {
+        let identity = format!("{}:replaced:{original}", copy.identity);
+        txn.require_unchanged(key::image(original));
+        txn.put(replica_key(original), &Replica { image: original, identity, ..Replica::default() })?;
+    }
+    Ok(txn.finish())
+}
+
+/// The snapshot in which a restore has brought a point to its job's source.
+pub struct ReturnedPoint<'a> {
+    pub image: ImageId,
+    pub layer: Layer,
+    /// The job's `backup::puller_name`.
+    pub puller: &'a str,
+    /// See `Snapshot::exempt`.
+    pub is_exempt: bool,
+    /// The image has the identity of the point's copy. Any other has no backup yet.
+    pub is_own_backup: bool,
+}
+
+/// Hands that snapshot to the job, which removes it once no stream builds on it. It would otherwise keep all blocks of that day for
+/// good. Reads `standby::reads`.
+pub fn entrust_to_job(keys: &Keys, point: &ReturnedPoint<'_>) -> Result<MetaRequest, AdminError> {
+    let snapshot = Snapshot {
+        sent_to: Some(snapshot_owner(point.puller)),
+        exempt: point.is_exempt,
+        in_transit: !point.is_own_backup,
+        ..snapshots::find(keys, point.image, point.layer)?
+    };
+
+    let mut txn = TxnBuilder::new(keys);
+    txn.require_unchanged(key::image(point.image));
+    txn.put(snapshot.key(), &snapshot)?;
     Ok(txn.finish())
 }
 

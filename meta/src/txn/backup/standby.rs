@@ -16,6 +16,7 @@ use crate::key::{LOSSES, SEND_HISTORY};
 use crate::selection::{ALL_TABLES, NUMBERS_MAX, of_numbers};
 use crate::txn::backups::identity;
 use crate::txn::images::options_of;
+use crate::txn::send_history::printable;
 use crate::txn::snapshots::{self, LayerError, NewSnapshot};
 use crate::txn::{AdminError, Keys, TxnBuilder, generations, image_of, images, layers_of, put, settings};
 use placement::files::FsOptions;
@@ -54,6 +55,33 @@ pub struct Upstream {
     /// Its term.
     pub term: u64,
     pub source: SourceImage,
+}
+
+/// The records of a standby's original.
+pub struct Original<'a> {
+    pub image: &'a Image,
+    pub options: &'a ImageOptions,
+    pub replica: &'a Replica,
+    /// The name of its pool.
+    pub pool: Option<&'a str>,
+    /// The name of its names pool.
+    pub names_pool: Option<&'a str>,
+}
+
+impl Original<'_> {
+    /// The settings that its standby keeps. An address that a takeover had to leave out is still the one that this site's clients know.
+    fn settings(&self) -> ImageSettings {
+        let mut settings = settings::of(self.image, self.options);
+        let displaced = &self.replica.displaced;
+
+        settings.fs.port = displaced.port.or(settings.fs.port);
+        for domain in &displaced.domains {
+            if !settings.fs.domains.contains(domain) {
+                settings.fs.domains.push(domain.clone());
+            }
+        }
+        settings
+    }
 }
 
 /// The prefixes that the transactions on these images read.
@@ -303,15 +331,11 @@ impl<'a> Standby<'a> {
         Ok(Batch::of([txn.finish()]).finish())
     }
 
-    /// Records who pulls the standby, and the settings of its source. A demoted image gives up its own. Writes only what differs.
-    pub fn follow(
-        &self,
-        upstream: &Upstream,
-        source: &Image,
-        of_source: &ImageOptions,
-    ) -> Result<MetaRequest, AdminError> {
+    /// Records who pulls the standby, and the pools and settings of its original. A demoted image gives up its own settings. Writes
+    /// only what differs.
+    pub fn follow(&self, upstream: &Upstream, original: &Original<'_>) -> Result<MetaRequest, AdminError> {
         let id = self.image.id;
-        let wanted = settings::of(source, of_source);
+        let wanted = original.settings();
         let present = options_of(self.keys, id)?;
         let mut options = present.clone();
         let mut txn = self.txn();
@@ -337,12 +361,14 @@ impl<'a> Standby<'a> {
         let mut replica = Replica {
             job: Some(upstream.job.clone()),
             source: Some(upstream.source),
+            pool: original.pool.map(printable),
+            names_pool: original.names_pool.map(printable),
             ..self.replica.clone()
         };
         // A demoted source is stopped for that reason alone, and the standby has heard before whether it was stopped anyway.
-        if !source.standby {
-            replica.stopped = of_source.fs.stopped;
-            replica.stopped_by_user = of_source.fs.stopped_by_user;
+        if !original.image.standby {
+            replica.stopped = original.options.fs.stopped;
+            replica.stopped_by_user = original.options.fs.stopped_by_user;
         }
         if replica != self.replica {
             txn.put(replica_key(id), &replica)?;

@@ -36,6 +36,8 @@ pub struct SendJob {
     /// Make the target's image equal to the snapshot, whatever it holds. Its former contents are kept in a snapshot. An image that
     /// the run creates gets its settings applied.
     pub restore: bool,
+    /// Further streams of the same restore follow, so the target's image stays closed.
+    pub is_intermediate: bool,
     /// Give a clone's first copy all its data, even if the target has its parent.
     pub flatten: bool,
     /// The snapshot is sent only so that a clone can share it. If the target has it, its image may hold anything.
@@ -73,6 +75,7 @@ impl SendJob {
             dry_run: false,
             depth: DEFAULT_DEPTH,
             restore: false,
+            is_intermediate: false,
             flatten: false,
             is_for_clone: false,
             parent_copies: SortedMap::new(),

@@ -7,7 +7,7 @@ use meta::txn::backup::{roles, standby};
 use placement::layers::BackupMark;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-use testbed_system::restoring::{lose_metadata, revive};
+use testbed_system::restoring::{lose_catalogues, lose_metadata, revive};
 use testbed_system::sending::{MIB, script, snapshots, write};
 use testbed_system::sites::{Sites, await_problem, copy_of, create_job, last_point, points, problem, serve};
 use testbed_system::{TestCluster, pattern, wait_until};
@@ -191,6 +191,8 @@ fn restored_metadata_that_has_forgotten_a_promotion_loses_no_write() {
 
     sites.second.fleet.stop_all().unwrap();
     lose_metadata(&sites.second, 0);
+    // A restore takes what is newest, and the disk may have heard of the promotion by now.
+    lose_catalogues(&sites.second.fleet.nodes[0].disk);
     revive(&sites.second, 0, &["restore", &backup]);
     sites.second.start_node(0);
     sites.second.settle();

@@ -3,7 +3,10 @@
 mod access;
 mod coverage;
 mod failover;
+mod files;
 mod jobs;
 mod pages;
+mod removed;
 mod restore;
 mod settings;
+mod takeover;

@@ -1,4 +1,4 @@
-//! The commands of the manual's two pages, in their order.
+//! The commands of the manual's pages, in their order.
 
 use std::path::Path;
 use testbed_system::pages::{read, section};
@@ -32,6 +32,16 @@ fn the_commands_of_the_manual_work() {
     new.run(&format!("key create boss --role admin --output {}", dir.join("new-admin.key").display()));
     follow(&read("docs/operate/backups.md"), dir, [&main, &backup, &new]);
 
+    let restores = read("docs/use/restore.md");
+    backup.run("backup run main");
+    main.run("image rm vm1 --yes");
+    backup.run("backup run main");
+    for heading in ["A disk", "A machine", "The whole cluster"] {
+        follow(section(&restores, heading), dir, [&main, &backup, &new]);
+        backup.run("backup run main");
+    }
+    main.import("late", &contents);
+
     let lost_site = read("docs/operate/lost-site.md");
     for (site, way_back) in
         [(&main, "When the main site returns"), (&rebuilt, "When the main site is gone for good")]
@@ -44,6 +54,7 @@ fn the_commands_of_the_manual_work() {
     }
 
     // The other site has never heard of this one.
-    main.run("backup promote --force --yes --image vm1-old");
-    assert!(main.export("vm1-old") == contents && new.export("vm1") == contents);
+    main.run("backup promote --force --yes --image late");
+    assert!(main.export("late") == contents);
+    assert!(rebuilt.export("vm1-old") == contents && new.export("vm1") == contents);
 }

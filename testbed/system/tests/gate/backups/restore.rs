@@ -81,26 +81,38 @@ fn an_earlier_point_replaces_an_unchanged_image_only_on_request_and_its_contents
 }
 
 #[test]
-fn a_restore_that_was_cut_off_brings_the_settings_when_it_is_repeated() {
+fn a_restore_that_was_cut_off_leaves_its_image_closed_and_brings_all_when_it_is_repeated() {
     let sites = Sites::new(&["a"], "");
-    script(&sites.first, "image set a --iops 5000; image label a backup.group=db owner=anna");
+    script(
+        &sites.first,
+        "image set a --iops 5000; image label a backup.group=db owner=anna; snap create a@one",
+    );
+    let earlier = sites.first.export("a");
+    write(&sites.first, "a", 10, 0, 4096);
     sites.run();
     let restore = format!("backup restore j a --as b --yes --to {}", sites.first.fleet.cluster_flag());
 
-    // The command stops itself before its first step, and again after it has made the image.
+    // The command stops itself before its first step, and again after each. It is killed once the snapshot has arrived.
     let mut command = sites.second.command(&words(&restore)).env(STEPWISE_VARIABLE, "1").spawn().unwrap();
     let pid = Pid::from_child(&command);
     let await_stop = || waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED).unwrap();
     await_stop();
-    while sites.first.admin().image("b").is_err() {
+    let advance = || {
         kill_process(pid, Signal::CONT).unwrap();
         await_stop();
+    };
+    while snapshots(&sites.first, "b").is_empty() {
+        advance();
     }
+    advance();
     command.kill().unwrap();
     command.wait().unwrap();
 
+    assert!(sites.first.admin().image("b").unwrap().importing);
+
     sites.second.run(&restore);
-    assert!(sites.first.export("b") == sites.first.export("a"));
+    assert!(sites.first.export("b") == sites.first.export("a") && sites.first.export("b@one") == earlier);
+    assert_eq!(snapshots(&sites.first, "b").len(), 2);
     assert_eq!(sites.first.data("image info b")["limits"]["iops"], 5000);
     assert_eq!(sites.first.data("image info b")["labels"], serde_json::json!({"owner": "anna"}));
 }
@@ -123,7 +135,7 @@ fn settings(cluster: &TestCluster) -> Vec<Value> {
 const OWN_FIELDS: [&[&str]; 3] = [
     // What names the copy in its own cluster.
     &["id", "image_id", "created_ms", "copy_of"],
-    // Points take the place of the users' snapshots.
+    // Each has its own points, or the snapshots of its job.
     &["snapshots", "snapshot_count", "space"],
     // Who serves it, and where.
     &["leader", "users", "mount", "endpoint", "endpoints", "shared_endpoint"],
