@@ -7,7 +7,7 @@ use testbed_system::TestCluster;
 use testbed_system::api::ApiRig;
 
 /// Commands that only read. Some write what they have read to a file, and `attach show` asks for the socket that it names.
-const READS: &str = "attach show, attach socket ls, attach top, backup ls, cluster metrics-token, completion, disk info, disk ls, disk rescue, doctor, explain full, \
+const READS: &str = "attach show, attach socket ls, attach top, backup get, backup ls, cluster metrics-token, completion, disk info, disk ls, disk rescue, doctor, explain full, \
     explain image, explain node, explain pg, explain pool, explain slow, fs exports, fs info, fs ls, fs quota ls, \
     fs snap diff, fs snap ls, image children, image du, image info, image ls, image verify, key info, key ls, log, man, map ls, \
     meta backup, meta get, meta voters ls, meta watch, node ls, node tree, pg ls, pool info, pool ls, report, s3 bucket info, \
