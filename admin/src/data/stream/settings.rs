@@ -24,8 +24,9 @@ pub fn outgoing(
     let options = cluster.options(image.id)?;
     let Some(dormant) = &options.dormant else { return Ok(settings::of(image, &options)) };
 
-    let has_arrived = snapshot.is_some_and(|snapshot| snapshot.origin.is_some());
-    if !has_arrived && !image.standby && !is_unused_copy(cluster, &options)? {
+    // The snapshot of a demotion has not arrived from anywhere, and becomes a point all the same.
+    let is_backup = snapshot.is_some_and(|snapshot| snapshot.origin.is_some() || snapshot.is_point());
+    if !is_backup && !image.standby && !is_unused_copy(cluster, &options)? {
         return Ok(settings::of(image, &options));
     }
 

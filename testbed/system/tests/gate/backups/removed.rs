@@ -167,3 +167,20 @@ fn a_restore_of_everything_is_of_its_time_and_names_what_it_cannot_place() {
     second.run(&restore(&sites, &format!("--at {at}")));
     assert!(first.export("gone") == gone && second.export("drill-gone") == gone);
 }
+
+#[test]
+fn a_removed_disk_has_its_settings_also_from_the_point_of_a_demotion() {
+    let sites = Sites::new(&["a"], "--keep 9");
+    let Sites { first, second } = &sites;
+    create_job(first, second, "--keep 9");
+    first.run("backup demote --yes");
+    let at = past_instant(first);
+
+    script(second, "backup promote j --yes; image label a owner=anna");
+    first.run("backup run j");
+    second.run("image rm a --yes");
+    first.run("backup run j");
+
+    first.run(&format!("backup restore j a --at {at} --yes --to {}", second.fleet.cluster_flag()));
+    assert_eq!(second.data("image info a")["labels"], json!({"owner": "anna"}));
+}
