@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 pub mod api;
+pub mod backup_year;
 mod cases;
 pub mod chance;
 pub mod clients;

@@ -1,6 +1,7 @@
-//! Backup jobs between two sites. These tests need root, and `make nightly-sites` runs them.
+//! Backup jobs between two sites. `make nightly-sites` runs these tests, of which all but the year need root.
 
 #![allow(clippy::disallowed_methods, reason = "the logs of programs go to files")]
 
 mod drill;
 mod faults;
+mod year;

@@ -10,3 +10,4 @@ mod removed;
 mod restore;
 mod settings;
 mod takeover;
+mod year;
