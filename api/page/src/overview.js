@@ -199,25 +199,24 @@ function capacity(now) {
   ];
 }
 
-/** @type {Record<string, Tone>} */
+/** @type {Record<Status["backups"][number]["state"], Tone>} */
 const BACKUP_TONES = { ok: "ok", running: "ok", waiting: "idle", late: "warning", failing: "warning" };
 
 /** @param {Status["backups"][number]["failures"]} excerpt */
 function someOf(excerpt, separator = ", ") {
-  if (!excerpt?.count) return null;
+  if (excerpt.count === 0) return null;
   const more = excerpt.count - excerpt.first.length;
   return [...excerpt.first, ...(more ? [`${count(more)} more`] : [])].join(separator);
 }
 
 /** @param {Status["backups"][number]} job */
 function backupJob(job) {
-  const state = job.state ?? "ok";
   const failure = job.error ?? someOf(job.failures, "; ");
   const place = job.side === "target" ? "kept here" : "kept at another site";
   return h(
     "div",
     { "data-key": job.job },
-    h("p", {}, h("b", {}, job.job), " ", badge(BACKUP_TONES[state] ?? "idle", state)),
+    h("p", {}, h("b", {}, job.job), " ", badge(BACKUP_TONES[job.state], job.state)),
     facts([
       ["Images", [`${count(job.images)}, ${place}`, job.uncovered > 0 && `; ${count(job.uncovered)} without a backup yet`]],
       ["Oldest backup", job.point_age_s != null && `${duration(job.point_age_s * 1000)} old`],

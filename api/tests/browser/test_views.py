@@ -1,12 +1,14 @@
 """What the views show, to whom and on which screen."""
 
+import json
 import re
 import shlex
+import time
 
 import pytest
 from playwright.sync_api import expect
 
-from browser import LISTS, PHONE, button, open_dialog, resize, visit
+from browser import LISTS, PHONE, button, open_dialog, region, resize, visit
 from rig import MARKUP
 
 SCRIPT = "<script>alert(2)</script>"
@@ -36,6 +38,20 @@ def test_the_overview_plots_the_load_and_names_its_image(page):
     expect(page.get_by_role("region", name="Capacity")).to_contain_text("Pool ssd")
     page.get_by_role("region", name="Busiest images").get_by_role("link", name="busy").click()
     expect(page.get_by_role("region", name="Who uses it")).to_contain_text("drystone attach")
+
+
+def test_the_card_of_backups_names_a_failed_run_and_counts_every_image(page, cluster):
+    now_ms = int(time.time() * 1000)
+    report = {"every_s": 86400, "site": "offsite", "received_ms": now_ms, "started_ms": now_ms, "finished_ms": now_ms}
+    cluster.call("meta put", f"/backups/pullers/main@{7:032x}", json.dumps(report | {"error": "the pool is full"}))
+    try:
+        card = region(page, "Backups")
+        expect(card).to_contain_text(re.compile(r"main@offsite failing.*Period1.d.*ago, failed: the pool is full"))
+        expect(card).to_contain_text(re.compile(r"Images([1-9]\d*), kept at another site; \1 without a backup yet"))
+        expect(card).not_to_contain_text("Oldest backup")
+        expect(region(page, "Health")).to_contain_text("has failed: the pool is full")
+    finally:
+        cluster.call("backup rm main@offsite --yes")
 
 
 def test_every_view_shows_its_things_as_text_and_fits_a_phone(page, views):
