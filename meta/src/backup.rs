@@ -1,4 +1,4 @@
-//! The records of backup jobs, and of the images that they keep at two sites. `txn::backup` changes them.
+//! The records of backup jobs, and of the images that they keep at two sites. `txn::backup` changes them, and `coverage` judges by them.
 //!
 //! | key | value | in the cluster that |
 //! |---|---|---|
@@ -11,10 +11,8 @@
 //! | `/backups/role-changes` | how often images were promoted or demoted | promotes or demotes |
 //! | `/replicas/IMAGE` | [`Replica`] | has a standby, or an image that has been one. That of a promoted image outlasts it, as a tombstone |
 
-mod coverage;
 mod schedule;
 
-pub use coverage::{BackupSummary, CoverageScan, JobState, Side};
 pub use schedule::{Cadence, SCHEDULES_MAX, Schedule, Timetable, fits, is_drill, is_excluded};
 
 use crate::s3_endpoint::{Addresses, EndpointSettings};

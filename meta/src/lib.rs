@@ -12,6 +12,7 @@ pub mod backup;
 pub mod client_misses;
 pub mod client_stalls;
 pub mod clock;
+pub mod coverage;
 pub mod date;
 pub mod disk_status;
 pub mod domains;

@@ -1,7 +1,8 @@
 //! Backup jobs that are late or failing, and sites that disagree about which of them has an image.
 
 use super::{Facts, Problem, ProblemKind, Scope, Subject};
-use crate::backup::{BackupSummary, Excerpt, JobStatus, Side};
+use crate::backup::{Excerpt, JobStatus};
+use crate::coverage::{BackupSummary, Side};
 use crate::date::date;
 use crate::txn::{counted, last_word, plural, some_of};
 use crate::view::View;

@@ -6,7 +6,7 @@ use super::{
     Facts, Problem, access, backup_jobs, backups, clients, clocks, damage, disks, files, late, layout,
     limits, metadata, misses, network, nodes, pgs, pools, quotas, restore, services, work,
 };
-use crate::backup::{BackupSummary, CoverageScan};
+use crate::coverage::{BackupSummary, CoverageScan};
 use crate::healing::{Ledger, Occupancy, SafeFill, SafeLevel};
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;

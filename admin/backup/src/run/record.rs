@@ -1,5 +1,5 @@
 //! What a run records at both sites: that it is at work, what the source's list has, and how it has ended. Whether the images are
-//! covered is not its to say: `meta::backup::CoverageScan` finds that out.
+//! covered is not its to say: `meta::coverage::CoverageScan` finds that out.
 
 use super::selection::Selection;
 use super::{RETRY_IMAGES_MS, Run, RunReport, RunScope};

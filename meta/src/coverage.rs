@@ -1,4 +1,4 @@
-//! How well each job protects its images. `status`, `backup ls`, the console, the metrics and the alerts all show what is computed here.
+//! How well each backup job protects its images. `status`, `backup ls`, the console, the metrics and the alerts all show what is computed here.
 //!
 //! It follows from the list of images, and not from what a run says of itself. Each image has a point of the last run that should have
 //! ended, or is newer than that run, or was excluded by a person, or is *late*.
@@ -10,7 +10,9 @@
 //!
 //! All times are compared by the target's clock, which dates the points.
 
-use super::{Excerpt, Job, JobStatus, PullerReport, RunRecord, SourceListing, Timetable, fits, is_excluded};
+use crate::backup::{
+    Excerpt, Job, JobStatus, PullerReport, RunRecord, SourceListing, Timetable, fits, is_excluded,
+};
 use crate::date::Period;
 use crate::txn::backup::pull::snapshot_owner;
 use crate::view::View;
