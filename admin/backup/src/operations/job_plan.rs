@@ -212,12 +212,20 @@ fn refuse_overlap(
 ) -> Result<(), Error> {
     let was_pulled =
         |name: &str| former.is_some_and(|former| former.source == job.source && fits(&former.images, name));
-    let added = Vec::from_iter(remote.pulled_by(job).map(Entry::name).filter(|name| !was_pulled(name)));
+    let images = Vec::from_iter(remote.pulled_by(job).map(Entry::name));
 
     let backups = cluster.keys(&[JOBS.to_owned()])?.view()?.backups;
-    for other in backups.jobs.values().flatten() {
-        let shared = Vec::from_iter(added.iter().filter(|name| fits(&other.images, name)));
-        if other.name == job.name || other.source != job.source || shared.is_empty() {
+    let others = backups.jobs.values().flatten();
+    for other in others.filter(|other| other.name != job.name && other.source == job.source) {
+        let is_shared =
+            |name: &&str| fits(&job.images, name) && fits(&other.images, name) && !was_pulled(name);
+        let mut shared = Vec::from_iter(images.iter().copied().filter(is_shared));
+        if shared.is_empty() {
+            // A pattern that both jobs' patterns fit stands for the images that will be created.
+            let patterns = job.images.iter().chain(&other.images).map(String::as_str);
+            shared.extend(patterns.chain(["*"]).find(is_shared));
+        }
+        if shared.is_empty() {
             continue;
         }
 

@@ -262,6 +262,11 @@ fn mistakes_are_refused() {
         (format!("backup create k/l --from {first}"), "invalid", "no name of a backup job"),
         (format!("backup create k --from {first} --keep 0"), "invalid", "keep 0 points"),
         (format!("backup create k --from {first} --hourly 100000"), "invalid", "at most"),
+        (
+            format!("backup create k --from {first} --image later*"),
+            "invalid",
+            "back up later*: job j does that",
+        ),
         ("backup set k --keep 1".to_owned(), "not_found", "k"),
         ("backup set j --keep 0".to_owned(), "invalid", "keep 0 points"),
         ("backup set j --daily none".to_owned(), "invalid", "without any rule"),
@@ -278,6 +283,6 @@ fn mistakes_are_refused() {
         sites.second.refuses(&line, kind, words);
     }
 
-    let plan = sites.second.data(&format!("backup create k --from {first} --image typo --dry-run"));
+    let plan = sites.second.data("backup set j --image typo --dry-run");
     assert!(plan.to_string().contains("no image of the source fits typo"), "{plan}");
 }
