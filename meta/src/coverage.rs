@@ -87,7 +87,7 @@ pub struct BackupSummary {
     /// The state of the job, in one word.
     #[serde(default)]
     pub state: JobState,
-    /// The period of the runs, in seconds. Of several schedules, it is the shortest.
+    /// The period of the runs, in seconds. Further schedules may add runs for some images.
     pub every_s: u64,
     /// The number of images that the job is to back up.
     pub images: u64,
@@ -199,7 +199,7 @@ impl Tally {
             job,
             side: if matches!(list, ImageList::Target(_)) { Side::Target } else { Side::Source },
             state: JobState::Ok,
-            every_s: timetable.every_s(),
+            every_s: timetable.cadences.first().map_or(0, |own| own.every_s),
             images: 0,
             uncovered: 0,
             late: 0,

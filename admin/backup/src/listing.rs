@@ -106,6 +106,17 @@ pub struct ListedCopy {
 /// Lists the images of a job.
 pub fn copies(cluster: &mut Cluster, job: &str) -> Result<Vec<ListedCopy>, Error> {
     require_operator(cluster)?;
+    let backups = cluster.keys(&[BACKUPS.to_owned()])?.view()?.backups;
+    let is_named = |puller: &&String| puller.split_once('@').is_some_and(|(name, _)| name == job);
+    let puller = backups.find_puller(job).or(backups.pullers.keys().find(is_named).map(String::as_str));
+    if let Some(puller) = puller.filter(|_| !backups.jobs.contains_key(job)) {
+        let what = format!("list the points of backup job {}", backups.display_name(puller));
+        return Err(Error::refused(
+            what,
+            "it pulls from this cluster, so run the command at the site that keeps them",
+        ));
+    }
+
     jobs::find(&cluster.keys(&jobs::reads(job))?, job)?;
     let site = Site::read(cluster)?;
     let entries = Vec::from_iter(

@@ -78,6 +78,7 @@ impl Cadence {
 pub struct Timetable {
     /// See `Job::images`.
     pub images: Vec<String>,
+    /// That of the job's own schedule comes first.
     pub cadences: Vec<Cadence>,
     /// When the job was created, and so when its first run was due.
     pub created_ms: u64,
@@ -113,6 +114,7 @@ pub fn is_drill(name: &str, labels: &SortedMap<String, String>) -> bool {
 
 /// Whether a person has left an image out of a job with these patterns. A value of the label that is not understood excludes nothing.
 pub fn is_excluded(patterns: &[String], name: &str, labels: &SortedMap<String, String>) -> bool {
-    let has_label = labels.get(EXCLUDE_LABEL).is_some_and(|value| matches!(value.as_str(), "true" | "yes"));
+    let is_true = |value: &String| ["true", "yes"].iter().any(|word| value.eq_ignore_ascii_case(word));
+    let has_label = labels.get(EXCLUDE_LABEL).is_some_and(is_true);
     has_label || is_drill(name, labels) || !fits(patterns, name)
 }

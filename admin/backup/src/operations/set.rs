@@ -8,7 +8,7 @@ use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::operations::fields::{OrNone, SecretText};
 use admin::operations::{ApplyResult, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
-use admin::units::{ByteRate, Lifetime, TimeOfDay};
+use admin::units::{ByteRate, Count, Lifetime, TimeOfDay};
 use clap::Args;
 use collections::SortedMap;
 use meta::backup::{Job, Schedule};
@@ -52,25 +52,34 @@ pub struct SetJob {
     pub start: Option<TimeOfDay>,
     /// Keep this many of the newest points.
     #[arg(long, value_name = "N|none")]
-    pub keep: Option<OrNone<u32>>,
+    pub keep: Option<OrNone<Count>>,
     /// Keep this many hourly points.
     #[arg(long, value_name = "N|none")]
-    pub hourly: Option<OrNone<u32>>,
+    pub hourly: Option<OrNone<Count>>,
     /// Keep this many daily points.
     #[arg(long, value_name = "N|none")]
-    pub daily: Option<OrNone<u32>>,
+    pub daily: Option<OrNone<Count>>,
     /// Keep this many weekly points.
     #[arg(long, value_name = "N|none")]
-    pub weekly: Option<OrNone<u32>>,
+    pub weekly: Option<OrNone<Count>>,
     /// Keep this many monthly points.
     #[arg(long, value_name = "N|none")]
-    pub monthly: Option<OrNone<u32>>,
+    pub monthly: Option<OrNone<Count>>,
     /// The pool of new copies. With none, it is that with the name of the original's, or the only one.
     #[arg(short, long, value_name = "POOL|none")]
     pub pool: Option<OrNone<String>>,
     /// Pull at most this many bytes per second, like 200MiB.
     #[arg(long, value_name = "RATE|none")]
     pub bandwidth: Option<OrNone<ByteRate>>,
+}
+
+/// The points that a rule keeps, or `None` if it is dropped.
+fn count_of(OrNone(count): OrNone<Count>) -> Result<Option<u32>, Error> {
+    let Some(Count(count)) = count else { return Ok(None) };
+    require(count > 0, "keep 0 points", "write none to drop that rule")?;
+
+    let too_many = |_| Error::refused(format!("keep {count} points"), "no image has room for so many");
+    Ok(Some(u32::try_from(count).map_err(too_many)?))
 }
 
 impl SetJob {
@@ -84,27 +93,23 @@ impl SetJob {
     }
 
     fn change_schedule(&self, schedule: &mut Schedule) -> Result<(), Error> {
-        let counts = [self.keep, self.hourly, self.daily, self.weekly, self.monthly];
-        let has_zero = counts.iter().any(|count| matches!(count, Some(OrNone(Some(0)))));
-        require(!has_zero, "keep 0 points", "write none to drop that rule")?;
-
         if let Some(every) = self.every {
             schedule.every_s = every.0;
         }
         if let Some(start) = self.start {
             schedule.at_s = start.0;
         }
-        if let Some(OrNone(count)) = self.keep {
-            schedule.keep_last = count.unwrap_or(0);
+        if let Some(rule) = self.keep {
+            schedule.keep_last = count_of(rule)?.unwrap_or(0);
         }
 
         let rules =
             [(HOUR_S, self.hourly), (DAY_S, self.daily), (WEEK_S, self.weekly), (MONTH_S, self.monthly)];
         for (period_s, rule) in rules {
-            match rule {
-                Some(OrNone(Some(count))) => schedule.keep.insert(period_s, count),
-                Some(OrNone(None)) => schedule.keep.remove(&period_s),
-                None => None,
+            let Some(rule) = rule else { continue };
+            match count_of(rule)? {
+                Some(count) => schedule.keep.insert(period_s, count),
+                None => schedule.keep.remove(&period_s),
             };
         }
         Ok(())

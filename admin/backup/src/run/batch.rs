@@ -494,7 +494,7 @@ impl<'a> BatchWork<'a> {
         if member.local.is_none() && find_image(&mut self.puller.local, member.name())?.is_some() {
             return Err(Error::refused(
                 "make its standby",
-                "another image has that name here: rename that one, or see `drystone trash move --help`",
+                "another image has that name at the site that pulls: rename that one, or see `drystone trash move --help` there",
             ));
         }
 

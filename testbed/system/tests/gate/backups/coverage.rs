@@ -29,6 +29,9 @@ fn an_image_without_its_point_is_named_until_a_run_brings_it() {
     sites.run();
     assert_ok(&sites, 2);
     assert_eq!(summary(&sites.first)["job"], "j@offsite");
+    for name in ["j", "j@offsite"] {
+        sites.first.refuses(&format!("backup ls {name}"), "invalid", "at the site that keeps them");
+    }
 
     // An image that is newer than the run is counted, and is no problem.
     sites.first.run("image create new -p p -s 1M");
