@@ -69,7 +69,10 @@ pub(crate) struct Choice<'a> {
 impl<'a> Choice<'a> {
     pub fn read(cluster: &mut Cluster, standbys: &[&'a Entry], at_ms: Option<u64>) -> Result<Self, Error> {
         let mut choice = Self::default();
-        let groups = grouped(standbys.iter().copied(), |entry| entry.replica.group.clone());
+
+        // One that its job leaves out lacks its group's later points, and must not hold the others back.
+        let group_of = |entry: &&Entry| entry.replica.group.clone().filter(|_| !entry.replica.excluded);
+        let groups = grouped(standbys.iter().copied(), group_of);
 
         for some in groups.chunks(GROUP_MAX) {
             let images = Vec::from_iter(some.iter().flatten().map(|entry| entry.id()));

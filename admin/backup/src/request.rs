@@ -182,7 +182,9 @@ impl CopyRequest<'_> {
 
         let times = self.times_of_points(cluster, &members)?;
         let last_ms = times.values().max();
-        members.retain(|entry| !entry.is_retired() || times.get(&entry.id()) == last_ms);
+        // A member that the job has left out since is of another instant, like one that was removed.
+        let has_stopped = |entry: &Entry| entry.is_retired() || entry.replica.excluded;
+        members.retain(|entry| !has_stopped(entry) || times.get(&entry.id()) == last_ms);
         Ok(members.into_iter().map(|entry| self.matched(entry)).collect())
     }
 
@@ -251,6 +253,7 @@ impl CopyRequest<'_> {
 
         let mut same_name = Vec::new();
         let mut removed = Vec::new();
+        let mut excluded = Vec::new();
         let mut same_group = Vec::new();
         for entry in passed_over {
             let is_in_group = entry.replica.group.as_ref().is_some_and(|group| groups.contains(group));
@@ -258,6 +261,8 @@ impl CopyRequest<'_> {
                 same_name.push(&entry.image.name);
             } else if !self.existed(entry) && (is_in_group || self.is_for_all()) {
                 removed.push(entry.name());
+            } else if is_in_group && entry.replica.excluded {
+                excluded.push(entry.name());
             } else if is_in_group {
                 same_group.push(entry.name());
             }
@@ -272,6 +277,12 @@ impl CopyRequest<'_> {
             let names = some_of(&removed);
             warnings.push(format!(
                 "the source has removed these, so they are left out unless you name them: {names}"
+            ));
+        }
+        if !excluded.is_empty() {
+            let names = some_of(&excluded);
+            warnings.push(format!(
+                "the job no longer backs up these of the same group, so they are left out unless you name them: {names}"
             ));
         }
         if !same_group.is_empty() {

@@ -376,15 +376,10 @@ impl<'a> Standby<'a> {
         Ok(txn.finish())
     }
 
-    /// Records whether the job leaves the standby out, and the schedules whose rules keep its points. One that is left out also leaves
-    /// its group, whose later points it will lack.
+    /// Records whether the job leaves the standby out, and the schedules whose rules keep its points.
     pub fn enrol(&self, is_excluded: bool, schedules: &[String]) -> Result<MetaRequest, AdminError> {
-        let replica = Replica {
-            excluded: is_excluded,
-            schedules: schedules.to_vec(),
-            group: self.replica.group.clone().filter(|_| !is_excluded),
-            ..self.replica.clone()
-        };
+        let replica =
+            Replica { excluded: is_excluded, schedules: schedules.to_vec(), ..self.replica.clone() };
 
         let mut txn = self.txn();
         txn.put(replica_key(self.image.id), &replica)?;

@@ -65,8 +65,9 @@ fn an_image_that_is_left_out_keeps_its_points_and_returns_without_a_full_stream(
             assert!(report["images"] == 1 && report["data_bytes"] == 0, "{report}");
         }
 
-        let copy = copy_of(&sites.second, "scratch");
-        assert!(copy["role"] == "excluded" && copy["group"].is_null(), "{copy}");
+        let plan = sites.second.run("backup drill j --prefix d- --group vm --dry-run");
+        assert!(plan.contains("clone 1 image") && plan.contains("unless you name them: scratch"), "{plan}");
+        assert_eq!(copy_of(&sites.second, "scratch")["role"], "excluded");
         assert_eq!(points(&sites.second, "scratch"), kept);
         for site in [&sites.first, &sites.second] {
             let status = site.run("status");
