@@ -198,6 +198,7 @@ fn run_locked(
 
     let Tally { mut report, fatal, .. } = std::mem::take(&mut *run.tally());
     report.split = [selection.behind, selection.ahead].concat();
+    report.warnings.extend(local.describe_orphans(&job.job, &remote));
     report.failures.sort();
     stop.check()?;
     if let Some(error) = fatal {

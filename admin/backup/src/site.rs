@@ -193,6 +193,25 @@ impl Site {
         self.live().filter(|entry| entry.image.standby)
     }
 
+    /// Names a job's standbys that came from another source, and that its present one lacks. Nothing says that their originals were
+    /// removed, so they keep their points, and are late.
+    pub fn describe_orphans(&self, job: &Job, remote: &Site) -> Option<String> {
+        let is_orphan = |entry: &&Entry| {
+            let is_of_other_source =
+                entry.replica.source.is_some_and(|origin| origin.cluster != remote.cluster);
+            let is_wanted = entry.belongs_to(&job.name) && !entry.replica.excluded && !entry.is_demoted();
+            is_wanted && is_of_other_source && remote.find(entry.identity()).is_none()
+        };
+
+        let names = Vec::from_iter(self.standbys().filter(is_orphan).map(Entry::name));
+        (!names.is_empty()).then(|| {
+            format!(
+                "the source lacks these, which count as late until you restore them there or remove their standbys here: {}",
+                meta::txn::some_of(&names)
+            )
+        })
+    }
+
     /// The images that a job backs up, if this is its source.
     pub fn pulled_by(&self, job: &Job) -> impl Iterator<Item = &Entry> {
         self.live().filter(|entry| !entry.image.standby && !entry.is_excluded_from(job))

@@ -247,6 +247,10 @@ fn plan_for_source(plan: &mut Plan, job: &Job, local: &Site, remote: &Site) {
         plan.extend([format!("it leaves out {}", some_of(&excluded))]);
     }
 
+    if let Some(warning) = local.describe_orphans(job, remote) {
+        plan.warn(warning);
+    }
+
     let names = Vec::from_iter(remote.live().map(Entry::name).filter(|name| fits(&job.images, name)));
     for pattern in job.images.iter().chain(job.schedules.iter().flat_map(|schedule| &schedule.images)) {
         if !names.iter().any(|name| fits(std::slice::from_ref(pattern), name)) {

@@ -2,7 +2,8 @@
 
 use super::BackupRefusal;
 use crate::backup::{
-    JOBS, JOBS_MAX, Job, JobStatus, SCHEDULES_MAX, accounts_of, job_key, source_key_key, status_key,
+    JOBS, JOBS_MAX, Job, JobStatus, RunRecord, SCHEDULES_MAX, SourceListing, accounts_of, job_key,
+    source_key_key, status_key,
 };
 use crate::txn::access::{AccessRefusal, check_pattern};
 use crate::txn::{AdminError, Keys, TxnBuilder, find_pool};
@@ -78,11 +79,18 @@ pub fn create(
 
     // A replacement does not make a job that never runs look new.
     let former = keys.get::<Job>(&job_key(&job.name)).ok().flatten();
-    let created_ms = former.map_or(job.created_ms, |former| former.created_ms);
+    let created_ms = former.as_ref().map_or(job.created_ms, |former| former.created_ms);
+
+    // The runs against another source say nothing of this one.
+    let mut status = JobStatus { next_run_ms: 0, ..status_of(keys, &job.name) };
+    if former.is_some_and(|former| former.source != job.source) {
+        status.runs = RunRecord::default();
+        status.listing = SourceListing::default();
+    }
 
     let mut txn = TxnBuilder::new(keys);
     txn.put(job_key(&job.name), &Job { created_ms, ..job.clone() })?;
-    txn.put(status_key(&job.name), &JobStatus { next_run_ms: 0, ..status_of(keys, &job.name) })?;
+    txn.put(status_key(&job.name), &status)?;
     match source_key {
         Some(text) => txn.put(source_key_key(&job.name), &text)?,
         None if keys.contains(&source_key_key(&job.name)) => txn.delete(source_key_key(&job.name)),

@@ -172,7 +172,11 @@ fn an_image_that_is_merely_absent_is_not_taken_for_removed() {
 
     let empty = testbed_system::sites::site();
     create_job(&sites.second, &empty, "--replace --yes");
-    assert!(sites.run()["retired"].as_array().unwrap().is_empty());
+    assert_eq!(empty.data("backup ls")[0]["state"], "waiting");
+
+    let report = sites.run();
+    assert!(report["retired"].as_array().unwrap().is_empty());
+    assert!(report["warnings"].to_string().contains("remove their standbys here: a"), "{report}");
     assert!(last_point(&sites.second, "a") == contents);
     assert_eq!(sites.second.data("backup ls")[0]["images"], 1);
 }
