@@ -46,7 +46,7 @@ def test_the_card_of_backups_names_a_failed_run_and_counts_every_image(page, clu
     cluster.call("meta put", f"/backups/pullers/main@{7:032x}", json.dumps(report | {"error": "the pool is full"}))
     try:
         card = region(page, "Backups")
-        expect(card).to_contain_text(re.compile(r"main@offsite failing.*Period1.d.*ago, failed: the pool is full"))
+        expect(card).to_contain_text(re.compile(r"main@offsite failing.*Period24.h.*ago, failed: the pool is full"))
         expect(card).to_contain_text(re.compile(r"Images([1-9]\d*), kept at another site; \1 without a backup yet"))
         expect(card).not_to_contain_text("Oldest backup")
         expect(region(page, "Health")).to_contain_text("has failed: the pool is full")
