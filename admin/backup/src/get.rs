@@ -79,8 +79,12 @@ impl GetFile {
 
         let Some(kind) = Kind::of(entry.name()) else {
             let spec = last_word(&format!("{}@{}", entry.image.name, point.name));
-            let why =
-                format!("it is a disk: `drystone map {spec}` makes that point a read-only block device");
+            // Nothing in the trash can be mapped.
+            let why = if entry.is_retired() {
+                format!("it is a removed disk: `drystone image clone {spec} NAME` makes a disk of that point")
+            } else {
+                format!("it is a disk: `drystone map {spec}` makes that point a read-only block device")
+            };
             return Err(Error::refused(format!("get a file from {}", entry.name()), why));
         };
 

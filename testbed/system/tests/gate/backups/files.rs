@@ -10,7 +10,7 @@ use testbed_system::sites::{Sites, past_instant};
 
 #[test]
 fn one_command_gets_a_file_or_an_object_of_an_earlier_day_and_changes_nothing() {
-    let Sites { first, second } = Sites::new(&["disk"], "--keep 9");
+    let Sites { first, second } = Sites::new(&["disk", "gone"], "--keep 9");
     let dir = second.dir.path().to_owned();
     let path = |name: &str| dir.join(name).display().to_string();
     let master_key = format!("--master-key {}", path("master.key"));
@@ -45,7 +45,7 @@ fn one_command_gets_a_file_or_an_object_of_an_earlier_day_and_changes_nothing() 
 
     user.write(file, 0, b"spoiled").unwrap();
     drop(user);
-    first.run("s3 rm main --yes --force");
+    script(first, "s3 rm main --yes --force; image rm gone --yes");
     second.run("backup run j");
     let copies = second.data("backup ls j");
 
@@ -76,4 +76,9 @@ fn one_command_gets_a_file_or_an_object_of_an_earlier_day_and_changes_nothing() 
     second.fails(&words(&format!("backup get j fs/home anna/report {}", path("report"))));
     assert!(std::fs::read(path("report")).unwrap() == report && !dir.join("cat").exists());
     assert_eq!(second.data("backup ls j"), copies);
+
+    // The hint for a removed disk works as it is printed.
+    let refusal = second.fails(&words("backup get j gone etc/passwd -"));
+    second.run(refusal.split('`').nth(1).unwrap().trim_start_matches("drystone "));
+    assert!(second.export("NAME").starts_with(&pattern(2, MIB as usize)));
 }
