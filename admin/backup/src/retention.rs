@@ -10,12 +10,10 @@ use placement::layers::Snapshot;
 /// The copy of a removed image stays in the trash at least this long, however little the job keeps.
 const RETIRED_MIN_S: u64 = WEEK_S;
 
-/// The job's further schedules that apply to a standby, or have applied to it. `name` is that of its source.
-pub(crate) fn schedules_of<'a>(job: &'a Job, standby: &Entry, name: &str) -> Vec<&'a Schedule> {
-    let keeps = |schedule: &&Schedule| {
-        fits(&schedule.images, name) || standby.replica.schedules.contains(&schedule.name)
-    };
-    job.schedules.iter().filter(keeps).collect()
+/// Whether one of a job's further schedules applies to an image of the source, or has applied to its standby.
+pub(crate) fn is_kept_by(schedule: &Schedule, standby: Option<&Entry>, name: &str) -> bool {
+    fits(&schedule.images, name)
+        || standby.is_some_and(|standby| standby.replica.schedules.contains(&schedule.name))
 }
 
 /// The rules of several schedules as one. It keeps whatever any of them would.
@@ -47,7 +45,8 @@ pub(crate) fn policy_of<'a>(job: &Job, standbys: impl IntoIterator<Item = &'a En
     let own = job.own_schedule();
     let mut schedules = vec![&own];
     for standby in standbys {
-        schedules.extend(schedules_of(job, standby, standby.name()));
+        let applies = |schedule: &&Schedule| is_kept_by(schedule, Some(standby), standby.name());
+        schedules.extend(job.schedules.iter().filter(applies));
     }
     combine(&schedules)
 }

@@ -4,15 +4,15 @@ use super::Run;
 use super::selection::{Member, Selection};
 use crate::commit::{commit_to_images, commit_with_names, settle_images};
 use crate::promotion::is_unowned;
-use crate::retention::{retired_for_s, schedules_of};
+use crate::retention::{is_kept_by, retired_for_s};
 use crate::scans::Scanner;
-use crate::site::{Entry, Site, Snapshots};
+use crate::site::{Entry, Site, Snapshots, grouped};
 use crate::source::{JobSource, change_status};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::words::dated_name;
 use collections::SortedSet;
-use meta::backup::Replica;
+use meta::backup::{Replica, Schedule};
 use meta::date::later;
 use meta::txn::Keys;
 use meta::txn::backup::pull::PullEdit;
@@ -113,14 +113,22 @@ fn enrol(
         schedules: Vec<String>,
     }
 
+    let groups = grouped(members.iter().copied(), |member| run.remote.group_of(member.remote));
+    let pulled = groups.into_iter().map(|group| (group, false));
+    let left_out = excluded.iter().map(|member| (vec![*member], true));
+
     let mut changed = Vec::new();
-    for (some, is_excluded) in [(members, false), (excluded, true)] {
-        for member in some {
-            let Some(standby) = member.local else { continue };
-            let schedules = schedules_of(&run.job.job, standby, member.name());
-            let schedules = Vec::from_iter(schedules.iter().map(|schedule| schedule.name.clone()));
+    for (group, is_excluded) in pulled.chain(left_out) {
+        // Each member records the schedules of all, and so keeps its points when the one that a schedule names has gone.
+        let applies = |schedule: &&Schedule| {
+            group.iter().any(|member| is_kept_by(schedule, member.local, member.name()))
+        };
+        let schedules = run.job.job.schedules.iter().filter(applies);
+        let schedules = Vec::from_iter(schedules.map(|schedule| schedule.name.clone()));
+
+        for standby in group.iter().filter_map(|member| member.local) {
             if standby.replica.excluded != is_excluded || standby.replica.schedules != schedules {
-                changed.push(Enrolment { standby, is_excluded, schedules });
+                changed.push(Enrolment { standby, is_excluded, schedules: schedules.clone() });
             }
         }
     }

@@ -121,6 +121,22 @@ fn a_further_schedule_adds_points_to_the_same_standby() {
 }
 
 #[test]
+fn a_machine_keeps_its_points_when_the_disk_that_a_schedule_names_is_removed() {
+    let sites = Sites::new(&["db", "root"], "--every 1000d --keep 1");
+    for image in ["db", "root"] {
+        sites.first.run(&format!("image label {image} backup.group=shop"));
+    }
+    sites.second.run("backup set j --schedule often --image db --every 500d --keep 9");
+    for _ in 0..3 {
+        sites.run();
+    }
+
+    sites.first.run("image rm db --yes");
+    sites.run();
+    assert_eq!(points(&sites.second, "root").len(), 4);
+}
+
+#[test]
 fn a_long_run_gives_way_to_a_more_frequent_schedule() {
     let slow = ["s1", "s2", "s3", "s4", "s5", "s6"];
     let sites = Sites::new(&[&slow[..], &["db"]].concat(), "--every 1000d --bandwidth 3MiB");
