@@ -26,7 +26,9 @@ pub fn outgoing(
 
     // The snapshot of a demotion has not arrived from anywhere, and becomes a point all the same.
     let is_backup = snapshot.is_some_and(|snapshot| snapshot.origin.is_some() || snapshot.is_point());
-    if !is_backup && !image.standby && !is_unused_copy(cluster, &options)? {
+    // A standby whose original was removed is in the trash. It may have snapshots that its user took before a demotion.
+    let is_out_of_use = image.standby || options.trashed.is_some();
+    if !is_backup && !is_out_of_use && !is_unused_copy(cluster, &options)? {
         return Ok(settings::of(image, &options));
     }
 

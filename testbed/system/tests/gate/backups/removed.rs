@@ -169,18 +169,20 @@ fn a_restore_of_everything_is_of_its_time_and_names_what_it_cannot_place() {
 }
 
 #[test]
-fn a_removed_disk_has_its_settings_also_from_the_point_of_a_demotion() {
-    let sites = Sites::new(&["a"], "--keep 9");
+fn removed_disks_have_their_settings_also_from_snapshots_that_were_taken_before_a_change_of_sites() {
+    let sites = Sites::new(&["a", "b"], "--keep 9");
     let Sites { first, second } = &sites;
     create_job(first, second, "--keep 9");
-    first.run("backup demote --yes");
+    script(first, "snap create b@installed; backup demote --yes");
     let at = past_instant(first);
 
-    script(second, "backup promote j --yes; image label a owner=anna");
+    script(second, "backup promote j --yes; image label a owner=anna; image label b owner=anna");
     first.run("backup run j");
-    second.run("image rm a --yes");
+    script(second, "image rm a --yes; image rm b --yes");
     first.run("backup run j");
 
-    first.run(&format!("backup restore j a --at {at} --yes --to {}", second.fleet.cluster_flag()));
-    assert_eq!(second.data("image info a")["labels"], json!({"owner": "anna"}));
+    for (disk, flags) in [("a", format!("--at {at} --yes")), ("b", "--yes".to_owned())] {
+        first.run(&format!("backup restore j {disk} {flags} --to {}", second.fleet.cluster_flag()));
+        assert_eq!(second.data(&format!("image info {disk}"))["labels"], json!({"owner": "anna"}), "{disk}");
+    }
 }
