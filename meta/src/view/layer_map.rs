@@ -100,11 +100,11 @@ impl LayerMap {
         self.changes.push((image, LayerChange::Snapshot(layer, Some(lineage))));
 
         if let Some(snapshot) = &snapshot {
-            let was_marked = self.snapshot((image, layer)).is_some_and(|old| old.exempt);
-            if snapshot.exempt || was_marked {
-                // What the image's owner keeps beyond the backup's need is the owner's.
-                let is_kept = snapshot.protected || (snapshot.hidden && self.has_clones(image, layer));
-                self.changes.push((image, LayerChange::Exemption(layer, snapshot.exempt && !is_kept)));
+            let may_be_exempt = |snapshot: &Snapshot| snapshot.exempt || snapshot.hidden;
+            let was_marked = self.snapshot((image, layer)).is_some_and(may_be_exempt);
+            let is_exempt = self.is_exempt(snapshot);
+            if is_exempt || was_marked {
+                self.changes.push((image, LayerChange::Exemption(layer, is_exempt)));
             }
 
             set_member(&mut self.hidden, (image, layer), snapshot.hidden);
@@ -113,6 +113,19 @@ impl LayerMap {
             set_member(&mut self.unsent, (image, layer), is_unsent && !snapshot.hidden);
         }
         set(&mut self.snapshots, (image, layer), snapshot.map(Box::new));
+    }
+
+    /// Whether the blocks that only this snapshot holds count for no quota.
+    fn is_exempt(&self, snapshot: &Snapshot) -> bool {
+        // What the image's owner keeps beyond the backup's need is the owner's.
+        let has_clones = || self.has_clones(snapshot.image, snapshot.lineage.layer);
+        if snapshot.protected || (snapshot.hidden && has_clones()) {
+            return false;
+        }
+
+        // The record of a removed snapshot stays for a moment, in which its owner must be able to overwrite what a backup holds.
+        let is_backed_up = || self.snapshots_of(snapshot.image).any(|other| other.exempt);
+        snapshot.exempt || (snapshot.hidden && is_backed_up())
     }
 
     /// An image's record, if it has layers.
@@ -180,5 +193,33 @@ impl LayerMap {
     /// An image's snapshots, the oldest first.
     pub fn snapshots_of(&self, image: ImageId) -> impl DoubleEndedIterator<Item = &Snapshot> + Clone {
         self.snapshots.range((image, Layer::BASE)..=(image, Layer::MAX)).map(|(_, snapshot)| &**snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    /// Stores a snapshot with this flag, and returns whether the data cores are told to exempt it.
+    fn exempts(map: &mut LayerMap, layer: u32, flag: &str) -> bool {
+        let record = json!({ "image": 1, "name": "s", "layer": layer, "disk_bytes": 4096, "created_ms": 0, flag: true });
+        let key = serde_json::from_value::<Snapshot>(record.clone()).unwrap().key();
+        let item = KeyValue { key, value: record.to_string(), mod_revision: Revision(1), lease: None };
+
+        map.apply(&item.key, Some(&item));
+        map.changes.drain(..).any(|(_, change)| matches!(change, LayerChange::Exemption(_, true)))
+    }
+
+    #[test]
+    fn a_removed_snapshot_of_an_image_with_a_backup_counts_for_no_quota_at_once() {
+        let mut map = LayerMap::default();
+        assert!(!exempts(&mut map, 0, "hidden"));
+        assert!(exempts(&mut map, 1, "exempt"));
+        assert!(!exempts(&mut map, 2, "protected"));
+        assert!(exempts(&mut map, 2, "hidden"));
+
+        map.clones.insert((ImageId(1), Layer(3), ImageId(2)));
+        assert!(!exempts(&mut map, 3, "hidden"));
     }
 }
