@@ -131,6 +131,16 @@ impl Setting {
         Ok(self.command(&[&["attach", "show", IMAGE, &socket], flags].concat())?.trim().to_owned())
     }
 
+    /// What `drystone attach show` says of refusals on this host.
+    pub fn notes(&self, host: &Host) -> Result<String, GuestError> {
+        let mut command = Command::new(&self.drystone);
+        command.args(["attach", "show", IMAGE, "--socket"]).arg(host.dir.join("nbd.sock"));
+        command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag());
+
+        let output = command.output().map_err(GuestError::io("start drystone"))?;
+        Ok(String::from_utf8_lossy(&output.stderr).into_owned())
+    }
+
     /// Copies a raw file into the empty image, through this host's service.
     pub fn fill(&self, host: &Host, file: &Path) -> Result<(), GuestError> {
         let mut command = Command::new("qemu-img");
@@ -233,14 +243,45 @@ impl Machine {
     }
 
     pub fn ask(&mut self, question: Value) -> Result<Value, GuestError> {
-        writeln!(self.monitor.get_mut(), "{question}").map_err(GuestError::io("ask QEMU"))?;
+        self.tell(&question)?;
         loop {
-            let mut heard = self.heard()?;
-            if let Some(answer) = heard.get_mut("return") {
-                return Ok(answer.take());
+            if let Some(answer) = self.next_answer(&question)? {
+                return Ok(answer);
             }
-            demand(heard.get("error").is_none(), || format!("{question}: {heard}"))?;
         }
+    }
+
+    /// Asks without waiting for the answer.
+    pub fn tell(&mut self, question: &Value) -> Result<(), GuestError> {
+        writeln!(self.monitor.get_mut(), "{question}").map_err(GuestError::io("ask QEMU"))
+    }
+
+    /// The monitor's next message, unless that is an event.
+    fn next_answer(&mut self, question: &Value) -> Result<Option<Value>, GuestError> {
+        let mut heard = self.heard()?;
+        demand(heard.get("error").is_none(), || format!("{question}: {heard}"))?;
+        Ok(heard.get_mut("return").map(Value::take))
+    }
+
+    /// Whether QEMU answers what it was told before it has been silent for this long.
+    pub fn answers_within(&mut self, question: &Value, silence: Duration) -> Result<bool, GuestError> {
+        while self.speaks_within(silence)? {
+            if self.next_answer(question)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn speaks_within(&mut self, silence: Duration) -> Result<bool, GuestError> {
+        let limit = |stream: &UnixStream, time| {
+            stream.set_read_timeout(Some(time)).map_err(GuestError::io("limit a wait"))
+        };
+
+        limit(self.monitor.get_ref(), silence)?;
+        let speaks = self.monitor.fill_buf().is_ok();
+        limit(self.monitor.get_ref(), LIMIT)?;
+        Ok(speaks)
     }
 
     /// Waits for the end of its migration.

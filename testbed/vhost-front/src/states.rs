@@ -1,13 +1,13 @@
 //! The messages that change the queue's state, one at a time, and the log of a migration.
 
 use crate::{
-    AVAILABLE, Connection, DATA, FEATURES, Front, LOG_ALL, MEMORY_BYTES, PROTOCOL_FEATURES, TABLE, USED,
-    words,
+    AVAILABLE, AVAILABLE_EVENT, Connection, DATA, FEATURES, Front, LOG_ALL, MEMORY_BYTES, PROTOCOL_FEATURES,
+    TABLE, USED, words,
 };
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use vhost::vhost_user::message::{FrontendReq as Req, VhostUserVringAddrFlags};
 use wire::BLOCK_BYTES;
@@ -118,6 +118,11 @@ impl Front {
         self.is_migrating = true;
     }
 
+    /// Exchanges the back end's record of requests. Without one it connects as the destination of a migration does.
+    pub fn swap_record(&mut self, record: Option<(Vec<u8>, OwnedFd)>) -> Option<(Vec<u8>, OwnedFd)> {
+        std::mem::replace(&mut self.pending, record)
+    }
+
     /// From now on it connects as QEMU before 7.2 does, which cannot enable a queue.
     pub fn refuse_protocol_features(&mut self) {
         self.features = Some(FEATURES & !PROTOCOL_FEATURES);
@@ -146,10 +151,21 @@ impl Front {
         (&self.alarm).read_exact(&mut [0; size_of::<u64>()]).is_ok()
     }
 
-    /// The memory of its rings, headers and statuses.
+    /// The word of the used ring that a driver with its features does not read.
+    fn spare_word(&self) -> usize {
+        if self.has_event_index() { USED } else { AVAILABLE_EVENT }
+    }
+
+    /// Whether the back end says that the queue could not continue in another QEMU.
+    pub fn is_unclean(&self) -> bool {
+        self.get::<u16>(self.spare_word()) != 0
+    }
+
+    /// The memory of its rings, headers and statuses, without the word that says so.
     pub fn control_memory(&self) -> io::Result<Vec<u8>> {
         let mut memory = vec![0; DATA];
         self.file.read_exact_at(&mut memory, 0)?;
+        memory[self.spare_word()..][..size_of::<u16>()].fill(0);
         Ok(memory)
     }
 }

@@ -47,6 +47,8 @@ pub struct Disk {
     channel: Option<Channel>,
     /// The service is about to end.
     is_paused: bool,
+    /// QEMU has stopped a queue, and so knows whether the machine runs.
+    has_stopped: bool,
     /// For the queues that start from now on. A machine cannot choose again while one works.
     suppression: Suppression,
     guest: Rc<Guest>,
@@ -128,6 +130,7 @@ impl Disk {
             serial: serial.bytes().chain(std::iter::repeat(0)).take(SERIAL_BYTES).collect(),
             channel: None,
             is_paused: false,
+            has_stopped: false,
             suppression: Suppression::default(),
             guest: Rc::default(),
             queues: Default::default(),

@@ -48,6 +48,10 @@ impl DirtyLog {
         self.is_wanted.set(is_wanted);
     }
 
+    pub fn is_wanted(&self) -> bool {
+        self.is_wanted.get()
+    }
+
     /// Whether a page that was written now would be missed.
     pub fn is_missing(&self) -> bool {
         self.is_wanted.get() && self.bitmap.borrow().is_none()

@@ -43,6 +43,8 @@ pub struct Handler<'a> {
     pub mappings: &'a mut Mappings,
     pub is_read_only: bool,
     pub offers_event_index: bool,
+    /// A migration begins, and QEMU has to learn how far the queues have come. It looks that up when it loses the connection.
+    pub must_hang_up: bool,
 }
 
 impl Handler<'_> {
@@ -87,6 +89,7 @@ impl VhostUserBackendReqHandlerMut for Handler<'_> {
     }
     fn set_features(&mut self, features: u64) -> Result<()> {
         let features = Features::accepted(features, self.is_read_only).map_err(carried)?;
+        self.must_hang_up = features.is_migrating && self.call(|disk, _| disk.may_have_stale_bases())?;
         self.call(move |disk, port| disk.set_features(port, features))?.map_err(carried)
     }
 

@@ -23,7 +23,7 @@ mod server;
 
 pub use channel::{HEADER_BYTES, header, receive};
 pub use device::QUEUES;
-pub use server::serve;
+pub use server::{End, hold_up, serve};
 
 use std::io;
 use thiserror::Error;
@@ -58,6 +58,12 @@ pub enum VhostError {
         "the virtual machine's memory is not shared: start it with the flags of `drystone attach show --memory`"
     )]
     NotShared,
+    /// The machine has come from another QEMU, which had lost its service. It must not run.
+    #[error(
+        "it has migrated or was saved while the attach service of its source was away, and may lack data or requests, so it is kept \
+         from running: kill it, and let its source continue"
+    )]
+    Incomplete,
     /// A message cannot be read.
     #[error("QEMU's message is refused: {0}")]
     Message(vhost::vhost_user::Error),

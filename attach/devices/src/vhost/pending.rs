@@ -82,10 +82,15 @@ impl Pending {
         ring.size() <= self.size
     }
 
+    /// Whether a queue has worked with this record, and so in this QEMU.
+    pub fn knows(&self, queue: u16) -> bool {
+        self.short(queue, VERSION).is_some_and(|version| version.load(Ordering::SeqCst) != 0)
+    }
+
     /// A queue begins to work: its requests without an answer, in their order. `None` if it has not worked with this record before.
     pub fn resume(&mut self, queue: u16, ring: &Ring) -> Option<Vec<u16>> {
         let load = |number: Option<&AtomicU16>| number.map_or(0, |number| number.load(Ordering::SeqCst));
-        if load(self.short(queue, VERSION)) == 0 {
+        if !self.knows(queue) {
             Self::store(self.short(queue, ENTRIES), self.size);
             Self::store(self.short(queue, ANSWERED), ring.used_index());
             Self::store(self.short(queue, VERSION), 1);

@@ -9,6 +9,11 @@
 //!
 //! That word is a flag at the start of a ring, or with the *event index* a number at its end: the entry of the other side's ring
 //! that is worth a signal. A flag is obeyed until its owner runs again and changes it, while an entry is passed only once.
+//!
+//! The used ring has both words, and the one that the machine does not read says whether the ring is *unclean*: whether a machine
+//! that lost its service now could not continue in another QEMU. That one would begin at the used index, which is wrong while an
+//! answer has overtaken a request. And its memory may be stale if a request was answered during the migration, since QEMU drops
+//! the log of a lost connection. QEMU does copy the used ring once more, so the word always arrives.
 
 use super::guest::Guest;
 use std::ptr::NonNull;
@@ -23,6 +28,8 @@ const INDIRECT: u16 = VRING_DESC_F_INDIRECT as u16;
 /// A flag of the available ring: the machine wants no interrupts. One of the used ring: we want no kicks.
 const NO_INTERRUPT: u16 = VRING_AVAIL_F_NO_INTERRUPT as u16;
 const NO_KICK: u16 = VRING_USED_F_NO_NOTIFY as u16;
+/// As a flag, this is the one bit that a machine with the event index has to ignore.
+const UNCLEAN: u16 = 1;
 /// Bytes of an entry of the table, and of the used ring.
 const ENTRY_BYTES: u64 = size_of::<vring_desc>() as u64;
 const USED_BYTES: u64 = size_of::<vring_used_elem>() as u64;
@@ -68,6 +75,8 @@ pub struct Ring {
     suppression: Suppression,
     /// The used index at the last decision on an interrupt. Without one, any entry may have gone without its interrupt.
     decided_used: Option<u16>,
+    /// What its spare word says.
+    is_unclean: bool,
     /// The next entry of either ring.
     pub next_available: u16,
     pub next_used: u16,
@@ -81,7 +90,7 @@ impl Ring {
             && at.available.is_multiple_of(2)
             && at.used.is_multiple_of(4)
             && size.is_power_of_two();
-        let ring = Self {
+        let mut ring = Self {
             guest: guest.clone(),
             size,
             table: guest.at_user(at.table, entries * ENTRY_BYTES)?,
@@ -90,10 +99,17 @@ impl Ring {
             log: at.log,
             suppression,
             decided_used: None,
+            is_unclean: false,
             next_available: 0,
             next_used: 0,
         };
-        aligned.then_some(ring)
+        if !aligned {
+            return None;
+        }
+
+        let spare_word = Self::number(ring.used, ring.spare_place() as usize);
+        ring.is_unclean = spare_word.load(Ordering::Relaxed) == UNCLEAN;
+        Some(ring)
     }
 
     /// The same ring after a change of the memory or of its addresses, if it is there.
@@ -118,10 +134,48 @@ impl Ring {
         Self::number(self.used, 2).load(Ordering::Acquire)
     }
 
+    /// How many requests the machine has offered.
+    pub fn available_index(&self) -> u16 {
+        Self::number(self.available, 2).load(Ordering::Acquire)
+    }
+
+    /// Where the event index is in the used ring.
+    fn event_place(&self) -> u64 {
+        4 + USED_BYTES * u64::from(self.size)
+    }
+
+    fn spare_place(&self) -> u64 {
+        match self.suppression {
+            Suppression::Flags => self.event_place(),
+            Suppression::EventIndex => 0,
+        }
+    }
+
+    pub fn is_unclean(&self) -> bool {
+        self.is_unclean
+    }
+
+    pub fn set_unclean(&mut self, is_unclean: bool) {
+        self.is_unclean = is_unclean;
+        self.store_used(self.spare_place(), if is_unclean { UNCLEAN } else { 0 });
+    }
+
+    /// Whether all that was taken is answered, and no migration depends on the log.
+    fn is_settled(&self) -> bool {
+        self.next_used == self.next_available && !self.guest.log.is_wanted()
+    }
+
+    /// Notes that an unclean ring has become clean, if it has.
+    pub fn clean_up(&mut self) {
+        if self.is_unclean && self.is_settled() {
+            self.set_unclean(false);
+        }
+    }
+
     /// Whether a request can be taken. No more are without an answer than the ring has entries, whatever the machine offers.
     pub fn has_more(&self) -> bool {
         self.next_available.wrapping_sub(self.next_used) < self.size
-            && Self::number(self.available, 2).load(Ordering::Acquire) != self.next_available
+            && self.available_index() != self.next_available
     }
 
     /// The first buffer of the next request, by its place in the table. The request stays in the ring until `take`.
@@ -139,9 +193,7 @@ impl Ring {
     pub fn enable_kicks(&self) -> bool {
         match self.suppression {
             Suppression::Flags => self.store_used(0, 0),
-            Suppression::EventIndex => {
-                self.store_used(4 + USED_BYTES * u64::from(self.size), self.next_available);
-            }
+            Suppression::EventIndex => self.store_used(self.event_place(), self.next_available),
         }
         fence(Ordering::SeqCst);
         self.has_more()
@@ -189,8 +241,12 @@ impl Ring {
     }
 
     /// Shows the machine what was answered.
-    pub fn publish(&self) {
+    pub fn publish(&mut self) {
+        if !self.is_unclean && !self.is_settled() {
+            self.set_unclean(true);
+        }
         self.store_used(2, self.next_used);
+        self.clean_up();
     }
 
     /// Visits the buffers of a request. `None` when its chain leaves its table or the memory, or is too long.

@@ -21,30 +21,48 @@ const SLEEP_MAX: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 const UNMAP_AFTER_SLEEPS: u64 = 8;
 
 /// Why a connection is no longer served.
-enum End {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum End {
+    /// QEMU has closed it.
     QemuHasGone,
+    /// QEMU has to connect again.
+    Interrupted,
+    /// The service is stopping, and the machine's requests wait for the next one.
     Stopped,
 }
 
-/// Serves an open image to a virtual machine until QEMU goes, or `stop` is set. In the second case the machine's requests wait for the
-/// next service.
+/// Serves an open image to a virtual machine until the connection ends, or `stop` is set.
 pub fn serve(
     stream: &UnixStream,
     image: OpenImage,
     options: DiskOptions<'_>,
     stop: &AtomicBool,
-) -> Result<(), VhostError> {
+) -> Result<End, VhostError> {
     let mut mappings = Mappings::new(image.thread.clone());
     let end = converse(stream, &image, &mut mappings, options, stop);
-    if matches!(end, Ok(End::Stopped)) {
-        hang_up(stream);
-        image.leave_held();
-        return Ok(());
+    match end {
+        Ok(End::Stopped) => {
+            hang_up(stream);
+            image.leave_held();
+            return end;
+        }
+        Ok(End::Interrupted) => {
+            hang_up(stream);
+            image.expect_reopening();
+        }
+        Ok(End::QemuHasGone) | Err(_) => {}
     }
 
     // The machine may connect again, and then no earlier request must still use its memory.
     while !image.give_back()? && !stop.load(Ordering::Relaxed) {}
-    end.map(drop)
+    end
+}
+
+/// Leaves QEMU's messages without answers until it goes, or `stop` is set. A machine does not run while QEMU waits for a disk to
+/// start, whereas it would after a hang-up.
+pub fn hold_up(stream: &UnixStream, stop: &AtomicBool) {
+    let mut hangup = [PollFd::new(stream, PollFlags::empty())];
+    while !stop.load(Ordering::Relaxed) && poll(&mut hangup, Some(&SLEEP_MAX)) != Ok(1) {}
 }
 
 /// Closing a socket with an unread message would reset the connection. QEMU before 10.1 aborts at that if a migration is just
@@ -72,14 +90,16 @@ fn converse(
 
     let is_read_only = image.snapshot.is_some();
     let offers_event_index = options.offers_event_index;
-    let handler = Handler { disk: &disk, socket, mappings, is_read_only, offers_event_index };
+    let handler =
+        Handler { disk: &disk, socket, mappings, is_read_only, offers_event_index, must_hang_up: false };
     let handler = Arc::new(Mutex::new(handler));
     let stream = socket.try_clone().map_err(failed("keep the connection"))?;
     let mut messages = BackendReqHandler::from_stream(stream, handler.clone());
 
     let mut sleeps = 0;
-    while !stop.load(Ordering::Relaxed) {
-        if let Err(error) = handler.lock().unwrap_or_else(PoisonError::into_inner).mappings.update() {
+    let lock_handler = || handler.lock().unwrap_or_else(PoisonError::into_inner);
+    while !stop.load(Ordering::Relaxed) && !lock_handler().must_hang_up {
+        if let Err(error) = lock_handler().mappings.update() {
             tracing::warn!(
                 image = name,
                 "the machine's memory cannot be locked for RDMA, so its data is copied: {error}. Raise `ulimit -l` or LimitMEMLOCK="
@@ -109,7 +129,7 @@ fn converse(
 
     disk.call(|disk, _| disk.pause())?;
     wait_briefly(|| disk.is_idle())?;
-    Ok(End::Stopped)
+    Ok(if stop.load(Ordering::Relaxed) { End::Stopped } else { End::Interrupted })
 }
 
 /// False when none has come within `SLEEP_MAX`.

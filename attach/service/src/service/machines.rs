@@ -2,9 +2,11 @@
 //! the socket's name does. Of snapshots, which may be thousands, only the protected ones have a socket.
 //!
 //! `offered` knows which images get one, and `sockets` makes them. The same thread answers commands, in `requests`.
-//! `refusals` tells them why a machine is not served.
+//! `refusals` tells them why a machine is not served. A `listener` is one socket, and `orphans` has those whose images have gone.
 
+mod listener;
 mod offered;
+mod orphans;
 mod refusals;
 mod requests;
 mod sockets;
@@ -18,7 +20,7 @@ use crate::protocol::{Description, Request, SocketError};
 use crate::record::escaped;
 use crate::{Error, own_image};
 use admin::Kind;
-use attach_devices::vhost::{self, DiskOptions};
+use attach_devices::vhost::{self, DiskOptions, End, VhostError};
 use attach_devices::{IoThreads, OpenImage};
 use attach_nbd::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User};
 use drystone::{Hosting, NodeAddresses, OpenMode};
@@ -218,10 +220,15 @@ impl Setup {
                 }
 
                 let options = DiskOptions { name, serial: &serial, offers_event_index: self.event_index };
-                if let Err(error) = vhost::serve(stream, image, options, &self.stop) {
-                    self.refusals.note(name, pid, error.to_string());
-                } else if !self.stop.load(Ordering::Relaxed) {
-                    self.tokens.forget(&user);
+                match vhost::serve(stream, image, options, &self.stop) {
+                    Ok(End::QemuHasGone) if !self.stop.load(Ordering::Relaxed) => self.tokens.forget(&user),
+                    Ok(_) => {}
+                    Err(error) => {
+                        self.refusals.note(name, pid, error.to_string());
+                        if matches!(error, VhostError::Incomplete) {
+                            vhost::hold_up(stream, &self.stop);
+                        }
+                    }
                 }
             }
             Err(error) => {

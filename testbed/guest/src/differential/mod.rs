@@ -14,7 +14,7 @@ use crate::error::{GuestError, demand};
 use crate::prepare::Tools;
 use cli_output as output;
 use fastrand::Rng;
-use pair::Pair;
+use pair::{Arrival, Pair};
 use requests::{Direction, Layout, Shape};
 use std::path::Path;
 use support_os::deadline::Stopwatch;
@@ -66,6 +66,10 @@ enum Step {
     BeginMigration,
     CancelMigration,
     FinishMigration,
+    /// The last migration must have ended like this.
+    Expect(Arrival),
+    /// Waits until the image has answered, although its machine is paused.
+    AwaitImage,
     /// It stays away until it is started, or its answers are waited for.
     StopService,
     KillService,
@@ -88,6 +92,11 @@ fn hazards() -> Vec<Step> {
         ][..],
         &[BeginMigration, OfferReads, Settle, StopService, OfferReads, Settle, FinishMigration],
         &[Resume, BeginMigration, Pause, OfferReads, Resume, Settle, OfferReads, FinishMigration],
+        // The service is away at the end of a migration, which has missed some reads, and then during all of one.
+        &[BeginMigration, OfferReads, Settle, KillService, FinishMigration, Expect(Arrival::Refused)],
+        &[OfferReads, Settle, KillService, OfferReads, FinishMigration, Expect(Arrival::Served), Settle],
+        // QEMU starts the disk of a paused machine when it reconnects, and does not stop it for a migration.
+        &[KillService, OfferReads, Pause, AwaitImage, FinishMigration, Expect(Arrival::Served), Settle],
     ]
     .concat()
 }
@@ -135,7 +144,7 @@ struct Exchange {
     after: &'static [Step],
 }
 
-const EXCHANGES: [Exchange; 10] = {
+const EXCHANGES: [Exchange; 11] = {
     use Step::*;
     const MIGRATION: &[Step] = &[BeginMigration, OfferReads, Settle, FinishMigration];
     const fn exchange(name: &'static str, before: &'static [Step], after: &'static [Step]) -> Exchange {
@@ -150,6 +159,7 @@ const EXCHANGES: [Exchange; 10] = {
         exchange("an ejection", &[Plug], &[Unplug]),
         Exchange { trap: TrapSuccessor, ..exchange("a reconnection", &[], &[]) },
         exchange("the cancellation of a migration", &[BeginMigration], &[CancelMigration]),
+        exchange("the end of a migration", &[BeginMigration, OfferReads, Settle], &[FinishMigration]),
         exchange("the start of a migration's destination", &[FinishMigration], &[Resume]),
         exchange("a resumption during a migration", &[BeginMigration, Pause], MIGRATION),
         Exchange {

@@ -24,6 +24,8 @@ const SERIAL: &str = "serial-of-20-letters";
 /// Longest wait for a disk, on a slow machine.
 const LIMIT: Duration = Duration::from_secs(90);
 const LOOK: Duration = Duration::from_millis(2);
+/// Each such look runs a command.
+const LOOK_AT_REFUSALS: Duration = Duration::from_millis(100);
 /// What buffers are filled with when their contents are not defined.
 const FILLER: u8 = 0xa5;
 /// The host bridge's register that puts the BIOS's last 64 KiB into RAM, which then adjoins the RAM above.
@@ -36,6 +38,14 @@ const NAMES: [&str; 2] = ["QEMU's own disk", "the image"];
 struct Migration {
     departures: [Departure; 2],
     destinations: [Qemu; 2],
+}
+
+/// What the destination of a migration has done with the image's machine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Arrival {
+    Served,
+    /// The machine has not run there, and continues at its source.
+    Refused,
 }
 
 pub struct Pair {
@@ -52,9 +62,10 @@ pub struct Pair {
     offered: Vec<Offered>,
     is_paused: bool,
     is_shadowed: bool,
-    /// The service has been away, or may have been, and its successor has not answered a request.
-    is_service_in_doubt: bool,
+    /// The service has been away, or may have been, and no request beyond this many has been answered.
+    doubt: Option<usize>,
     migrations_begun: u32,
+    last_arrival: Option<Arrival>,
     requests_judged: usize,
 }
 
@@ -130,8 +141,9 @@ impl Pair {
             offered: Vec::new(),
             is_paused: false,
             is_shadowed: false,
-            is_service_in_doubt: false,
+            doubt: None,
             migrations_begun: 0,
+            last_arrival: None,
             requests_judged: 0,
         };
         pair.alone(Shape::Data(Direction::Write, Layout::Huge))?;
@@ -158,6 +170,12 @@ impl Pair {
             Step::BeginMigration => self.begin_migration(),
             Step::CancelMigration => self.cancel_migration(),
             Step::FinishMigration => self.finish_migration(),
+            Step::Expect(arrival) => {
+                let last = self.last_arrival;
+                demand(last == Some(arrival), || format!("the migration has ended as {last:?}"))
+            }
+            Step::AwaitImage => self
+                .await_both("answers", |driver, qemu, side| Ok(side == 0 || driver.unanswered(qemu)? == 0)),
             Step::StopService => self.end_service(Signal::TERM),
             Step::KillService => self.end_service(Signal::KILL),
             Step::StartService => self.services[0].revive(&self.setting).map(drop),
@@ -240,6 +258,7 @@ impl Pair {
         self.judge_memory(&offered)?;
 
         self.requests_judged += offered.len();
+        self.doubt.take_if(|requests| self.requests_judged > *requests);
         self.driver.settle();
         self.requests.free_all(self.machines[0].module_range());
         Ok(())
@@ -383,36 +402,78 @@ impl Pair {
         })
     }
 
-    /// Ends with the destinations paused. They must have the very memory of their sources.
+    /// Ends with the machines paused. Only a machine whose service was in doubt may be refused.
     fn finish_migration(&mut self) -> Result<(), GuestError> {
         self.begin_migration()?;
-        // QEMU before 10.1 completes a migration even while the service is away, without what that knows.
-        if self.is_service_in_doubt {
-            self.make_sure_of_service()?;
-            self.offer_reads()?;
-        }
-
         let Some(Migration { departures, mut destinations }) = self.migration.take() else { return Ok(()) };
-        for (side, source) in self.machines.iter_mut().enumerate() {
-            source.arrive(&departures[side], &mut destinations[side])?;
-            if let Some(address) = source.first_difference(&destinations[side], RINGS_START)? {
-                let name = NAMES[side];
-                let place = place(address, &self.offered);
-                return Err(GuestError::Demand(format!(
-                    "the migration of {name} has missed a change at {place}"
-                )));
-            }
+
+        let [own, image] = departures;
+        let streams = [self.machines[0].leave(own)?, self.machines[1].leave(image)?];
+        destinations[0].arrive(&streams[0])?;
+        self.judge_copy(0, &destinations[0])?;
+
+        let arrival = if self.doubt.is_some() {
+            // A service that returns may still change the source, so the copy is judged with the next answers.
+            self.try_destination(&mut destinations[1], &streams[1])?
+        } else {
+            destinations[1].arrive(&streams[1])?;
+            self.judge_copy(1, &destinations[1])?;
+            Arrival::Served
+        };
+        self.last_arrival = Some(arrival);
+        self.is_paused = true;
+
+        if arrival == Arrival::Refused {
+            drop(destinations);
+            // QEMU does not migrate a machine again before it has run.
+            return self.set_paused(false);
         }
 
         self.machines = destinations;
         self.services.swap(0, 1);
-        self.is_paused = true;
-        Ok(())
+        self.doubt = None;
+        self.services[1].revive(&self.setting)?;
+        self.services[1].disarm()
+    }
+
+    /// A destination must have the very memory of its source.
+    fn judge_copy(&self, side: usize, destination: &Qemu) -> Result<(), GuestError> {
+        let Some(address) = self.machines[side].first_difference(destination, RINGS_START)? else {
+            return Ok(());
+        };
+
+        let name = NAMES[side];
+        let place = place(address, &self.offered);
+        Err(GuestError::Demand(format!("the migration of {name} has missed a change at {place}")))
+    }
+
+    /// Lets the image's machine run for a moment at its destination, unless QEMU or the service there refuses it.
+    fn try_destination(&self, destination: &mut Qemu, stream: &File) -> Result<Arrival, GuestError> {
+        destination.await_connections()?;
+        if let Err(error) = destination.arrive(stream) {
+            let has_refused_queue = destination.log()?.contains("< last_avail_idx");
+            return if has_refused_queue { Ok(Arrival::Refused) } else { Err(error) };
+        }
+
+        let refusal = format!("refused a machine (process {})", destination.machine.qemu.0.id());
+        let resumption = json!({ "execute": "cont" });
+        destination.machine.tell(&resumption)?;
+
+        let deadline = Deadline::after(LIMIT);
+        while !destination.machine.answers_within(&resumption, LOOK_AT_REFUSALS)? {
+            if self.setting.notes(&self.services[1].host)?.contains(&refusal) {
+                return Ok(Arrival::Refused);
+            }
+            demand(!deadline.passed(), || "the destination neither runs nor is refused".into())?;
+        }
+
+        destination.execute("stop", json!({}))?;
+        Ok(Arrival::Served)
     }
 
     /// Has a service without a trap answer a request.
     pub fn make_sure_of_service(&mut self) -> Result<(), GuestError> {
-        if std::mem::take(&mut self.is_service_in_doubt) {
+        if self.doubt.take().is_some() {
             self.services[0].disarm()?;
             self.alone(Shape::Data(Direction::Read, Layout::Contiguous))?;
         }
@@ -420,7 +481,7 @@ impl Pair {
     }
 
     fn end_service(&mut self, how: Signal) -> Result<(), GuestError> {
-        self.is_service_in_doubt = true;
+        self.doubt = Some(self.requests_judged + self.offered.len());
         self.services[0].end(how)?;
 
         // QEMU's own block layer waits for its requests in a pause or a reset, and so would this thread.
@@ -436,7 +497,7 @@ impl Pair {
             return self.end_service(Signal::KILL);
         }
 
-        self.is_service_in_doubt = true;
+        self.doubt = Some(usize::MAX);
         self.services[0].revive(&self.setting)?;
         self.services[0].arm(call)
     }

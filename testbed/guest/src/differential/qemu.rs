@@ -293,15 +293,27 @@ impl Qemu {
         demand(outcome["status"] == status, || format!("the migration is not {status}: {outcome}"))
     }
 
-    /// Lets its migration end, and has a machine that waits for one take it.
-    pub fn arrive(&mut self, departure: &Departure, destination: &mut Self) -> Result<(), GuestError> {
+    /// Lets its migration end, and returns the whole stream.
+    pub fn leave(&mut self, departure: Departure) -> Result<File, GuestError> {
         self.execute("migrate-set-parameters", json!({ "downtime-limit": 1000 }))?;
         departure.receive(u64::MAX)?;
         self.await_migration("completed")?;
+        Ok(departure.saved)
+    }
 
-        let uri = format!("file:/proc/{}/fd/{}", std::process::id(), departure.saved.as_raw_fd());
-        destination.execute("migrate-incoming", json!({ "uri": uri }))?;
-        destination.await_migration("completed")
+    /// Has a machine that waits for a migration take this one.
+    pub fn arrive(&mut self, stream: &File) -> Result<(), GuestError> {
+        let uri = format!("file:/proc/{}/fd/{}", std::process::id(), stream.as_raw_fd());
+        self.execute("migrate-incoming", json!({ "uri": uri }))?;
+        self.await_migration("completed")
+    }
+
+    /// Waits until all its sockets are connected.
+    pub fn await_connections(&mut self) -> Result<(), GuestError> {
+        wait_for("QEMU's connections", || match self.execute("query-chardev", json!({})) {
+            Ok(devices) if devices.to_string().contains("disconnected:") => None,
+            end => Some(end.map(drop)),
+        })?
     }
 }
 

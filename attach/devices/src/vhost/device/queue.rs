@@ -3,7 +3,7 @@
 
 use crate::device::Watched;
 use crate::vhost::guest::Guest;
-use crate::vhost::ring::{Addresses, Ring};
+use crate::vhost::ring::{Addresses, Ring, Suppression};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::rc::Rc;
@@ -35,6 +35,8 @@ pub struct Queue {
     pub at: Option<Addresses>,
     /// The next entry of the available ring, while there is no `ring`.
     pub base: u16,
+    /// The available index when its ring was opened.
+    pub first_available: u16,
     /// Without one, a started queue is looked at with each tick.
     pub kick: Option<Kick>,
     /// The eventfds for interrupts, and for errors.
@@ -68,6 +70,11 @@ impl Queue {
         self.ring.as_ref().filter(|_| self.is_started_and_enabled() && !self.is_blocked)
     }
 
+    /// Its ring as it is in this memory, before any work.
+    pub fn find_ring(&self, guest: &Rc<Guest>, suppression: Suppression) -> Option<Ring> {
+        Ring::new(guest, self.size, self.at?, suppression)
+    }
+
     pub fn interrupt(&self) {
         signal(self.call.as_ref());
     }
@@ -93,7 +100,8 @@ impl Queue {
 
     /// Stops a queue that has drained, and returns the next entry of its available ring.
     pub fn stop(&mut self) -> u16 {
-        if let Some(ring) = self.ring.take() {
+        if let Some(mut ring) = self.ring.take() {
+            ring.set_unclean(false);
             self.base = ring.next_available;
         }
         self.state = State::Stopped;

@@ -42,7 +42,21 @@ impl Disk {
             }
         }
 
+        for ring in self.queues.iter_mut().filter_map(|queue| queue.ring.as_mut()) {
+            ring.clean_up();
+        }
         self.open_rings(port)
+    }
+
+    /// Whether a migration that begins now could save the queues as they were when they started.
+    ///
+    /// When QEMU reconnects, it starts the disk even of a paused machine, and then does not stop it before it saves that machine. No
+    /// message tells of this. But such a disk has never stopped, has found requests waiting, and has got no others.
+    pub fn may_have_stale_bases(&self) -> bool {
+        let working = || self.queues.iter().filter_map(|queue| Some((queue, queue.ring.as_ref()?)));
+        let has_found_requests = working().any(|(queue, _)| queue.first_available != queue.base);
+        let has_got_others = working().any(|(queue, ring)| ring.available_index() != queue.first_available);
+        !self.has_stopped && has_found_requests && !has_got_others
     }
 
     pub fn set_base(&mut self, number: u16, base: u16) -> Result<(), VhostError> {
@@ -96,7 +110,22 @@ impl Disk {
         queue.kick = kick.map_err(failed("wait for kicks"))?;
         queue.state = State::Started;
 
+        self.check_arrival(number)?;
         self.open_ring(port, number)
+    }
+
+    /// Refuses a ring that another QEMU has left unclean. QEMU starts all queues before it enables one, so nothing was served yet.
+    fn check_arrival(&self, number: u16) -> Result<(), VhostError> {
+        let queue = &self.queues[usize::from(number)];
+        let is_new = self.pending.as_ref().is_some_and(|pending| !pending.knows(number));
+        let is_unclean = queue.find_ring(&self.guest, self.suppression).is_some_and(|ring| ring.is_unclean());
+
+        match queue.base {
+            _ if !is_new || !is_unclean => Ok(()),
+            // A driver can cause this one, and must not be able to hold its QEMU up.
+            0 => Err(VhostError::Protocol("a used ring that was not cleared")),
+            _ => Err(VhostError::Incomplete),
+        }
     }
 
     fn open_rings(&mut self, port: &Port<'_>) -> Result<(), VhostError> {
@@ -110,8 +139,7 @@ impl Disk {
             return Ok(());
         }
 
-        let ring = queue.at.and_then(|at| Ring::new(&self.guest, queue.size, at, self.suppression));
-        let mut ring = ring.ok_or(VhostError::NotShared)?;
+        let mut ring = queue.find_ring(&self.guest, self.suppression).ok_or(VhostError::NotShared)?;
         if self.pending.as_ref().is_some_and(|pending| !pending.fits(&ring)) {
             return Err(VhostError::Protocol("a queue that is larger than was announced"));
         }
@@ -123,6 +151,8 @@ impl Disk {
             Some(open) => ring.next_used.wrapping_add(open.len() as u16),
             None => queue.base,
         };
+        ring.clean_up();
+        queue.first_available = ring.available_index();
         queue.ring = Some(ring);
 
         for head in open.into_iter().flatten() {
@@ -145,7 +175,16 @@ impl Disk {
 
     /// Stops a queue that has drained, and returns how far it has come.
     pub fn stop_queue(&mut self, port: &Port<'_>, number: u16) -> Result<u16, VhostError> {
+        // QEMU reads the log only when all queues have stopped, so until then another ring stays unclean in the place of this one.
+        if self.queue(number)?.ring.as_ref().is_some_and(Ring::is_unclean) {
+            let mut others = (0..).zip(&mut self.queues).filter(|(other, _)| *other != number);
+            if let Some(ring) = others.find_map(|(_, queue)| queue.ring.as_mut()) {
+                ring.set_unclean(true);
+            }
+        }
+
         let next = self.queue(number)?.stop();
+        self.has_stopped = true;
 
         // QEMU reads the log of a disk that has stopped for the last time, and sends another one with the next start.
         if self.queues.iter().all(|queue| queue.state == State::Stopped) {

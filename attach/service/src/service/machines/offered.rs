@@ -12,7 +12,7 @@ use meta::txn::NAME_BYTES_MAX;
 use placement::key;
 use placement::layers::{SNAPSHOTS, key_of};
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use support_os::deadline::Deadline;
 use support_os::paths::write_durably;
 use wire::ImageId;
@@ -155,6 +155,11 @@ impl Offered {
         self.list.as_ref().is_some_and(|list| list.is_on_demand)
     }
 
+    /// The file in which the service records the names, if it does.
+    pub fn own_file(&self) -> Option<&Path> {
+        self.list.as_ref().filter(|list| list.is_on_demand).map(|list| list.path.as_path())
+    }
+
     pub fn is_empty(&self) -> bool {
         self.list.as_ref().is_some_and(|list| list.images.is_empty())
     }
@@ -202,26 +207,30 @@ impl Offered {
         list.edit(|names| names.retain(|name| name != image))
     }
 
-    /// Takes the names that no image has out of the service's own file. One that is in use stays: its machine goes on when the
-    /// image gets the name back.
-    pub fn forget_missing(&mut self, is_used: impl Fn(&str) -> bool) {
+    /// Takes the names that no image has out of the service's own file, and returns those that only a former service was asked
+    /// for. One that is in use stays: its machine goes on when the image gets the name back.
+    pub fn forget_missing(&mut self, is_used: impl Fn(&str) -> bool) -> Vec<String> {
         let is_missing =
             |entry: &Entry| entry.id.is_none() && entry.kept_until.is_none_or(|time| time.passed());
-        let Some(list) = self.list.as_ref().filter(|list| list.is_on_demand) else { return };
+        let Some(list) = self.list.as_ref().filter(|list| list.is_on_demand) else { return Vec::new() };
         let missing = list.images.iter().filter(|(name, entry)| is_missing(entry) && !is_used(name));
         let missing = Vec::from_iter(missing.map(|(name, _)| name.clone()));
         if missing.is_empty() || !self.is_current() {
-            return;
+            return Vec::new();
         }
 
-        let Some(list) = &mut self.list else { return };
-        match list.edit(|names| names.retain(|name| !missing.contains(name))) {
-            Ok(()) => tracing::info!(?missing, "no images have these names, so they get no sockets any more"),
-            Err(error) => {
-                tracing::warn!("{error}");
-                missing.iter().for_each(|name| list.keep_for_a_while(name));
-            }
+        let Some(list) = &mut self.list else { return Vec::new() };
+        let is_inherited = |name: &&String| list.images.get(*name).is_some_and(|it| it.kept_until.is_none());
+        let inherited = missing.iter().filter(is_inherited).cloned().collect();
+
+        if let Err(error) = list.edit(|names| names.retain(|name| !missing.contains(name))) {
+            tracing::warn!("{error}");
+            missing.iter().for_each(|name| list.keep_for_a_while(name));
+            return Vec::new();
         }
+
+        tracing::info!(?missing, "no images have these names, so they are no longer offered");
+        inherited
     }
 
     fn wanted_prefixes(&self) -> Vec<String> {

@@ -1,7 +1,9 @@
 //! The sockets of the offered images and of their protected snapshots, and the virtual machines that are connected to them.
 
-use super::super::socket::{self, Claimed};
+use super::super::socket;
+use super::listener::ImageSocket;
 use super::offered::Offered;
+use super::orphans::Orphans;
 use super::{Setup, socket_of};
 use crate::protocol::{Socket, SocketError};
 use crate::record::escaped;
@@ -12,31 +14,13 @@ use placement::layers::Snapshot;
 use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Pid;
-use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
+use support_os::paths::with_suffix;
 use support_os::process::spawn_thread;
-
-/// Sockets on demand that stay after their images have gone. The oldest is removed first.
-const ORPHANS_MAX: usize = 256;
-
-struct ImageSocket {
-    name: String,
-    listener: UnixListener,
-    _claimed: Claimed,
-}
-
-impl ImageSocket {
-    /// Closes the connection of a machine, if one waits. QEMU ends then, unless it runs already.
-    fn refuse(&self, setup: &Setup, why: impl FnOnce() -> Error) {
-        if let Ok((stream, _)) = self.listener.accept() {
-            setup.refusals.note(&self.name, net_tcp::peer_process(&stream), why().to_string());
-        }
-    }
-}
 
 /// A connection, with its control thread.
 struct Machine {
@@ -77,8 +61,7 @@ pub struct Sockets {
     /// There is none until an image is offered, so a host that does not use vhost-user pays nothing for it.
     client: Option<Client>,
     sockets: SortedMap<String, ImageSocket>,
-    /// Sockets whose names lead to nothing any more. They refuse all machines, since QEMU waits for ever for one that is missing.
-    orphans: VecDeque<ImageSocket>,
+    orphans: Orphans,
     /// One machine at a time, also if the socket was removed and made again meanwhile. Once it has hung up, the next one waits until
     /// all of its requests have ended.
     machines: SortedMap<String, Machine>,
@@ -113,13 +96,14 @@ fn remove_stale<'a>(dir: &Path, images: impl Iterator<Item = &'a str>) {
 impl Sockets {
     pub fn new(dir: PathBuf, offered: Offered) -> Self {
         remove_stale(&dir, offered.requested());
+        let orphans = Orphans::open(&dir, offered.own_file().map(|file| with_suffix(file, ".gone")));
 
         Self {
             dir,
             offered,
             client: None,
             sockets: SortedMap::new(),
-            orphans: VecDeque::new(),
+            orphans,
             machines: SortedMap::new(),
             protected: SortedMap::new(),
             names: SortedMap::new(),
@@ -136,7 +120,15 @@ impl Sockets {
         for changes in self.watch(setup).map_err(|error| crate::service::failed(&error))? {
             self.follow(&changes);
         }
-        self.offered.forget_missing(|image| is_used(&self.machines, setup, image));
+
+        // An image that has gone while there was no service has had no socket to leave behind.
+        for name in self.offered.forget_missing(|image| is_used(&self.machines, setup, image)) {
+            if !self.orphans.iter().any(|orphan| orphan.name == name)
+                && let Some(socket) = ImageSocket::listen(&self.dir, &name)
+            {
+                self.orphans.add(socket);
+            }
+        }
 
         self.admit(setup);
         Ok(())
@@ -199,18 +191,12 @@ impl Sockets {
         let is_requested =
             |socket: &ImageSocket| self.offered.is_on_demand() && self.offered.has(image_of(&socket.name));
         if let Some(orphan) = self.sockets.remove(key).filter(is_requested) {
-            self.orphans.truncate(ORPHANS_MAX - 1);
-            self.orphans.push_front(orphan);
+            self.orphans.add(orphan);
         }
 
         let Some(name) = name else { return };
-        self.orphans.retain(|orphan| orphan.name != name);
-        match Claimed::nonblocking(&socket_of(&self.dir, &name)) {
-            Ok((listener, _claimed)) => {
-                self.sockets.insert(key.to_owned(), ImageSocket { name, listener, _claimed });
-            }
-            Err(error) => tracing::warn!(name, "virtual machines cannot use it by vhost-user: {error}"),
-        }
+        self.orphans.remove(|orphan| orphan == name);
+        self.sockets.extend(ImageSocket::listen(&self.dir, &name).map(|socket| (key.to_owned(), socket)));
     }
 
     fn follow_image(&mut self, key: &str, value: &str) {
@@ -232,10 +218,7 @@ impl Sockets {
     fn admit(&mut self, setup: &Setup) {
         self.machines.retain(|_, machine| !machine.thread.is_finished());
 
-        for orphan in &self.orphans {
-            let why = "it was removed, renamed or unprotected, or is being imported into";
-            orphan.refuse(setup, || Error::refused(format!("use image '{}'", orphan.name), why));
-        }
+        self.orphans.refuse(setup);
 
         for (key, socket) in &self.sockets {
             if let Some(machine) = self.machines.get(key) {
@@ -338,8 +321,8 @@ impl Sockets {
         if !self.offered.is_on_demand() {
             return Err(SocketError::NotOnDemand);
         }
-        let is_of_image = |orphan: &ImageSocket| image_of(&orphan.name) == image;
-        if !self.offered.has(image) && !self.orphans.iter().any(is_of_image) {
+        let is_of_image = |name: &str| image_of(name) == image;
+        if !self.offered.has(image) && !self.orphans.iter().any(|orphan| is_of_image(&orphan.name)) {
             return Err(SocketError::NoSocket(image.to_owned()));
         }
         if is_used(&self.machines, setup, image) {
@@ -348,7 +331,7 @@ impl Sockets {
 
         if !dry_run {
             self.offered.remove(image)?;
-            self.orphans.retain(|orphan| !is_of_image(orphan));
+            self.orphans.remove(is_of_image);
         }
         Ok(())
     }

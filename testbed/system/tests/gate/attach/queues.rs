@@ -153,6 +153,7 @@ fn walk(front: &mut Front, connection: &Connection, mut model: Model, messages: 
     let mut random = fastrand::Rng::with_seed(1);
     let mut tried = SortedSet::new();
     let mut answers = 0;
+    let mut is_unclean = false;
 
     assert_flush_waits(front, connection, 0);
     // This one shows that a queue does not begin enabled.
@@ -176,6 +177,10 @@ fn walk(front: &mut Front, connection: &Connection, mut model: Model, messages: 
         tried.insert((before, message));
         model = before.after(message);
 
+        is_unclean &= model.is_started && model.is_migrating;
+        is_unclean |= !before.is_served() && model.is_served() && model.is_migrating;
+        assert_eq!(front.is_unclean(), is_unclean, "{case}");
+
         if !before.is_served() && !model.is_served() {
             assert!(front.control_memory().unwrap() == memory, "{case} has written to the memory");
             assert!(model.is_started || front.notifications().interrupts == interrupts, "{case} interrupts");
@@ -189,6 +194,7 @@ fn walk(front: &mut Front, connection: &Connection, mut model: Model, messages: 
         }
         assert_eq!(front.answer().is_some(), model.is_served(), "{case}");
         answers += u16::from(model.is_served());
+        is_unclean |= model.is_served() && model.is_migrating;
     }
 }
 

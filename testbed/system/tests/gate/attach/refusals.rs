@@ -1,22 +1,16 @@
 //! A machine that is refused by vhost-user has its connection closed at once, and commands say why.
 
-use super::sockets::{at, kill, machine, show, transfer};
+use super::sockets::{assert_turned_away, at, kill, machine, show, transfer};
 use attach_service::control;
-use std::path::Path;
+use rustix::process::Signal;
 use testbed_system::api::ApiRig;
-use testbed_system::nbd::{Attached, Raw, serving, spawn};
+use testbed_system::nbd::{Attached, Raw, answer, serving, spawn};
 use testbed_system::{TestCluster, said, temp_dir, wait_until};
 use testbed_vhost_front::Front;
 
 const MIB: u64 = 1 << 20;
 const NOW: &str = "a machine that starts now is refused";
 const LAST: &str = "the service refused a machine";
-
-/// The socket has to listen: QEMU would wait for one that does not.
-fn assert_turned_away(socket: &Path) {
-    let error = Front::new().unwrap().connect(socket).err().expect("the machine is served");
-    assert!(socket.exists() && error.kind() != std::io::ErrorKind::ConnectionRefused, "{error}");
-}
 
 /// The line of `attach show` that has these words, for both ways to ask for vhost-user.
 fn note(cluster: &TestCluster, served: &Attached, words: &str) -> Option<String> {
@@ -164,4 +158,38 @@ fn growing_the_disk_of_a_machine_asks_nothing_of_its_administrator() {
     let notes = said(&cluster.command(&["image", "resize", "i", "--size", "2M"]).output().unwrap());
     assert!(notes.contains("sees the new size by itself") && !notes.contains("NBD"), "{notes}");
     wait_until("the new size", || guest.1.size_bytes().unwrap() == 2 * MIB);
+}
+
+#[test]
+fn a_machine_whose_answers_were_out_of_order_when_its_service_died_is_held_up_in_another_qemu() {
+    const FLUSH: u32 = 4;
+    let cluster = TestCluster::with_image(1, MIB);
+    let mut served = Attached::start(&cluster);
+    let socket = control::add(&served.socket, "i").unwrap();
+    let (mut front, connection) = machine(&socket);
+
+    // A flush needs no cluster, and overtakes the write.
+    cluster.fleet.signal(0, Signal::STOP).unwrap();
+    front.submit(0, 0, Some(5));
+    front.submit_other(1, FLUSH, 0, false);
+    assert_eq!(answer(&mut front, &connection).0, 1);
+    kill(&mut served);
+    cluster.fleet.signal(0, Signal::CONT).unwrap();
+    served.child = spawn(&cluster, &served.socket, &[]);
+    control::add(&served.socket, "i").unwrap();
+
+    let record = front.swap_record(None);
+    let destination = front.introduce(&socket).unwrap();
+    destination.set_base(1).unwrap();
+    front.start_queue(&destination).unwrap();
+    destination.set_enabled(true).unwrap();
+    wait_until("the refusal", || show(&cluster, &served, "i --qemu-version 10.0").1.contains("was away"));
+    assert_eq!(front.answer(), None);
+    // After a hang-up this would fail, and QEMU would let the machine run.
+    destination.stop_queue().unwrap();
+
+    drop(destination);
+    front.swap_record(record);
+    let source = front.connect(&socket).unwrap();
+    assert_eq!(answer(&mut front, &source), (0, Some(5)));
 }

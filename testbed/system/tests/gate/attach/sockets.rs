@@ -48,6 +48,12 @@ pub fn machine(socket: impl AsRef<Path>) -> (Front, Connection) {
     (front, connection)
 }
 
+/// The socket has to listen: QEMU would wait for one that does not.
+pub fn assert_turned_away(socket: &Path) {
+    let error = Front::new().unwrap().connect(socket).err().expect("the machine is served");
+    assert!(socket.exists() && error.kind() != std::io::ErrorKind::ConnectionRefused, "{error}");
+}
+
 /// Writes a stamp, or reads it.
 pub fn transfer((front, connection): &mut (Front, Connection), stamp: Option<u64>) -> Option<u64> {
     front.submit(0, 0, stamp);
@@ -123,7 +129,7 @@ fn a_host_has_sockets_for_the_images_that_it_asks_for_and_for_as_long_as_they_ex
 }
 
 #[test]
-fn sockets_on_demand_outlast_a_crash_and_a_reboot_and_leave_nothing_of_images_that_went_meanwhile() {
+fn sockets_on_demand_outlast_a_crash_and_a_reboot_and_refuse_for_images_that_went_meanwhile() {
     let cluster = TestCluster::with_image(1, MIB);
     for line in ["image create gone --pool p --size 1M", "snap create gone@s", "snap protect gone@s"] {
         cluster.run(line);
@@ -142,12 +148,13 @@ fn sockets_on_demand_outlast_a_crash_and_a_reboot_and_leave_nothing_of_images_th
     }
     served.child = spawn(&cluster, &served.socket, &[&flag]);
     wait_until("the record to be cleaned", || std::fs::read_to_string(&state).unwrap() == "i\n");
-    wait_for_sockets(&served, &["i"]);
+    wait_for_sockets(&served, &["gone", "i"]);
 
     // A reboot empties the directory of the sockets.
     served.end();
     let rebooted = service(&cluster, &[&flag]);
-    wait_for_sockets(&rebooted, &["i"]);
+    wait_for_sockets(&rebooted, &["gone", "i"]);
+    assert_turned_away(&socket_dir(&rebooted).join("gone.sock"));
     let mut guest = machine(control::add(&rebooted.socket, "i").unwrap());
     assert!(transfer(&mut guest, Some(1)).is_some());
 }
