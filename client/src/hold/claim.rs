@@ -127,12 +127,16 @@ impl HoldClaim {
         let defers_to_destination =
             records.expects_destination(hold, now) && !(is_admitted || is_present_user || may_be_source);
 
+        // A source that had not written since its own migration takes the image when it returns, but is no new user.
+        let is_source =
+            is_admitted && last.tenure.zip(self.unbroken_since).is_some_and(|(own, first)| own < first);
+
         let must_yield = match self.purpose {
             HoldPurpose::TakeOver => true,
             // A reservation refuses only new users.
             _ if hold.free => is_present_user,
             _ if is_reserved => is_present_user || may_be_source,
-            HoldPurpose::Succeed => is_next || kinship.is_predecessor || has_ended,
+            HoldPurpose::Succeed => is_next || is_source || kinship.is_predecessor || has_ended,
             HoldPurpose::Take | HoldPurpose::Free => has_ended && !defers_to_destination,
         };
         let is_in_the_way = records.has_sign_of_life() && !must_yield;

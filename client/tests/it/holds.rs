@@ -205,3 +205,20 @@ fn a_successors_first_write_spares_an_admission_that_is_granted_at_that_moment()
     assert!(world.cluster.before_next_txn.is_none());
     assert!(world.cluster.contains(&key::successor(IMAGE)));
 }
+
+#[test]
+fn a_successor_takes_the_image_from_a_source_that_has_become_its_holder_meanwhile() {
+    // The machine has migrated from `a` to `c` and has not written there. Its service restarts during the migration to `b`.
+    for (tenure, result) in [(1, Ok(())), (2, Err(IoError::FENCED))] {
+        let mut world = after_the_source("b", "b", true);
+        let ticket = world.client.open(&mut world.env, "disk", OpenMode::Successor);
+        let image = world.wait_open(ticket).unwrap();
+        run_for(&mut world, 1_000);
+
+        let hold = json!({"number": 2, "tenure": tenure, "session": SessionId(8), "host": "c", "pid": 1, "program": "attach"});
+        world.cluster.put(&key::hold(IMAGE), &hold);
+        world.cluster.put(&key::holder_alive(IMAGE), &SessionId(8));
+        run_for(&mut world, 1_000);
+        assert_eq!(world.perform(image, Op::Write { offset: 0, buf: filled(1, 7) }).result, result);
+    }
+}

@@ -85,6 +85,8 @@ enum Step {
 /// What has gone wrong before, and needs several steps in their order.
 fn hazards() -> Vec<Step> {
     use Step::*;
+    const WRITE: Step = Alone(Shape::Data(Direction::Write, Layout::Contiguous));
+
     [
         &[
             Alone(Shape::Data(Direction::Write, Layout::ManyPages)),
@@ -92,6 +94,8 @@ fn hazards() -> Vec<Step> {
         ][..],
         &[BeginMigration, OfferReads, Settle, StopService, OfferReads, Settle, FinishMigration],
         &[Resume, BeginMigration, Pause, OfferReads, Resume, Settle, OfferReads, FinishMigration],
+        // A machine that has not written since its last migration comes back to the image during the next one.
+        &[WRITE, FinishMigration, KillService, BeginMigration, OfferReads, Settle, FinishMigration, WRITE],
         // The service is away at the end of a migration, which has missed some reads, and then during all of one.
         &[BeginMigration, OfferReads, Settle, KillService, FinishMigration, Expect(Arrival::Refused)],
         &[OfferReads, Settle, KillService, OfferReads, FinishMigration, Expect(Arrival::Served), Settle],
