@@ -51,6 +51,8 @@ pub enum Arrival {
 pub struct Pair {
     machines: [Qemu; 2],
     migration: Option<Migration>,
+    /// The sources of the last migration. As under libvirt, they end only when their destinations have run.
+    sources: Option<[Qemu; 2]>,
     /// That of the image's machine, and that of the host to which it migrates.
     services: [Service; 2],
     setting: Setting,
@@ -132,6 +134,7 @@ impl Pair {
         let mut pair = Self {
             machines,
             migration: None,
+            sources: None,
             services,
             setting,
             dir: dir.into(),
@@ -257,6 +260,7 @@ impl Pair {
         }
         self.judge_memory(&offered)?;
 
+        self.sources.take_if(|_| !offered.is_empty());
         self.requests_judged += offered.len();
         self.doubt.take_if(|requests| self.requests_judged > *requests);
         self.driver.settle();
@@ -372,6 +376,7 @@ impl Pair {
         if self.migration.is_some() {
             return Ok(());
         }
+        self.sources = None;
         self.migrations_begun += 1;
         self.services[1].revive(&self.setting)?;
         self.setting.admit(&self.services[1].host)?;
@@ -429,7 +434,7 @@ impl Pair {
             return self.set_paused(false);
         }
 
-        self.machines = destinations;
+        self.sources = Some(std::mem::replace(&mut self.machines, destinations));
         self.services.swap(0, 1);
         self.doubt = None;
         self.services[1].revive(&self.setting)?;
@@ -515,7 +520,7 @@ impl Pair {
         self.settle()?;
         self.cancel_migration()?;
         self.make_sure_of_service()?;
-        drop(self.machines);
+        drop((self.machines, self.sources));
 
         // The service may not have noticed yet that its machine has gone, so this reads a snapshot.
         let snapshot = format!("{IMAGE}@end");

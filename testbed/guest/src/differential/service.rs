@@ -75,8 +75,8 @@ impl Service {
         wait_for("a tracer", || (is_traced(service) || matches!(has_ended(service), Ok(true))).then_some(()))
     }
 
-    /// Takes the trap away. It may just have sprung.
+    /// Takes the trap away. It may just have sprung, and then a tracer that is asked to detach can wait for ever.
     pub fn disarm(&mut self) -> Result<(), GuestError> {
-        self.trap.take().map_or(Ok(()), |mut tracer| end(&mut tracer, Signal::TERM))
+        self.trap.take().map_or(Ok(()), |mut tracer| end(&mut tracer, Signal::KILL))
     }
 }
