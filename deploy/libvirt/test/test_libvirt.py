@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import mmap
+import os
 import signal
+import struct
 import subprocess
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from xml.etree import ElementTree as ET
 
 import pytest
 
@@ -140,6 +144,71 @@ def test_vhost_user_migrates(rig: Rig, name: str) -> None:
 
     virsh(rig.b, "destroy", "guest")
     assert not sockets(rig.b)
+
+
+class LegacyDriver:
+    """Plays a guest's driver through the monitor, with one queue that gets flushes."""
+
+    PORTS = 0xC000
+    ENTRIES = 128
+    TABLE = 1 << 20
+    AVAILABLE = TABLE + 16 * ENTRIES
+    USED = TABLE + 4096
+    HEADER = TABLE + 8192
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        descriptors = Path(f"/proc/{host.path('/run/libvirt/qemu/guest.pid').read_text()}/fd").iterdir()
+        with next(each for each in descriptors if "memory-backend" in os.readlink(each)).open("r+b") as file:
+            self.memory = mmap.mmap(file.fileno(), 0)
+
+        address = ET.fromstring(virsh(host, "dumpxml", "guest")).find("devices/disk/address")
+        assert address is not None
+        for register, value in [(0x10, self.PORTS), (0x04, 7)]:
+            self.out("w", 0xCF8, 1 << 31 | int(address.attrib["slot"], 16) << 11 | register)
+            self.out("w", 0xCFC, value)
+
+        struct.pack_into("<QIHHQIHH", self.memory, self.TABLE, self.HEADER, 16, 1, 1, self.HEADER + 16, 1, 2, 0)
+        struct.pack_into("<I", self.memory, self.HEADER, 4)
+        for size, register, value in [("b", 18, 3), ("w", 4, 0), ("w", 8, self.TABLE >> 12), ("b", 18, 7)]:
+            self.out(size, self.PORTS + register, value)
+
+    def out(self, size: str, port: int, value: int) -> None:
+        virsh(self.host, "qemu-monitor-command", "--hmp", "guest", f"o /{size} {port:#x} {value:#x}")
+
+    def flush(self, nth: int) -> None:
+        struct.pack_into("<H", self.memory, self.AVAILABLE + 2, nth)
+        self.out("h", self.PORTS + 16, 0)
+        until(lambda: struct.unpack_from("<H", self.memory, self.USED + 2) == (nth,))
+
+
+@pytest.mark.usefixtures("daemons")
+def test_the_source_continues_if_a_migration_ends_while_its_service_is_away(rig: Rig, tmp_path: Path) -> None:
+    (firmware := tmp_path / "halt").write_bytes(b"\xf4" * (64 << 10))
+    xml = vhost_user(rig, "vm1").replace("</os>", f"<loader type='rom'>{firmware}</loader></os>")
+    virsh(rig.a, "create", "/dev/stdin", stdin=xml)
+    driver = LegacyDriver(rig.a)
+    driver.memory[2 * MIB :] = b"\1" * (14 * MIB)
+
+    with ThreadPoolExecutor() as pool:
+        words = ("migrate", "--live", "--bandwidth=1", "guest", address(rig.b), "tcp://127.0.0.1")
+        migration = pool.submit(virsh, rig.a, *words)
+        until(lambda: "Data processed" in virsh(rig.a, "domjobinfo", "guest"))
+        driver.flush(1)
+        end(rig.a.service)
+        virsh(rig.a, "migrate-setspeed", "guest", "1000")
+
+        notes = f"drystone --cluster={rig.addresses} attach show vm1 2>&1"
+        until(lambda: migration.done() or "was away" in rig.b.run("sh", "-c", notes))
+        # The domain vanishes with its migration, which QEMU from 10.1 on fails by itself.
+        with suppress(CommandError):
+            virsh(rig.b, "destroy", "guest")
+        with pytest.raises(CommandError):
+            migration.result()
+
+    rig.a.boot(remap=False)
+    assert virsh(rig.a, "domstate", "guest") == "running"
+    driver.flush(2)
 
 
 @pytest.mark.usefixtures("daemons")
