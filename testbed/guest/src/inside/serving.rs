@@ -39,7 +39,7 @@ pub fn three_nodes_serve_an_image_from_drives(context: &Context) -> Result<(), G
     for disk in disks.iter().flatten() {
         wipe(disk)?;
     }
-    let nodes = Nodes::start_with(context, files.path(), &disks, 0, &[])?;
+    let nodes = Nodes::start_with_long_leases(context, files.path(), &disks, &[])?;
     nodes.make_pool()?;
     nodes.round_trip(IMAGE, Path::new("/dev/shm"))?;
     verify_with_fio(context, &nodes)?;
