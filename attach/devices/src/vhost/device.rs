@@ -45,7 +45,7 @@ pub struct Disk {
     name: String,
     serial: Vec<u8>,
     channel: Option<Channel>,
-    /// The service is about to end.
+    /// The service is about to end, or to hang up.
     is_paused: bool,
     /// QEMU has stopped a queue, and so knows whether the machine runs.
     has_stopped: bool,
