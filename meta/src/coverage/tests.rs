@@ -161,6 +161,17 @@ fn the_source_counts_images_that_no_run_has_seen() {
 }
 
 #[test]
+fn a_new_image_is_late_once_a_run_that_has_seen_it_is_cut_off() {
+    let busy_until_ms = NIGHT_MS + 2 * HOUR_MS;
+    let mut sites = Sites::new(false, RunRecord { busy_until_ms, ..ended_run() }, 0);
+    sites.create("seen", NIGHT_MS + HOUR_MS);
+    sites.create("unseen", NIGHT_MS + 3 * HOUR_MS);
+
+    assert_eq!(sites.at(busy_until_ms - 1)[0].state, JobState::Running);
+    assert_eq!(sites.at(NIGHT_MS + 4 * HOUR_MS)[0].late_images.first, ["seen"]);
+}
+
+#[test]
 fn a_scan_in_several_steps_counts_each_image_once() {
     let mut sites = Sites::new(false, ended_run(), 0);
     let count = 2 * IMAGES_PER_STEP as u64 + 1;

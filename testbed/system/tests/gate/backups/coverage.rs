@@ -1,12 +1,16 @@
 //! "Ok" means that every image has its backup: what both sites say of an image that has none.
 
+use admin_backup::run::{RunScope, run};
 use admin_backup::watch::watch;
 use meta::backup::{JobStatus, status_key};
 use meta::problems::ProblemKind;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use support_os::overrides::STEPWISE_VARIABLE;
 use serde_json::{Value, json};
 use testbed_system::sending::{MIB, script, snapshots, write};
-use testbed_system::sites::{Sites, await_problem, copy_of, points, problem};
-use testbed_system::{TestCluster, wait_until};
+use support_os::Stop;
+use testbed_system::sites::{Sites, await_problem, copy_of, points, problem, serve};
+use testbed_system::{TestCluster, damage, wait_until};
 
 fn summary(site: &TestCluster) -> Value {
     site.data("status")["backups"][0].clone()
@@ -134,4 +138,60 @@ fn what_has_arrived_is_freed_when_the_pool_fills_during_a_stream() {
     sites.second.run("backup set j --bandwidth none");
     sites.run();
     sites.assert_backed_up(&["a"]);
+}
+
+#[test]
+fn a_last_point_with_a_lost_block_is_late_until_the_job_has_pulled_it_again() {
+    let sites = Sites::new(&["a", "b"], "--every 1000d --keep 9");
+    let Sites { first, second } = &sites;
+    sites.run();
+    sites.run();
+    let earlier = points(second, "a").remove(0);
+
+    damage::spoil(second, &first.export("a")[8192..]);
+    second.command(&["pg", "scrub", "--pool", "p", "--deep"]).output().unwrap();
+    assert!(await_problem(second, ProblemKind::LostBlocks).contains("`drystone backup run j`"));
+    assert!(await_problem(second, ProblemKind::BackupLate).contains("is late for 1 image (a)"));
+
+    let restore = format!("backup restore j a --as c --to {}", first.fleet.cluster_flag());
+    for line in ["backup drill j --prefix drill-", "backup promote j --force", &restore] {
+        let plan = second.run(&format!("{line} --dry-run"));
+        assert!(plan.contains("have lost blocks, and `--at` may find a sound one: a@"), "{plan}");
+    }
+    second.refuses(&format!("snap rm a@{} --yes", points(second, "a")[1]), "invalid", "standby");
+
+    // No image is due for a point, and yet the service's next run repairs this one.
+    let mut admin = second.admin();
+    second.run("backup set j --keep 10");
+    run(&mut admin, "j", RunScope::Due, &Stop::never(), &|_| {}).unwrap();
+    sites.assert_backed_up(&["a", "b"]);
+    wait_until("the job to be ok", || summary(second)["state"] == "ok");
+
+    second.run(&format!("snap rm a@{earlier} --yes"));
+    wait_until("the damage to be gone", || problem(second, ProblemKind::LostBlocks).is_none());
+}
+
+#[test]
+fn a_service_finishes_a_run_whose_command_was_killed() {
+    let sites = Sites::new(&["a"], "--every 1000d --keep 9");
+    sites.run();
+    sites.first.run("image create new -p p -s 4M");
+    write(&sites.first, "new", 10, 0, 4096);
+
+    // The command stops itself before its first step, and again after each.
+    let mut command =
+        sites.second.command(&["backup", "run", "j"]).env(STEPWISE_VARIABLE, "1").spawn().unwrap();
+    let pid = Pid::from_child(&command);
+    let await_stop = || waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED).unwrap();
+    await_stop();
+    while summary(&sites.second)["uncovered"] == 0 {
+        kill_process(pid, Signal::CONT).unwrap();
+        await_stop();
+    }
+    command.kill().unwrap();
+    command.wait().unwrap();
+
+    let second = serve(sites.second, None);
+    wait_until("the new image's point", || points(&second.cluster, "new").len() == 1);
+    wait_until("the job to be ok", || summary(&second.cluster)["state"] == "ok");
 }

@@ -186,3 +186,35 @@ fn removed_disks_have_their_settings_also_from_snapshots_that_were_taken_before_
         assert_eq!(second.data(&format!("image info {disk}"))["labels"], json!({"owner": "anna"}), "{disk}");
     }
 }
+
+#[test]
+fn longer_rules_also_keep_the_copies_that_are_in_the_trash() {
+    let sites = Sites::new(&["a"], "--daily 2");
+    sites.run();
+    sites.first.run("image rm a --yes");
+    sites.run();
+    let kept_days = || {
+        let mut admin = sites.second.admin();
+        let copy = admin.images().unwrap().remove(0);
+        let trashed = admin.options(copy.id).unwrap().trashed.unwrap();
+        (trashed.expires_ms.unwrap() - trashed.since_ms) / 86_400_000
+    };
+    assert_eq!(kept_days(), 7);
+
+    script(&sites.second, "backup set j --daily 30; backup run j");
+    assert_eq!(kept_days(), 30);
+
+    script(&sites.second, "backup set j --daily 2 --yes; backup run j");
+    assert_eq!(kept_days(), 30);
+}
+
+#[test]
+fn a_machine_that_only_lacks_a_disk_of_an_earlier_point_is_told_of_that_disk() {
+    let sites = Sites::new(&["root", "data"], "--keep 9");
+    script(&sites.first, "image label root backup.group=shop; image label data backup.group=shop");
+    sites.run();
+    sites.first.run("image rm data --yes");
+    sites.run();
+
+    sites.second.refuses(&restore(&sites, "--group shop"), "invalid", "unless you name them: data");
+}

@@ -25,6 +25,10 @@ fn one_image_returns_beside_its_original_or_in_its_place() {
     let kept = snapshots(&sites.first, "a").into_iter().find(|name| name.starts_with("kept-")).unwrap();
     assert!(sites.first.export(&format!("a@{kept}")) == spoiled);
 
+    // Whoever repeats a restore that was cut off has not seen what its first attempt has said.
+    let reply = sites.second.data(&format!("{restore} --overwrite"));
+    assert!(reply["warnings"].to_string().contains(&kept), "{reply}");
+
     sites.run();
     sites.assert_backed_up(&["a", "b", "old"]);
     write(&sites.first, "a", 11, 0, 4096);

@@ -189,3 +189,17 @@ fn a_rotation_waits_for_the_job_and_a_forced_one_shows() {
         (2, None)
     );
 }
+
+#[test]
+fn a_run_says_what_a_rename_has_taken_from_the_job() {
+    let sites = Sites::new(&["db"], "");
+    script(&sites.second, "backup set j --schedule often --image db --every 1h --keep 2; backup run j");
+
+    sites.first.run("image rename db pg");
+    let report = sites.run();
+    assert!(report["warnings"].to_string().contains("schedule often fits no image"), "{report}");
+
+    script(&sites.second, "pool create cold --copies 1 --pgs 4; backup set j --pool cold; pool rename cold cool");
+    sites.first.run("image create new -p p -s 1M");
+    assert!(sites.second.fails(&["backup", "run", "j"]).contains("the job's pool cold is gone"));
+}
