@@ -174,6 +174,11 @@ impl RunRecord {
         now_ms < self.busy_until_ms
     }
 
+    /// Whether a run has begun, and has neither ended nor failed. It is in progress, or else was cut off.
+    pub fn is_unfinished(&self) -> bool {
+        self.busy_until_ms > 0 && self.error.is_none()
+    }
+
     /// Whether the last run may have stopped between two steps. Only the holder of the job's lease can tell.
     pub fn was_cut_off(&self) -> bool {
         self.busy_until_ms > 0 || self.error.is_some()
@@ -219,9 +224,13 @@ pub struct JobStatus {
 
 impl JobStatus {
     /// Whether a service is to run the job. A time that is too far ahead comes from a wrong clock.
+    ///
+    /// An unfinished run may be a command's. The service waits for its lease, and so continues it if the command dies.
     pub fn is_due(&self, job: &Job, date_ms: u64) -> bool {
         let two_periods_ms = job.every_s.saturating_mul(2 * 1000);
-        self.next_run_ms <= date_ms || self.next_run_ms - date_ms > two_periods_ms
+        self.runs.is_unfinished()
+            || self.next_run_ms <= date_ms
+            || self.next_run_ms - date_ms > two_periods_ms
     }
 }
 

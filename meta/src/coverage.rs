@@ -8,7 +8,7 @@
 //! | source | its own images, as they are now | the job's newest snapshot that is not in transit |
 //! | target | the job's standbys, and the images that had none when the source was last listed | `Replica::point_ms` |
 //!
-//! All times are compared by the target's clock, which dates the points.
+//! A last point that is known to have lost blocks counts as none. All times are compared by the target's clock, which dates the points.
 
 use crate::backup::{
     Excerpt, Job, JobStatus, PullerReport, RunRecord, SourceListing, Timetable, fits, is_excluded,
@@ -16,7 +16,8 @@ use crate::backup::{
 use crate::date::Period;
 use crate::txn::backup::pull::snapshot_owner;
 use crate::view::View;
-use collections::SortedMap;
+use collections::{SortedMap, SortedSet};
+use placement::trouble::LostObject;
 use placement::{Image, ImageState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -176,6 +177,8 @@ struct Tally {
     /// One for each cadence of the timetable.
     expected: Vec<Option<ExpectedRun>>,
     is_busy: bool,
+    /// The last run was cut off, and may have lived until then. It owes a point to every older image that has none.
+    cut_off_ms: Option<u64>,
     /// The present, by the target's clock.
     now_ms: u64,
 }
@@ -213,7 +216,8 @@ impl Tally {
             error: runs.error.clone(),
             failures: runs.failures.clone(),
         };
-        Self { summary, list, timetable, expected, is_busy, now_ms }
+        let cut_off_ms = (runs.is_unfinished() && !is_busy).then_some(runs.busy_until_ms);
+        Self { summary, list, timetable, expected, is_busy, cut_off_ms, now_ms }
     }
 
     fn at_target(job: &Job, status: &JobStatus, date_ms: u64) -> Self {
@@ -240,8 +244,8 @@ impl Tally {
         tally
     }
 
-    /// Counts one of this cluster's images, if the job has to do with it.
-    fn look_at(&mut self, view: &View, image: &Image) {
+    /// Counts one of this cluster's images, if the job has to do with it. `is_damaged`: its last point has lost blocks.
+    fn look_at(&mut self, view: &View, image: &Image, is_damaged: bool) {
         match &mut self.list {
             ImageList::Source { owner, skew_ms } => {
                 // A standby has nothing of its own, and an image that is being imported has no contents yet.
@@ -271,7 +275,14 @@ impl Tally {
 
                 listing.images = listing.images.saturating_sub(1);
                 listing.absent.retain(|(name, _)| *name != image.name);
-                if image.standby && !copy.is_demoted && fits(&self.timetable.images, &image.name) {
+                if !image.standby || copy.is_demoted || !fits(&self.timetable.images, &image.name) {
+                    return;
+                }
+
+                if is_damaged {
+                    // However new it is, it has had its run.
+                    self.count(&image.name, 0, None);
+                } else {
                     self.count(&image.name, image.created_ms, copy.point_ms);
                 }
             }
@@ -282,10 +293,10 @@ impl Tally {
     fn count(&mut self, name: &str, created_ms: u64, point_ms: Option<u64>) {
         let cadences = self.timetable.cadences.iter().zip(&self.expected);
         let mut runs = cadences.filter_map(|(cadence, run)| run.filter(|_| fits(&cadence.images, name)));
-        let is_late = runs.any(|run| match point_ms {
-            Some(point_ms) => point_ms < run.period_ms,
-            None => created_ms < run.due_ms,
-        });
+        let is_late = match point_ms {
+            Some(point_ms) => runs.any(|run| point_ms < run.period_ms),
+            None => runs.map(|run| run.due_ms).chain(self.cut_off_ms).any(|due_ms| created_ms < due_ms),
+        };
 
         let summary = &mut self.summary;
         summary.images += 1;
@@ -341,6 +352,8 @@ impl Tally {
 /// not pause for a pass over all images.
 pub struct CoverageScan {
     tallies: Vec<Tally>,
+    /// The images whose last points have lost blocks.
+    damaged: SortedSet<ImageId>,
     /// The first image that has not been looked at.
     next: ImageId,
 }
@@ -356,7 +369,14 @@ impl CoverageScan {
         for (puller, report) in &backups.pullers {
             tallies.push(Tally::at_source(view, puller, report, date_ms));
         }
-        Self { tallies, next: ImageId(0) }
+
+        let spoils_last_point = |object: &&LostObject| {
+            let mut snapshots = view.layers().snapshots_of(object.image);
+            snapshots.rfind(|it| it.is_point() && !it.hidden).is_some_and(|point| object.spoils(point))
+        };
+        let lost = view.troubles().lost.values().flat_map(|lost| &lost.objects);
+        let damaged = lost.filter(spoils_last_point).map(|object| object.image).collect();
+        Self { tallies, damaged, next: ImageId(0) }
     }
 
     /// Takes one step. The last returns the summaries. A view that has only some images yields no more than the runs' outcomes.
@@ -365,7 +385,7 @@ impl CoverageScan {
             let mut images = view.image_records().range(self.next..).map(|(_, image)| image);
             for image in images.by_ref().take(IMAGES_PER_STEP) {
                 for tally in &mut self.tallies {
-                    tally.look_at(view, image);
+                    tally.look_at(view, image, self.damaged.contains(&image.id));
                 }
             }
 

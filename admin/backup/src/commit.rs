@@ -109,7 +109,8 @@ pub(crate) fn hand_over_snapshots(cluster: &mut Cluster, steps: &[HandOver]) -> 
                 Err(error) => error.to_string(),
             };
             let image = cluster.image_by_id(step.image)?.name;
-            warnings.push(format!("snapshot {image}@{} keeps the name of its copy: {why}", step.record.name));
+            let present = cluster.snapshot_at(step.image, step.layer)?.map(|it| it.name).unwrap_or_default();
+            warnings.push(format!("snapshot {image}@{} is called {present}: {why}", step.record.name));
         }
     }
     Ok(warnings)

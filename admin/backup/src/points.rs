@@ -64,6 +64,8 @@ pub(crate) struct Choice<'a> {
     pub without_point: Vec<String>,
     /// The names of those whose group has no point in common.
     mixed: Vec<String>,
+    /// The chosen points that are known to have lost blocks.
+    damaged: Vec<String>,
 }
 
 impl<'a> Choice<'a> {
@@ -83,6 +85,10 @@ impl<'a> Choice<'a> {
                 choice.add(group, choose(&members, at_ms), may_be_mixed);
             }
         }
+
+        let lost = cluster.lost_objects()?;
+        let damaged = choice.all().filter(|chosen| lost.iter().any(|object| object.spoils(&chosen.point)));
+        choice.damaged = damaged.map(|it| format!("{}@{}", it.entry.name(), it.point.name)).collect();
         Ok(choice)
     }
 
@@ -133,6 +139,12 @@ impl<'a> Choice<'a> {
             warnings.push(format!(
                 "the job no longer backs these up, so their points may be old: {}",
                 some_of(&excluded)
+            ));
+        }
+        if !self.damaged.is_empty() {
+            warnings.push(format!(
+                "these points have lost blocks, and `--at` may find a sound one: {}",
+                some_of(&self.damaged)
             ));
         }
         if !self.mixed.is_empty() {

@@ -26,6 +26,7 @@ use meta::backup::Timetable;
 use meta::txn::send_history::printable;
 use meta::txn::snapshots::GROUP_MAX;
 use placement::layers::ALL_IMAGES;
+use placement::trouble::LOST;
 use room::Reservations;
 use schemars::JsonSchema;
 use selection::{Selection, Unit};
@@ -170,6 +171,7 @@ fn run_locked(
         losses: [remote.losses, local.losses],
         role_changes: [local.role_changes, remote.role_changes],
         is_metered,
+        has_damage: !cluster.first_page(LOST)?.items.is_empty(),
         bandwidth: job.job.bandwidth.map(Bandwidth::new),
         reservations: Reservations::default(),
         give_way_ms: OnceLock::new(),
@@ -197,6 +199,7 @@ fn run_locked(
     prune::excluded_images(&run, &mut source, &local, &selection.excluded)?;
 
     let Tally { mut report, fatal, .. } = std::mem::take(&mut *run.tally());
+    report.warnings.extend(selection.describe_idle_schedules(&job.job));
     report.split = [selection.behind, selection.ahead].concat();
     report.warnings.extend(local.describe_orphans(&job.job, &remote));
     report.failures.sort();
@@ -239,6 +242,8 @@ struct Run<'a> {
     role_changes: [u64; 2],
     /// Some key of the source has a quota or a bill, for which the job's snapshots must not count.
     is_metered: bool,
+    /// This cluster has lost blocks of some image.
+    has_damage: bool,
     bandwidth: Option<Bandwidth>,
     reservations: Reservations,
     /// See `Run::gives_way`.

@@ -9,6 +9,7 @@ use meta::txn::edit::Edit;
 use meta::txn::{AdminError, clones, images, snapshots};
 use placement::Image;
 use placement::layers::{self, ImageOptions, Layers, Parent, Snapshot, key_of};
+use placement::trouble::{LOST, LostBlocks, LostObject};
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::{ImageId, Layer, Revision};
@@ -75,6 +76,11 @@ impl Cluster {
     /// An image's snapshots, hidden ones too, the oldest first.
     pub fn snapshots(&mut self, image: ImageId) -> Result<Vec<Snapshot>, Error> {
         self.list(&key_of(layers::SNAPSHOTS, image))
+    }
+
+    /// The objects of all images that are known to have lost blocks.
+    pub fn lost_objects(&mut self) -> Result<Vec<LostObject>, Error> {
+        Ok(self.list::<LostBlocks>(LOST)?.into_iter().flat_map(|lost| lost.objects).collect())
     }
 
     /// An image's layers, if it is a clone or ever had a snapshot.

@@ -74,7 +74,7 @@ impl Explainer<'_> {
         self.report(format!(
             "{} ({size}{}) has {}{part}, in {} of pool {}:",
             display_name(&image.name),
-            image.state(),
+            if image.standby { "standby".to_owned() } else { image.state().to_string() },
             pool.kept(),
             counted(pgs.len(), "PG", "PGs"),
             pool.name

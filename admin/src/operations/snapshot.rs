@@ -153,16 +153,33 @@ impl Operation for Purge {
 }
 
 /// An import that is in progress needs its image's snapshots to continue, or to be undone. A standby is importing for good, so it gives
-/// up those that its job has neither brought nor set aside: the users' own, and those with unsent writes.
-fn check_not_needed_by_import(image: &Image, snapshot: &Snapshot) -> Result<(), Error> {
+/// up those that its job has neither brought nor set aside: the users' own, and those with unsent writes. It also gives up damaged
+/// backups, which would otherwise keep the cluster's health bad until they expire.
+fn check_not_needed_by_import(
+    cluster: &mut Cluster,
+    image: &Image,
+    snapshot: &Snapshot,
+) -> Result<(), Error> {
     let is_of_job = snapshot.is_point() || snapshot.sent_from.is_some() || snapshot.name.contains('/');
     match image.state() {
         placement::ImageState::Importing if !image.standby => {
             Err(AdminError::Importing { name: image.name.clone() }.into())
         }
-        _ if image.standby && is_of_job => Err(Error::Plan(LayerError::Standby(image.name.clone()).into())),
+        _ if image.standby && is_of_job && !is_damaged_earlier_backup(cluster, snapshot)? => {
+            Err(Error::Plan(LayerError::Standby(image.name.clone()).into()))
+        }
         _ => Ok(()),
     }
+}
+
+/// Whether a standby's snapshot has lost blocks, and is older than its last point. A promotion in progress may have chosen any.
+fn is_damaged_earlier_backup(cluster: &mut Cluster, snapshot: &Snapshot) -> Result<bool, Error> {
+    let is_later_point =
+        |other: &Snapshot| other.is_point() && !other.hidden && other.lineage.layer > snapshot.lineage.layer;
+
+    Ok(cluster.snapshots(snapshot.image)?.iter().any(is_later_point)
+        && cluster.lost_objects()?.iter().any(|object| object.spoils(snapshot))
+        && cluster.range(meta::backup::PROMOTION)?.is_empty())
 }
 
 pub struct SnapshotRemoval {
@@ -182,7 +199,7 @@ impl SnapshotRemoval {
         let graph = CloneGraph::read_for(cluster, &self.snapshots)?;
         for snapshot in &self.snapshots {
             if let Some(image) = graph.images.get(&snapshot.image) {
-                check_not_needed_by_import(image, snapshot)?;
+                check_not_needed_by_import(cluster, image, snapshot)?;
             }
         }
         if let Some(protected) = self.snapshots.iter().find(|snapshot| snapshot.protected) {

@@ -172,6 +172,20 @@ pub fn awaits_shards(view: &View, pg: PgId) -> bool {
     is_undecided && positions < usize::from(pool.copies)
 }
 
+fn job_of_standby(view: &View, image: ImageId) -> Option<&str> {
+    view.image_records().get(&image).filter(|record| record.standby)?;
+    Some(&view.backups.copies.get(&image)?.job)
+}
+
+/// Only its job writes a standby.
+fn standby_advice(job: &str) -> Vec<String> {
+    vec![
+        format!("`drystone backup run {job}` pulls again what the last point has lost"),
+        "an earlier point stays damaged until it expires, or you remove it with `drystone snap rm`"
+            .to_owned(),
+    ]
+}
+
 fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Problem> {
     let readers = AffectedReaders::find(view, image, objects)?;
     if readers.head && readers.clones.is_empty() && is_retained(view, image) {
@@ -201,11 +215,14 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Probl
     }
 
     let volume = split_volume_name(&name);
-    advice.extend(match volume {
-        Some((kind, name)) => readers.volume_advice(kind, name),
-        None => readers.repair_advice(&name),
+    let job = job_of_standby(view, image);
+    advice.extend(match (job, volume) {
+        (Some(job), _) => standby_advice(job),
+        (None, Some((kind, name))) => readers.volume_advice(kind, name),
+        (None, None) => readers.repair_advice(&name),
     });
     if volume.is_none()
+        && job.is_none()
         && readers.head
         && damage.undecided.is_none()
         && (damage.has_unlisted || ranges.len() > 1)

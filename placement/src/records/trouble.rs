@@ -5,7 +5,7 @@
 //! | `/lost/POOL/INDEX` | [`LostBlocks`], while the PG has any | the node of its primary |
 //! | `/stalled/IMAGE/JOB` | [`Stall`], while that [`Job`] cannot go on | the node that leads the metadata |
 
-use super::layers::{Lineage, key_of};
+use super::layers::{Lineage, Snapshot, key_of};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use wire::{ImageId, Layer, PgId, PoolId};
@@ -69,6 +69,11 @@ impl LostObject {
         let covers = self.covers.iter().filter(|(layer, _)| view.has(*layer));
         let blocks = if view.has(self.layer) { self.blocks } else { 0 };
         covers.fold(blocks, |blocks, (_, covered)| blocks & !covered)
+    }
+
+    /// Whether it belongs to a snapshot's own image, and the snapshot reads some of its lost blocks.
+    pub fn spoils(&self, snapshot: &Snapshot) -> bool {
+        self.image == snapshot.image && self.read_by(&snapshot.lineage) != 0
     }
 }
 

@@ -31,7 +31,6 @@ use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys, images};
 use placement::Image;
 use placement::layers::Snapshot;
-use placement::trouble::LOST;
 use wire::control::MetaRequest;
 use wire::{ClusterId, ImageId, Layer};
 
@@ -44,8 +43,6 @@ struct Pruner<'p, 'a> {
     local_cluster: ClusterId,
     keys: Keys,
     remote: Snapshots,
-    /// This cluster has lost blocks of some image.
-    has_damage: bool,
 }
 
 /// A standby as its run has left it.
@@ -75,7 +72,6 @@ pub(super) fn both_sites<'a>(puller: &mut Puller<'a>, units: &[UnitWork<'a>]) ->
             &mut puller.source,
             &Vec::from_iter(tasks.iter().map(|task| task.member.remote.id())),
         )?,
-        has_damage: !puller.local.first_page(LOST)?.items.is_empty(),
         puller,
     };
     pruner.confirm_points(&standbys)?;
@@ -242,7 +238,7 @@ impl Pruner<'_, '_> {
         // Most images have not changed, and their records prove that there is nothing to read.
         let is_same =
             |point: &Snapshot| copy.replica.unchanged_from.is_some_and(|first| point.lineage.layer >= first);
-        if !self.has_damage && going.iter().all(is_same) {
+        if !self.puller.run.has_damage && going.iter().all(is_same) {
             return Ok(going);
         }
 

@@ -3,7 +3,7 @@
 use super::{Run, RunScope};
 use crate::promotion::is_unowned;
 use crate::site::{Entry, Site, grouped};
-use meta::backup::{Cadence, SourceImage};
+use meta::backup::{Cadence, Job, Schedule, SourceImage};
 use meta::txn::backup::BackupRefusal;
 use meta::txn::backup::standby::Upstream;
 use placement::ImageState;
@@ -170,9 +170,18 @@ impl<'a> Selection<'a> {
         }
     }
 
+    /// A rename at the source can take an image out of its schedule, and nobody there is told.
+    pub fn describe_idle_schedules(&self, job: &Job) -> Vec<String> {
+        let is_idle =
+            |schedule: &&Schedule| !self.members.iter().any(|member| member.remote.matches(&schedule.images));
+        let idle = job.schedules.iter().filter(is_idle);
+        idle.map(|schedule| format!("schedule {} fits no image of the job", schedule.name)).collect()
+    }
+
     /// The units that the run works on, those with the shortest period first.
     ///
-    /// A run that was cut off may have completed points without telling the source or pruning, so then all units are looked at.
+    /// A run that was cut off may have completed points without telling the source or pruning, and any last point may need repair if
+    /// blocks are lost. So then all units are looked at.
     pub fn units(&self, run: &Run<'_>) -> Vec<Unit<'a>> {
         // The label of a demoted image is still in place.
         let group_of = |member: &Member<'_>| run.remote.group_of(member.remote);
@@ -180,7 +189,8 @@ impl<'a> Selection<'a> {
 
         let mut units =
             Vec::from_iter(groups.map(|members| Unit::of(run, members.first().and_then(group_of), members)));
-        let tidies_all = matches!(run.scope, RunScope::Due) && run.job.status.runs.was_cut_off();
+        let is_untidy = run.job.status.runs.was_cut_off() || run.has_damage;
+        let tidies_all = matches!(run.scope, RunScope::Due) && is_untidy;
         units.retain(|unit| unit.is_due || tidies_all);
         units.sort_by_key(|unit| (!unit.is_due, unit.every_s));
         units

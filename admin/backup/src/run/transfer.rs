@@ -170,7 +170,13 @@ impl<'a> Puller<'a> {
             ),
         };
         let Some(pool) = pool else {
-            let why = "this cluster has no pool with the name of its source's: create that, or name another with `drystone backup set JOB --pool POOL`";
+            let cause = match &self.run.job.job.pool {
+                Some(name) => format!("the job's pool {name} is gone"),
+                None => "this cluster has no pool with the name of its source's".to_owned(),
+            };
+            let job = self.run.name();
+            let why =
+                format!("{cause}: create that, or name another with `drystone backup set {job} --pool POOL`");
             return Err(Error::refused("make its standby", why));
         };
 

@@ -79,6 +79,7 @@ pub(super) fn follow_source(
     let had_tombstones = remove_tombstones(run, cluster, local)?;
     let removed = find_removed(run, source, local)?;
     retire(run, cluster, &removed)?;
+    extend_retirements(run, cluster, local)?;
 
     let Selection { mut members, excluded, .. } = Selection::of(run, local);
     let has_enrolled = enrol(run, cluster, &members, &excluded)?;
@@ -302,6 +303,22 @@ fn retire(run: &Run<'_>, cluster: &mut Cluster, removed: &[&Entry]) -> Result<()
                 format_args!("its source was removed, and it cannot go to the trash: {error}"),
             ),
         }
+    }
+    Ok(())
+}
+
+/// Whoever lengthens the rules also means the copies that are in the trash already. Shorter rules leave those as they are.
+fn extend_retirements(run: &Run<'_>, cluster: &mut Cluster, local: &Site) -> Result<(), Error> {
+    let retired = local.images.values().filter(|entry| entry.is_retired() && entry.belongs_to(run.name()));
+    let too_short = Vec::from_iter(retired.filter_map(|entry| {
+        let trashed = entry.options.trashed.as_ref()?;
+        let expires_ms = later(trashed.since_ms, retired_for_s(&run.job.job));
+        (trashed.expires_ms? < expires_ms).then_some((entry.id(), expires_ms))
+    }));
+
+    let plan = |keys: &Keys, (image, ms): &(ImageId, u64)| standby::keep_retired_until(keys, *image, *ms);
+    for result in commit_to_images(cluster, &too_short, |(image, _)| *image, plan)? {
+        result?;
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ pub struct SendInfo<'a> {
 }
 
 /// The prefix of the snapshots that keep what a stream would have destroyed.
-const KEPT: &str = "kept";
+pub const KEPT: &str = "kept";
 
 /// Whether a claim is taken from an import that is still connected to the cluster.
 #[derive(Clone, Copy)]

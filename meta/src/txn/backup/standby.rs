@@ -20,7 +20,7 @@ use crate::txn::send_history::printable;
 use crate::txn::snapshots::{self, LayerError, NewSnapshot};
 use crate::txn::{AdminError, Keys, TxnBuilder, generations, image_of, images, layers_of, put, settings};
 use placement::files::FsOptions;
-use placement::layers::{self, BackupMark, ImageOptions, ImageSettings, Snapshot, Stage, key_of};
+use placement::layers::{self, BackupMark, ImageOptions, ImageSettings, Snapshot, Stage, Trashed, key_of};
 use placement::restored::RESTORED;
 use placement::skips::SKIPS;
 use placement::{Hold, Image, Limits, Program, key};
@@ -549,6 +549,17 @@ pub(in crate::txn) fn close(txn: &mut TxnBuilder<'_>, image: Image) -> Result<()
 /// Whether an image is in the trash because its job has put it there, so that nobody has written it since.
 pub fn is_retired(options: &ImageOptions, replica: &Replica) -> bool {
     options.trashed.as_ref().is_some_and(|trashed| Some(trashed.since_ms) == replica.retired_ms)
+}
+
+/// Keeps a retired image in the trash until this time, unless it stays longer anyway.
+pub fn keep_retired_until(keys: &Keys, id: ImageId, expires_ms: u64) -> Result<MetaRequest, AdminError> {
+    let mut txn = TxnBuilder::new(keys);
+    let mut options = options_of(keys, id)?;
+    if let Some(Trashed { expires_ms: Some(ms), .. }) = &mut options.trashed {
+        *ms = expires_ms.max(*ms);
+        txn.put(key_of(layers::OPTIONS, id), &options)?;
+    }
+    Ok(txn.finish())
 }
 
 /// Makes a retired image a standby again, under this name, because its source is back. It also reads the key of that name.

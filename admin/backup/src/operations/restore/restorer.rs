@@ -8,6 +8,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::{Context, ProgressEvent};
 use admin::data::stream::local::LocalReceiver;
+use admin::data::stream::receive::{KEPT, find_image};
 use admin::data::stream::remote::Route;
 use admin::data::stream::replicate::{SendJob, SendReport, replicate};
 use admin::data::stream::settings;
@@ -19,6 +20,7 @@ use meta::txn::backup::roles::{self, ReturnedPoint};
 use meta::txn::backup::{pull, standby};
 use meta::txn::backups::identity;
 use meta::txn::edit::Edit;
+use meta::txn::plural;
 use placement::Image;
 use placement::files::is_volume;
 use placement::layers::Snapshot;
@@ -55,6 +57,9 @@ impl<'a> Restorer<'a> {
         }
 
         let image = self.destination.image(&step.name)?;
+        if step.occupant != Occupant::None {
+            warnings.extend(self.describe_kept(&image)?);
+        }
         warnings.extend(self.hand_over_snapshots(step, &image)?);
         self.entrust_point(step, &image)?;
 
@@ -67,7 +72,7 @@ impl<'a> Restorer<'a> {
 
     /// The snapshots that the destination's image has, by their identities.
     fn arrived(&mut self, step: &Step) -> Result<SortedMap<String, Snapshot>, Error> {
-        let Some(image) = admin::data::stream::receive::find_image(self.destination, &step.name)? else {
+        let Some(image) = find_image(self.destination, &step.name)? else {
             return Ok(SortedMap::new());
         };
 
@@ -84,13 +89,21 @@ impl<'a> Restorer<'a> {
 
         let mut warnings = Vec::new();
         for snapshot in step.snapshots.iter().filter(is_due).chain([&step.point]) {
-            let report = self.send(step, snapshot)?;
-            warnings.extend(report.warnings);
-            if let Some(name) = report.kept_as {
-                warnings.push(format!("what it held before is in its snapshot {name}"));
-            }
+            warnings.extend(self.send(step, snapshot)?.warnings);
         }
         Ok(warnings)
+    }
+
+    /// Names all snapshots in which restores have kept an image's contents. An attempt that was cut off may have made the one that matters.
+    fn describe_kept(&mut self, image: &Image) -> Result<Option<String>, Error> {
+        let snapshots = self.destination.snapshots(image.id)?;
+        let is_kept = |it: &&Snapshot| !it.hidden && it.sent_from.is_none() && it.name.starts_with(KEPT);
+        let names = Vec::from_iter(snapshots.iter().filter(is_kept).map(|snapshot| snapshot.name.as_str()));
+
+        Ok((!names.is_empty()).then(|| {
+            let noun = plural(names.len(), "snapshot", "snapshots");
+            format!("what restores have replaced is in its {noun} {}", names.join(", then "))
+        }))
     }
 
     fn send(&mut self, step: &Step, snapshot: &Snapshot) -> Result<SendReport, Error> {

@@ -138,7 +138,7 @@ impl<'a> Planner<'a> {
             steps.extend(self.step(chosen, found.name_of(chosen.entry))?);
         }
         steps.sort_by_key(|step| step.image);
-        self.refuse_impossible(&steps)?;
+        self.refuse_impossible(&steps, &found.warnings)?;
 
         let mut changes = Vec::new();
         for step in steps.iter().filter(|step| step.occupant == Occupant::None) {
@@ -386,7 +386,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn refuse_impossible(&self, steps: &[Step]) -> Result<(), Error> {
+    /// `passed_over` says which copies were not chosen. If nothing is left to restore, the person may have meant one of those.
+    fn refuse_impossible(&self, steps: &[Step], passed_over: &[String]) -> Result<(), Error> {
         let Findings { taken, unrelated, without_pool, .. } = &self.findings;
         if !unrelated.is_empty() {
             let why = format!(
@@ -404,6 +405,7 @@ impl<'a> Planner<'a> {
                 Some(_) => "that exists there: choose another name, or give --overwrite",
                 None => "that exists there: give --as or --overwrite",
             };
+            let why = [&[why.to_owned()], passed_over].concat().join("; ");
             return Err(Error::refused(format!("restore {}", some_of(taken)), why));
         }
         Ok(())

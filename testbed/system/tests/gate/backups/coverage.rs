@@ -5,10 +5,10 @@ use admin_backup::watch::watch;
 use meta::backup::{JobStatus, status_key};
 use meta::problems::ProblemKind;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
-use support_os::overrides::STEPWISE_VARIABLE;
 use serde_json::{Value, json};
-use testbed_system::sending::{MIB, script, snapshots, write};
 use support_os::Stop;
+use support_os::overrides::STEPWISE_VARIABLE;
+use testbed_system::sending::{MIB, script, snapshots, write};
 use testbed_system::sites::{Sites, await_problem, copy_of, points, problem, serve};
 use testbed_system::{TestCluster, damage, wait_until};
 

@@ -199,7 +199,10 @@ fn a_run_says_what_a_rename_has_taken_from_the_job() {
     let report = sites.run();
     assert!(report["warnings"].to_string().contains("schedule often fits no image"), "{report}");
 
-    script(&sites.second, "pool create cold --copies 1 --pgs 4; backup set j --pool cold; pool rename cold cool");
+    script(
+        &sites.second,
+        "pool create cold --copies 1 --pgs 4; backup set j --pool cold; pool rename cold cool",
+    );
     sites.first.run("image create new -p p -s 1M");
     assert!(sites.second.fails(&["backup", "run", "j"]).contains("the job's pool cold is gone"));
 }
