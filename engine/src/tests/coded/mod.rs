@@ -3,6 +3,7 @@
 mod backfill;
 mod changes;
 mod divergences;
+mod full;
 mod shards;
 
 use super::cluster::*;
