@@ -275,7 +275,9 @@ impl Explainer<'_> {
     fn diagnose_flags(&mut self, pg: &PgContext) -> Vec<&'static str> {
         let mut causes = Vec::new();
         if pg.is(PgWord::TooFull) {
-            causes.push("the slice for a new copy has reached backfillfull");
+            causes.push(
+                "the slice for a new copy has reached backfillfull, or that of a returning one is full",
+            );
             self.advise("make room: `drystone explain full`");
         }
         if pg.is(PgWord::Inconsistent) {

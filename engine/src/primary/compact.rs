@@ -1,7 +1,9 @@
 //! The steps that compact one stack (`placement::tree::Compaction`), as changes of the primary's own.
 //!
-//! No view can tell any of them, and each begins when all members have the one before, so a failover at any point is harmless.
+//! No view can tell any of them, and each begins when all promotable members have the one before, so a failover at any point is harmless.
 //! Nothing is locked: a client's change in between makes the stack be planned again.
+//!
+//! A step that frees blocks never waits for a member that is being recovered, because that member may be waiting for the room.
 
 use super::decision::{Decision, DecisionKind};
 use super::fetch::FetchPurpose;
@@ -21,7 +23,7 @@ use placement::tree::{Compaction, needless_whiteouts};
 use reactor::Frame;
 use reactor::invariant::OrBug;
 use wire::layers::Level;
-use wire::{BLOCK_BYTES, ImageId, Layer, ObjectId};
+use wire::{BLOCK_BYTES, ImageId, Layer, ObjectId, SliceId};
 
 /// How long a job waits for a stack that clients keep busy.
 const TIMEOUT_MS: u64 = 200;
@@ -35,6 +37,8 @@ enum CompactionObstacle {
     Gone,
     StackChanged,
     SliceFull,
+    /// Blocks move only between objects that all members have.
+    MemberBehind,
     /// A new version would be on N shards only, and one more failure would lose data that an absent member still protects.
     NoSpareShard,
     Unreadable,
@@ -166,7 +170,7 @@ impl Primary {
     pub(super) fn on_compaction_turn(&mut self, cx: &mut PgContext, key: Key) {
         let Some(job) = cx.shared.compactor.jobs.get(key).or_bug() else { return };
         let object = job.object;
-        if !self.serves() || !cx.lease_holds() || self.unequal_in_stack(object).next().is_some() {
+        if !self.serves() || !cx.lease_holds() || self.is_stack_disputed(object) {
             return;
         }
 
@@ -202,6 +206,33 @@ impl Primary {
         job.since = cx.env.now();
     }
 
+    /// Whether a stack has an object whose state is not agreed on. One that recovery merely has to bring is.
+    fn is_stack_disputed(&self, stack: ObjectId) -> bool {
+        self.unequal_in_stack(stack).any(|object| {
+            self.divergences.get(object).is_some()
+                || self.is_contested(object)
+                || !self.keepers(object).is_empty()
+        })
+    }
+
+    /// Whether a coded object would be left without a shard to spare, which it has now.
+    fn takes_spare_shard(&self, cx: &PgContext, step: Compaction, object: ObjectId) -> bool {
+        let is_enough = |members| self.copies_with(cx, members) > cx.update.pool.scheme().needed();
+        if matches!(step, Compaction::Move { .. }) {
+            return !is_enough(self.members.promotable());
+        }
+
+        // In a full pool nothing else helps the clients, whose own changes go without the absent member, too.
+        if is_enough(!self.members.lacking(object)) || cx.shared.is_any_full(self.slices()) {
+            return false;
+        }
+
+        // A member that is known to lack the object protects nothing, and one that placement has given up is not expected back.
+        let record = &cx.update.record;
+        let is_awaited = |slice: &SliceId| record.target.contains(slice) && !record.acting.contains(slice);
+        record.lapsed.iter().any(is_awaited) || !self.members.uncompared(object).is_empty()
+    }
+
     fn advance_compaction(
         &mut self,
         cx: &mut PgContext,
@@ -214,22 +245,22 @@ impl Primary {
             CompactedStack { job: key, object, levels: store.stack(object.in_layer(Layer::MAX)).collect() };
         let Some(step) = stack.plan(cx, &progress)? else { return Ok(CompactionStage::Done) };
 
-        if let Compaction::Move { from, to } = step
-            && self.is_full_for(
-                cx,
-                OpKind::Write,
-                object.in_layer(to),
-                store.data_mask(object.in_layer(from)),
-            )
-        {
-            return Err(CompactionObstacle::SliceFull);
+        if let Compaction::Move { from, to } = step {
+            if self.unequal_in_stack(object).next().is_some() {
+                return Err(CompactionObstacle::MemberBehind);
+            }
+
+            let moving = store.data_mask(object.in_layer(from));
+            if self.is_full_for(cx, OpKind::Write, object.in_layer(to), moving) {
+                return Err(CompactionObstacle::SliceFull);
+            }
         }
 
         let mut coded = None;
         if self.is_coded()
             && let Some(changed) = stack.changed_by(store, step)
         {
-            if self.copies_with(cx, self.members.promotable()) <= cx.update.pool.scheme().needed() {
+            if self.takes_spare_shard(cx, step, changed.object) {
                 return Err(CompactionObstacle::NoSpareShard);
             }
 

@@ -4,8 +4,8 @@
 //! place come last. An administrator can pause either kind. A slice above a threshold takes no further objects in
 //! the background; changes of clients still recover the objects that they touch.
 //!
-//! A member refuses pushes of the background above `backfillfull` by itself, as it knows best what it has, and the primary
-//! reports `toofull` and tries again every second. While one of its copies lies on a slice above `full` (`fullness`), a primary
+//! A member refuses pushes of the background above `backfillfull` by itself, as it knows best what it has, or above `full` if it only
+//! catches up on an absence. The primary reports `toofull` and tries again every second. While one of its copies lies on a slice above `full` (`fullness`), a primary
 //! refuses changes that need new blocks or a new record, before any copy has taken them: otherwise a full member would have to
 //! leave the in-sync set. *Limit:* changes in flight must fit between `full` and the reserve. If they do not, the member
 //! does leave that set, and lacks objects that it has no room for. A write that needs it there
@@ -70,7 +70,7 @@ impl Primary {
         cx.shared.is_any_full(self.slices()) && takes_space(cx, kind, object, mask)
     }
 
-    fn slices(&self) -> impl Iterator<Item = SliceId> {
+    pub(super) fn slices(&self) -> impl Iterator<Item = SliceId> {
         self.members.iter().map(|member| member.slice).chain([self.slice])
     }
 

@@ -103,7 +103,7 @@ impl DataCore {
                 self.shared.answer_status(env, conn, header, Status::Io)
             }
             SubAction::Repeated => self.confirm_again(env, conn, at, pg, header),
-            SubAction::Apply if self.is_backfill_refused(at, &frame) => {
+            SubAction::Apply if self.is_backfill_refused(at, pg, &frame) => {
                 self.shared.answer_status(env, conn, header, Status::NoSpace)
             }
             SubAction::Apply => {
@@ -116,7 +116,7 @@ impl DataCore {
 
     /// Whether this is a push that no client waits for, and that would take more space on a nearly full slice.
     #[inline]
-    fn is_backfill_refused(&self, at: usize, frame: &Frame) -> bool {
+    fn is_backfill_refused(&self, at: usize, pg: Key, frame: &Frame) -> bool {
         let header = &frame.header;
         if header.flags & FLAG_BACKGROUND == 0
             || !matches!(header.kind, FrameKind::SubPush | FrameKind::SubShard)
@@ -136,8 +136,13 @@ impl DataCore {
         };
         let grows = adds_blocks || store.lookup(header.object) == Presence::Absent;
 
+        // A member that returns gets what clients have written meanwhile, so it may use the room that is kept for them.
+        let update = self.pgs.get(pg).and_then(|pg| pg.update.as_ref());
+        let is_catching_up = update.is_some_and(|update| update.record.lapsed.contains(&header.slice));
+        let settings = &self.shared.cluster_settings.settings;
+        let percent = if is_catching_up { settings.full_percent } else { settings.backfillfull_percent };
+
         let (used_bytes, _) = store.space();
-        let percent = self.shared.cluster_settings.settings.backfillfull_percent;
         grows && Settings::reaches(used_bytes, store.usable_bytes(), percent)
     }
 
