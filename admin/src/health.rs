@@ -80,6 +80,8 @@ pub struct NodeStatus {
     pub excluded: bool,
     /// What the node is drained of. Null if it is not drained.
     pub drain: Option<DrainScope>,
+    /// Whether the node still has some of what it is drained of.
+    pub draining: bool,
     /// The release of Drystone that the node runs.
     pub version: String,
     /// The number of data cores.
@@ -116,6 +118,7 @@ impl NodeStatus {
             excluded: state.view.connectivity.is_excluded(node.id),
             out: state.view.out().contains(&node.id),
             drain: state.view.drains().get(&node.id).map(|drain| drain.scope),
+            draining: meta::drains::left_on_node(&state.view, node.id).is_some(),
             version: node.version.clone(),
             cores: node.cores.len(),
             slices: node.slices().count(),

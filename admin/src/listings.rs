@@ -6,8 +6,9 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::files::FsDetails;
 use crate::health::NodeStatus;
-use crate::state::{ClusterState, PgCounts};
+use crate::state::ClusterState;
 use crate::users::{self, QueryScope};
+use meta::drains::PgCounts;
 use placement::layout::Location;
 use placement::{Drain, ImageUser, Node, PgRecord, PgStat, ScrubRecord, key};
 use schemars::JsonSchema;
@@ -36,6 +37,8 @@ pub struct ListedNode {
     voter: bool,
     /// What the node is drained of. Null if it is not drained.
     pub drain: Option<Drain>,
+    /// Whether the node still has some of what it is drained of.
+    pub draining: bool,
     #[serde(flatten)]
     pub pg_counts: PgCounts,
     /// The total capacity of the node's slices, in bytes.
@@ -56,6 +59,7 @@ impl ListedNode {
             excluded: status.excluded,
             voter: state.roster.voters.contains(&node.id),
             drain: state.view.drains().get(&node.id).cloned(),
+            draining: status.draining,
             pg_counts: state.pg_counts(node.id),
             size_bytes: status.size_bytes,
             used_bytes: status.used_bytes,

@@ -10,18 +10,16 @@ use crate::compat;
 use crate::disk_status::{self, DiskStatus};
 use collections::SortedSet;
 use meta::clock::ClockReading;
+use meta::drains::{self, PgCounts};
 use meta::pg_tally::{missing_copies, state_of};
 use meta::problems::{self, Facts};
 use meta::selection::{ALL_TABLES, IMAGE_TABLES, ImageSet, NODE_REPORTS};
-use meta::txn::disks::slices_of;
 use meta::txn::forecast::{Forecast, NodeReports};
 use meta::txn::votes::Roster;
 use meta::txn::{AdminError, Keys, reads_map};
 use meta::usage::UsageReport;
 use meta::view::{ImageTotals, View};
 use placement::{Image, Node, PgRecord, PgStat, PgWord, key};
-use schemars::JsonSchema;
-use serde::Serialize;
 use wire::query::Query;
 use wire::{DiskUuid, ImageId, NodeId, PgId, SliceId};
 
@@ -38,15 +36,6 @@ pub struct ClusterState {
     pub roster: Roster,
     /// What pools take of their quotas, and the keys that are near theirs. Only `with_problems` reads it.
     pub usage: UsageReport,
-}
-
-/// The number of placement groups on a node.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, JsonSchema)]
-pub struct PgCounts {
-    /// The number of placement groups whose primary is on the node, including those that it is about to hand over.
-    pub primaries: usize,
-    /// The number of placement groups of which the node has a copy, or is to get one.
-    pub copies: usize,
 }
 
 fn require_monitor(cluster: &mut Cluster) -> Result<(), Error> {
@@ -197,7 +186,7 @@ impl ClusterState {
 
     /// The status of all disks on the map.
     pub fn disks(&self) -> Vec<DiskStatus> {
-        disk_status::disks(self.view.nodes().values(), self.view.live(), &self.reports.0, &self.view.layout)
+        disk_status::of_view(&self.view, &self.reports)
     }
 
     pub fn pg_records(&self) -> impl Iterator<Item = (PgId, &PgRecord)> {
@@ -224,16 +213,7 @@ impl ClusterState {
     }
 
     pub fn pg_counts(&self, node: NodeId) -> PgCounts {
-        let mut primaries = 0;
-        for (_, record) in self.pg_records() {
-            let is_handing_over = record.primary.is_none() && record.primary_session.is_some();
-            let primary = if is_handing_over { record.acting.first().copied() } else { record.primary };
-            if primary.is_some_and(|slice| self.is_slice_on(slice, node)) {
-                primaries += 1;
-            }
-        }
-
-        PgCounts { primaries, copies: self.view.pgs_of_node(node).len() }
+        PgCounts::of_node(&self.view, node)
     }
 
     /// The primary's report on a placement group, provided that it is of the record's epoch.
@@ -302,7 +282,7 @@ impl ClusterState {
 
     /// How many copies of placement groups a disk has or is to get.
     pub(crate) fn copies_on(&self, disk: DiskUuid) -> usize {
-        slices_of(&self.view, disk).flat_map(|slice| self.view.pgs_of_slice(slice)).count()
+        drains::copies_on_disk(&self.view, disk)
     }
 
     /// The reason, if a node is up and cannot vote.

@@ -6,6 +6,7 @@ use crate::family::{Progress, name_of};
 use crate::state::{ClusterState, describe_forecast};
 use crate::units::ByteSize;
 use collections::{SortedMap, SortedSet};
+use meta::drains::left_on_node;
 use meta::problems::{JobBlocker, wait_of};
 use meta::txn::disks::is_retired;
 use meta::txn::{counted, last_word, some_of};
@@ -78,20 +79,11 @@ impl TaskCollector<'_> {
     fn add_node_drains(&mut self) {
         let state = self.state;
         for (&node, drain) in state.view.drains() {
-            let counts = state.pg_counts(node);
-            let is_emptied = drain.scope == DrainScope::Everything;
-            let copies = if is_emptied { counts.copies } else { 0 };
-
-            let status = if counts.primaries > 0 || copies > 0 {
-                format!(
-                    "{} and {} to go",
-                    counted(counts.primaries, "primary", "primaries"),
-                    counted(copies, "copy", "copies")
-                )
-            } else if is_emptied && state.roster.has(node) {
-                state.vote_outlook(node)
-            } else {
-                "done".to_owned()
+            let status = match (left_on_node(&state.view, node), drain.scope) {
+                (Some(left), _) => format!("{left} to go"),
+                (None, DrainScope::Everything) if state.roster.has(node) => state.vote_outlook(node),
+                (None, DrainScope::Everything) => "done".to_owned(),
+                (None, DrainScope::Primaries) => "done: it leads nothing, and keeps its copies".to_owned(),
             };
             self.add(
                 "drain",

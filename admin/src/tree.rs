@@ -3,6 +3,7 @@
 use crate::disk_status::DiskStatus;
 use crate::state::ClusterState;
 use collections::SortedMap;
+use meta::drains::left_on_node;
 use placement::Node;
 use placement::layout::Level;
 use schemars::JsonSchema;
@@ -112,14 +113,17 @@ fn group_nodes(state: &ClusterState, disks: &[DiskStatus], nodes: &[&Node], leve
 
 fn group_state(state: &ClusterState, nodes: &[&Node]) -> &'static str {
     let is_drained = nodes.iter().all(|node| state.view.drains().contains_key(&node.id));
+    let is_draining = nodes.iter().any(|node| left_on_node(&state.view, node.id).is_some());
     let up_count = nodes.iter().filter(|node| state.is_up(node.id)).count();
 
     if up_count == 0 {
-        if is_drained { "DOWN, drained" } else { "DOWN" }
+        if is_drained && !is_draining { "DOWN, drained" } else { "DOWN" }
     } else if up_count < nodes.len() {
         "partly down"
     } else if nodes.iter().all(|node| state.view.connectivity.is_excluded(node.id)) {
         "up, EXCLUDED"
+    } else if is_drained && is_draining {
+        "up, draining"
     } else if is_drained {
         "up, drained"
     } else {

@@ -1,5 +1,6 @@
 //! The status of disks: which serve, which have failed and why, and which are slower than their peers.
 
+use crate::drains::copies_on_disk;
 use crate::txn::forecast::NodeReports;
 use crate::txn::layout::factor;
 use crate::txn::{format_bytes, quoted};
@@ -36,6 +37,8 @@ pub struct DiskStatus {
     pub class: Option<String>,
     /// The factor by which placement scales the disk's size. It is 0 for a drained disk.
     pub weight: f64,
+    /// Whether the disk is to be drained, and still has copies.
+    pub draining: bool,
     /// The UUID of the SSD in front of the disk. Null if there is none.
     pub behind: Option<DiskUuid>,
     /// Whether the disk's node is up.
@@ -76,7 +79,7 @@ pub struct DiskStatus {
 }
 
 impl DiskStatus {
-    /// Leaves `slow_beside_us` unset, because that depends on the other disks.
+    /// Leaves `slow_beside_us` and `draining` unset, because they depend on the other disks and on the PGs.
     fn new(
         node: &Node,
         disk: &Disk,
@@ -117,6 +120,7 @@ impl DiskStatus {
             host: node.host.clone(),
             class: traits.class,
             weight: factor(traits.weight),
+            draining: false,
             behind: traits.behind,
             up: live.is_some(),
             slices: disk.slices.len(),
@@ -191,6 +195,8 @@ impl DiskStatus {
             "slow".to_owned()
         } else if let Some(warnings) = self.nvme.as_ref().and_then(NvmeHealth::warnings) {
             format!("warning: {warnings}")
+        } else if self.draining {
+            "draining".to_owned()
         } else if self.is_drained() {
             "drained".to_owned()
         } else if self.unused_bytes > 0 {
@@ -235,7 +241,7 @@ pub fn of_cluster(view: &View, reports: &NodeReports) -> Vec<DiskStatus> {
 
 /// The same, without the reports on PGs.
 pub fn of_summed_cluster(view: &View, reports: &NodeReports, is_empty: bool) -> Vec<DiskStatus> {
-    let mut disks = disks(view.nodes().values(), view.live(), &reports.0, &view.layout);
+    let mut disks = of_view(view, reports);
     if is_empty {
         for disk in &mut disks {
             disk.slow_beside_us = None;
@@ -245,6 +251,15 @@ pub fn of_summed_cluster(view: &View, reports: &NodeReports, is_empty: bool) -> 
 }
 
 /// The status of all disks that the nodes have registered.
+pub fn of_view(view: &View, reports: &NodeReports) -> Vec<DiskStatus> {
+    let mut disks = disks(view.nodes().values(), view.live(), &reports.0, &view.layout);
+    for disk in disks.iter_mut().filter(|disk| disk.is_drained()) {
+        disk.draining = copies_on_disk(view, disk.disk) > 0;
+    }
+    disks
+}
+
+/// The same for some nodes, without `DiskStatus::draining`.
 pub fn disks<'a>(
     nodes: impl IntoIterator<Item = &'a Node>,
     live: &SortedMap<NodeId, Live>,

@@ -16,6 +16,7 @@ pub mod coverage;
 pub mod date;
 pub mod disk_status;
 pub mod domains;
+pub mod drains;
 #[cfg(test)]
 mod fixture;
 pub mod flushes;

@@ -2,10 +2,11 @@
 
 use super::{DISK_FAULTS, Explainer};
 use crate::Error;
-use crate::state::{ClusterState, PgCounts};
+use crate::state::ClusterState;
 use crate::units::ByteSize;
 use collections::SortedSet;
 use meta::disk_status::DiskStatus;
+use meta::drains::{PgCounts, left_on_node};
 use meta::problems::{ProblemKind, Scope};
 use meta::txn::disks::slices_of;
 use meta::txn::forecast::Forecast;
@@ -102,7 +103,10 @@ impl Explainer<'_> {
 
         let warnings = self.state.stop_warnings(node);
         if warnings.is_empty() {
-            self.report("it can be stopped now without stopping any client");
+            self.report(match left_on_node(&self.state.view, node) {
+                Some(left) => format!("its drain has {left} to go, but no client would stop if it did"),
+                None => "it can be stopped now without stopping any client".to_owned(),
+            });
         }
         self.findings.extend(warnings);
         if impact.unprotected > 0 {

@@ -7,10 +7,11 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::{Effect, Plan};
 use crate::retirement::{planned_loss, wait_for_salvage};
-use crate::state::{ClusterState, PgCounts};
+use crate::state::ClusterState;
 use crate::units::typed::TextOrNumber;
 use crate::units::{Seconds, Wait};
 use clap::Args;
+use meta::drains::left_on_node;
 use meta::txn::{AdminError, Keys, counted, nodes, reads_map, some_of};
 use placement::{DrainScope, Retired};
 use schemars::JsonSchema;
@@ -213,22 +214,14 @@ fn wait_until_drained(
             return Err(Error::refused(format!("finish the drain of node {node}"), why));
         }
 
-        let PgCounts { primaries, copies } = current.pg_counts(node);
-        if primaries == 0 && (keeps_copies || copies == 0) {
-            return Ok(Some(()));
-        }
-
+        let Some(left) = left_on_node(&current.view, node) else { return Ok(Some(())) };
         if keeps_copies {
-            check_primaries_can_move(&current, node, primaries)?;
+            check_primaries_can_move(&current, node, left.primaries)?;
         } else {
             check_copies_can_move(&current, node)?;
         }
         if is_late {
-            let what = format!(
-                "node {node} to be drained: it has {}, {}",
-                counted(primaries, "primary", "primaries"),
-                counted(copies, "copy", "copies")
-            );
+            let what = format!("node {node} to be drained: it has {left} to go");
             return Err(Error::TimedOut { what, seconds });
         }
         Ok(None)

@@ -40,6 +40,9 @@ import { filter, search, table } from "./table.js";
 /** Up to this many disks each has a line with its name; beyond, a host is one line. */
 const ROOMY_DISKS_MAX = 36;
 
+/** @param {Node | Disk} part @returns {State} */
+const drainState = ({ draining }) => ({ tone: "idle", word: draining ? "draining" : "drained" });
+
 /** @param {Disk} disk @returns {State} */
 export function diskState(disk) {
   const full = fullness(share(disk.used_bytes, disk.size_bytes));
@@ -51,7 +54,7 @@ export function diskState(disk) {
   if (full !== "idle") return { tone: full, word: full === "error" ? "full" : "nearly full" };
   if (disk.slow_beside_us) return { tone: "warning", word: "slow" };
   if (disk.read_errors > 0) return { tone: "warning", word: "read errors" };
-  return disk.weight === 0 ? { tone: "idle", word: "drained" } : { tone: "ok", word: "ok" };
+  return disk.weight === 0 ? drainState(disk) : { tone: "ok", word: "ok" };
 }
 
 /** @param {Host} host @returns {State} */
@@ -61,7 +64,7 @@ function hostState({ node, disks }) {
   if (!node.up) return { tone: "error", word: `down${since}${node.out ? ", and out" : ""}` };
   if (node.excluded) return { tone: "warning", word: "excluded" };
   if (ill.length > 0) return { tone: "warning", word: `check ${counted(ill.length, "disk")}` };
-  return node.drain ? { tone: "idle", word: "drained" } : { tone: "ok", word: "up" };
+  return node.drain ? drainState(node) : { tone: "ok", word: "up" };
 }
 
 /** Of those that are up: the others report nothing. @param {(Node | Disk)[]} all */
@@ -152,7 +155,7 @@ function picture(now, tree) {
     [{ tone: "ok", word: "well, and filled to this height" }, 55],
     [{ tone: "warning", word: "failing, slow or nearly full" }, 0],
     [{ tone: "error", word: "failed, full or down" }, 0],
-    [{ tone: "idle", word: "drained" }, 0],
+    [{ tone: "idle", word: "draining or drained" }, 0],
   ];
   return [
     !isRoomy &&

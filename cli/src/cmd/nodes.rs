@@ -117,6 +117,7 @@ fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
         })
         .with("DRAINED", |line| match line.drain.as_ref().map(|drain| drain.scope) {
             None => "-",
+            Some(_) if line.draining => "not yet",
             Some(DrainScope::Primaries) => "of primaries",
             Some(DrainScope::Everything) => "of everything",
         })

@@ -86,6 +86,7 @@ fn text(status: &ClusterStatus) -> String {
             let state = match (node.up, node.drain) {
                 (true, _) if node.excluded => "up, EXCLUDED",
                 (true, None) => "up",
+                (true, Some(_)) if node.draining => "up, draining",
                 (true, Some(_)) => "up, drained",
                 (false, _) if node.excluded => "DOWN, EXCLUDED",
                 (false, _) => "DOWN",

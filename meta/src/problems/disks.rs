@@ -2,6 +2,7 @@
 
 use super::{Facts, Problem, ProblemKind, Subject};
 use crate::disk_status::{self, ClassFullness, DiskStatus, fullness_by_class, growth_advice};
+use crate::drains::copies_on_disk;
 use crate::names::slice_name;
 use crate::txn::disks::{PENDING_REPLACEMENT, slices_of};
 use crate::txn::{counted, format_bytes, format_millis};
@@ -100,7 +101,7 @@ fn drained(view: &View, disk: &DiskStatus) -> Option<Problem> {
         return None;
     }
 
-    let left = slices_of(view, disk.disk).flat_map(|slice| view.pgs_of_slice(slice)).count();
+    let left = copies_on_disk(view, disk.disk);
     if left > 0 {
         let what = format!("is being drained, with {} to go", counted(left, "copy", "copies"));
         return Some(problem(ProblemKind::DiskDrained, disk, &what, "see `drystone explain pg`"));

@@ -86,7 +86,7 @@ kinds! {
     NodeUnreachable = "node_unreachable", Warning;
     /// A node has registered a fault of its own, such as a disk that it cannot open.
     NodeFault = "node_fault", Warning;
-    /// A node is drained.
+    /// A node is drained, or is being drained.
     NodeDrained = "node_drained", Warning;
     /// A node's index alone exceeds its memory budget.
     MemoryExceeded = "memory_exceeded", Warning;

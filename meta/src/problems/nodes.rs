@@ -2,6 +2,7 @@
 
 use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::domains::{DownDomain, down_domains};
+use crate::drains::left_on_node;
 use crate::names::node_name;
 use crate::outlook::recovery_outlook;
 use crate::txn::{format_bytes, format_seconds, some_of};
@@ -81,7 +82,11 @@ fn drained(view: &View, node: NodeId, drain: &Drain) -> Problem {
         None => String::new(),
     };
 
-    let sentence = format!("{} is drained of {scope}{maintenance}", node_name(view, node));
+    let name = node_name(view, node);
+    let sentence = match left_on_node(view, node) {
+        Some(left) => format!("{name} is being drained of {scope}{maintenance}, with {left} to go"),
+        None => format!("{name} is drained of {scope}{maintenance}"),
+    };
     let remedy = format!("`drystone node undrain {node}` puts it back into service");
     Problem::new(ProblemKind::NodeDrained, Subject::node(view, node), sentence, remedy)
 }

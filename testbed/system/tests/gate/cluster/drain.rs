@@ -151,3 +151,28 @@ fn a_drain_that_has_no_room_is_refused_and_leaves_no_mark() {
     let said = cluster.fails(&["node", "drain", "77"]);
     assert!(said.contains("there is no node \"77\"; there is 1, 2, 3"), "{said}");
 }
+
+#[test]
+fn nothing_is_called_drained_while_it_has_copies() {
+    let cluster = five_nodes();
+    cluster.ok(&["set", "norebalance", "true"]);
+    let clients = Clients::start(&cluster.fleet.controls(), 3, IMAGE_BYTES);
+    clients.more(300);
+    clients.finish();
+
+    let disks = || cluster.data("status")["disks"].as_array().unwrap().clone();
+    let disk = disks().into_iter().find(|disk| disk["node"] == 4).unwrap()["disk"].clone();
+    let disk_is_draining = || disks().iter().any(|it| it["disk"] == disk && it["draining"] == true);
+    cluster.run(&format!("disk drain {} --yes", disk.as_str().unwrap()));
+    cluster.run("node drain 5 --yes");
+
+    let status = cluster.run("status");
+    assert!(status.contains("(host5) is being drained") && status.contains("up, draining"), "{status}");
+    assert!(!cluster.run("explain node 5").contains("can be stopped now"));
+    assert!(node(&cluster, 5)["draining"] == true && disk_is_draining());
+
+    cluster.ok(&["set", "norebalance", "false"]);
+    wait_until("both drains to end", || node(&cluster, 5)["draining"] == false && !disk_is_draining());
+    assert_eq!(node(&cluster, 5)["copies"], 0);
+    assert!(cluster.run("status").contains("(host5) is drained"));
+}
