@@ -23,6 +23,7 @@ use std::convert::identity;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use support_os::addresses::host_bits;
+use support_os::paths::{SETTINGS_BYTES_MAX, into_text, read_bytes};
 use wire::pages::BearerToken;
 use wire::{ClusterId, NodeId};
 
@@ -481,12 +482,15 @@ fn bad_address(text: &str, value: std::ops::Range<usize>) -> Option<String> {
     socket_address(text.get(value).filter(|_| is_address)?.trim_matches(['"', '\''])).err()
 }
 
+fn read_file(path: &Path) -> Result<String, ConfigError> {
+    let text = read_bytes(path, SETTINGS_BYTES_MAX).and_then(into_text);
+    text.map_err(|source| ConfigError::Read { path: path.into(), source })
+}
+
 impl ConfigFile {
     /// Reads a file.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.into(), source })?;
-        Self::parse(&text).map_err(|message| ConfigError::Parse { path: path.into(), message })
+        Self::parse(&read_file(path)?).map_err(|message| ConfigError::Parse { path: path.into(), message })
     }
 
     /// The configuration in a file, with `flags` in the place of what they name.
@@ -496,7 +500,7 @@ impl ConfigFile {
         file.node.merge(flags.node);
         let is_blank = |text: String| text.parse::<toml::Table>().is_ok_and(|table| table.is_empty());
         match file.resolve() {
-            Err(ConfigError::Missing { .. }) if std::fs::read_to_string(path).is_ok_and(is_blank) => {
+            Err(ConfigError::Missing { .. }) if read_file(path).is_ok_and(is_blank) => {
                 Err(ConfigError::Empty(path.into()))
             }
             config => Ok(NodeConfig { file: Some(path.into()), ..config? }),

@@ -72,12 +72,6 @@ fn look(config: &NodeConfig) -> Result<DiskSurvey, Error> {
     Ok(found)
 }
 
-/// Reads a backup's file.
-fn read_file(path: &Path) -> Result<Backup, Error> {
-    let text = std::fs::read_to_string(path).map_err(at("read", path))?;
-    Backup::decode(&text).map_err(|problem| Error::Backup { path: path.into(), problem })
-}
-
 /// Metadata that is ready to begin again.
 pub struct Restore {
     state: RestoredState,
@@ -89,7 +83,7 @@ pub struct Restore {
 
 /// From a backup's file, and from the disks. With `renew` the cluster gets a new secret.
 pub fn from_file(config: &NodeConfig, file: &Path, renew: bool) -> Result<Restore, Error> {
-    let base = read_file(file)?;
+    let base = backup::read_file(file)?;
     if base.cluster != config.cluster {
         let why = format!("it is of cluster {}, this is cluster {}", base.cluster, config.cluster);
         return Err(Error::refused(format!("restore {}", file.display()), why));

@@ -10,6 +10,7 @@ use drystone::KeySource;
 use engine_control::{ControlStatus, StatusInner};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use support_os::paths::{SETTINGS_BYTES_MAX, read_bytes};
 use wire::ClusterId;
 use wire::access::NodeSecrets;
 use wire::pages::BearerToken;
@@ -35,7 +36,7 @@ pub fn read_local_token() -> Result<BearerToken, admin::Error> {
 
 /// `None` if there is no such file.
 pub fn read(path: &Path) -> Result<Option<NodeSecrets>, Error> {
-    let text = match std::fs::read(path) {
+    let text = match read_bytes(path, SETTINGS_BYTES_MAX) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         text => text.map_err(at("read", path))?,
     };

@@ -15,7 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use support_os::deadline::wait_for;
-use support_os::paths::{absolute, write_durably};
+use support_os::paths::{SETTINGS_BYTES_MAX, absolute, read_bytes, write_durably};
 
 const STATE_FILE: &str = "start.json";
 const SOCKET_FILE: &str = "nbd.sock";
@@ -142,7 +142,7 @@ fn lock(path: &Path) -> Result<File, Error> {
 
 fn read_state(path: &Path) -> Result<State, Error> {
     let file = path.join(STATE_FILE);
-    match std::fs::read(&file) {
+    match read_bytes(&file, SETTINGS_BYTES_MAX) {
         // The state is written before `node.toml`, so a cluster without it has lost it.
         Err(error) if error.kind() == ErrorKind::NotFound => {
             Ok(State { provisioned: path.join("node.toml").exists(), ..State::default() })
@@ -161,7 +161,7 @@ pub fn create_private_directory(path: &Path) -> io::Result<()> {
 
 /// Replaces a file that only its owner may read. An unchanged one is left alone, which needs no free space.
 pub fn write_private(path: &Path, text: &str) -> Result<(), Error> {
-    if std::fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
+    if read_bytes(path, SETTINGS_BYTES_MAX).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());
     }
     write_durably(path, text.as_bytes(), PRIVATE_FILE, |_| Ok(())).map_err(at("write", path))

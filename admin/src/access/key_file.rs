@@ -7,7 +7,7 @@ use std::fs::Metadata;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
-use support_os::paths::{directory_of, open_directory_of};
+use support_os::paths::{directory_of, open_directory_of, read_bytes};
 use tempfile::NamedTempFile;
 use wire::access::{Key, NodeSecrets};
 
@@ -92,7 +92,7 @@ fn read_contents(path: &Path, metadata: &Metadata) -> Result<KeyFileContents, Er
         return Ok(KeyFileContents::Nothing);
     }
 
-    let bytes = std::fs::read(path).map_err(at("read", path))?;
+    let bytes = read_bytes(path, FILE_BYTES_MAX).map_err(at("read", path))?;
     if serde_json::from_slice::<NodeSecrets>(&bytes).is_ok() {
         return Ok(KeyFileContents::Other);
     }

@@ -1,9 +1,9 @@
 //! Where a client's key comes from.
 
-use std::io::Read;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use support_os::paths::read_bytes;
 use thiserror::Error;
 use wire::ClusterId;
 use wire::access::{Key, KeyError, NodeSecrets};
@@ -64,11 +64,9 @@ impl Default for KeySource {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "the library around the client, outside the seam")]
 fn read(path: &Path) -> Result<Key, KeySourceError> {
-    let mut bytes = Vec::new();
-    let whole = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    whole.map_err(|source| KeySourceError::Read { path: path.to_owned(), source })?;
+    let unreadable = |source| KeySourceError::Read { path: path.to_owned(), source };
+    let mut bytes = read_bytes(path, FILE_BYTES_MAX).map_err(unreadable)?;
     // PowerShell writes UTF-16, and a key is ASCII.
     bytes.retain(|byte| !matches!(byte, 0 | 0xfe | 0xff));
     let place = || path.display().to_string();
@@ -181,7 +179,9 @@ impl KeySource {
             KeyLocation::IfThere(first, second) => first.iter().chain([second]).collect(),
             KeyLocation::None | KeyLocation::Given(_) => Vec::new(),
         };
-        let read = |path| serde_json::from_slice::<NodeSecrets>(&std::fs::read(path).ok()?).ok();
+        let read = |path: &PathBuf| {
+            serde_json::from_slice::<NodeSecrets>(&read_bytes(path, FILE_BYTES_MAX).ok()?).ok()
+        };
         paths.into_iter().filter_map(read).find(|secrets| secrets.cluster == cluster)
     }
 

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use support_os::paths::{SETTINGS_BYTES_MAX, read_text};
 use toml::{Table, Value};
 
 const CONFIG_VARIABLE: &str = "DRYSTONE_CONFIG";
@@ -11,7 +12,7 @@ const CONFIG_FILE: &str = "/etc/drystone/node.toml";
 #[allow(clippy::disallowed_methods, reason = "the library around the client, outside the seam")]
 pub(crate) fn secret_file(addresses: &[SocketAddr]) -> Option<PathBuf> {
     let path = std::env::var_os(CONFIG_VARIABLE).map_or_else(|| CONFIG_FILE.into(), PathBuf::from);
-    let config: Table = std::fs::read_to_string(path).ok()?.parse().ok()?;
+    let config: Table = read_text(&path, SETTINGS_BYTES_MAX).ok()?.parse().ok()?;
     let node = config.get("node")?;
 
     let voters = config.get("cluster")?.get("voters")?.as_array()?;

@@ -65,9 +65,9 @@ fn update(dir: &Path, known: &SortedSet<PathBuf>, status: &ControlStatus) -> Sor
     let files = SortedSet::from_iter(names.map(|name| dir.join(name)));
 
     for file in files.difference(known) {
-        match std::fs::read_to_string(file).ok().and_then(|text| Backup::decode(&text).ok()) {
-            Some(state) => status.offer_diverged_state(state),
-            None => tracing::error!(file = %file.display(), "the diverged metadata cannot be read"),
+        match super::read_file(file) {
+            Ok(state) => status.offer_diverged_state(state),
+            Err(error) => tracing::error!(%error, "the diverged metadata cannot be read"),
         }
     }
     status.set_diverged_file(files.first().map(|file| file.display().to_string()));

@@ -20,11 +20,24 @@ pub use diverged::DivergedFiles;
 pub use engine_control::restored::{Backup, BackupError, pack, unpack, unpack_newest};
 pub use keeper::{Keeper, OpenedAt};
 
+use crate::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
+use admin::error::at;
 use engine_control::MetaCopy;
 use placement::key;
+use std::path::Path;
 use support_os::deadline::wall_ms;
+use support_os::paths::{into_text, read_bytes};
+
+/// The largest backup, in bytes. Its text spells out and escapes what the metadata stores.
+pub const BYTES_MAX: u64 = 4 * consensus::bounds::IMAGE_BYTES_MAX as u64;
+
+/// Reads a backup's file.
+pub(crate) fn read_file(path: &Path) -> Result<Backup, Error> {
+    let text = read_bytes(path, BYTES_MAX).and_then(into_text).map_err(at("read", path))?;
+    Backup::decode(&text).map_err(|problem| Error::Backup { path: path.into(), problem })
+}
 
 /// A backup of a cluster as it is now.
 pub fn take(cluster: &mut Cluster, context: &dyn Context) -> Result<Backup, admin::Error> {

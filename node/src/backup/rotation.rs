@@ -21,7 +21,7 @@ fn running_ms(backup: &Backup) -> u64 {
 /// The files that make room for a new one, of the earlier ones with the times in their names.
 pub(super) fn surplus(mut files: Vec<(u64, PathBuf)>, new: &Backup) -> Vec<PathBuf> {
     for (made_ms, path) in &mut files {
-        let backup = std::fs::read_to_string(path).ok().and_then(|text| Backup::decode(&text).ok());
+        let backup = super::read_file(path).ok();
         *made_ms = backup.as_ref().map_or(*made_ms, running_ms);
     }
     files.sort();

@@ -12,7 +12,6 @@ use std::time::Duration;
 use support_os::paths::read_text;
 use wire::NodeId;
 
-const CONFIG_BYTES_MAX: u64 = 1 << 20;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_NODE: &str = "this host has no readable and valid node.toml: run the command as root on a node's host, or after `. DIR/env`";
 
@@ -60,7 +59,7 @@ fn findings() -> Content {
 /// Only the keys that a node knows. Comments and other keys could hold anything.
 fn configuration() -> Content {
     let path = config::default_path();
-    let text = read_text(&path, CONFIG_BYTES_MAX)
+    let text = read_text(&path, support_os::paths::SETTINGS_BYTES_MAX)
         .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     // The parser's own rendering quotes the line.
     let file: toml::Table =

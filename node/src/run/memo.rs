@@ -6,6 +6,7 @@ use engine_control::{DiskLabel, Voter};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use support_os::paths::{SETTINGS_BYTES_MAX, read_bytes};
 use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision};
 
 #[derive(Serialize, Deserialize)]
@@ -45,7 +46,7 @@ impl Memo {
     /// What it says, as a disk would; nothing if it is another node's.
     pub fn read(&self) -> Option<DiskLabel> {
         let Contents { cluster, node, group, revision, voters } =
-            serde_json::from_str(&std::fs::read_to_string(&self.path).ok()?).ok()?;
+            serde_json::from_slice(&read_bytes(&self.path, SETTINGS_BYTES_MAX).ok()?).ok()?;
         let voters = voters.into_iter().map(|(node, addr)| Voter { node, addr }).collect();
         ((cluster, node) == (self.cluster, self.node)).then_some(DiskLabel {
             disk: DiskUuid(0),

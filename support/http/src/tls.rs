@@ -5,6 +5,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use support_os::paths::{SETTINGS_BYTES_MAX, read_bytes};
 use thiserror::Error;
 
 /// Why a certificate cannot be used.
@@ -89,7 +90,7 @@ fn read(paths: &PemPaths) -> Result<PemFiles, TlsError> {
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|error| TlsError::Unreadable(path.to_owned(), error))
+    read_bytes(path, SETTINGS_BYTES_MAX).map_err(|error| TlsError::Unreadable(path.to_owned(), error))
 }
 
 #[allow(

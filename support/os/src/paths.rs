@@ -4,7 +4,7 @@ use crate::Error;
 use crate::error::at;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The mode of a new file that holds data or secrets.
@@ -15,24 +15,44 @@ pub fn create_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create_new(true).mode(PRIVATE_MODE).open(path)
 }
 
-/// Reads a small text file that a user has written. Errors never quote its contents, which may be a secret.
+/// The limit for a file of settings, keys or certificates, in bytes.
+pub const SETTINGS_BYTES_MAX: u64 = 1 << 20;
+
+fn too_large(bytes_max: u64) -> io::Error {
+    io::Error::new(io::ErrorKind::FileTooLarge, format!("it has more than {bytes_max} bytes"))
+}
+
+/// Reads all of a source into memory, unless it has more than `bytes_max`. Whatever a person can name is read through this function.
+pub fn bytes_of(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max { Err(too_large(bytes_max)) } else { Ok(bytes) }
+}
+
+/// The same for a file or a pipe. A device, such as a disk that was named by mistake, and a file that is too large are not read at all.
+pub fn read_bytes(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let metadata = path.metadata()?;
+    if metadata.file_type().is_block_device() || metadata.file_type().is_char_device() {
+        return Err(io::Error::other("it is a device, and not a file"));
+    }
+    if metadata.len() > bytes_max {
+        return Err(too_large(bytes_max));
+    }
+    bytes_of(OpenOptions::new().read(true).open(path)?, bytes_max)
+}
+
+/// Reads a text file that a user has written. It must not be a pipe, for which a service would wait.
 pub fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
     if !path.metadata()?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    text_of(OpenOptions::new().read(true).open(path)?, bytes_max)
+    into_text(read_bytes(path, bytes_max)?)
 }
 
-/// The same for any source, such as a pipe. The byte order mark that some editors write is left out.
-pub fn text_of(source: impl Read, bytes_max: u64) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    source.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > bytes_max {
-        return Err(io::Error::other(format!("it has more than {bytes_max} bytes")));
-    }
-
-    let text = str::from_utf8(&bytes).map_err(|_| io::Error::other("it is not text in UTF-8"))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+/// Leaves out the byte order mark that some editors write. The error does not quote the bytes, which may be a secret.
+pub fn into_text(bytes: Vec<u8>) -> io::Result<String> {
+    let text = String::from_utf8(bytes).map_err(|_| io::Error::other("it is not text in UTF-8"))?;
+    Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
 }
 
 /// The directory that holds a file.

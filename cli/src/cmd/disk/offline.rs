@@ -287,9 +287,8 @@ pub fn note(args: &NoteArgs) -> Result<(), Error> {
         note::label(&args.disk, &DiskLabel { group, revision, voters }, &owner)?;
     }
     if let Some(uuid) = args.backup_for {
-        let mut packed = Vec::new();
-        let read = std::io::stdin().lock().read_to_end(&mut packed);
-        read.map_err(|source| Error::io("read a backup", source))?;
+        let packed = support_os::paths::bytes_of(std::io::stdin().lock(), backup::BYTES_MAX);
+        let packed = packed.map_err(|source| Error::io("read a backup", source))?;
         backup::write_disk(&args.disk, uuid, &packed)?;
     }
     Ok(())

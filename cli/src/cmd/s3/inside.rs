@@ -17,6 +17,7 @@ use meta::txn::counted;
 use std::fs::File;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
+use support_os::paths;
 
 /// More of a file is not read: no secret is as long.
 const SECRET_FILE_BYTES_MAX: u64 = 4096;
@@ -76,7 +77,7 @@ pub(in crate::cmd) fn read_secret(global: &Global, file: Option<&Path>) -> Resul
         global.note(&format!("warning: {warning}"));
     }
 
-    let text = support_os::paths::text_of(source, SECRET_FILE_BYTES_MAX).map_err(failed)?;
+    let text = paths::bytes_of(source, SECRET_FILE_BYTES_MAX).and_then(paths::into_text).map_err(failed)?;
     Ok(text.lines().next().unwrap_or_default().trim().to_owned())
 }
 

@@ -116,3 +116,22 @@ fn the_check_and_the_start_refuse_the_same_mistakes() {
         }
     });
 }
+
+#[test]
+fn a_device_or_a_huge_file_is_refused_at_once_wherever_a_small_file_is_expected() {
+    let cluster = testbed_system::TestCluster::start(1);
+    let huge = cluster.dir.path().join("huge");
+    std::fs::File::create(&huge).unwrap().set_len(1 << 40).unwrap();
+
+    for (file, cause) in [("/dev/zero", "it is a device"), (huge.to_str().unwrap(), "it has more than")] {
+        for line in [
+            "node --config FILE",
+            "meta restore FILE --dry-run",
+            "serve --s3-cert FILE --s3-cert-key FILE",
+            "status --key-file FILE",
+        ] {
+            let words = Vec::from_iter(line.split(' ').map(|word| if word == "FILE" { file } else { word }));
+            assert_says(&cluster.fails(&words), cause);
+        }
+    }
+}
