@@ -3,7 +3,7 @@
 /** @import { Item } from "./api.js" */
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
-import { nameField, poolField } from "./fields.js";
+import { nameField, poolField, SIZE } from "./fields.js";
 import { bytes } from "./format.js";
 import { action, command, notice, prose } from "./parts.js";
 import { kindOf, shortName } from "./rights.js";
@@ -29,7 +29,7 @@ export const createImage = (pools, chosen) =>
     verb: "Create image",
     fields: {
       name: nameField(""),
-      size: { label: "Size", value: "10G", hint: "Like 500M, 20G or 2T.", half: true },
+      size: { label: "Size", value: "10G", hint: "Like 500M, 20G or 2T.", format: SIZE, half: true },
       pool: poolField(pools, chosen),
     },
     request: (values) => operation("image/create", values),
@@ -42,7 +42,7 @@ export const resize = (name, size) =>
     title: `Resize ${name}`,
     verb: "Resize",
     fields: {
-      size: { label: "New size", hint: `It has ${bytes(size)}. Give a size like 20G, or a change like +5G.` },
+      size: { label: "New size", hint: `It has ${bytes(size)}. Give a size like 20G, or a change like +5G.`, format: SIZE },
       shrink: { label: "Make it smaller", hint: "What lies past the new end is erased.", check: true },
     },
     request: ({ size, shrink }) => operation("image/resize", { name, size, shrink: Boolean(shrink) }),

@@ -8,7 +8,7 @@ import { h } from "./dom.js";
 import { asOptions, countLimit, orNone, sizeLimit } from "./fields.js";
 import { bytes, count, counted, moment } from "./format.js";
 import { existing, LEADER_MS, LIST_MAX, live } from "./live.js";
-import { objectBrowser } from "./objects.js";
+import { hasVersions, objectBrowser } from "./objects.js";
 import {
   absent,
   action,
@@ -310,7 +310,7 @@ export function bucketView() {
       name,
       [
         marks(bucket),
-        ` ${counted(bucket.objects, "object")}, ${bytes(bucket.used_bytes)}`,
+        ` ${counted(bucket.objects, hasVersions(bucket) ? "version" : "object")}, ${bytes(bucket.used_bytes)}`,
         bucket.quota_bytes ? ` of ${bytes(bucket.quota_bytes)}` : "",
       ],
       h(

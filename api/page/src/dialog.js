@@ -48,6 +48,8 @@ dialog.addEventListener("keydown", (event) => {
   event.preventDefault();
   to?.focus();
 });
+// A question is about the view behind it. A result stays, since it may hold a secret.
+addEventListener("hashchange", () => dialog.querySelector("[type=submit]") && closeDialog());
 dialog.addEventListener("close", () => {
   if (dialog.open) return;
   dialog.replaceChildren();
@@ -89,9 +91,12 @@ const dryRun = ({ path, body, data }) =>
 /** Opens the dialog again if it was closed meanwhile, since a secret is shown only once. @param {Element} title @param {Child} content */
 function showResult(title, content) {
   const close = h("button.primary", { type: "button", onclick: closeDialog }, "Close");
-  dialog.replaceChildren(h("form", {}, title, h("div.outcome", {}, content), h("footer", {}, close)));
+  const outcome = /** @type {HTMLElement} */ (h("div.outcome", { tabindex: -1 }, content));
+  dialog.replaceChildren(h("form", {}, title, outcome, h("footer", {}, close)));
   dialog.showModal();
-  close.focus();
+
+  // On the button, a second Enter would close the dialog unread.
+  outcome.focus();
 }
 
 /** @template {string} F @param {Question<F>} question */

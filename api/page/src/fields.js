@@ -16,15 +16,23 @@ import { ownPatterns } from "./rights.js";
  * @property {string[]} [suggestions] values that are offered, though others may be typed
  * @property {boolean} [check] a box, whose value is `on` or empty
  * @property {boolean} [lines] a list, with one entry on each line
- * @property {boolean} [numeric] a whole number
+ * @property {Format} [format]
  * @property {boolean} [half] shares its row with a neighbour
  * @property {(values: Record<string, string>) => boolean} [when] whether it applies; otherwise it is hidden
  */
 
+/** @typedef {{pattern: RegExp, mistake: string, inputmode?: string}} Format The pattern is for the whole value. */
+
+/** @type {Format} */
+export const WHOLE_NUMBER = { pattern: /\s*\d{1,15}\s*/v, mistake: "Type a whole number.", inputmode: "numeric" };
+
+/** The API takes a bare number for bytes, which no person means. @type {Format} */
+export const SIZE = { pattern: /.*[A-Za-z]\s*/v, mistake: "Add a unit, such as M or G." };
+
 export const VERBATIM = { autocomplete: "off", autocapitalize: "off", spellcheck: "false" };
 
 /** @param {string} name @param {Field} field */
-function control(name, { value = "", hint, ifEmpty, options, suggestions, check, lines, numeric }) {
+function control(name, { value = "", hint, ifEmpty, options, suggestions, check, lines, format }) {
   const props = { name, id: `field-${name}`, "aria-describedby": hint && `hint-${name}` };
   if (check) return h("input", { ...props, type: "checkbox", checked: Boolean(value) });
   if (options) {
@@ -34,7 +42,7 @@ function control(name, { value = "", hint, ifEmpty, options, suggestions, check,
 
   const text = { ...props, ...VERBATIM, required: ifEmpty === undefined, placeholder: ifEmpty };
   if (lines) return h("textarea", { ...text, rows: 3 }, value);
-  if (numeric) return h("input", { ...text, value, inputmode: "numeric", pattern: "\\s*\\d{1,15}\\s*" });
+  if (format) return h("input", { ...text, value, inputmode: format.inputmode, pattern: format.pattern.source });
 
   const offered = suggestions?.map((each) => h("option", { value: each }));
   return [
@@ -54,7 +62,7 @@ export function input([name, field]) {
     props,
     label,
     control(name, field),
-    field.numeric && h("small.mistake", {}, "Type a whole number."),
+    field.format && h("small.mistake", {}, field.format.mistake),
     hint,
   );
 }
@@ -83,11 +91,12 @@ export const sizeLimit = (label, bytes) => ({
   value: bytes ? exactBytes(bytes) : "",
   ifEmpty: "No limit",
   hint: "Like 500M, 20G or 2T.",
+  format: SIZE,
   half: true,
 });
 
 /** @param {string} label @param {Maybe} [count] @returns {Field} */
-export const countLimit = (label, count) => ({ label, value: `${count || ""}`, ifEmpty: "No limit", numeric: true, half: true });
+export const countLimit = (label, count) => ({ label, value: `${count || ""}`, ifEmpty: "No limit", format: WHOLE_NUMBER, half: true });
 
 /**
  * Turns edited limits into fields of a request: one that was emptied is removed.

@@ -3,7 +3,7 @@
 /** @import { Item } from "./api.js" */
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
-import { countLimit, nameField, orNone, poolField, sizeLimit, wordsOf } from "./fields.js";
+import { countLimit, nameField, orNone, poolField, sizeLimit, WHOLE_NUMBER, wordsOf } from "./fields.js";
 import { count, lastWord } from "./format.js";
 import { existing, LEADER_MS, live } from "./live.js";
 import {
@@ -24,7 +24,7 @@ import {
   usage,
 } from "./parts.js";
 import { createAction, poolFirst } from "./pools.js";
-import { owns, seesContents } from "./rights.js";
+import { owns, seesContents, shortName } from "./rights.js";
 import { go, param } from "./route.js";
 import { isStandby, snapshotCard } from "./snapshots.js";
 import { listing, table } from "./table.js";
@@ -54,7 +54,7 @@ const createFileSystem = (pools) =>
       networks: { label: "Export by NFS to", ifEmpty: "Nobody", hint: NETWORKS_HINT },
     },
     request: ({ name, pool, networks }, { quota }) => operation("fs/create", { name, pool, quota, export: wordsOf(networks) }),
-    done: ({ name }) => go("file-system", { name }),
+    done: ({ name }) => go("file-system", { name: shortName(name) }),
   });
 
 /** @param {FileSystem} fs */
@@ -127,7 +127,7 @@ const setInnerQuota = (name, old) =>
     fields: {
       kind: { label: "For a", options: QUOTA_KINDS, value: "tree", half: true, when: () => !old },
       path: { label: "Path", half: true, when: ({ kind }) => !old && kind === "tree" },
-      id: { label: "Numeric ID", numeric: true, half: true, when: ({ kind }) => !old && kind !== "tree" },
+      id: { label: "Numeric ID", format: WHOLE_NUMBER, half: true, when: ({ kind }) => !old && kind !== "tree" },
       bytes: sizeLimit("Space", old?.quota_bytes),
       files: countLimit("Files and directories", old?.quota_files),
     },

@@ -1,6 +1,7 @@
 // The objects of a bucket. The page never reads their contents: the browser saves them, as attachments.
 
 /** @import { Answer, Reply } from "./api.js" */
+/** @import { Format } from "./fields.js" */
 /** @import { Column } from "./table.js" */
 import { account, call, Failure } from "./api.js";
 import { ask, operation } from "./dialog.js";
@@ -10,7 +11,7 @@ import { drawNow, LEADER_MS, live } from "./live.js";
 import { action, empty, icon, link, loaded, muted, none, notice, prose, rowAction, snippet, tag, toast } from "./parts.js";
 import { isOffered } from "./rights.js";
 import { go, param } from "./route.js";
-import { cursors, filter, PAGE_ROWS, pager, search, table } from "./table.js";
+import { cursors, filter, PAGE_ROWS, pager, search, table, turnBack } from "./table.js";
 import { chooseFiles, dropTarget } from "./uploads.js";
 
 /** @typedef {Answer<"objects">["objects"][number]} Stored */
@@ -20,6 +21,9 @@ import { chooseFiles, dropTarget } from "./uploads.js";
 
 /** The keys that are ticked, and the page of the list that they are on. */
 let selection = { page: "", keys: /** @type {Set<string>} */ (new Set()) };
+
+/** Then its count of objects includes old versions and delete markers. @param {Answer<"bucket">} bucket */
+export const hasVersions = ({ versioning }) => ["enabled", "suspended"].includes(versioning);
 
 /** @param {Target} target */
 async function download(target) {
@@ -98,13 +102,19 @@ function tickBox(label, keys) {
   return h("input.tick", { type: "checkbox", "aria-label": label, checked: isTicked, oninput });
 }
 
+/** Browsers and S3 clients resolve `.` and `..` in a path, and so could not reach such a folder. @type {Format} */
+const FOLDER_NAME = {
+  pattern: /(?!\s*\/)(?!(.*\/)?\s*\.\.?\s*(\/|$))(?!.*\/\/.*[^\/\s]).+/v,
+  mistake: "No part of a folder's name can be empty, a dot or two dots.",
+};
+
 /** @param {Folder} folder */
 function createFolder({ store, bucket, prefix }) {
   const keyOf = (/** @type {string} */ name) => `${prefix}${name.replace(/\/+$/, "")}/`;
   ask({
     title: "Create a folder",
     verb: "Create folder",
-    fields: { name: { label: "Name" } },
+    fields: { name: { label: "Name", format: FOLDER_NAME } },
     request: ({ name }) => ({
       path: "s3/object-put",
       body: { store, bucket, key: keyOf(name), size: 0, no_replace: true },
@@ -217,6 +227,8 @@ export function objectBrowser(store, bucket, isOwn) {
       ...objects.filter((object) => object !== marker).map((object) => ({ key: object.key, object })),
     ];
 
+    if (rows.length === 0 && before.length > 0) return turnBack(before);
+
     const remove =
       marker &&
       isOwn &&
@@ -238,7 +250,6 @@ export function objectBrowser(store, bucket, isOwn) {
     action("s3/object-put", "Upload folder", () => chooseFiles(folder, { webkitdirectory: true })),
     action("s3/object-put", "Upload files", () => chooseFiles(folder, { multiple: true }), { look: "primary" }),
   ];
-  const hasVersions = versions || ["enabled", "suspended"].includes(bucket.versioning);
 
   return h(
     "section.card.flush",
@@ -248,7 +259,7 @@ export function objectBrowser(store, bucket, isOwn) {
       "div.tools",
       {},
       search("by prefix"),
-      hasVersions &&
+      (versions || hasVersions(bucket)) &&
         filter("Versions", "versions", [
           ["", "Current objects"],
           ["all", "All versions"],

@@ -7,7 +7,7 @@
 import { startVolume, stopVolume } from "./actions.js";
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
-import { countLimit, nameField, orZero, poolField } from "./fields.js";
+import { countLimit, nameField, orZero, poolField, WHOLE_NUMBER } from "./fields.js";
 import { bytes, count, counted, exactDuration, moment } from "./format.js";
 import { live } from "./live.js";
 import { action, ago, card, empty, icon, imageLink, labels, loaded, muted, notice, rowAction, tag } from "./parts.js";
@@ -103,7 +103,7 @@ function setSchedule(image, schedule) {
       monthly: kept("Monthly", PERIODS_S.monthly),
       at: { label: "Time of day, in UTC", value: timeOfDay(schedule), ifEmpty: "00:00", half: true, when },
       every: { label: "Another period", ifEmpty: "Like 15m", half: true, when },
-      keep: { label: "Snapshots of that period", hint: "0 ends it.", numeric: true, when: ({ every }) => Boolean(every) },
+      keep: { label: "Snapshots of that period", hint: "0 ends it.", format: WHOLE_NUMBER, when: ({ every }) => Boolean(every) },
       off: { label: "End the schedule", hint: "Its snapshots stay.", check: true, when: () => schedule.length > 0 },
     },
     request: ({ off }, { at, every, ...counts }) => {

@@ -25,7 +25,7 @@ import {
   usage,
 } from "./parts.js";
 import { createAction, poolFirst } from "./pools.js";
-import { owns, seesContents } from "./rights.js";
+import { owns, seesContents, shortName } from "./rights.js";
 import { go, param } from "./route.js";
 import { isStandby, snapshotCard } from "./snapshots.js";
 import { listing, table } from "./table.js";
@@ -40,7 +40,7 @@ const createStore = (pools) =>
     verb: "Create store",
     fields: { name: nameField("s3/"), pool: poolField(pools), quota: sizeLimit("Quota") },
     request: ({ name, pool }, { quota }) => operation("s3/create", { name, pool, quota }),
-    done: ({ name }) => go("store", { name }),
+    done: ({ name }) => go("store", { name: shortName(name) }),
   });
 
 /** @param {Store} store */

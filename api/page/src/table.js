@@ -79,6 +79,12 @@ export function filter(label, name, options, value = param(name)) {
 /** The cursors that have led to this page of a list. */
 export const cursors = () => param("after").split("\n").filter(Boolean);
 
+/** Leaves a page that has lost all its rows for the one before it. @param {string[]} before */
+export function turnBack(before) {
+  choose({ after: before.slice(0, -1).join("\n") });
+  return null;
+}
+
 /** @param {string[]} before @param {string | null | undefined} next @param {string} position */
 export function pager(before, next, position) {
   const turn = (/** @type {string} */ label, /** @type {string[] | false} */ to) => {
@@ -121,9 +127,12 @@ export function listing(path, { nouns, key, columns, hint, order = "name", query
     "section.card.flush",
     { "data-key": path },
     h("div.tools", {}, search(nouns), filters, h("span.total", {}, source.data && `${count(source.data.total)} in all`)),
-    loaded(source, (page) => [
-      page.items.length > 0 ? table(nouns, page.items, key, columns, asked.sort) : nothing,
-      pager(before, page.next, `${count(first + 1)}–${count(first + page.items.length)} of ${count(page.total)}`),
-    ]),
+    loaded(source, (page) => {
+      if (page.items.length === 0 && before.length > 0) return turnBack(before);
+      return [
+        page.items.length > 0 ? table(nouns, page.items, key, columns, asked.sort) : nothing,
+        pager(before, page.next, `${count(first + 1)}–${count(first + page.items.length)} of ${count(page.total)}`),
+      ];
+    }),
   );
 }

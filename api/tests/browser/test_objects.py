@@ -84,6 +84,7 @@ def test_replacing_asks_first_and_old_versions_come_back(page, cluster, store):
     expect(page.get_by_role("table")).to_contain_text("6 B")
     act(page, "Delete <i>", "s3 object rm")
     expect(region(page, "Objects")).to_contain_text("No objects")
+    expect(page.get_by_role("main")).to_contain_text("3 versions")
 
     page.get_by_label("Versions").select_option("all")
     expect(buttons("Delete")).to_have_count(3)
@@ -108,6 +109,9 @@ def test_a_folder_is_uploaded_paged_and_searched(page, cluster, store, tmp_path)
     page.get_by_role("link", name="<i>/").click()
     button(page, "Next").click()
     expect(names).to_have_text(["file60", "file61", "file62"])
+    page.get_by_label("Select all on this page").first.check()
+    act(page, "Delete 3 selected", "s3 object rm", destroys="delete")
+    expect(names).to_have_count(50)
     page.get_by_role("searchbox").fill("file2")
     expect(names).to_have_count(10)
 

@@ -1,0 +1,56 @@
+"""What every dialog does with a slip of the hand."""
+
+import pytest
+from playwright.sync_api import expect
+
+from browser import act, button, open_dialog, planned, snippet, visit
+from test_objects import open_bucket
+
+
+def test_a_new_secret_outlasts_a_second_enter_and_going_back(page, store):
+    visit(page, "stores")
+    visit(page, "store", name=store)
+    dialog = open_dialog(page, "Create access key", user="hasty")
+    planned(dialog, "s3 key create").press("Enter")
+    secret = snippet(page, "Secret")
+
+    page.keyboard.press("Enter")
+    page.go_back()
+    expect(page.get_by_role("heading", name="Stores", include_hidden=True)).to_be_attached()
+    assert secret and snippet(page, "Secret") == secret
+
+
+def test_a_question_closes_with_its_view(page):
+    visit(page, "pools")
+    visit(page, "images")
+    dialog = open_dialog(page, "Create image")
+    page.go_back()
+    expect(dialog).to_be_hidden()
+
+
+def test_a_size_needs_its_unit(page):
+    visit(page, "images")
+    dialog = open_dialog(page, "Create image", name="unitless")
+    for size in ("10", "1.5"):
+        dialog.get_by_label("Size").fill(size)
+        dialog.get_by_label("Size").press("Enter")
+        expect(dialog.get_by_text("Add a unit")).to_be_visible()
+        expect(dialog.locator(".plan")).to_be_hidden()
+
+
+def test_a_folder_needs_a_name_that_clients_can_reach(page, cluster, store):
+    open_bucket(page, cluster, store, "paths")
+    dialog = open_dialog(page, "Create folder")
+    name = dialog.get_by_label("Name")
+    for names, is_valid in ((["/", "..", " . ", "a/../b", "a//b", "/a"], False), (["a", "a/", "a/b", ".a", "a..b"], True)):
+        for each in names:
+            name.fill(each)
+            assert name.evaluate("(input) => input.validity.valid") == is_valid, each
+
+
+@pytest.mark.nightly
+def test_a_store_may_be_named_with_its_prefix(page, cluster):
+    visit(page, "stores")
+    act(page, "Create store", "s3 create", name="s3/prefixed")
+    expect(button(page, "Create access key")).to_be_visible()
+    cluster.call("s3 rm prefixed")
