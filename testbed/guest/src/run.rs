@@ -20,8 +20,8 @@ use support_os::deadline::{Deadline, Stopwatch};
 
 /// A whole run, all boots together.
 ///
-/// Processors differ by a factor of three in how fast they emulate another.
-const RUN_LIMIT: Duration = Duration::from_secs(60 * 60);
+/// Processors differ by a factor of three in how fast they emulate another, and two threads of one core take over an hour.
+const RUN_LIMIT: Duration = Duration::from_secs(120 * 60);
 /// From the start of QEMU to the first line of the guest's program.
 const BOOT_LIMIT: Duration = Duration::from_secs(600);
 /// How often the guest's file is looked at: it comes over 9p, which announces nothing.
