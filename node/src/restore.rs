@@ -6,7 +6,6 @@ use crate::disks::{self, peek};
 use crate::{Error, found, own_secret};
 use admin::access::new_secret;
 use admin::context::Context;
-use admin::error::at;
 use collections::{SortedMap, SortedSet};
 use engine_control::restored::{OmittedRecords, RestoredState, restore, state_to_rebuild};
 use engine_store::DiskLabel;

@@ -10,7 +10,6 @@ use node::disks::info::{DeviceView, DiskView, FastView, SsdView, View};
 use node::disks::offline::{self, Checked, severity};
 use node::note::{self, DiskLabel, Owner};
 use node::{Error, backup, rescue};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use support_os::signatures::describe_signatures;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision};

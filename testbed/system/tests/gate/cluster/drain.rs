@@ -155,7 +155,7 @@ fn a_drain_that_has_no_room_is_refused_and_leaves_no_mark() {
 #[test]
 fn nothing_is_called_drained_while_it_has_copies() {
     let cluster = five_nodes();
-    cluster.ok(&["set", "norebalance", "true"]);
+    cluster.ok(&["set", "norebalance"]);
     let clients = Clients::start(&cluster.fleet.controls(), 3, IMAGE_BYTES);
     clients.more(300);
     clients.finish();
@@ -171,7 +171,7 @@ fn nothing_is_called_drained_while_it_has_copies() {
     assert!(!cluster.run("explain node 5").contains("can be stopped now"));
     assert!(node(&cluster, 5)["draining"] == true && disk_is_draining());
 
-    cluster.ok(&["set", "norebalance", "false"]);
+    cluster.ok(&["unset", "norebalance"]);
     wait_until("both drains to end", || node(&cluster, 5)["draining"] == false && !disk_is_draining());
     assert_eq!(node(&cluster, 5)["copies"], 0);
     assert!(cluster.run("status").contains("(host5) is drained"));

@@ -119,19 +119,18 @@ fn the_check_and_the_start_refuse_the_same_mistakes() {
 
 #[test]
 fn a_device_or_a_huge_file_is_refused_at_once_wherever_a_small_file_is_expected() {
-    let cluster = testbed_system::TestCluster::start(1);
-    let huge = cluster.dir.path().join("huge");
-    std::fs::File::create(&huge).unwrap().set_len(1 << 40).unwrap();
+    isolated(|| {
+        let ([mut host], _) = Host::cluster([64]);
+        std::fs::File::create(host.path("huge")).unwrap().set_len(1 << 40).unwrap();
+        let assert_refused = |host: &Host, line: &str| {
+            host.refuses(&line.replace("FILE", "/dev/zero"), "it is a device");
+            host.refuses(&line.replace("FILE", "huge"), "it has more than");
+        };
 
-    for (file, cause) in [("/dev/zero", "it is a device"), (huge.to_str().unwrap(), "it has more than")] {
-        for line in [
-            "node --config FILE",
-            "meta restore FILE --dry-run",
-            "serve --s3-cert FILE --s3-cert-key FILE",
-            "status --key-file FILE",
-        ] {
-            let words = Vec::from_iter(line.split(' ').map(|word| if word == "FILE" { file } else { word }));
-            assert_says(&cluster.fails(&words), cause);
-        }
-    }
+        assert_refused(&host, "status --key-file FILE");
+        assert_refused(&host, "serve --s3-cert FILE --s3-cert-key FILE");
+        host.stop();
+        assert_refused(&host, "node --config FILE");
+        assert_refused(&host, "meta restore FILE --config node.toml --yes");
+    });
 }
