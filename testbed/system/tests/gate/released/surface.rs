@@ -260,7 +260,8 @@ fn json_exit_codes_metrics_and_routes_stay() {
     let (dir, disk) = (cluster.dir.path().to_str().unwrap(), cluster.fleet.nodes[0].disk.to_str().unwrap());
     let run = |line: &str| cluster.command(&line.split_whitespace().collect::<Vec<_>>()).output().unwrap();
     for (command, args) in SCENE.trim().lines().map(|line| line.trim().split_once(':').unwrap()) {
-        if command == "status" {
+        // A pool's classes are known only once it is placed.
+        if matches!(command, "status" | "pool set") {
             cluster.settle();
         }
         let output = run(&format!(
