@@ -45,22 +45,21 @@ fn is_pool_full(view: &View, pool: PoolId, full_slices: &SortedSet<SliceId>) -> 
     !full_slices.is_empty() && acting_slices.any(|slice| full_slices.contains(slice))
 }
 
-fn has_part_of(view: &View, slice: SliceId, pool: PoolId) -> bool {
-    view.pgs_of_pool(pool).any(|(_, pg)| pg.record.acting.contains(&slice))
-}
-
-/// Whether one of these slices holds names of a volume, and has used half of its space above `full`.
-pub(crate) fn is_reserve_low<'a>(
+/// What the fullest slice with names of a volume can take until it has used half of its space above `full`.
+pub(crate) fn reserve_free_bytes<'a>(
     view: &View,
     image: &Image,
-    mut slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
-) -> bool {
+    slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
+) -> Option<u64> {
     let low_percent = u64::from(view.settings().full_percent).midpoint(ALL_PERCENT);
     let names_pool = image.pools().at(0);
 
-    slices.any(|(slice, stat)| {
-        stat.used_bytes > stat.size_bytes / ALL_PERCENT * low_percent && has_part_of(view, slice, names_pool)
-    })
+    let slices_of_pool = view.pgs_of_pool(names_pool).flat_map(|(_, pg)| pg.record.acting.iter().copied());
+    let slices_of_pool = SortedSet::from_iter(slices_of_pool);
+    let with_names = slices.filter(|(slice, stat)| slices_of_pool.contains(slice) && stat.size_bytes > 0);
+    with_names
+        .map(|(_, stat)| (stat.size_bytes / ALL_PERCENT * low_percent).saturating_sub(stat.used_bytes))
+        .min()
 }
 
 #[cfg(test)]

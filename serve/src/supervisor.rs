@@ -548,13 +548,16 @@ impl Supervisor {
         let quota_left = self.readings.quota_left.get(&image.id).copied();
         let is_pool_full = space::limit_met(&self.view, image, &self.full_slices.refusing).is_some();
         let pool_free_bytes = self.pool_free_bytes(image.pool);
+        let reserve = is_pool_full.then(|| space::reserve_free_bytes(&self.view, image, self.slice_stats()));
+        let reserve_free_bytes = reserve.flatten();
         Limits {
             bytes: options.quota_bytes,
             files: options.quota_files,
             pool_free_bytes: pool_free_bytes.into_iter().chain(quota_left).min(),
             names_free_bytes: image.names_pool.map_or(pool_free_bytes, |pool| self.pool_free_bytes(pool)),
             is_pool_full,
-            is_reserve_low: is_pool_full && space::is_reserve_low(&self.view, image, self.slice_stats()),
+            is_reserve_low: reserve_free_bytes == Some(0),
+            reserve_free_bytes,
         }
     }
 

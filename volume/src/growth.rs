@@ -25,16 +25,18 @@ impl Growth {
 
     pub(crate) fn tighten(&self, limits: Limits, used: UsedBytes) -> Limits {
         let reported = self.0.front().copied().unwrap_or(used.checkpointed);
-        let growth = used.committed.saturating_sub(reported + UNCOUNTED_BYTES);
+        let growth = used.committed.saturating_sub(reported);
         // The log and its mirror may have grown as much as the pages.
-        let unreported = growth + (2 * growth).min(TIGHT_ROOM_BYTES);
+        let with_log = |growth: u64| growth + (2 * growth).min(TIGHT_ROOM_BYTES);
+        let unreported = with_log(growth.saturating_sub(UNCOUNTED_BYTES));
+        let has_used_reserve = limits.reserve_free_bytes.is_some_and(|free| with_log(growth) > free);
 
         let is_outgrown =
             !limits.is_pool_full && limits.names_free_bytes.is_some_and(|free| unreported > free);
         Limits {
             names_free_bytes: limits.names_free_bytes.map(|free| free.saturating_sub(unreported)),
             is_pool_full: limits.is_pool_full || is_outgrown,
-            is_reserve_low: limits.is_reserve_low || is_outgrown,
+            is_reserve_low: limits.is_reserve_low || is_outgrown || has_used_reserve,
             ..limits
         }
     }
@@ -62,5 +64,14 @@ mod tests {
             growth.tighten(limits, used(106, 106)).is_pool_full
         };
         assert_eq!((0..20).take_while(|_| is_full_after_tick()).count(), REPORT_TICKS);
+    }
+
+    #[test]
+    fn in_a_full_pool_names_count_against_the_reserve_at_once() {
+        let limits = Limits { is_pool_full: true, reserve_free_bytes: Some(3 << 20), ..Limits::default() };
+        let grown_by = |bytes: u64| UsedBytes { checkpointed: 100 << 20, committed: (100 << 20) + bytes };
+
+        assert!(!Growth::default().tighten(limits, grown_by(1 << 20)).is_reserve_low);
+        assert!(Growth::default().tighten(limits, grown_by(2 << 20)).is_reserve_low);
     }
 }

@@ -57,4 +57,6 @@ pub struct Limits {
     pub is_pool_full: bool,
     /// Half of the space above `full` is used too, in the pool of the database. The rest is only for changes that free space.
     pub is_reserve_low: bool,
+    /// In a full pool, what the database can still take until then, if that is known.
+    pub reserve_free_bytes: Option<u64>,
 }
