@@ -6,6 +6,7 @@
 //! | what | the slice is given up |
 //! |---|---|
 //! | a write fails, or the device is gone or cut short | at once; the disk's other slices if other copies are there |
+//! | a write finds the file system full | at once, and no other slice with it |
 //! | no operation ends for `disk_timeout_s` although some are in flight | if other copies are there |
 //! | one operation takes three times as long although others end | the same |
 //! | `PROBES_MAX` probes of an idle device fail in a row | the same |
@@ -28,6 +29,9 @@ use wire::ObjectId;
 /// Why a slice whose store is stuck (`SliceStore::is_stuck`) is of no use for long.
 pub(crate) const NO_CHECKPOINTS: &str =
     "an object page cannot be read, and without it there are no more checkpoints";
+/// Why a slice has failed with `Fault::NoSpace`.
+pub(crate) const NO_SPACE: &str = "the file system or thin device that holds the disk is full";
+
 /// A disk is worn when reads of this many objects of one slice have failed lately. Each is repaired from another copy, but a
 /// drive with so many at a time is losing more than it shows.
 pub const WORN_READ_ERRORS: u64 = 50;
@@ -58,6 +62,8 @@ pub enum Fault {
     Disk,
     /// The disk ends nothing. Its other slices go likewise, and all come back when it answers.
     Hang,
+    /// The file system or thin device beneath the slice is full. Nothing is wrong with the disk, so it is always tried again.
+    NoSpace,
     /// The slice must not serve, whatever its disk does. Never tried again.
     Refused,
 }

@@ -1,25 +1,27 @@
 //! How slices that were given up come back while their process lives.
 //!
-//! A slice comes back when its disk only hung, or when nobody else has what it holds. It is reopened, as after a
+//! A slice comes back when its disk only hung or lacked space, or when nobody else has what it holds. It is reopened, as after a
 //! restart, and three rules keep its former store from doing harm:
 //!
 //! - Nothing is opened before the device has ended everything it was given: a late write could land on newer data.
 //! - The slice leads no placement group under an epoch in which it has failed: others may have taken over by then.
 //! - Its peers take it for another process and compare it, as changes in flight may have been lost.
 //!
-//! Each failure doubles the pause before the next try, up to some four minutes.
+//! Each failure doubles the pause before the next try, up to some four minutes, or 16 seconds for a lack of space.
 //!
 //! *Limits:* where there is room elsewhere, copies begin to move during a hang, and move back; a disk that hangs while its
 //! superblock is read holds up the start of its node; a slice that others could replace, and that was given up for anything
-//! but a hang or damage, stays out until its process starts again.
+//! but a hang, a lack of space or damage, stays out until its process starts again.
 
 use crate::config::TICK_MS;
 use crate::disk_health::Fault;
 use engine_store::OpenError;
-use reactor::Backoff;
+use reactor::{Backoff, DiskError};
 
 /// The pause before a slice is opened again. It is counted in ticks, so it stands still with the process.
 const PAUSE: Backoff = Backoff { min_ms: TICK_MS, max_ms: 256 * TICK_MS };
+/// Whoever has made room expects the disk back soon, however long it was full.
+const PAUSE_FOR_SPACE: Backoff = Backoff { min_ms: TICK_MS, max_ms: 16 * TICK_MS };
 /// Ticks of service after which earlier failures are forgotten.
 const CALM_TICKS: u32 = 600;
 
@@ -53,7 +55,8 @@ pub(crate) struct ReopenBackoff {
 
 impl ReopenBackoff {
     pub(crate) fn on_failure(&mut self, fault: Fault) {
-        self.pause = PAUSE.pause_ms(self.failures) / TICK_MS;
+        let backoff = if fault == Fault::NoSpace { PAUSE_FOR_SPACE } else { PAUSE };
+        self.pause = backoff.pause_ms(self.failures) / TICK_MS;
         self.failures += 1;
         self.served = 0;
         self.is_opening = false;
@@ -65,6 +68,7 @@ impl ReopenBackoff {
     /// Only an error of the device is worth another try: what is stored will be no better the next time.
     pub(crate) fn on_open_error(&mut self, error: &OpenError) {
         let fault = match error {
+            OpenError::Disk(DiskError::NoSpace) => Fault::NoSpace,
             OpenError::Disk(_) => self.fault.unwrap_or(Fault::Slice),
             _ => Fault::Refused,
         };
@@ -97,7 +101,7 @@ impl ReopenBackoff {
     /// Whether the slice is to be opened now. `can_be_spared`: its PGs do without it.
     pub(crate) fn is_due(&self, can_be_spared: bool) -> bool {
         let is_wanted = match self.fault {
-            Some(Fault::Hang) => true,
+            Some(Fault::Hang | Fault::NoSpace) => true,
             Some(Fault::Slice | Fault::Disk) => !can_be_spared,
             Some(Fault::Refused) | None => false,
         };

@@ -147,6 +147,11 @@ impl DiskStatus {
         self.weight == 0.0
     }
 
+    /// Whether the disk is sound, and only what holds it is full.
+    pub fn lacks_space(&self) -> bool {
+        self.failure == Some(DiskFailure::NoSpace)
+    }
+
     /// Whether the log or the index of a slice is damaged.
     pub fn is_damaged(&self) -> bool {
         self.failure == Some(DiskFailure::Damaged)
@@ -165,6 +170,10 @@ impl DiskStatus {
         let Self { disk, path, host, .. } = self;
         if self.opening_percent.is_some() && self.reason.is_none() {
             return format!("wait until {path} on {host} is open: `drystone status` shows the progress");
+        }
+
+        if self.lacks_space() {
+            return format!("make room beneath {path} on {host}, and the disk comes back by itself");
         }
 
         if let Some(ssd) = self.blamed_ssd {

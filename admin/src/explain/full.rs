@@ -111,6 +111,13 @@ impl Explainer<'_> {
         let slices = slices_fullest_first(self.state);
         self.report_fullest_slices(&slices);
         self.report_class_fullness();
+        for disk in self.state.disks().iter().filter(|disk| disk.lacks_space()) {
+            self.report(format!(
+                "{} has room, but the file system or thin device that holds it is full",
+                disk.name()
+            ));
+            self.advise(disk.remedy(""));
+        }
         self.report_problems(|problem| LIMITS_OF_SPACE.contains(&problem.kind));
 
         let nearfull_percent = u64::from(view.settings().nearfull_percent);

@@ -4,7 +4,7 @@ use super::DataCore;
 use super::disk_health::blame_ssd;
 use super::in_flight::inherit_bound;
 use super::route::ReadTarget;
-use crate::disk_health::Fault;
+use crate::disk_health::{Fault, NO_SPACE};
 use crate::msg::{Opened, ToControl};
 use crate::planted::Bug;
 use crate::slices::{SliceLife, slice_of_token};
@@ -116,12 +116,17 @@ impl DataCore {
             return;
         };
         let Some(store) = slice.store.as_deref() else { return };
-        if let Some(error) = store.failure() {
-            // Nobody knows what a failed write has done to the disk. What cannot be read is one bad block.
-            let is_write_error = matches!(error, StoreError::Failed(_));
-            let fault = if is_write_error { Fault::Disk } else { Fault::Slice };
-            self.give_up(env, at, error.to_string().into(), fault);
-        }
+        let Some(error) = store.failure() else { return };
+
+        // Nobody knows what a failed write has done to the disk. What cannot be read is one bad block.
+        let (why, fault) = match error {
+            StoreError::Failed(DiskError::NoSpace) => {
+                (DiskFailure::NoSpace.with_text(NO_SPACE), Fault::NoSpace)
+            }
+            StoreError::Failed(_) => (error.to_string().into(), Fault::Disk),
+            _ => (error.to_string().into(), Fault::Slice),
+        };
+        self.give_up(env, at, why, fault);
     }
 
     pub(crate) fn on_slice_opened(
@@ -182,8 +187,11 @@ impl DataCore {
         // This replaces the reason of a slice that had failed, and that reason may have named the SSD.
         let is_of_ssd = matches!(error, OpenError::Disk(_))
             && slice.store.as_deref().is_some_and(|store| store.blames_ssd(false));
-        let why = FailureReason::from(error.to_string());
-        let why = if is_of_ssd { blame_ssd(why) } else { why };
+        let why = match error {
+            OpenError::Disk(DiskError::NoSpace) => DiskFailure::NoSpace.with_text(NO_SPACE),
+            _ if is_of_ssd => blame_ssd(error.to_string().into()),
+            _ => FailureReason::from(error.to_string()),
+        };
 
         slice.life = SliceLife::Failed(why.clone());
         self.shared.send_control(ToControl::SliceOpened { slice: id, result: Err(why.text) });

@@ -190,6 +190,27 @@ fn a_slice_whose_disk_has_failed_comes_back_only_where_nobody_else_has_its_data(
     }
 }
 
+#[test]
+fn a_slice_in_a_full_file_system_says_so_and_comes_back_soon_after_there_is_room() {
+    let (mut cluster, conn) = serving(7, &[0, 1, 2], Planted::none());
+    cluster.pass(10_000);
+    cluster.disk(0, |disk| disk.broken = Some(DiskError::NoSpace));
+    let request = cluster.write(conn, 0, 1, 9);
+    assert_eq!(cluster.status(request), Status::Unknown);
+    cluster.pass(600_000);
+
+    let code = cluster.told().iter().rev().find_map(|(node, msg)| match msg {
+        ToControl::SliceStat { stat, .. } if *node == 0 => Some(stat.failure()),
+        _ => None,
+    });
+    assert_eq!(code, Some(Some(placement::DiskFailure::NoSpace)));
+
+    let before = times_open(&cluster, 0);
+    cluster.disk(0, |disk| disk.broken = None);
+    cluster.pass(20_000);
+    assert!(times_open(&cluster, 0) > before);
+}
+
 /// Its memory has the changes that its disk has never made.
 #[test]
 fn a_member_whose_store_has_failed_confirms_nothing_by_comparison() {

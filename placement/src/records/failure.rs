@@ -23,6 +23,8 @@ pub enum DiskFailure {
     Worn,
     /// The disk is suspect: it is slow beside its peers, or stutters.
     Slow,
+    /// The file system or thin device that holds the disk is full. The slice comes back by itself when there is room.
+    NoSpace,
     /// Any other reason, also one of a later release.
     #[serde(other)]
     Other,
