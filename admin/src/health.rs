@@ -370,6 +370,15 @@ impl ClusterStatus {
             pools.push(pool_status);
         }
 
+        let mut nodes = Vec::from_iter(state.view.nodes().values().map(|node| NodeStatus::new(state, node)));
+        for node in &mut nodes {
+            node.draining = assessment.draining.nodes.contains(&node.id);
+        }
+        let mut disks = disk_status::of_summed_cluster(&state.view, &state.reports, pgs.objects == 0);
+        for disk in &mut disks {
+            disk.draining = assessment.draining.disks.contains(&disk.disk);
+        }
+
         let problems = assessment.problems;
         let notes = problems.iter().filter(|problem| problem.severity == Severity::Note);
         Self {
@@ -383,9 +392,9 @@ impl ClusterStatus {
             problem_list: problems,
             probe_findings: Vec::new(),
             access: AccessStatus::of(&state.keys, &state.view),
-            nodes: state.view.nodes().values().map(|node| NodeStatus::new(state, node)).collect(),
+            nodes,
             voters: state.roster.voters.clone(),
-            disks: disk_status::of_summed_cluster(&state.view, &state.reports, pgs.objects == 0),
+            disks,
             pools,
             pgs,
             recovery,

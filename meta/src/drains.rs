@@ -3,9 +3,11 @@
 use crate::txn::counted;
 use crate::txn::disks::slices_of;
 use crate::view::View;
+use collections::SortedSet;
 use placement::DrainScope;
+use placement::layout::Weight;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use wire::{DiskUuid, NodeId, PgId};
 
@@ -53,4 +55,22 @@ pub fn left_on_node(view: &View, node: NodeId) -> Option<PgCounts> {
 /// The copies that a disk has, or is to get.
 pub fn copies_on_disk(view: &View, disk: DiskUuid) -> usize {
     slices_of(view, disk).flat_map(|slice| view.pgs_of_slice(slice)).count()
+}
+
+/// The nodes and disks that still have some of what they are drained of, for a caller that does not read the PGs itself.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Draining {
+    pub nodes: SortedSet<NodeId>,
+    pub disks: SortedSet<DiskUuid>,
+}
+
+impl Draining {
+    pub fn of(view: &View) -> Self {
+        let nodes = view.drains().keys().copied();
+        let disks = view.layout.disks.iter().filter(|(_, traits)| traits.weight == Weight::NONE);
+        Self {
+            nodes: nodes.filter(|node| left_on_node(view, *node).is_some()).collect(),
+            disks: disks.map(|(disk, _)| *disk).filter(|disk| copies_on_disk(view, *disk) > 0).collect(),
+        }
+    }
 }

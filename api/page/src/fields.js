@@ -57,14 +57,7 @@ export function input([name, field]) {
   const hint = field.hint && h("small", { id: `hint-${name}` }, field.hint);
   const props = { class: field.half && "half" };
   if (field.check) return h("div.field.check", props, control(name, field), label, hint);
-  return h(
-    "div.field",
-    props,
-    label,
-    control(name, field),
-    field.format && h("small.mistake", {}, field.format.mistake),
-    hint,
-  );
+  return h("div.field", props, label, control(name, field), field.format && h("small.mistake", {}, field.format.mistake), hint);
 }
 
 /** @param {string[]} names @returns {[string, string][]} */
@@ -96,7 +89,13 @@ export const sizeLimit = (label, bytes) => ({
 });
 
 /** @param {string} label @param {Maybe} [count] @returns {Field} */
-export const countLimit = (label, count) => ({ label, value: `${count || ""}`, ifEmpty: "No limit", format: WHOLE_NUMBER, half: true });
+export const countLimit = (label, count) => ({
+  label,
+  value: `${count || ""}`,
+  ifEmpty: "No limit",
+  format: WHOLE_NUMBER,
+  half: true,
+});
 
 /**
  * Turns edited limits into fields of a request: one that was emptied is removed.

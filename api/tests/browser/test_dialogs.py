@@ -17,7 +17,8 @@ def test_a_new_secret_outlasts_a_second_enter_and_going_back(page, store):
     page.keyboard.press("Enter")
     page.go_back()
     expect(page.get_by_role("heading", name="Stores", include_hidden=True)).to_be_attached()
-    assert secret and snippet(page, "Secret") == secret
+    assert secret
+    assert snippet(page, "Secret") == secret
 
 
 def test_a_question_closes_with_its_view(page):
@@ -42,7 +43,10 @@ def test_a_folder_needs_a_name_that_clients_can_reach(page, cluster, store):
     open_bucket(page, cluster, store, "paths")
     dialog = open_dialog(page, "Create folder")
     name = dialog.get_by_label("Name")
-    for names, is_valid in ((["/", "..", " . ", "a/../b", "a//b", "/a"], False), (["a", "a/", "a/b", ".a", "a..b"], True)):
+    for names, is_valid in (
+        (["/", "..", " . ", "a/../b", "a//b", "/a"], False),
+        (["a", "a/", "a/b", ".a", "a..b"], True),
+    ):
         for each in names:
             name.fill(each)
             assert name.evaluate("(input) => input.validity.valid") == is_valid, each

@@ -7,6 +7,7 @@ use super::{
     limits, metadata, misses, network, nodes, pgs, pools, quotas, restore, services, work,
 };
 use crate::coverage::{BackupSummary, CoverageScan};
+use crate::drains::Draining;
 use crate::healing::{Ledger, Occupancy, SafeFill, SafeLevel};
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;
@@ -82,6 +83,9 @@ pub struct Assessment {
     /// How well each backup job protects its images. Older voters do not say.
     #[serde(default)]
     pub backups: Vec<BackupSummary>,
+    /// The drains that have not ended. Older voters do not say.
+    #[serde(default)]
+    pub draining: Draining,
 }
 
 impl Assessment {
@@ -95,6 +99,7 @@ impl Assessment {
             lacking_pgs: self.lacking_pgs.clone(),
             safe_levels: self.safe_levels.clone(),
             backups: self.backups.clone(),
+            draining: self.draining.clone(),
         }
     }
 }
@@ -104,6 +109,7 @@ enum Step {
     Images(ImageCheck),
     DownNode(NodeId),
     SumProvisioned,
+    FindDraining,
     /// It is repeated until the estimate is complete.
     SafeFill(SafeFill),
     /// It is repeated until all images have been looked at. Its first turn begins the scan.
@@ -132,7 +138,7 @@ impl Evaluation {
         let down_nodes = view.nodes().keys().filter(|node| !view.live().contains_key(node));
         steps.extend(down_nodes.copied().map(Step::DownNode));
         steps.extend(CHECKS.iter().copied().map(Step::Cluster));
-        steps.push_back(Step::Backups(None));
+        steps.extend([Step::FindDraining, Step::Backups(None)]);
         steps.extend(IMAGE_CHECKS.iter().copied().map(Step::Images));
 
         let room = view.room();
@@ -171,6 +177,7 @@ impl Evaluation {
             Step::Images(check) => self.found.problems.extend(check(view, facts.date_ms)),
             Step::DownNode(node) => self.found.problems.extend(nodes::down(view, node)),
             Step::SumProvisioned => self.found.provisioned = view.provisioned(),
+            Step::FindDraining => self.found.draining = Draining::of(view),
             Step::SafeFill(estimate) => self.estimate_safe_fill(facts, estimate),
             Step::Backups(scan) => {
                 self.scan_backups(view, scan.unwrap_or_else(|| CoverageScan::new(view, facts.date_ms)))

@@ -1,5 +1,6 @@
 //! Nodes that are drained or stopped cleanly while clients work: no error, and how long they wait.
 
+use drystone::OpenMode;
 use serde_json::Value;
 use testbed_system::clients::{Clients, verify};
 use testbed_system::{LIMIT, TestCluster, use_short_leases, wait_until};
@@ -155,24 +156,33 @@ fn a_drain_that_has_no_room_is_refused_and_leaves_no_mark() {
 #[test]
 fn nothing_is_called_drained_while_it_has_copies() {
     let cluster = five_nodes();
-    cluster.ok(&["set", "norebalance"]);
-    let clients = Clients::start(&cluster.fleet.controls(), 3, IMAGE_BYTES);
-    clients.more(300);
-    clients.finish();
+    cluster.run("set norebalance");
 
-    let disks = || cluster.data("status")["disks"].as_array().unwrap().clone();
-    let disk = disks().into_iter().find(|disk| disk["node"] == 4).unwrap()["disk"].clone();
-    let disk_is_draining = || disks().iter().any(|it| it["disk"] == disk && it["draining"] == true);
-    cluster.run(&format!("disk drain {} --yes", disk.as_str().unwrap()));
+    // A PG without objects moves even so. This image has some in each.
+    cluster.run("image create wide --pool p --size 1G");
+    let image = cluster.client().open("wide", OpenMode::ReadWrite).unwrap();
+    for offset in (0..1 << 30).step_by(4 << 20) {
+        image.write_at(offset, &[1; 4096]).unwrap();
+    }
+    drop(image);
+
+    let disk = || {
+        let disks = cluster.data("disk ls");
+        disks.as_array().unwrap().iter().find(|disk| disk["node"] == 4).unwrap().clone()
+    };
+    cluster.run(&format!("disk drain {} --yes", disk()["disk"].as_str().unwrap()));
     cluster.run("node drain 5 --yes");
 
     let status = cluster.run("status");
     assert!(status.contains("(host5) is being drained") && status.contains("up, draining"), "{status}");
+    assert!(cluster.data("status")["disks"].as_array().unwrap().iter().any(|disk| disk["draining"] == true));
     assert!(!cluster.run("explain node 5").contains("can be stopped now"));
-    assert!(node(&cluster, 5)["draining"] == true && disk_is_draining());
+    assert!(node(&cluster, 5)["draining"] == true && disk()["draining"] == true);
 
-    cluster.ok(&["unset", "norebalance"]);
-    wait_until("both drains to end", || node(&cluster, 5)["draining"] == false && !disk_is_draining());
+    cluster.run("unset norebalance");
+    wait_until("both drains to end", || {
+        node(&cluster, 5)["draining"] == false && disk()["draining"] == false
+    });
     assert_eq!(node(&cluster, 5)["copies"], 0);
     assert!(cluster.run("status").contains("(host5) is drained"));
 }

@@ -1,6 +1,7 @@
 //! Ordinary mistakes around a host: each is answered with its cause.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 use testbed_system::hosts::{Host, assert_says, isolated, run};
 use testbed_system::{binary, said, use_short_leases};
 
@@ -128,7 +129,16 @@ fn a_device_or_a_huge_file_is_refused_at_once_wherever_a_small_file_is_expected(
         };
 
         assert_refused(&host, "status --key-file FILE");
-        assert_refused(&host, "serve --s3-cert FILE --s3-cert-key FILE");
+
+        // A service waits for a certificate that it can use.
+        let mut serve = host.command("serve --s3-cert /dev/zero --s3-cert-key /dev/zero");
+        let mut serve = serve.stderr(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(serve.stderr.take().unwrap()).lines().map(Result::unwrap);
+        let complaint = lines.find(|line| line.contains("has no S3"));
+        serve.kill().unwrap();
+        serve.wait().unwrap();
+        assert_says(&complaint.unwrap(), "it is a device");
+
         host.stop();
         assert_refused(&host, "node --config FILE");
         assert_refused(&host, "meta restore FILE --config node.toml --yes");
