@@ -27,7 +27,7 @@ import { ownPatterns } from "./rights.js";
 export const WHOLE_NUMBER = { pattern: /\s*\d{1,15}\s*/v, mistake: "Type a whole number.", inputmode: "numeric" };
 
 /** The API takes a bare number for bytes, which no person means. @type {Format} */
-export const SIZE = { pattern: /.*[A-Za-z]\s*/v, mistake: "Add a unit, such as M or G." };
+export const SIZE = { pattern: /\s*0\s*|.*[A-Za-z]\s*/v, mistake: "Add a unit, such as M or G." };
 
 export const VERBATIM = { autocomplete: "off", autocapitalize: "off", spellcheck: "false" };
 

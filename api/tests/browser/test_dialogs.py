@@ -7,7 +7,7 @@ from browser import act, button, open_dialog, planned, snippet, visit
 from test_objects import open_bucket
 
 
-def test_a_new_secret_outlasts_a_second_enter_and_going_back(page, store):
+def test_a_new_secret_outlasts_a_second_enter_and_going_back(page, cluster, store):
     visit(page, "stores")
     visit(page, "store", name=store)
     dialog = open_dialog(page, "Create access key", user="hasty")
@@ -19,6 +19,7 @@ def test_a_new_secret_outlasts_a_second_enter_and_going_back(page, store):
     expect(page.get_by_role("heading", name="Stores", include_hidden=True)).to_be_attached()
     assert secret
     assert snippet(page, "Secret") == secret
+    cluster.call("s3 key rm", snippet(page, "Access key"), "--store", store)
 
 
 def test_a_question_closes_with_its_view(page):
