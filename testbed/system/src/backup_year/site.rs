@@ -117,7 +117,20 @@ impl Site {
     /// Demands that `status` has a problem of backups with such a sentence. It may take a moment to notice a jump of the clock.
     pub fn await_problem(&self, what: &str, fits: impl Fn(&str) -> bool) {
         let what = format!("the {} site to say {what}", self.name);
-        wait_until(&what, || self.backup_problems().iter().any(|sentence| fits(sentence)));
+        let mut logged = None;
+        wait_until(&what, || {
+            let problems = self.backup_problems();
+            let is_said = problems.iter().any(|sentence| fits(sentence));
+            if !is_said && logged.as_ref() != Some(&problems) {
+                println!(
+                    "  the {} site still says {problems:?}, and lists {}",
+                    self.name,
+                    self.data("backup ls")
+                );
+                logged = Some(problems);
+            }
+            is_said
+        });
     }
 
     /// The same for a problem that names one of these disks.
