@@ -190,9 +190,10 @@ impl Clock {
     }
 
     /// The transaction that stores the time, if one is due. It is whenever the leader `acts`, so that a restart does not take the
-    /// running time back behind what was dated by it.
+    /// running time back behind what was dated by it. It also is when the date has jumped, since `status` judges by the stored one.
     pub fn store(&mut self, time: ClusterTime, now: Mono, acts: bool) -> Option<MetaRequest> {
-        if self.is_own && !acts && now < self.write_due {
+        let has_jumped = self.written.is_some_and(|written| !agree(written.date_ms, time.date_ms));
+        if self.is_own && !acts && !has_jumped && now < self.write_due {
             return None;
         }
 
@@ -240,6 +241,17 @@ mod tests {
         let ahead = NOW + 20_000;
         assert_eq!(date_of(&mut [NOW - 50_000, ahead], 2, Some(NOW), NOW + MONTH), NOW);
         assert_eq!(date_of(&mut [ahead], 2, Some(NOW), NOW + MONTH), NOW);
+    }
+
+    #[test]
+    fn a_date_that_has_jumped_is_stored_at_once() {
+        let at = |date_ms| ClusterTime { date_ms, running_ms: NOW };
+        let mut clock = Clock::default();
+        assert!(clock.store(at(NOW), Mono(0), false).is_some());
+        clock.is_own = true;
+
+        assert!(clock.store(at(NOW + 1_000), Mono(0), false).is_none());
+        assert!(clock.store(at(NOW + MONTH), Mono(0), false).is_some());
     }
 
     #[test]
