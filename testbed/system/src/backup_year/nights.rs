@@ -171,6 +171,9 @@ impl Year {
         for site in [&self.active, &self.passive] {
             site.run(&format!("image create {MISFIT} --pool ssd --size 1MiB"));
         }
+        // After a change of sites the active one has a job too, which would fail for the same name.
+        self.passive.run(&format!("image label {MISFIT} backup.exclude=true"));
+
         self.fail_for_misfit();
         self.passive.run(&format!("image rm {MISFIT}"));
     }
