@@ -124,6 +124,11 @@ impl Year {
     /// Writes that never reached the other site have to be in a protected snapshot. The administrator looks at each, and removes it.
     fn collect_unsent(&mut self, unsent: &SortedMap<Serial, Contents>) {
         for serial in self.live() {
+            // A disk that this site has removed, and that its job leaves out, has no copy here.
+            if self.disks[&serial].copy_name.is_none() && !unsent.contains_key(&serial) {
+                continue;
+            }
+
             let name = self.name(serial);
             let snapshots = self.passive.list(&format!("snap ls {name}"));
             let kept = snapshots.iter().find(|snapshot| {
