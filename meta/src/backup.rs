@@ -6,6 +6,7 @@
 //! | `/backups/status/JOB` | [`JobStatus`] | pulls |
 //! | `/backup-secrets/keys/JOB` | the text of the source's key | pulls |
 //! | `/backup-secrets/accounts/JOB/NAME` | a dormant copy of a key, with its tenant and quota | pulls |
+//! | `/backup-secrets/shared/CLUSTER/NAME` | a key that this cluster has in common with that one. It outlasts the job | pulls |
 //! | `/backups/pullers/JOB@CLUSTER` | [`PullerReport`] | is pulled from: the *source* |
 //! | `/backups/promotion` | [`Promotion`], until it is finished | promotes |
 //! | `/backups/role-changes` | how often images were promoted or demoted | promotes or demotes |
@@ -39,6 +40,8 @@ pub const ROLE_CHANGES: &str = "/backups/role-changes";
 pub const BACKUP_SECRETS: &str = "/backup-secrets/";
 /// Prefix of the dormant accounts of all jobs.
 pub const ACCOUNTS: &str = "/backup-secrets/accounts/";
+/// Prefix of the keys that this cluster has in common with a source.
+pub const SHARED_KEYS: &str = "/backup-secrets/shared/";
 /// Prefix of [`Replica`] keys.
 pub const REPLICAS: &str = "/replicas/";
 

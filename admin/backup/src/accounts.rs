@@ -21,6 +21,7 @@ pub(crate) fn fetch(cluster: &mut Cluster, source: &mut Cluster, job: &JobSource
     let own = cluster.keys(&accounts::reads(name))?;
     let mut names = accounts::own_names(&theirs);
     names.extend(accounts::dormant_names(&own, name));
+    names.extend(accounts::shared_names(&own, name));
 
     let mut changed = Vec::new();
     let mut is_metered = false;

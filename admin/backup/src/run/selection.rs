@@ -172,6 +172,11 @@ impl<'a> Selection<'a> {
 
     /// A rename at the source can take an image out of its schedule, and nobody there is told.
     pub fn describe_idle_schedules(&self, job: &Job) -> Vec<String> {
+        // After a takeover the source has only standbys.
+        if self.members.is_empty() {
+            return Vec::new();
+        }
+
         let is_idle =
             |schedule: &&Schedule| !self.members.iter().any(|member| member.remote.matches(&schedule.images));
         let idle = job.schedules.iter().filter(is_idle);

@@ -3,8 +3,11 @@
 //! Both sites may have a key of one name, and either may have changed it. So a promotion applies only what the *source* has changed
 //! since the two last agreed: a stale copy at the other site never undoes a revocation here. Administrators' keys are never copied,
 //! since the source could otherwise let itself into the cluster that keeps its backups.
+//!
+//! A key that the source lacks is either this site's own, or was revoked there. So each site remembers the keys that both have had, also
+//! beyond the removal of its job.
 
-use crate::backup::{accounts_of, job_key};
+use crate::backup::{Job, SHARED_KEYS, accounts_of, job_key};
 use crate::txn::{AdminError, Keys, TxnBuilder};
 use collections::SortedSet;
 use placement::access::{ACCESS, KEYS, KeyRecord, key_of};
@@ -63,8 +66,16 @@ pub struct DormantAccount {
 
 impl DormantAccount {
     /// The record that follows `former` once the source is seen to have `source`. `None` if there is nothing to remember.
-    fn next(former: Option<&Self>, source: &AccountState, local: &AccountState) -> Option<Self> {
+    /// `shared` is the key that both sites were last known to have.
+    fn next(
+        former: Option<&Self>,
+        shared: Option<KeyRecord>,
+        source: &AccountState,
+        local: &AccountState,
+    ) -> Option<Self> {
+        let shared = AccountState { key: shared, ..AccountState::default() };
         let is_shared = former.is_some_and(|former| former.is_shared)
+            || shared.shares_secret_with(local)
             || source == local
             || source.shares_secret_with(local);
         if source.is_empty() && (!is_shared || local.is_empty()) {
@@ -78,7 +89,7 @@ impl DormantAccount {
     /// The record of an account that no job follows in the cluster with these keys.
     pub fn unfollowed(keys: &Keys, name: &str, state: &AccountState) -> Option<Self> {
         let local = AccountState::read(keys, name);
-        Self::next(None, state, &local).map(|account| Self { is_shared: false, ..account })
+        Self::next(None, None, state, &local).map(|account| Self { is_shared: false, ..account })
     }
 }
 
@@ -89,7 +100,7 @@ pub fn reads_own() -> Vec<String> {
 
 /// The prefixes that [`follow`] and [`activate`] read.
 pub fn reads(job: &str) -> Vec<String> {
-    [reads_own(), vec![job_key(job), accounts_of(job)]].concat()
+    [reads_own(), vec![job_key(job), accounts_of(job), SHARED_KEYS.to_owned()]].concat()
 }
 
 /// The names of a cluster's own accounts.
@@ -100,6 +111,29 @@ pub fn own_names(keys: &Keys) -> SortedSet<String> {
 /// The names of a job's dormant accounts.
 pub fn dormant_names(keys: &Keys, job: &str) -> SortedSet<String> {
     names_below(keys, &accounts_of(job))
+}
+
+/// The names of the keys that this cluster has in common with a job's source.
+pub fn shared_names(keys: &Keys, job: &str) -> SortedSet<String> {
+    shared_with_source(keys, job).map(|prefix| names_below(keys, &prefix)).unwrap_or_default()
+}
+
+/// The prefix of those keys, unless the job is gone or cannot be read.
+fn shared_with_source(keys: &Keys, job: &str) -> Option<String> {
+    let job: Job = keys.get(&job_key(job)).ok()??;
+    Some(format!("{SHARED_KEYS}{}/", job.source))
+}
+
+fn shared_key(keys: &Keys, job: &str, name: &str) -> Option<KeyRecord> {
+    keys.get(&(shared_with_source(keys, job)? + name)).ok()?
+}
+
+/// Records which key of this name the two sites have in common. Writes nothing if that is known.
+fn share(txn: &mut TxnBuilder<'_>, job: &str, name: &str, key: Option<&KeyRecord>) -> Result<(), AdminError> {
+    match shared_with_source(txn.keys, job) {
+        Some(prefix) if shared_key(txn.keys, job, name).as_ref() != key => store(txn, prefix + name, key),
+        _ => Ok(()),
+    }
 }
 
 fn names_below(keys: &Keys, prefix: &str) -> SortedSet<String> {
@@ -119,11 +153,15 @@ pub fn dormant(keys: &Keys, job: &str, name: &str) -> Option<DormantAccount> {
 pub fn follow(keys: &Keys, job: &str, name: &str, source: &AccountState) -> Result<MetaRequest, AdminError> {
     let key = dormant_key(job, name);
     let former = dormant(keys, job, name);
-    let next = DormantAccount::next(former.as_ref(), source, &AccountState::read(keys, name));
+    let local = AccountState::read(keys, name);
+    let next = DormantAccount::next(former.as_ref(), shared_key(keys, job, name), source, &local);
 
     let mut txn = TxnBuilder::new(keys);
     txn.require_unchanged(job_key(job));
     txn.require_unchanged(key.clone());
+
+    let is_shared = next.as_ref().is_some_and(|next| next.is_shared);
+    share(&mut txn, job, name, local.key.as_ref().filter(|_| is_shared))?;
     match next {
         _ if !keys.contains(&job_key(job)) => {}
         Some(next) if former.as_ref() != Some(&next) => txn.put(key, &next)?,
@@ -194,6 +232,7 @@ pub fn activate(keys: &Keys, job: &str, name: &str) -> Result<(Activation, MetaR
     let mut txn = TxnBuilder::new(keys);
     txn.include(request);
     if activation == Activation::Applied {
+        share(&mut txn, job, name, account.state.key.as_ref())?;
         txn.put(dormant_key(job, name), &DormantAccount { is_pending: false, is_shared: true, ..account })?;
     }
     Ok((activation, txn.finish()))
@@ -210,9 +249,19 @@ mod tests {
     use wire::control::Write;
 
     fn site() -> Keys {
-        let writes =
-            vec![put(ACCESS.to_owned(), &Policy::default()).unwrap(), put(job_key("j"), &true).unwrap()];
-        Keys::default().after(&unconditional(writes))
+        let keys =
+            Keys::default().after(&unconditional(vec![put(ACCESS.to_owned(), &Policy::default()).unwrap()]));
+        with_new_job(&keys, 1)
+    }
+
+    /// The job `j` is removed, and created for the cluster with this number.
+    fn with_new_job(keys: &Keys, source: u8) -> Keys {
+        let job = serde_json::json!({
+            "name": "j", "from": "", "source": format!("{source:032x}"), "images": [], "pool": null, "every_s": 60, "at_s": 0,
+            "keep_last": 1, "keep": {}, "bandwidth": null, "created_ms": 0,
+        });
+        let forget = Write::Delete { key: dormant_key("j", "k") };
+        keys.after(&unconditional(vec![forget, put(job_key("j"), &job).unwrap()]))
     }
 
     fn with_key(keys: &Keys, role: KeyRole, secret: u8) -> Keys {
@@ -247,6 +296,23 @@ mod tests {
         let (activation, second) = promoted(&fetched(&second, &first));
         assert!(activation == Activation::Applied && !second.contains(&key_of("k")));
         assert!(dormant_names(&fetched(&second, &first), "j").is_empty());
+    }
+
+    #[test]
+    fn a_revocation_reaches_a_new_job_of_the_same_source_and_of_no_other() {
+        let first = with_key(&site(), KeyRole::User, 1);
+        let (_, second) = promoted(&fetched(&site(), &first));
+        let first = without_key(&first);
+
+        for (source, is_revoked) in [(1, true), (2, false)] {
+            let (_, second) = promoted(&fetched(&with_new_job(&second, source), &first));
+            assert_eq!(second.contains(&key_of("k")), !is_revoked);
+            assert_eq!(second.names(SHARED_KEYS).count(), usize::from(!is_revoked));
+        }
+
+        // A key that this site has made since is its own.
+        let second = with_key(&with_new_job(&second, 1), KeyRole::User, 2);
+        assert!(promoted(&fetched(&second, &first)).1.contains(&key_of("k")));
     }
 
     #[test]
