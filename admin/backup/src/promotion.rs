@@ -49,9 +49,8 @@ pub(crate) fn retired_since<'a>(site: &'a Site, promotion: &Promotion) -> (Vec<&
     let Some((job, at_ms)) = promotion.job.as_ref().zip(promotion.at_ms) else {
         return (Vec::new(), Vec::new());
     };
-    let retired = site.images.values().filter(|entry| {
-        entry.belongs_to(job) && entry.is_retired() && entry.replica.retired_ms > Some(at_ms)
-    });
+    let retired =
+        site.images.values().filter(|entry| entry.belongs_to(job) && entry.was_retired_after(at_ms));
 
     // Of several with one name, the oldest has had it then.
     let mut names = SortedSet::from_iter(site.live().map(Entry::name));

@@ -116,7 +116,7 @@ impl CopyRequest<'_> {
 
     /// Whether the source still had a copy's original at the time, as far as the job knows.
     fn existed(&self, entry: &Entry) -> bool {
-        !entry.is_retired() || (self.at_ms.is_some() && entry.replica.retired_ms > self.at_ms)
+        !entry.is_retired() || self.at_ms.is_some_and(|ms| entry.was_retired_after(ms))
     }
 
     /// A copy under the name that its original has now.
@@ -208,8 +208,9 @@ impl CopyRequest<'_> {
         Ok(times)
     }
 
-    /// Of the copies with one name, takes the one that had it at the time, or else the last that had it. Returns the name of each
-    /// that it takes, and the others.
+    /// Of the copies with one name and a point, takes the one that has the name now, since only the others can be named by their entries
+    /// in the trash. Else it takes the one that had it at the time, or the last that had it. Returns the name of each that it takes, and
+    /// the others.
     fn one_for_each_name(
         &self,
         cluster: &mut Cluster,
@@ -229,7 +230,7 @@ impl CopyRequest<'_> {
             let retired_ms = entry.replica.retired_ms.unwrap_or(u64::MAX);
             // Of those that existed, the first to be removed had the name then: the others got it from that one.
             let closeness = if self.existed(entry) { u64::MAX - retired_ms } else { retired_ms };
-            (times.contains_key(&entry.id()), self.existed(entry), closeness)
+            (times.contains_key(&entry.id()), !entry.is_retired(), self.existed(entry), closeness)
         };
 
         let mut names = SortedMap::new();

@@ -54,6 +54,12 @@ impl Entry {
         standby::is_retired(&self.options, &self.replica)
     }
 
+    /// Whether its job has moved it to the trash after this time. As for points, that counts in whole seconds, so the time of a run's
+    /// points does not select what the same run has retired.
+    pub fn was_retired_after(&self, at_ms: u64) -> bool {
+        self.is_retired() && self.replica.retired_ms.is_some_and(|ms| ms / 1000 > at_ms / 1000)
+    }
+
     pub fn is_drill(&self) -> bool {
         is_drill(self.name(), &self.options.labels)
     }

@@ -2,7 +2,7 @@
 
 use wire::BLOCK_BYTES;
 
-pub const BLOCK: usize = BLOCK_BYTES as usize;
+pub const BLOCK: usize = BLOCK_BYTES;
 
 /// What a block is filled with. Each written block gets a new one, and a hole has 0.
 pub type Stamp = u64;

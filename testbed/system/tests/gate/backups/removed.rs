@@ -218,3 +218,22 @@ fn a_machine_that_only_lacks_a_disk_of_an_earlier_point_is_told_of_that_disk() {
 
     sites.second.refuses(&restore(&sites, "--group shop"), "invalid", "unless you name them: data");
 }
+
+#[test]
+fn a_disk_that_took_the_name_of_a_removed_one_keeps_its_earlier_points() {
+    let sites = Sites::new(&["old", "new", "gone"], "--keep 9");
+    let Sites { first, second } = &sites;
+    sites.run();
+    let at = past_instant(second);
+    let contents = first.export("new");
+
+    script(first, "image rm old --yes; image rm gone --yes; image rename new old");
+    sites.run();
+    assert_warns(&second.data(&restore(&sites, &format!("old --as then --at {at}"))), "trash/");
+    assert!(first.export("then") == contents);
+
+    // The time of a point does not bring back what its own run has found removed.
+    let point_ms = copy_of(second, "old")["points"][1]["created_ms"].as_u64().unwrap();
+    let at = meta::date::date(point_ms).replace(" UTC", "Z").replace(' ', "T");
+    second.refuses(&restore(&sites, &format!("--at {at}")), "invalid", "unless you name them: gone");
+}
