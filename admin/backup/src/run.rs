@@ -187,6 +187,9 @@ fn run_locked(
     if upkeep::follow_source(&run, cluster, &mut source, &local)? {
         local = Site::read(cluster)?;
     }
+    if upkeep::enrol(&run, cluster, &local)? {
+        local = Site::read(cluster)?;
+    }
     if transfer::pull_parents(&run, &mut source, &local)? {
         local = Site::read(cluster)?;
     }

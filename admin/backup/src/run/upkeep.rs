@@ -69,7 +69,7 @@ pub(super) fn keep_writes_of_restored_standbys(
     change_status(cluster, &job.job.name, |status| status.metadata_group.clone_from(&group))
 }
 
-/// Follows the source's removals, renames, exclusions and returns from the trash. Returns whether anything has changed here.
+/// Follows the source's removals, renames and returns from the trash. Returns whether anything has changed here.
 pub(super) fn follow_source(
     run: &Run<'_>,
     cluster: &mut Cluster,
@@ -82,7 +82,6 @@ pub(super) fn follow_source(
     extend_retirements(run, cluster, local)?;
 
     let Selection { mut members, excluded, .. } = Selection::of(run, local);
-    let has_enrolled = enrol(run, cluster, &members, &excluded)?;
 
     // The standby of an image that is left out still holds its backups, under its name.
     let is_known = |member: &Member<'_>| local.find(member.remote.identity()).is_some();
@@ -98,23 +97,21 @@ pub(super) fn follow_source(
     let returned = Vec::from_iter(returned.filter(|(entry, _)| entry.is_retired()));
     give_names(run, cluster, &returned, standby::revive)?;
 
-    Ok(had_tombstones || has_enrolled || !removed.is_empty() || !renamed.is_empty() || !returned.is_empty())
+    Ok(had_tombstones || !removed.is_empty() || !renamed.is_empty() || !returned.is_empty())
 }
 
 /// Records in each standby whether it is left out, and which schedules keep its points. Returns whether any has changed.
-fn enrol(
-    run: &Run<'_>,
-    cluster: &mut Cluster,
-    members: &[Member<'_>],
-    excluded: &[Member<'_>],
-) -> Result<bool, Error> {
+///
+/// It comes after [`follow_source`], because a copy that returns from the trash has the record of the day on which it went there.
+pub(super) fn enrol(run: &Run<'_>, cluster: &mut Cluster, local: &Site) -> Result<bool, Error> {
     struct Enrolment<'a> {
         standby: &'a Entry,
         is_excluded: bool,
         schedules: Vec<String>,
     }
 
-    let groups = grouped(members.iter().copied(), |member| run.remote.group_of(member.remote));
+    let Selection { members, excluded, .. } = Selection::of(run, local);
+    let groups = grouped(members, |member| run.remote.group_of(member.remote));
     let pulled = groups.into_iter().map(|group| (group, false));
     let left_out = excluded.iter().map(|member| (vec![*member], true));
 

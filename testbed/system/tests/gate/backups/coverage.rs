@@ -195,3 +195,19 @@ fn a_service_finishes_a_run_whose_command_was_killed() {
     wait_until("the new image's point", || points(&second.cluster, "new").len() == 1);
     wait_until("the job to be ok", || summary(&second.cluster)["state"] == "ok");
 }
+
+#[test]
+fn an_image_that_went_to_the_trash_while_it_was_left_out_is_covered_when_it_returns() {
+    let sites = Sites::new(&["a"], "");
+    sites.run();
+    for change in [
+        "image label a backup.exclude=true",
+        "trash move a",
+        "trash restore a; image label a --remove backup.exclude",
+    ] {
+        script(&sites.first, change);
+        sites.run();
+    }
+
+    assert_ok(&sites, 1);
+}

@@ -122,7 +122,7 @@ fn the_check_and_the_start_refuse_the_same_mistakes() {
 fn a_device_or_a_huge_file_is_refused_at_once_wherever_a_small_file_is_expected() {
     isolated(|| {
         let ([mut host], _) = Host::cluster([64]);
-        std::fs::File::create(host.path("huge")).unwrap().set_len(1 << 40).unwrap();
+        host.blank("huge", 1 << 20);
         let assert_refused = |host: &Host, line: &str| {
             host.refuses(&line.replace("FILE", "/dev/zero"), "it is a device");
             host.refuses(&line.replace("FILE", "huge"), "it has more than");
