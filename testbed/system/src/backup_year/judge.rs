@@ -46,8 +46,14 @@ impl Year {
             }
 
             times.entry(serial).or_default().insert(point.created_ms);
-            if let Some(other) = names.insert(serial, point.image.clone()) {
-                assert_eq!(other, point.image, "one disk has two copies");
+            if let Some(other) = names.insert(serial, point.image.clone()).filter(|it| *it != point.image) {
+                for image in [&other, &point.image] {
+                    self.passive.run(&format!("snap ls {image} --json"));
+                }
+                panic!(
+                    "{} is of the disk whose other points {other} has, from {:?}",
+                    point.spec, times[&serial]
+                );
             }
             self.tally.points_read += 1;
         }
