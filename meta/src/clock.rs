@@ -46,6 +46,22 @@ fn reported_clock_ms(mirror: &impl Source, node: NodeId) -> Option<u64> {
     serde_json::from_str::<ClockReport>(&item.value).ok()?.wall_ms
 }
 
+/// The wall clocks of some of the nodes that are up.
+fn reported_clocks(view: &View, mirror: &impl Source) -> Vec<u64> {
+    view.live().keys().filter_map(|node| reported_clock_ms(mirror, *node)).take(COMPARED_MAX).collect()
+}
+
+/// The date for any node, whose wall clock shows `own_ms`. The stored one is up to a minute old, so after the clocks were set only the
+/// nodes' reports know it. Those are read only then.
+pub fn date_at_node(view: &View, mirror: &impl Source, own_ms: u64) -> u64 {
+    let stored = mirror.item(CLOCK).and_then(|item| serde_json::from_str::<ClusterTime>(&item.value).ok());
+    let last_ms = stored.map(|time| time.date_ms);
+    if last_ms.is_none_or(|ms| agree(ms, own_ms)) {
+        return own_ms;
+    }
+    date_of(&mut reported_clocks(view, mirror), view.nodes().len(), last_ms, own_ms)
+}
+
 fn agree(one_ms: u64, other_ms: u64) -> bool {
     one_ms.abs_diff(other_ms) <= OFF_MAX_MS
 }
@@ -166,8 +182,7 @@ impl Clock {
         own_ms: u64,
         planted: Planted,
     ) -> Option<ClusterTime> {
-        let clocks = view.live().keys().filter_map(|node| reported_clock_ms(mirror, *node));
-        let mut reports: Vec<u64> = clocks.take(COMPARED_MAX).collect();
+        let mut reports = reported_clocks(view, mirror);
         if reports.is_empty() {
             return None;
         }
@@ -190,10 +205,9 @@ impl Clock {
     }
 
     /// The transaction that stores the time, if one is due. It is whenever the leader `acts`, so that a restart does not take the
-    /// running time back behind what was dated by it. It also is when the date has jumped, since `status` judges by the stored one.
+    /// running time back behind what was dated by it.
     pub fn store(&mut self, time: ClusterTime, now: Mono, acts: bool) -> Option<MetaRequest> {
-        let has_jumped = self.written.is_some_and(|written| !agree(written.date_ms, time.date_ms));
-        if self.is_own && !acts && !has_jumped && now < self.write_due {
+        if self.is_own && !acts && now < self.write_due {
             return None;
         }
 
@@ -241,17 +255,6 @@ mod tests {
         let ahead = NOW + 20_000;
         assert_eq!(date_of(&mut [NOW - 50_000, ahead], 2, Some(NOW), NOW + MONTH), NOW);
         assert_eq!(date_of(&mut [ahead], 2, Some(NOW), NOW + MONTH), NOW);
-    }
-
-    #[test]
-    fn a_date_that_has_jumped_is_stored_at_once() {
-        let at = |date_ms| ClusterTime { date_ms, running_ms: NOW };
-        let mut clock = Clock::default();
-        assert!(clock.store(at(NOW), Mono(0), false).is_some());
-        clock.is_own = true;
-
-        assert!(clock.store(at(NOW + 1_000), Mono(0), false).is_none());
-        assert!(clock.store(at(NOW + MONTH), Mono(0), false).is_some());
     }
 
     #[test]

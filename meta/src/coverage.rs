@@ -261,11 +261,13 @@ impl Tally {
                     return;
                 }
 
-                let point = view.layers().snapshots_of(image.id).rfind(|snapshot| {
+                // A restore brings an earlier point back as the newest snapshot.
+                let points = view.layers().snapshots_of(image.id).filter(|snapshot| {
                     snapshot.sent_to.as_ref() == Some(owner) && !snapshot.in_transit && !snapshot.hidden
                 });
+                let point_ms = points.map(|point| point.created_ms).max();
                 let created_ms = image.created_ms.saturating_add_signed(*skew_ms);
-                self.count(&image.name, created_ms, point.map(|point| point.created_ms));
+                self.count(&image.name, created_ms, point_ms);
             }
             ImageList::Target(listing) => {
                 let Some(copy) = view.backups.copies.get(&image.id) else { return };

@@ -125,6 +125,15 @@ fn an_image_that_a_run_has_passed_over_is_late_when_that_run_ends() {
 }
 
 #[test]
+fn an_earlier_point_that_a_restore_has_brought_back_makes_nothing_late() {
+    let mut sites = Sites::new(false, ended_run(), 0);
+    let restored = sites.back_up("vm", NIGHT_MS);
+    sites.snapshot(restored, 1, NIGHT_MS - 5 * DAY_MS, false);
+
+    assert!(sites.late_at(NIGHT_MS + HOUR_MS).is_empty());
+}
+
+#[test]
 fn a_long_run_has_time_until_the_next_is_due() {
     let mut sites = Sites::new(false, RunRecord { busy_until_ms: u64::MAX, ..ended_run() }, 0);
     sites.back_up("vm", NIGHT_MS);

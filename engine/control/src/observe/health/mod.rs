@@ -10,11 +10,10 @@ use crate::thresholds::Thresholds;
 use crate::units::NS_PER_MS;
 use collections::SortedMap;
 use consensus::bounds::RANGE_BYTES_MAX;
-use meta::clock::{CLOCK, ClockReading};
+use meta::clock::date_at_node;
 use meta::pg_tally::INACTIVE_GRACE;
 use meta::problems::{Assessment, ClusterProblem, Evaluation, Facts, ImageProblem, is_down, no_quorum};
 use meta::sums::{self, PageBounds, SumsQuery};
-use meta::txn::Keys;
 use meta::txn::forecast::NodeReports;
 use meta::txn::votes::Roster;
 use meta::usage::UsageReport;
@@ -52,12 +51,10 @@ struct HealthRound {
 
 impl HealthRound {
     fn new(&HealthInputs { view, mirror, wall, .. }: &HealthInputs) -> Self {
-        // Without a date nothing is overdue.
-        let time = ClockReading::of(&Keys::of(mirror, &[CLOCK.to_owned()]), wall.0);
         Self {
             unread: view.live().keys().copied().collect(),
             usage: mirror.accounts.report(view, meta::usage::KeyScope::Tight),
-            date_ms: time.map_or(0, |time| time.date_ms),
+            date_ms: date_at_node(view, mirror, wall.0),
             revision: mirror.revision(),
             evaluation: Evaluation::new(view),
         }
