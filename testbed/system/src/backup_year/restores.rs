@@ -5,7 +5,7 @@ use super::contents::Serial;
 use super::disk::{Disk, Fate, State};
 use super::site::text;
 use collections::SortedMap;
-use meta::backup::GROUP_LABEL;
+use meta::backup::{GROUP_LABEL, POINT_PREFIX};
 use meta::date::date;
 
 /// A point of a disk.
@@ -142,6 +142,19 @@ impl Year {
             let name = self.free_name();
             self.active.run(&format!("trash restore {entry} {name}"));
             self.adopt(State { name: name.to_owned(), snapshots: SortedMap::new(), ..original });
+            self.remove_former_points(name);
+        }
+    }
+
+    /// A disk that was promoted still has the points of its time as a standby. The judge would take them for those of the restored disk,
+    /// whose serial they carry.
+    fn remove_former_points(&self, name: &str) {
+        let Some(job) = &self.active.job else { return };
+        let prefix = format!("{POINT_PREFIX}{}-", job.name);
+        for snapshot in self.active.list(&format!("snap ls {name}")) {
+            if snapshot["hidden"] == false && text(&snapshot["name"]).starts_with(&prefix) {
+                self.active.run(&format!("snap rm {name}@{}", text(&snapshot["name"])));
+            }
         }
     }
 
