@@ -30,7 +30,8 @@ use wire::ObjectId;
 pub(crate) const NO_CHECKPOINTS: &str =
     "an object page cannot be read, and without it there are no more checkpoints";
 /// Why a slice has failed with `Fault::NoSpace`.
-pub(crate) const NO_SPACE: &str = "the file system or thin device that holds the disk is full";
+pub(crate) const NO_SPACE: &str =
+    "no space left on the device: the file system or thin device that holds the disk is full";
 
 /// A disk is worn when reads of this many objects of one slice have failed lately. Each is repaired from another copy, but a
 /// drive with so many at a time is losing more than it shows.
