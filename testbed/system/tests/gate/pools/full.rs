@@ -90,7 +90,7 @@ fn a_full_cluster_refuses_new_data_goes_on_with_the_old_and_recovers_when_an_ima
 }
 
 #[test]
-fn recovery_onto_a_nearly_full_node_stops_is_reported_and_goes_on_when_there_is_space() {
+fn recovery_onto_a_full_node_stops_is_reported_and_goes_on_when_there_is_space() {
     use_short_leases();
     let mut cluster = small(256, 48, ["10%", "12%", "95%"]);
     let client = cluster.client();
@@ -101,11 +101,13 @@ fn recovery_onto_a_nearly_full_node_stops_is_reported_and_goes_on_when_there_is_
     (0..48).for_each(|nth| write_mib(&b, nth).unwrap());
     // The node has a place for these: they come back to it, full or not.
     (0..8).for_each(|nth| a.write_at(nth * MIB, &pattern(nth + 500, MIB as usize)).unwrap());
+    // A node that was only away catches up beyond `backfillfull`.
+    cluster.ok(&["set", "full", "12%"]);
     cluster.fleet.spawn(2).unwrap();
     cluster.fleet.wait_ready(2).unwrap();
     wait_until("status to say that recovery waits for space", || {
         let said = problems(&cluster);
-        said.contains("waits for space on slices that are too full") && said.contains("reached 12%, too full")
+        said.contains("waits for space on slices that are too full") && said.contains("reached 12%, full")
     });
     let states = json(&cluster.ok(&["status", "--json"]))["pgs"]["by_state"].to_string();
     assert!(states.contains("active+recovering+toofull"), "{states}");
