@@ -150,10 +150,11 @@ impl Year {
     /// whose serial they carry.
     fn remove_former_points(&self, name: &str) {
         let Some(job) = &self.active.job else { return };
-        let prefix = format!("{POINT_PREFIX}{}-", job.name);
+        let prefixes = [format!("{POINT_PREFIX}{}-", job.name), "demoted-".to_owned()];
         for snapshot in self.active.list(&format!("snap ls {name}")) {
-            if snapshot["hidden"] == false && text(&snapshot["name"]).starts_with(&prefix) {
-                self.active.run(&format!("snap rm {name}@{}", text(&snapshot["name"])));
+            let point = text(&snapshot["name"]);
+            if snapshot["hidden"] == false && prefixes.iter().any(|prefix| point.starts_with(prefix)) {
+                self.active.run(&format!("snap rm {name}@{point}"));
             }
         }
     }
