@@ -12,8 +12,8 @@ use placement::files::Kind;
 use placement::layers::Snapshot;
 
 /// Times are shown and typed in whole seconds.
-pub(crate) fn is_at_or_before(point: &Snapshot, at_ms: u64) -> bool {
-    point.created_ms / 1000 <= at_ms / 1000
+pub(crate) fn is_at_or_before(event_ms: u64, at_ms: u64) -> bool {
+    event_ms / 1000 <= at_ms / 1000
 }
 
 /// The point of each member, whose points come the oldest first. Without `at_ms` that is its last one.
@@ -22,7 +22,7 @@ pub(crate) fn is_at_or_before(point: &Snapshot, at_ms: u64) -> bool {
 fn choose<'a>(members: &[Vec<&'a Snapshot>], at_ms: Option<u64>) -> Vec<Option<&'a Snapshot>> {
     let Some(at_ms) = at_ms else { return members.iter().map(|points| points.last().copied()).collect() };
 
-    let is_early = |point: &&Snapshot| is_at_or_before(point, at_ms);
+    let is_early = |point: &&Snapshot| is_at_or_before(point.created_ms, at_ms);
     let early: Vec<Vec<&Snapshot>> =
         members.iter().map(|points| points.iter().copied().filter(is_early).collect()).collect();
     let is_shared = |ms: &u64| {

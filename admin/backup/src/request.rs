@@ -11,7 +11,7 @@ use collections::{SortedMap, SortedSet};
 use meta::backup::fits;
 use meta::txn::backup::jobs;
 use meta::txn::{AdminError, last_word, some_of};
-use placement::layers::TRASH;
+use placement::layers::{Snapshot, TRASH};
 use wire::ImageId;
 
 /// What a person asks for. Without images and groups, that is all that existed at the time.
@@ -200,8 +200,9 @@ impl CopyRequest<'_> {
         let mut times = SortedMap::new();
         for image in images {
             let mut points = snapshots.of(image).iter().filter(|snapshot| snapshot.is_point());
-            if let Some(point) = points.rfind(|point| self.at_ms.is_none_or(|ms| is_at_or_before(point, ms)))
-            {
+            let is_early =
+                |point: &&Snapshot| self.at_ms.is_none_or(|ms| is_at_or_before(point.created_ms, ms));
+            if let Some(point) = points.rfind(is_early) {
                 times.insert(image, point.created_ms);
             }
         }

@@ -1,5 +1,6 @@
 //! The images of one cluster, each with its identity and its role. Snapshots are too many to list, and are read for a few images at a time.
 
+use crate::points::is_at_or_before;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::data::stream::replicate::source_identity;
@@ -57,7 +58,7 @@ impl Entry {
     /// Whether its job has moved it to the trash after this time. As for points, that counts in whole seconds, so the time of a run's
     /// points does not select what the same run has retired.
     pub fn was_retired_after(&self, at_ms: u64) -> bool {
-        self.is_retired() && self.replica.retired_ms.is_some_and(|ms| ms / 1000 > at_ms / 1000)
+        self.is_retired() && self.replica.retired_ms.is_some_and(|ms| !is_at_or_before(ms, at_ms))
     }
 
     pub fn is_drill(&self) -> bool {

@@ -52,10 +52,9 @@ pub fn flip_back(cluster: &TestCluster, contents: &[u8]) {
 /// Spoils the only copy of the block that these bytes begin with.
 pub fn spoil(cluster: &TestCluster, contents: &[u8]) {
     let mut disks = cluster.fleet.nodes[0].disks();
-    flip(
-        disks.find(|disk| !find_places(disk, contents).is_empty()).expect("a disk with the block"),
-        contents,
-    );
+    let holder = disks.find(|disk| !find_places(disk, contents).is_empty());
+
+    flip(holder.expect("a disk with the block"), contents);
 }
 
 /// Waits until `status` lists just these kinds of problems of these images; returns the problems.

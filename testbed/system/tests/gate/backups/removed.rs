@@ -235,5 +235,13 @@ fn a_disk_that_took_the_name_of_a_removed_one_keeps_its_earlier_points() {
     // The time of a point does not bring back what its own run has found removed.
     let point_ms = copy_of(second, "old")["points"][1]["created_ms"].as_u64().unwrap();
     let at = meta::date::date(point_ms).replace(" UTC", "Z").replace(' ', "T");
-    second.refuses(&restore(&sites, &format!("--at {at}")), "invalid", "the source has removed these");
+    let line = restore(&sites, &format!("--at {at}"));
+    second.refuses(&line, "invalid", "the source has removed these");
+
+    // The order of the names follows the images' numbers, which vary.
+    let said = second.fails(&line.split(' ').collect::<Vec<_>>());
+    assert!(
+        ["name them: old, gone", "name them: gone, old"].iter().any(|names| said.contains(names)),
+        "{said}"
+    );
 }
