@@ -46,7 +46,7 @@ create_tenants() {
     admin fs export bob.home --to 10.0.0.0/16 --no-root-squash --read-only
 
     admin key create revoked --pool ssd --output revoked.key
-    admin key rm revoked --yes
+    admin key rm revoked --keep-access --yes
     echo "AWS_ACCESS_KEY_ID= AWS_SECRET_ACCESS_KEY=" >anonymous.env
     { cat anna.env && echo "AWS_SECRET_ACCESS_KEY=wrong"; } >forged.env
 }
