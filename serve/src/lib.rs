@@ -24,7 +24,6 @@ mod s3_ports;
 mod s3_routes;
 mod s3_server;
 mod s3_worker;
-mod space;
 mod supervisor;
 
 pub use s3_server::{BUFFER_BYTES as S3_BUFFER_BYTES, DEFAULT_WORKERS_MAX as S3_DEFAULT_WORKERS_MAX};

@@ -6,7 +6,7 @@ use crate::s3_meter::Meter;
 use crate::s3_ports::{NewListener, PortRules, Ports};
 use crate::s3_routes::{PortTarget, RouteTable, Shutdown, StoreContext};
 use crate::s3_worker::{PortContext, S3Worker, WorkerCommand, WorkerHandle, total_connections};
-use crate::{Settings, access_log, client_error, space};
+use crate::{Settings, access_log, client_error};
 use admin::Error;
 use admin::files::strip_volume_prefix;
 use collections::SortedMap;
@@ -14,13 +14,14 @@ use meta::problems::why_leaderless;
 use meta::s3_endpoint::{Claimant, DomainOwners, EndpointSettings};
 use meta::services::{LISTED_MASTER_KEYS_MAX, S3Ports};
 use meta::view::View;
-use placement::ImageState;
 use placement::files::{Kind, PolicyDialect, S3Service};
+use placement::{Image, ImageState};
 use rustix::process::{Resource, getrlimit};
 use s3_crypto::MasterKeyFile;
 use s3_gateway::StoreProtocol;
-use s3_http::{EndpointConfig, StoreCondition, TrustedProxies};
+use s3_http::{EndpointConfig, SpaceLimit, StoreCondition, TrustedProxies};
 use s3_protocol::KeyId;
+use serve_election::is_pool_full;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -225,10 +226,7 @@ impl S3Server {
 
             let is_stopped = view.layers().options.get(store).is_some_and(|options| options.fs.stopped);
             context.config.condition.set(StoreCondition {
-                space_limit: view
-                    .image_records()
-                    .get(store)
-                    .and_then(|image| space::limit_met(view, image, &view.full())),
+                space_limit: view.image_records().get(store).and_then(|image| space_limit_met(view, image)),
                 missing_master_key: context.needed_master_key.missing_in(&keys).filter(is_elsewhere),
                 is_down: is_stopped || why_leaderless(view, *store).is_some(),
             });
@@ -398,5 +396,17 @@ impl S3Server {
         }
         self.threads.extend(self.access_log_thread);
         self.threads
+    }
+}
+
+/// The limit that keeps a store from taking more data, if there is one.
+fn space_limit_met(view: &View, image: &Image) -> Option<SpaceLimit> {
+    let full = view.full();
+    if is_pool_full(view, image.pool, &full) {
+        Some(SpaceLimit::Pool)
+    } else if image.names_pool.is_some_and(|pool| is_pool_full(view, pool, &full)) {
+        Some(SpaceLimit::NamesPool)
+    } else {
+        view.files.is_over_quota(image.id).then_some(SpaceLimit::Quota)
     }
 }

@@ -10,7 +10,7 @@ use crate::readings::ClusterReadings;
 use crate::rechecks::Rechecks;
 use crate::s3_meter::Meter;
 use crate::s3_ports::PortRules;
-use crate::{Settings, client_error, locked, master_key, space};
+use crate::{Settings, client_error, locked, master_key};
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
@@ -19,12 +19,12 @@ use client::{AdminDone, AdminError, AdminTicket};
 use collections::{SortedMap, SortedSet};
 use meta::view::{View, ViewChange};
 use placement::files::{self as records, FsOptions, Kind, Network, S3Service, Service};
-use placement::{Image, ImageState, SliceStat, access, key, layers};
+use placement::{Image, ImageState, access, key, layers};
 use reactor::backend::available_memory;
 use reactor::{ConnId, Env, Event, Mono, OUTAGE_LOG, Planted};
 use serve_election::{
-    Activity, Bounds, Election, Formats, Host, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume,
-    Volumes,
+    Activity, Bounds, Election, Formats, FullSlices, Host, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket,
+    Volume, Volumes,
 };
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
@@ -38,7 +38,7 @@ use volume_client::{ClientConfig, EventLoop};
 use wire::access::Keyring;
 use wire::control::{Change, MetaReply, MetaRequest};
 use wire::subscription::key_and_item;
-use wire::{ImageId, PoolId, SliceId, Status};
+use wire::{ImageId, Status};
 
 /// How long the start waits for the cluster. A boot must go on without one.
 const REGISTRATION_MS: u64 = 3_000;
@@ -107,7 +107,7 @@ struct Supervisor {
     own_keyring: Option<Keyring>,
     are_keys_stale: bool,
     readings: ClusterReadings,
-    full_slices: space::FullSlices,
+    full_slices: FullSlices,
     parts: Parts,
     leaders: SortedMap<ImageId, LeaderThread>,
     rechecks: Rechecks,
@@ -156,7 +156,7 @@ pub(crate) fn run(
         own_keyring: None,
         are_keys_stale: true,
         readings: ClusterReadings::new(),
-        full_slices: space::FullSlices::default(),
+        full_slices: FullSlices::default(),
         parts,
         leaders: SortedMap::new(),
         rechecks: Rechecks::new(contact),
@@ -546,30 +546,7 @@ impl Supervisor {
 
     fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
         let quota_left = self.readings.quota_left.get(&image.id).copied();
-        let is_pool_full = space::limit_met(&self.view, image, &self.full_slices.refusing).is_some();
-        let pool_free_bytes = self.pool_free_bytes(image.pool);
-        let reserve = is_pool_full.then(|| space::reserve_free_bytes(&self.view, image, self.slice_stats()));
-        let reserve_free_bytes = reserve.flatten();
-        Limits {
-            bytes: options.quota_bytes,
-            files: options.quota_files,
-            pool_free_bytes: pool_free_bytes.into_iter().chain(quota_left).min(),
-            names_free_bytes: image.names_pool.map_or(pool_free_bytes, |pool| self.pool_free_bytes(pool)),
-            is_pool_full,
-            is_reserve_low: reserve_free_bytes == Some(0),
-            reserve_free_bytes,
-        }
-    }
-
-    /// A slice whose name cannot be parsed counts as one that has not reported.
-    fn slice_stats(&self) -> impl Iterator<Item = (SliceId, &SliceStat)> {
-        let reported = self.readings.reports.0.values().flat_map(|report| &report.slices);
-        reported.filter_map(|(name, stats)| Some((name.parse().ok()?, stats)))
-    }
-
-    fn pool_free_bytes(&self, pool: PoolId) -> Option<u64> {
-        let pool = self.view.pools().get(&pool)?;
-        meta::space::available(&self.view, pool, self.slice_stats())
+        self.full_slices.limits(&self.view, &self.readings.reports, image, options, quota_left)
     }
 
     /// What the leader of a volume has to know. It allows no migration until `update_leaders` has set the format.

@@ -3,7 +3,7 @@
 //! Each service publishes a [`Record`] under a lease, and follows those of the others (`peers`). From them it decides which volumes
 //! it tries to lead (`leaders`), how far those may be migrated (`formats`), and whether it holds the service address (`address`).
 //! Volumes are led on demand, and some idle leaders are kept (`cache`). Leaders and the address leave a host whose links are faulty
-//! (`standing`). The metadata settles every race. All else that it needs of the world is in [`Host`].
+//! (`standing`), and leaders are told of their room (`limits`). The metadata settles every race. All else that it needs of the world is in [`Host`].
 
 #![forbid(unsafe_code)]
 
@@ -12,6 +12,7 @@ mod bounds;
 mod cache;
 mod formats;
 mod leaders;
+mod limits;
 mod peers;
 mod planted;
 mod standing;
@@ -21,6 +22,7 @@ mod visits;
 pub use address::ADDRESS_LIFETIME_S;
 pub use bounds::Bounds;
 pub use leaders::RETRY_MS;
+pub use limits::{FullSlices, is_pool_full};
 pub use meta::services::{CoverageGaps, Formats, PartFailure, Record, ServiceDetails};
 pub use planted::Bug;
 pub use tickles::{Connection, TickleHost, Tickles};

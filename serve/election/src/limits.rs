@@ -1,10 +1,12 @@
-//! Which limit on space a volume has met, by the service's copy of the metadata.
+//! What a volume's leader is told of its quotas and of the room in its pools.
 
 use collections::{SortedMap, SortedSet};
+use meta::txn::forecast::NodeReports;
 use meta::view::View;
-use placement::{EVICTION_GRACE_MS, Image, SliceStat};
+use placement::files::FsOptions;
+use placement::{EVICTION_GRACE_MS, Image};
 use reactor::Mono;
-use s3_http::SpaceLimit;
+use volume::Limits;
 use wire::{PoolId, SliceId};
 
 const ALL_PERCENT: u64 = 100;
@@ -12,14 +14,14 @@ const ALL_PERCENT: u64 = 100;
 /// Since when each slice is full. While the cluster lacks hardware the director may evict copies from it, and the nodes have writes wait
 /// for that. A leader that refused them itself would give errors that disks do not get.
 #[derive(Default)]
-pub(crate) struct FullSlices {
+pub struct FullSlices {
     since: SortedMap<SliceId, Mono>,
     /// Those that no eviction is expected for.
-    pub refusing: SortedSet<SliceId>,
+    refusing: SortedSet<SliceId>,
 }
 
 impl FullSlices {
-    pub(crate) fn follow(&mut self, full: SortedSet<SliceId>, may_evict: bool, now: Mono) {
+    pub fn follow(&mut self, full: SortedSet<SliceId>, may_evict: bool, now: Mono) {
         self.since.retain(|slice, _| full.contains(slice));
         self.refusing = full;
         self.refusing.retain(|slice| {
@@ -27,36 +29,50 @@ impl FullSlices {
             !may_evict || now >= since.plus_ms(EVICTION_GRACE_MS)
         });
     }
-}
 
-/// The limit that keeps a volume from taking more data, if there is one.
-pub(crate) fn limit_met(view: &View, image: &Image, full: &SortedSet<SliceId>) -> Option<SpaceLimit> {
-    if is_pool_full(view, image.pool, full) {
-        Some(SpaceLimit::Pool)
-    } else if image.pools().iter().any(|pool| is_pool_full(view, pool, full)) {
-        Some(SpaceLimit::NamesPool)
-    } else {
-        view.files.is_over_quota(image.id).then_some(SpaceLimit::Quota)
+    /// `quota_left_bytes` is what the quotas of keys and pools still allow the volume.
+    pub fn limits(
+        &self,
+        view: &View,
+        reports: &NodeReports,
+        image: &Image,
+        options: &FsOptions,
+        quota_left_bytes: Option<u64>,
+    ) -> Limits {
+        let free_bytes = |pool| meta::space::available(view, view.pools().get(&pool)?, reports.slices());
+        let pool_free_bytes = free_bytes(image.pool);
+
+        let lacks_room = image.pools().iter().any(|pool| is_pool_full(view, pool, &self.refusing));
+        let is_pool_full = lacks_room || view.files.is_over_quota(image.id);
+        let reserve_free_bytes = if is_pool_full { reserve_free_bytes(view, reports, image) } else { None };
+
+        Limits {
+            bytes: options.quota_bytes,
+            files: options.quota_files,
+            pool_free_bytes: pool_free_bytes.into_iter().chain(quota_left_bytes).min(),
+            names_free_bytes: image.names_pool.map_or(pool_free_bytes, free_bytes),
+            is_pool_full,
+            is_reserve_low: reserve_free_bytes == Some(0),
+            reserve_free_bytes,
+        }
     }
 }
 
-fn is_pool_full(view: &View, pool: PoolId, full_slices: &SortedSet<SliceId>) -> bool {
+/// Whether a pool writes to one of these slices.
+pub fn is_pool_full(view: &View, pool: PoolId, full_slices: &SortedSet<SliceId>) -> bool {
     let mut acting_slices = view.pgs_of_pool(pool).flat_map(|(_, pg)| pg.record.acting.iter());
     !full_slices.is_empty() && acting_slices.any(|slice| full_slices.contains(slice))
 }
 
 /// What the fullest slice with names of a volume can take until it has used half of its space above `full`.
-pub(crate) fn reserve_free_bytes<'a>(
-    view: &View,
-    image: &Image,
-    slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
-) -> Option<u64> {
+fn reserve_free_bytes(view: &View, reports: &NodeReports, image: &Image) -> Option<u64> {
     let low_percent = u64::from(view.settings().full_percent).midpoint(ALL_PERCENT);
     let names_pool = image.pools().at(0);
 
     let slices_of_pool = view.pgs_of_pool(names_pool).flat_map(|(_, pg)| pg.record.acting.iter().copied());
     let slices_of_pool = SortedSet::from_iter(slices_of_pool);
-    let with_names = slices.filter(|(slice, stat)| slices_of_pool.contains(slice) && stat.size_bytes > 0);
+    let with_names =
+        reports.slices().filter(|(slice, stat)| slices_of_pool.contains(slice) && stat.size_bytes > 0);
     with_names
         .map(|(_, stat)| (stat.size_bytes / ALL_PERCENT * low_percent).saturating_sub(stat.used_bytes))
         .min()
