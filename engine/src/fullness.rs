@@ -17,12 +17,14 @@ use wire::SliceId;
 /// How long a slice counts as full after its last report, in milliseconds. By then the metadata lists it.
 const VALID_MS: u64 = 3_000;
 
-/// What the metadata says of full slices.
+/// What the metadata says of full slices, and of the ways to make room on them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FullSlices {
     pub slices: SortedSet<SliceId>,
     /// The cluster lacks hardware, so the director may make room on them.
     pub may_evict: bool,
+    /// The slices that are not expected back. Their copies are made again, which may need the room that compaction frees.
+    pub written_off: SortedSet<SliceId>,
 }
 
 /// What a core has seen itself.

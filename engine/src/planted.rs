@@ -113,6 +113,8 @@ pub enum Bug {
     UnheldImageIsUnchanged,
     /// A discard makes a new object of whiteouts although a copy lies on a full slice.
     WhiteoutsIgnoreFull,
+    /// A member that returns waits for room like a new copy, and the compaction of a coded pool waits for that member.
+    FreeingAwaitsRecovery,
     /// An object stays when its last block is discarded.
     EmptyObjectsStay,
     /// An epoch serves while a member that it has dropped still answers reads.

@@ -260,7 +260,7 @@ impl Primary {
     fn require_enough_copies(&mut self, cx: &mut PgContext, key: Key) {
         let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
         // Nobody relies on the copies of these, and recovery cannot begin before they end.
-        if op.kind.is_own() || op.is_refused() {
+        if op.kind.is_own() || op.is_refused() || Self::deletes_orphan(cx, op) {
             return;
         }
 

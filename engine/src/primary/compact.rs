@@ -218,7 +218,7 @@ impl Primary {
     /// Whether a coded object would be left without a shard to spare, which it has now.
     fn takes_spare_shard(&self, cx: &PgContext, step: Compaction, object: ObjectId) -> bool {
         let is_enough = |members| self.copies_with(cx, members) > cx.update.pool.scheme().needed();
-        if matches!(step, Compaction::Move { .. }) {
+        if matches!(step, Compaction::Move { .. }) || cx.planted.has(Bug::FreeingAwaitsRecovery) {
             return !is_enough(self.members.promotable());
         }
 
@@ -227,9 +227,13 @@ impl Primary {
             return false;
         }
 
-        // A member that is known to lack the object protects nothing, and one that placement has given up is not expected back.
+        // A member that is known to lack the object protects nothing, and one that has been given up is not expected back. The target
+        // keeps such a one for as long as its successor waits for room.
         let record = &cx.update.record;
-        let is_awaited = |slice: &SliceId| record.target.contains(slice) && !record.acting.contains(slice);
+        let written_off = &cx.shared.cluster_settings.full.written_off;
+        let is_awaited = |slice: &SliceId| {
+            record.target.contains(slice) && !record.acting.contains(slice) && !written_off.contains(slice)
+        };
         record.lapsed.iter().any(is_awaited) || !self.members.uncompared(object).is_empty()
     }
 

@@ -137,7 +137,7 @@ impl Primary {
         !is_catching_up
             && !self.members.any_promotable(lacking)
             && (self.has_enough_copies_without(cx, entry.id, lacking)
-                || self.frees_space_for(op.kind, lacking))
+                || self.frees_space_for(cx, op, lacking))
     }
 
     /// Whether a change of an object has enough copies to be acknowledged without these members.

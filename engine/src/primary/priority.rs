@@ -15,7 +15,7 @@
 
 use super::{PgContext, Primary};
 use crate::member_set::MemberSet;
-use crate::op::OpKind;
+use crate::op::{Op, OpKind};
 use crate::planted::Bug;
 use crate::rounds::Urgency;
 use crate::slab::Key;
@@ -92,9 +92,15 @@ impl Primary {
         exceeds_quota || self.is_full_for(cx, kind, object, mask)
     }
 
-    /// Whether a change shrinks an object for which these members have no room. Waiting for them would keep a full pool full.
-    pub(super) fn frees_space_for(&self, kind: OpKind, lacking: MemberSet) -> bool {
-        kind == OpKind::Zero && self.members.among(lacking).all(|member| member.is_out_of_space)
+    /// Whether a change makes room, and so goes without these members whatever the pool's minimum. They may be waiting for that room.
+    pub(super) fn frees_space_for(&self, cx: &PgContext, op: &Op, lacking: MemberSet) -> bool {
+        let is_out_of_space = || self.members.among(lacking).all(|member| member.is_out_of_space);
+        (op.kind == OpKind::Zero && is_out_of_space()) || Self::deletes_orphan(cx, op)
+    }
+
+    /// Whether a change deletes an object of a removed image. That promises nothing: if the object comes back, it is deleted again.
+    pub(super) fn deletes_orphan(cx: &PgContext, op: &Op) -> bool {
+        op.kind == OpKind::Delete && cx.shared.is_of_removed_image(op.object())
     }
 
     /// Lets an object's changes in flight end without a member that has no room for it, or their blocks could not be read until there

@@ -290,7 +290,9 @@ fn a_full_slice_refuses_only_discards_that_need_a_record() {
     tell_layers(&mut c, 20, &snapshot());
     settle(&mut c, 20);
     c.put(conn, 0, 0, 2);
-    tell_all(&mut c, || ToData::Full(crate::msg::FullSlices { slices: [slice(2)].into(), may_evict: false }));
+    tell_all(&mut c, || {
+        ToData::Full(crate::msg::FullSlices { slices: [slice(2)].into(), ..Default::default() })
+    });
     assert_eq!(
         [0, 1, 2].map(|index| discard(&mut c, conn, index, 0, 32)),
         [Status::Ok, Status::NoSpace, Status::Ok]

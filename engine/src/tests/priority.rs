@@ -22,7 +22,10 @@ fn set(c: &mut Cluster, settings: Settings) {
 
 fn full(c: &mut Cluster, slices: &[SliceId]) {
     for node in 0..3 {
-        c.tell(node, ToData::Full(FullSlices { slices: slices.iter().copied().collect(), may_evict: false }));
+        c.tell(
+            node,
+            ToData::Full(FullSlices { slices: slices.iter().copied().collect(), ..Default::default() }),
+        );
     }
 }
 
@@ -449,7 +452,7 @@ fn a_write_is_asked_to_wait_for_an_eviction_before_it_is_refused() {
     let mut c = Cluster::new(5);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(0, 1);
-    c.tell(0, ToData::Full(FullSlices { slices: [slice(2)].into(), may_evict: true }));
+    c.tell(0, ToData::Full(FullSlices { slices: [slice(2)].into(), may_evict: true, ..Default::default() }));
 
     for expected in [Status::Busy, Status::Busy, Status::NoSpace] {
         let request = c.write(conn, 9, 0, 2);

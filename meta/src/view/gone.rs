@@ -38,6 +38,10 @@ impl RetiredSlices {
         self.retired.contains(&slice)
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = SliceId> {
+        self.retired.iter().copied()
+    }
+
     /// Whether no complete copy of a PG can come back.
     pub fn has_all_of(&self, scheme: Scheme, record: &PgRecord) -> bool {
         !record.in_sync.is_empty() && !scheme.suffice(record, |slice| !self.has(slice))

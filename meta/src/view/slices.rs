@@ -38,6 +38,13 @@ impl View {
         self.live.values().flat_map(|live| &live.full).copied().collect()
     }
 
+    /// The slices that have failed or are retired, and those of nodes that are out.
+    pub fn written_off(&self) -> SortedSet<SliceId> {
+        let failed = self.live.values().flat_map(|live| &live.failed).copied();
+        let out = self.out.iter().filter_map(|node| self.nodes.get(node)).flat_map(|node| node.slices());
+        failed.chain(out).chain(self.gone.iter()).collect()
+    }
+
     /// Whether some node is out, or some slice has failed or is failing.
     pub fn lacks_hardware(&self) -> bool {
         !self.out.is_empty()

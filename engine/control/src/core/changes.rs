@@ -128,7 +128,10 @@ impl ControlCore {
                 self.node.feed.set_losses(self.node.view.files.losses.barred_volumes());
                 self.node.update_full_slices();
             }
-            ViewChange::Disk(disk) => self.node.on_disk_change(disk),
+            ViewChange::Disk(disk) => {
+                self.node.feed.set_full(&self.node.view);
+                self.node.on_disk_change(disk);
+            }
             ViewChange::Hold(image) => self.node.feed.set_hold(image, self.node.view.hold(image)),
             ViewChange::Generation { image, generation } => self.node.feed.set_generation(image, generation),
             ViewChange::Access => self.parts.secrets.invalidate(),

@@ -130,7 +130,11 @@ impl Feed {
 
     /// The slices on which clients are to put nothing more.
     pub fn set_full(&mut self, view: &View) {
-        let full = FullSlices { slices: view.full(), may_evict: view.lacks_hardware() };
+        let full = FullSlices {
+            slices: view.full(),
+            may_evict: view.lacks_hardware(),
+            written_off: view.written_off(),
+        };
         if full != self.full {
             self.replace(|| ToData::Full(full.clone()));
             self.full = full;

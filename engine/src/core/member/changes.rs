@@ -138,7 +138,8 @@ impl DataCore {
 
         // A member that returns gets what clients have written meanwhile, so it may use the room that is kept for them.
         let update = self.pgs.get(pg).and_then(|pg| pg.update.as_ref());
-        let is_catching_up = update.is_some_and(|update| update.record.lapsed.contains(&header.slice));
+        let is_catching_up = update.is_some_and(|update| update.record.lapsed.contains(&header.slice))
+            && !self.shared.config.planted.has(Bug::FreeingAwaitsRecovery);
         let settings = &self.shared.cluster_settings.settings;
         let percent = if is_catching_up { settings.full_percent } else { settings.backfillfull_percent };
 

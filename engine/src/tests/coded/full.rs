@@ -1,7 +1,7 @@
 //! Recovery waits for room, so what makes room must not wait for recovery.
 
 use super::*;
-use crate::msg::{LayerChange, Record};
+use crate::msg::{FullSlices, LayerChange, Record, ToData};
 use crate::tests::layers::{register, settle, snapshot, tell_layers};
 use placement::{PgRecord, Settings};
 
@@ -71,17 +71,18 @@ fn a_member_that_returns_catches_up_above_backfillfull_and_not_above_full() {
 
 #[test]
 fn freeing_spares_an_absent_shard_until_it_is_given_up_or_the_pool_is_full() {
-    for is_full in [false, true] {
+    let ends: [fn(&mut Cluster); 3] = [
+        |c| decide_lapsed(c, &[0, 1], &[0, 1]),
+        |c| c.tell(0, ToData::Full(FullSlices { written_off: [slice(2)].into(), ..FullSlices::default() })),
+        |c| c.set_all(Settings { full_percent: 0, ..Settings::default() }),
+    ];
+    for end_waiting in ends {
         let (mut c, _) = behind_on_a_snapshot();
         decide_lapsed(&mut c, &[0, 1, 2], &[0, 1]);
         remove_snapshot(&mut c);
         assert!(has_garbage_after_a_pass(&mut c, 0));
 
-        if is_full {
-            c.set_all(Settings { full_percent: 0, ..Settings::default() });
-        } else {
-            decide_lapsed(&mut c, &[0, 1], &[0, 1]);
-        }
+        end_waiting(&mut c);
         assert!(!has_garbage_after_a_pass(&mut c, 0));
     }
 }
