@@ -75,6 +75,8 @@ struct Impairment {
     has_lost_slices: bool,
     /// Placement's wishes then have to pass `admit`.
     has_vacancies: bool,
+    /// The most members that the loss can have taken from one PG.
+    lost_members_max: usize,
     /// The nodes that have a slice that is missing.
     nodes: SortedSet<NodeId>,
     /// The PGs that each slice would have if none were missing.
@@ -120,6 +122,7 @@ impl Ledger<'_> {
         Some(Impairment {
             has_lost_slices: ailing.is_empty() || ailing.len() < missing.len(),
             has_vacancies,
+            lost_members_max: missing.len().clamp(1, self.view.members_per_host(pool).max(1).into()),
             nodes: missing.iter().map(|spot| spot.node).collect(),
             ailing,
             shares: shares.into_iter().collect(),
@@ -264,9 +267,10 @@ impl Ledger<'_> {
             return (is_impaired || is_stuck).then_some(EvictionCost::Progress);
         }
 
-        let is_whole =
-            record.is_whole(pool.copies) && record.target.iter().all(|member| view.serves(*member));
-        if !is_impaired || !is_whole || is_missing(view, self.room, slice) {
+        let members = u8::try_from(record.target.len()).ok()?;
+        let is_steady = record.is_whole(members) && record.target.iter().all(|member| view.serves(*member));
+        let given_up = usize::from(pool.copies.checked_sub(members)?);
+        if !is_steady || given_up >= impairment?.lost_members_max || is_missing(view, self.room, slice) {
             return None;
         }
 

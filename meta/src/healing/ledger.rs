@@ -1,7 +1,7 @@
 //! How full each slice will be once all copies are where they are wanted.
 
-use super::Occupancy;
-use crate::view::View;
+use super::{Occupancy, vacancies};
+use crate::view::{PgEntry, View};
 use collections::{SortedMap, SortedSet};
 use placement::{PgRecord, Pool, Settings, Topology};
 use wire::shard::Position;
@@ -102,6 +102,25 @@ impl<'a> Ledger<'a> {
     /// The same for a slice that is yet to be found.
     pub fn new_copy_bytes(&self, pg: PgId) -> u64 {
         Placed::of(self.view, pg).map_or(0, |pg| shard_bytes(pg.pool, Position(0), self.pg_bytes(pg)))
+    }
+
+    /// By how much a shard can be larger than that. Objects that are partly written do not spread evenly over the positions, and their
+    /// parity is as large as their largest part.
+    pub fn copy_excess_bytes_max(&self, pg: PgId) -> u64 {
+        let Some((placed, size)) = Placed::of(self.view, pg).zip(self.occupancy.pgs.get(&pg)) else {
+            return 0;
+        };
+        let largest_bytes = shard_bytes(placed.pool, Position(0), size.whole_bytes).min(size.bytes);
+        largest_bytes.saturating_sub(self.new_copy_bytes(pg))
+    }
+
+    /// What the copies would take that a pool's vacancies stand for.
+    pub fn vacant_bytes(&self, pool: &Pool) -> u64 {
+        let bytes_of = |(pg, entry): (&PgId, &PgEntry)| {
+            let vacant = vacancies(self.view, self.room, pool, &entry.record) as u64;
+            if vacant == 0 { 0 } else { vacant.saturating_mul(self.new_copy_bytes(*pg)) }
+        };
+        self.view.pgs_of_pool(pool.id).map(bytes_of).fold(0, u64::saturating_add)
     }
 
     fn pg_bytes(&self, pg: Placed<'_>) -> u64 {

@@ -15,8 +15,9 @@
 //! # Invariants
 //!
 //! - A copy without which a PG cannot serve is always wanted, and never given up.
-//! - A complete copy is given up only by a PG that has all the others, and only while the pool lacks hardware or has vacancies. So a
+//! - A complete copy is given up only by a PG whose members are all in sync, and only while the pool lacks hardware or has vacancies. So a
 //!   healthy pool that clients fill is simply full.
+//! - A PG gives up no more members than the loss can have taken from it: one, or as many as it has on a host.
 //! - A PG gives up its redundancy only if some slice is dead. Otherwise the copy moves back to one that is suspect or excluded.
 
 mod admission;

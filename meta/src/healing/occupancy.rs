@@ -19,6 +19,8 @@ pub(super) struct SliceUse {
 pub(super) struct PgSize {
     pub epoch: Epoch,
     pub bytes: u64,
+    /// What its objects would hold if they were whole.
+    pub whole_bytes: u64,
     /// What its acting members lack together.
     pub lacking_bytes: u64,
     /// A member refuses what it lacks.
@@ -29,10 +31,12 @@ impl PgSize {
     /// `None` while the primary may not have counted yet.
     fn of(stat: &PgStat) -> Option<Self> {
         let is = |word| PgWord::parse(&stat.state).any(|said| said == word);
-        let bytes = stat.bytes.unwrap_or(stat.objects.saturating_mul(OBJECT_BYTES as u64));
+        let whole_bytes = stat.objects.saturating_mul(OBJECT_BYTES as u64);
+        let bytes = stat.bytes.unwrap_or(whole_bytes);
         let lacking_bytes = (bytes / stat.objects.max(1)).saturating_mul(stat.missing);
 
-        let size = Self { epoch: stat.epoch, bytes, lacking_bytes, is_too_full: is(PgWord::TooFull) };
+        let size =
+            Self { epoch: stat.epoch, bytes, whole_bytes, lacking_bytes, is_too_full: is(PgWord::TooFull) };
         (is(PgWord::Active) || stat.objects > 0).then_some(size)
     }
 }

@@ -13,15 +13,30 @@ use placement::{NodeStats, Pool, Topology};
 use reactor::Mono;
 use wire::{NodeId, PgId, PoolId, SliceId};
 
-/// A pool is placed again when a slice that was too full has freed this fraction of one of its copies.
+/// A pool is placed again when a slice that was too full has freed this fraction of one of its copies, or the missing ones have shrunk by that.
 const FREED_DIVISOR: u64 = 4;
 
 /// What a pool with vacancies waits for.
 enum Shortage {
     /// The size of its PGs is not known yet.
     Reports,
-    /// One of these slices has to fall below its mark, in bytes.
-    Room(SortedMap<SliceId, u64>),
+    Room(Marks),
+}
+
+/// Another placement is worth its cost when one of these is passed downwards. They are in bytes.
+#[derive(Default)]
+struct Marks {
+    /// For what the slices will hold that were too full.
+    slices: SortedMap<SliceId, u64>,
+    /// For the copies that are missing. Those that were just admitted pass it once more, when their records change.
+    vacant_bytes: u64,
+}
+
+impl Marks {
+    fn is_any_passed(&self, ledger: &Ledger<'_>, pool: &Pool) -> bool {
+        ledger.vacant_bytes(pool) < self.vacant_bytes
+            || self.slices.iter().any(|(slice, mark)| ledger.projected_bytes(*slice) < *mark)
+    }
 }
 
 #[derive(Default)]
@@ -145,8 +160,15 @@ impl LeaderState {
                 "PGs stay degraded: their recovery would take the room that clients need"
             );
         }
-        let marks = admission.blocked.into_iter().map(|slice| (slice, mark_of(&ledger, pool, slice)));
-        self.space.shortages.insert(pool.id, Shortage::Room(marks.collect()));
+        let marks = admission
+            .blocked
+            .into_iter()
+            .map(|slice| (slice, mark_below(ledger.projected_bytes(slice), &ledger, pool)));
+        let marks = Marks {
+            slices: marks.collect(),
+            vacant_bytes: mark_below(ledger.vacant_bytes(pool), &ledger, pool),
+        };
+        self.space.shortages.insert(pool.id, Shortage::Room(marks));
         true
     }
 
@@ -164,7 +186,7 @@ impl LeaderState {
         if !pressed.is_empty() || !self.space.shortages.is_empty() {
             let room = view.room();
             let mut ledger = self.ledger(view, &room, &occupancy, None);
-            self.retarget_pools_with_room(&ledger);
+            self.retarget_pools_with_room(view, &ledger);
 
             for eviction in ledger.evict(&pressed) {
                 self.apply_eviction(view, &ledger, eviction, now);
@@ -173,12 +195,12 @@ impl LeaderState {
         self.space.occupancy = Some(occupancy);
     }
 
-    fn retarget_pools_with_room(&mut self, ledger: &Ledger<'_>) {
+    fn retarget_pools_with_room(&mut self, view: &View, ledger: &Ledger<'_>) {
         for (pool, shortage) in &self.space.shortages {
             let is_over = match shortage {
                 Shortage::Reports => true,
                 Shortage::Room(marks) => {
-                    marks.iter().any(|(slice, mark)| ledger.projected_bytes(*slice) < *mark)
+                    view.pools().get(pool).is_some_and(|pool| marks.is_any_passed(ledger, pool))
                 }
             };
             if is_over {
@@ -199,9 +221,12 @@ impl LeaderState {
 
         // A placement from the present records would undo it.
         self.retarget.remove(&pg.pool);
-        let shortage = self.space.shortages.entry(pg.pool).or_insert(Shortage::Room(SortedMap::new()));
+        let shortage = self.space.shortages.entry(pg.pool).or_insert(Shortage::Room(Marks::default()));
         if let Shortage::Room(marks) = shortage {
-            marks.insert(slice, mark_of(ledger, pool, slice));
+            // Erasing the copy must not pass a mark, or the same copy would be made and given up for ever.
+            let erased_bytes = ledger.projected_bytes(slice).saturating_sub(ledger.copy_excess_bytes_max(pg));
+            marks.slices.insert(slice, mark_below(erased_bytes, ledger, pool));
+            marks.vacant_bytes = 0;
         }
 
         if self.space.relieved.insert(slice, now.plus_ms(EVICTION_PAUSE_MS)).is_none() {
@@ -214,7 +239,6 @@ impl LeaderState {
     }
 }
 
-/// The bytes below which a slice that is too full now is worth another placement.
-fn mark_of(ledger: &Ledger<'_>, pool: &Pool, slice: SliceId) -> u64 {
-    ledger.projected_bytes(slice).saturating_sub(ledger.mean_copy_bytes(pool) / FREED_DIVISOR)
+fn mark_below(bytes: u64, ledger: &Ledger<'_>, pool: &Pool) -> u64 {
+    bytes.saturating_sub(ledger.mean_copy_bytes(pool) / FREED_DIVISOR)
 }
