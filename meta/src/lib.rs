@@ -43,6 +43,7 @@ mod roster;
 pub mod s3_endpoint;
 pub mod s3_traffic;
 pub mod salvage;
+pub mod scatter;
 pub mod selection;
 pub mod sends;
 pub mod services;

@@ -2,6 +2,7 @@
 
 use crate::placing::fits;
 use crate::txn::nodes::{MarkOutBlocker, mark_out_blocker};
+use crate::txn::spread::Domain;
 use crate::txn::votes::{self, Roster};
 use crate::txn::{counted, format_seconds, some_of};
 use crate::view::{PgEntry, View};
@@ -69,8 +70,9 @@ fn recovery_obstacle(view: &View, node: NodeId) -> Option<String> {
         let uses_node = node_pgs.iter().any(|pg| pg.pool == pool.id);
         if uses_node && fits(&remaining, pool).is_err() {
             let copies = pool.scheme().worded("copies");
+            let domain = Domain::of(pool, &remaining.spread(pool.id)).0.word();
             return Some(format!(
-                "pool {} has no other place for its {copies} until a host is added",
+                "pool {} has no other place for its {copies} until a {domain} is added",
                 pool.name
             ));
         }

@@ -1,5 +1,6 @@
 //! Counts a pool's placement groups by condition. The figures of `status`, the problems and the metrics all come from here.
 
+use crate::scatter::PgSizes;
 use crate::txn::forecast::NodeReports;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
@@ -33,6 +34,9 @@ pub struct PgTally {
     pub by_state: SortedMap<String, u32>,
     pub objects: u64,
     pub used_bytes: u64,
+    /// See `PgSizes`.
+    #[serde(skip)]
+    pub squared_bytes: f64,
     /// The copies of objects that are still to be recovered.
     pub missing: u64,
     /// The part of `missing` that no primary counts, because the member is absent.
@@ -72,6 +76,10 @@ impl PgTally {
     /// The inactive placement groups whose grace period is over.
     pub fn stopped(&self) -> u32 {
         self.inactive.len() as u32 - self.changing
+    }
+
+    pub(crate) fn sizes(&self) -> PgSizes {
+        PgSizes { total_bytes: self.used_bytes, squared_bytes: self.squared_bytes }
     }
 
     pub(crate) fn add(
@@ -116,7 +124,9 @@ impl PgTally {
 
         // A change of the primary frees no space.
         if let Some(latest) = report.or_else(|| reports.latest(pg)) {
-            self.used_bytes += latest.bytes.unwrap_or_else(|| latest.objects * reports.object_bytes());
+            let bytes = latest.bytes.unwrap_or_else(|| latest.objects * reports.object_bytes());
+            self.used_bytes += bytes;
+            self.squared_bytes += (bytes as f64).powi(2);
         }
         if let Some(report) = report {
             let settings = view.settings();

@@ -1,14 +1,16 @@
 //! How much of a pool is used, provisioned and still available.
 //!
-//! Writes spread evenly over a pool's PGs, and fail once one slice is full. So what fits is bounded by the slice that fills first,
+//! Writes spread over a pool's PGs (`scatter`), and fail once one slice is full. So what fits is bounded by the slice that fills first,
 //! not by the sum of all.
 
+use crate::scatter::{Caution, PgSizes};
 use crate::txn::forecast::NodeReports;
 use crate::view::View;
 use collections::SortedMap;
 use placement::{Pool, SliceStat};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use wire::shard::Position;
 use wire::{OBJECT_BLOCKS, PoolId, SliceId};
 
 /// The space of a pool, in bytes of images: copies and parity are not counted.
@@ -46,7 +48,7 @@ impl PoolSpace {
         for pool in view.pools().values() {
             let stats = view.pgs_of_pool(pool.id).filter_map(|(pg, _)| reports.latest(*pg));
             let used_bytes = stats.map(|stat| stat.bytes.unwrap_or(stat.objects * object_bytes)).sum();
-            let available_bytes = available(view, pool, reports.slices()).unwrap_or(0);
+            let available_bytes = likely_available(view, pool, reports.slices()).unwrap_or(0);
             let provisioned_bytes = provisioned.get(&pool.id).copied().unwrap_or(0);
             let space = Self::new(used_bytes, available_bytes, provisioned_bytes, view.pool_quota(pool.id));
             spaces.insert(pool.id, space);
@@ -55,7 +57,19 @@ impl PoolSpace {
     }
 }
 
-/// What a pool can take until the first of these slices is full; `None` if it lies on none of them.
+/// What a pool will probably take until the first of these slices is full; `None` if it lies on none of them.
+pub fn likely_available<'a>(
+    view: &View,
+    pool: &Pool,
+    slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
+) -> Option<u64> {
+    let rooms = rooms_below(view.settings().full_percent, view, pool, slices);
+    rooms
+        .map(|room| PgSizes::default().discount(pool, room.even_bytes as f64, room.share, Caution::Likely))
+        .min()
+}
+
+/// The same if the writes spread evenly. More does not fit, so refusals go by this.
 pub fn available<'a>(
     view: &View,
     pool: &Pool,
@@ -71,17 +85,36 @@ pub fn available_below<'a>(
     pool: &Pool,
     slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
 ) -> Option<u64> {
+    rooms_below(percent, view, pool, slices).map(|room| room.even_bytes).min()
+}
+
+/// What one slice leaves a pool.
+struct SliceRoom {
+    /// What the pool can take, in equal parts for all PGs, until the slice reaches a threshold.
+    even_bytes: u64,
+    /// The part of the pool's PGs that the slice has.
+    share: f64,
+}
+
+fn rooms_below<'a>(
+    percent: u8,
+    view: &View,
+    pool: &Pool,
+    slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
+) -> impl Iterator<Item = SliceRoom> {
     // A full slice goes on refusing data until it is a percent below the threshold.
     let refusing = view.full();
-    let until_full = |(slice, stat): (SliceId, &SliceStat)| {
+    let blocks_of_all_pgs = pool.scheme().blocks(Some(Position(0))) * u64::from(pool.pg_count);
+
+    slices.filter(|(_, stat)| stat.is_open()).filter_map(move |(slice, stat)| {
         let limit = if refusing.contains(&slice) { 0 } else { stat.size_bytes / 100 * u64::from(percent) };
         let free_bytes = limit.saturating_sub(stat.used_bytes);
-        let bytes_per_pg =
-            free_bytes.saturating_mul(OBJECT_BLOCKS as u64).checked_div(blocks_on(view, pool, slice))?;
-        Some(bytes_per_pg.saturating_mul(pool.pg_count.into()))
-    };
+        let blocks = blocks_on(view, pool, slice);
+        let bytes_per_pg = free_bytes.saturating_mul(OBJECT_BLOCKS as u64).checked_div(blocks)?;
 
-    slices.filter(|(_, stat)| stat.is_open()).filter_map(until_full).min()
+        let even_bytes = bytes_per_pg.saturating_mul(pool.pg_count.into());
+        Some(SliceRoom { even_bytes, share: blocks as f64 / blocks_of_all_pgs as f64 })
+    })
 }
 
 /// The blocks that a slice gets when one whole object is written to each PG of a pool.

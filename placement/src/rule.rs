@@ -152,6 +152,10 @@ impl Rule {
             return PlacementError::NoClass { class, advice };
         }
         let have = usable.domains(self.failure_domain);
+        // The stored failure domain of such a pool is not the one that its user has named.
+        if have < needed && self.spread.most(self.failure_domain).is_some() {
+            return self.too_few_places(&of_class, room, kind);
+        }
         if have < needed {
             let hint = match self.failure_domain {
                 FailureDomain::Host if usable.domains(FailureDomain::Disk) >= needed => {

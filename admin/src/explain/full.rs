@@ -122,7 +122,7 @@ impl Explainer<'_> {
 
         let nearfull_percent = u64::from(view.settings().nearfull_percent);
         let nearfull_slices: Vec<&SliceFullness> =
-            slices.iter().filter(|slice| slice.percent >= nearfull_percent).collect();
+            slices.iter().filter(|slice| slice.stat.is_open() && slice.percent >= nearfull_percent).collect();
         let nearfull_pools =
             nearfull_slices.iter().flat_map(|slice| view.pgs_of_slice(slice.id)).map(|pg| pg.pool).collect();
 

@@ -224,7 +224,7 @@ impl Explainer<'_> {
         let keeps_suspect = target.iter().any(|slice| pg.is_suspect(*slice));
         if !keeps_suspect && fits(usable, pg.pool).is_err() {
             causes.push("the pool has too few failure domains for its copies");
-            self.advise(too_few_domains_advice(pg.pool));
+            self.advise(too_few_domains_advice(usable, pg.pool));
         }
 
         let waits_for_space = |problem: &&Problem| {

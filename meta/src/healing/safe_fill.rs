@@ -1,10 +1,11 @@
 //! How much a pool may hold for the loss of any one disk or host to be healed.
 //!
 //! `status` asks all the time, so this runs no placement. It gives each slice that would be left its share of PGs, rounded up, and leaves
-//! a margin for PGs of unequal size. So it errs on the safe side, and `Forecast::without` has the exact answer for one loss.
+//! margins for uneven placement and for PGs of unequal size. So it errs on the safe side, and `Forecast::without` has the exact answer for one loss.
 
 use crate::placing::rule_of;
 use crate::reports::NodeReports;
+use crate::scatter::{Caution, PgSizes};
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use placement::layout::Location;
@@ -58,20 +59,20 @@ impl SafeFill {
         Self { losses: distinct_losses(view, room), shares: Vec::new(), levels: SortedMap::new() }
     }
 
-    /// Takes one step. The last returns the result. `used_bytes` says what a pool holds.
+    /// Takes one step. The last returns the result. `sizes_of` says what a pool holds.
     pub fn step(
         &mut self,
         view: &View,
         room: &Topology,
         reports: &NodeReports,
-        used_bytes: &dyn Fn(PoolId) -> u64,
+        sizes_of: &dyn Fn(PoolId) -> PgSizes,
     ) -> Option<SortedMap<PoolId, SafeLevel>> {
         let Some(loss) = self.losses.last() else { return Some(std::mem::take(&mut self.levels)) };
 
         let last_placed = self.shares.last().map(|shares| shares.pool);
         match view.pools().values().find(|pool| Some(pool.id) > last_placed && !pool.removing) {
             Some(pool) => self.shares.push(PoolShares::without(loss, room, pool)),
-            None => self.finish_loss(view, room, reports, used_bytes),
+            None => self.finish_loss(view, room, reports, sizes_of),
         }
         None
     }
@@ -81,11 +82,12 @@ impl SafeFill {
         view: &View,
         room: &Topology,
         reports: &NodeReports,
-        used_bytes: &dyn Fn(PoolId) -> u64,
+        sizes_of: &dyn Fn(PoolId) -> PgSizes,
     ) {
         let Some(loss) = self.losses.pop() else { return };
         let shares = std::mem::take(&mut self.shares);
-        let factor = overhead(view, reports, used_bytes) * (100 + TOLERANCE_PERCENT) as f64 / 100.0;
+        let used_bytes = |pool| sizes_of(pool).total_bytes;
+        let factor = overhead(view, reports, &used_bytes) * (100 + TOLERANCE_PERCENT) as f64 / 100.0;
 
         let usable_bytes = |spot: &Spot| {
             reports.slice(spot.node, spot.slice).map_or(spot.size_bytes, |stat| stat.size_bytes)
@@ -104,9 +106,13 @@ impl SafeFill {
         }
 
         for PoolShares { pool, parts, .. } in shares.iter().filter(|shares| shares.is_healed) {
-            let margins = parts.iter().filter_map(|(slice, part)| Some(free_bytes.get(slice)? / part));
-            // A negative sum becomes 0.
-            let safe_bytes = (used_bytes(*pool) as f64 + margins.fold(f64::INFINITY, f64::min)) as u64;
+            let Some(record) = view.pools().get(pool) else { continue };
+            let sizes = sizes_of(*pool);
+            let level_for = |(slice, part): &(SliceId, f64)| {
+                let even_bytes = sizes.total_bytes as f64 + free_bytes.get(slice)? / part;
+                Some(sizes.discount(record, even_bytes, part / shard_ratio(record), Caution::Safe))
+            };
+            let Some(safe_bytes) = parts.iter().filter_map(level_for).min() else { continue };
 
             let level = self.levels.entry(*pool).or_default();
             let known = match loss.domain {

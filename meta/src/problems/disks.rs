@@ -17,6 +17,8 @@ const IMBALANCE_POINTS: u64 = 20;
 const IMBALANCE_FROM_PERCENT: u64 = 50;
 /// How long `status` reminds of a pending replacement. The reminder ends because none may ever come.
 const REMINDER_MS: u64 = 30 * crate::date::DAY_S * 1000;
+pub(super) const MAKE_ROOM: &str =
+    "add disks or remove data: `drystone explain full` says what takes the space";
 
 pub(super) fn check(&Facts { view, reports, date_ms, .. }: &Facts) -> Vec<Problem> {
     let disks = disk_status::of_cluster(view, reports);
@@ -197,7 +199,8 @@ pub(super) fn full_slices(&Facts { view, reports, .. }: &Facts) -> Vec<Problem> 
 
     // A full slice goes on refusing data until it is a percent below the threshold.
     let refusing = view.full();
-    let mut remaining: Vec<(SliceId, &SliceStat)> = reports.slices().collect();
+    let mut remaining: Vec<(SliceId, &SliceStat)> =
+        reports.slices().filter(|(_, stat)| stat.is_open()).collect();
     let mut problems = Vec::new();
     for (kind, threshold, meaning) in thresholds {
         let mut reached = remaining.extract_if(.., |(slice, stat)| {
@@ -212,8 +215,7 @@ pub(super) fn full_slices(&Facts { view, reports, .. }: &Facts) -> Vec<Problem> 
         let name = slice_name(view, first);
         let percent = u128::from(stat.used_bytes) * 100 / u128::from(stat.size_bytes.max(1));
         let sentence = format!("slice {name} ({percent}%){more} reached {threshold}%, {meaning}");
-        let remedy = "add disks or remove data: `drystone explain full` says what takes the space";
-        problems.push(Problem::new(kind, Subject::cluster(), sentence, remedy));
+        problems.push(Problem::new(kind, Subject::cluster(), sentence, MAKE_ROOM));
     }
     problems
 }

@@ -11,7 +11,7 @@ use crate::drains::Draining;
 use crate::healing::{Ledger, Occupancy, SafeFill, SafeLevel};
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;
-use crate::space::{PoolSpace, available};
+use crate::space::{PoolSpace, likely_available};
 use crate::txn::forecast::NodeReports;
 use crate::txn::votes::Roster;
 use crate::txn::{AdminError, Keys};
@@ -204,8 +204,8 @@ impl Evaluation {
     }
 
     fn estimate_safe_fill(&mut self, facts: &Facts, mut estimate: SafeFill) {
-        let used_bytes = |pool| self.found.pgs.get(&pool).map_or(0, |tally| tally.used_bytes);
-        match estimate.step(facts.view, &self.room, facts.reports, &used_bytes) {
+        let sizes_of = |pool| self.found.pgs.get(&pool).map(PgTally::sizes).unwrap_or_default();
+        match estimate.step(facts.view, &self.room, facts.reports, &sizes_of) {
             Some(levels) => self.found.safe_levels = levels,
             None => self.steps.push_front(Step::SafeFill(estimate)),
         }
@@ -238,7 +238,7 @@ impl Evaluation {
     }
 
     fn check_space(&mut self, facts: &Facts, pool: &Pool) {
-        let Some(free_bytes) = available(facts.view, pool, facts.reports.slices()) else { return };
+        let Some(free_bytes) = likely_available(facts.view, pool, facts.reports.slices()) else { return };
         let tally = self.found.pgs.entry(pool.id).or_default();
         let provisioned_bytes = self.found.provisioned.get(&pool.id).copied().unwrap_or(0);
         let space =

@@ -4,32 +4,31 @@ use super::{Problem, ProblemKind, Subject};
 use crate::healing::{Ledger, SafeLevel, vacancies};
 use crate::placing::fits;
 use crate::space::PoolSpace;
+use crate::txn::spread::Domain;
 use crate::txn::{counted, format_bytes};
 use crate::view::View;
 use collections::SortedSet;
-use placement::{FailureDomain, PgRecord, Pool, Topology};
+use placement::{PgRecord, Pool, Spot, Topology};
 use wire::PgId;
 
-/// A vacancy waits for space if a slice has no room for this many average copies. Otherwise the director is about to fill it.
+/// A vacancy waits for space if a slice has no room for this many of the largest missing copy, or of an average one. Otherwise the director is about to fill it.
 const TIGHT_COPIES: u64 = 2;
 
 /// The PGs of a pool whose missing copies are not made for lack of room.
 pub(super) struct Withheld<'a> {
     pool: &'a Pool,
     records: Vec<&'a PgRecord>,
-    /// The PG of each copy that is missing.
-    missing: Vec<PgId>,
+    pgs: Vec<PgId>,
 }
 
 impl<'a> Withheld<'a> {
     /// The PGs that may be withheld. `None` if there are none, or the pool has no other place for its copies.
     pub(super) fn candidates(view: &'a View, room: &Topology, pool: &'a Pool) -> Option<Self> {
-        let mut withheld = Self { pool, records: Vec::new(), missing: Vec::new() };
+        let mut withheld = Self { pool, records: Vec::new(), pgs: Vec::new() };
         for (pg, entry) in view.pgs_of_pool(pool.id) {
-            let vacant = vacancies(view, room, pool, &entry.record);
-            if vacant > 0 {
+            if vacancies(view, room, pool, &entry.record) > 0 {
                 withheld.records.push(&entry.record);
-                withheld.missing.extend(std::iter::repeat_n(pg, vacant));
+                withheld.pgs.push(*pg);
             }
         }
         (!withheld.records.is_empty() && fits(room, pool).is_ok()).then_some(withheld)
@@ -42,7 +41,8 @@ impl<'a> Withheld<'a> {
     /// `None` if the slices have room.
     pub(super) fn problem(&self, view: &View, room: &Topology, ledger: &Ledger<'_>) -> Option<Problem> {
         let percent = view.settings().nearfull_percent;
-        let copy_bytes = ledger.mean_copy_bytes(self.pool);
+        let missing_copies = self.pgs.iter().map(|pg| ledger.new_copy_bytes(*pg));
+        let copy_bytes = missing_copies.fold(ledger.mean_copy_bytes(self.pool), u64::max);
         let usable = room.for_pool(&room.spread(self.pool.id));
         usable
             .spots()
@@ -54,34 +54,34 @@ impl<'a> Withheld<'a> {
             self.pool.name,
             counted(self.records.len(), "PG", "PGs")
         );
-        // The largest PGs are the likeliest to have found no room, so their mean size would not do.
-        let missing_bytes =
-            self.missing.iter().map(|pg| ledger.new_copy_bytes(*pg)).fold(0, u64::saturating_add);
-        let disk_bytes = missing_bytes.saturating_mul(100) / u64::from(percent.max(1));
+        let disk_bytes = ledger.vacant_bytes(self.pool).saturating_mul(100) / u64::from(percent.max(1));
         let remedy = format!(
             "{}add at least {} of disks{}, or remove data",
             if view.lacks_hardware() { "replace what has failed, " } else { "" },
             format_bytes(disk_bytes),
-            self.only_host(view, &usable).map_or_else(String::new, |host| format!(" to host {host}"))
+            self.only_domain(view, &usable).map_or_else(String::new, |domain| format!(" to {domain}"))
         );
         Some(Problem::new(ProblemKind::RecoveryTooFull, Subject::pool(self.pool), sentence, remedy))
     }
 
-    /// The host on which alone the missing copies can be made, because all others have one of each PG.
-    fn only_host<'v>(&self, view: &'v View, usable: &Topology) -> Option<&'v str> {
-        if self.pool.failure_domain != FailureDomain::Host {
-            return None;
-        }
+    /// The host, rack, room or site in which alone the missing copies can be made, because all others have their share of each PG.
+    fn only_domain(&self, view: &View, usable: &Topology) -> Option<String> {
+        let (domain, per_domain) = Domain::of(self.pool, &usable.spread(self.pool.id));
+        let name_of = |spot: &Spot| match domain {
+            Domain::Disk => None,
+            Domain::Host => view.nodes().get(&spot.node).map(|node| node.host.as_str()),
+            Domain::Above(level) => usable.label(spot, level),
+        };
 
-        let host_of = |node| view.nodes().get(&node).map(|node| node.host.as_str());
-        let mut hosts: SortedSet<&str> =
-            usable.spots().iter().filter_map(|spot| host_of(spot.node)).collect();
-        hosts.retain(|host| {
-            let is_there =
-                |slice: &_| usable.spot(*slice).is_some_and(|spot| host_of(spot.node) == Some(*host));
-            self.records.iter().any(|record| !record.target.iter().any(is_there))
+        let mut names: SortedSet<&str> = usable.spots().iter().filter_map(name_of).collect();
+        names.retain(|name| {
+            let is_there = |slice: &&_| usable.spot(**slice).is_some_and(|spot| name_of(spot) == Some(*name));
+            self.records
+                .iter()
+                .any(|record| record.target.iter().filter(is_there).count() < per_domain.into())
         });
-        if hosts.len() == 1 { hosts.pop_first() } else { None }
+        let only = names.first().filter(|_| names.len() == 1)?;
+        Some(format!("{} {only}", domain.word()))
     }
 }
 

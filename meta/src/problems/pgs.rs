@@ -1,5 +1,6 @@
 //! Placement groups that do not serve or are not clean, summed up by pool.
 
+use super::disks::MAKE_ROOM;
 use super::{Problem, ProblemKind, Scope, Subject};
 use crate::pg_tally::PgTally;
 use crate::txn::{counted, quoted};
@@ -17,7 +18,7 @@ pub(super) fn check(view: &View, pool: &Pool, tally: &PgTally) -> Vec<Problem> {
     if tally.too_full > 0 {
         let pgs = counted(tally.too_full, "PG", "PGs");
         let what = format!("recovery of {pgs} waits for space on slices that are too full for it");
-        let waiting = problem(ProblemKind::RecoveryTooFull, pool, &what, "see `drystone explain full`")
+        let waiting = problem(ProblemKind::RecoveryTooFull, pool, &what, MAKE_ROOM)
             .caused_by(ProblemKind::SlicesFull, Scope::Cluster)
             .caused_by(ProblemKind::SlicesBackfillFull, Scope::Cluster);
         problems.push(waiting);

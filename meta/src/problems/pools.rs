@@ -7,10 +7,11 @@ use crate::outlook::shared_host_warning;
 use crate::pg_count::PgShortage;
 use crate::placing::fits;
 use crate::space::PoolSpace;
+use crate::txn::spread::Domain;
 use crate::txn::{counted, format_bytes, last_word, quoted};
 use crate::view::View;
 use collections::SortedSet;
-use placement::{FailureDomain, PgRecord, Pool, Topology};
+use placement::{PgRecord, Pool, Topology};
 use wire::SliceId;
 
 /// A deep scrub is overdue after two intervals and this long, in milliseconds: one that has begun needs time to end.
@@ -23,7 +24,7 @@ const NOTABLE_LOSS_PERCENT: u64 = 5;
 /// `room` is `View::room`.
 pub(super) fn check(&Facts { view, date_ms, .. }: &Facts, room: &Topology, pool: &Pool) -> Vec<Problem> {
     let mut problems = Vec::from_iter(unscrubbed(view, pool, date_ms));
-    problems.extend(unprotected(view, pool));
+    problems.extend(unprotected(view, room, pool));
     problems.extend(unplaceable(view, room, pool));
 
     if let Some((progress, _)) = crate::split::describe(view, pool) {
@@ -51,25 +52,28 @@ fn unplaceable(view: &View, room: &Topology, pool: &Pool) -> Option<Problem> {
 
     let what =
         format!("cannot be placed without the nodes and disks that are drained, out or failed: {reason}");
-    let remedy = shared_host_warning(view).unwrap_or_else(|| too_few_domains_advice(pool));
-    let problem = Problem::of_pool(ProblemKind::PoolUnplaceable, pool, &what, remedy);
+    let remedy = shared_host_warning(view).unwrap_or_else(|| too_few_domains_advice(room, pool));
 
     // Failures are the cause only if the pool would fit without them.
     let repaired = all.only(|spot| room.spot(spot.slice).is_some() || !view.serves(spot.slice));
     if fits(&repaired, pool).is_err() {
-        return Some(problem);
+        return Some(Problem::of_pool(ProblemKind::PoolUnplaceable, pool, &what, remedy));
     }
 
+    let remedy = format!("bring back or replace what has failed, or {remedy}");
+    let problem = Problem::of_pool(ProblemKind::PoolUnplaceable, pool, &what, remedy);
     let usable = repaired.for_pool(&repaired.spread(pool.id));
     let lost = usable.spots().iter().map(|spot| spot.slice).filter(|slice| room.spot(*slice).is_none());
     Some(blame(view, problem, &lost.collect()))
 }
 
-pub fn too_few_domains_advice(pool: &Pool) -> String {
+pub fn too_few_domains_advice(room: &Topology, pool: &Pool) -> String {
+    let (domain, _) = Domain::of(pool, &room.spread(pool.id));
+    let advice = format!("add or undrain a {}", domain.word());
     if pool.code.is_some() {
-        return "add or undrain a node or a disk".to_owned();
+        return advice;
     }
-    format!("add or undrain a node or a disk, or lower `drystone pool set {} --copies`", quoted(&pool.name))
+    format!("{advice}, or lower `drystone pool set {} --copies`", quoted(&pool.name))
 }
 
 pub(super) fn overcommitted(pool: &Pool, space: &PoolSpace) -> Problem {
@@ -154,7 +158,7 @@ fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<Problem> {
 }
 
 /// A pool whose rule dates from a smaller cluster, unless its owner wants it so.
-fn unprotected(view: &View, pool: &Pool) -> Option<Problem> {
+fn unprotected(view: &View, room: &Topology, pool: &Pool) -> Option<Problem> {
     let with_disks = || view.nodes().values().filter(|node| !node.disks.is_empty());
     let hosts = with_disks().map(|node| &node.host).collect::<SortedSet<_>>().len();
     let disks: usize = with_disks().map(|node| node.disks.len()).sum();
@@ -171,23 +175,31 @@ fn unprotected(view: &View, pool: &Pool) -> Option<Problem> {
         return Some(Problem::of_pool(ProblemKind::NoRedundancy, pool, what, advice));
     }
 
-    if hosts < 2 || pool.failure_domain == FailureDomain::Host {
+    let (domain, per_domain) = Domain::of(pool, &room.spread(pool.id));
+    if hosts < 2 || (domain != Domain::Disk && per_domain == 1) {
         return None;
     }
 
-    let exposed =
-        view.pgs_of_pool(pool.id).filter(|(_, entry)| depends_on_one_host(view, pool, &entry.record)).count();
+    // A PG that lacks a member is degraded, which is not the fault of the rule.
+    let records = view.pgs_of_pool(pool.id).map(|(_, entry)| &entry.record);
+    let complete = records.filter(|record| record.target.len() >= pool.copies.into());
+    let exposed = complete.filter(|record| depends_on_one_host(view, pool, record)).count();
     if exposed == 0 {
         return None;
     }
 
-    let what = format!(
-        "has the failure domain disk: {} would lose data with one host",
-        counted(exposed, "PG", "PGs")
-    );
+    let (rule, better_rule) = match domain {
+        Domain::Disk => ("has the failure domain disk".to_owned(), "--failure-domain host"),
+        _ => {
+            let members = pool.scheme().worded("copies");
+            (format!("has up to {per_domain} {members} in one {}", domain.word()), "--per-domain 1")
+        }
+    };
+    let what = format!("{rule}: {} would lose data with one host", counted(exposed, "PG", "PGs"));
     let advice = format!(
-        "unless that is intended, with {} hosts or more: `drystone pool set --failure-domain host {name}`",
-        pool.copies
+        "unless that is intended, with {} {}s or more: `drystone pool set {better_rule} {name}`",
+        pool.copies,
+        domain.max(Domain::Host).word()
     );
     Some(Problem::of_pool(ProblemKind::NoRedundancy, pool, &what, advice))
 }

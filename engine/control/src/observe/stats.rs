@@ -283,7 +283,8 @@ impl Stats {
             let percent = percent.saturating_sub(u8::from(before.contains(slice)));
             Settings::reaches(stat.used_bytes, stat.size_bytes, percent).then_some(*slice)
         };
-        self.slices.iter().filter_map(reached).collect()
+        // The last figures of a slice that has failed never change.
+        self.slices.iter().filter(|(_, stat)| stat.is_open()).filter_map(reached).collect()
     }
 
     /// A new session has an empty lease: everything is to be written again.

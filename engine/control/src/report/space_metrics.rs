@@ -3,7 +3,7 @@
 use crate::observe::mirror::Mirror;
 use crate::observe::stats::Stats;
 use crate::report::metrics::registered;
-use crate::space::available;
+use crate::space::likely_available;
 use crate::view::View;
 use meta::problems::Assessment;
 use meta::usage::Resource;
@@ -77,7 +77,7 @@ impl SpaceMetrics {
 
             let set = |gauge: &GaugeVec, bytes: u64| gauge.with_label_values(&[&pool.name]).set(bytes as f64);
             set(&self.used, own.pool_bytes(pool.id));
-            if let Some(free) = available(view, pool, own.slices()) {
+            if let Some(free) = likely_available(view, pool, own.slices()) {
                 set(&self.available, free.min(quota_left.unwrap_or(u64::MAX)));
             }
             if let Some(assessment) = assessment {
