@@ -69,32 +69,39 @@ fn the_judge_of_the_sweep_notices_a_bad_block_that_stays() {
 
 /// What the sweep of healing says of a case that passes without the bug.
 #[cfg(test)]
-fn complaint_of_healing(name: &str, bug: engine_control::planted::Bug) -> String {
+fn complaint_of_healing(name: &str, bug: Planted) -> String {
     let scenes = sim::healing::Scene::all();
     let mut cases = scenes.into_iter().flat_map(|scene| scene.cases().unwrap());
     let case = cases.find(|case| case.to_string() == name).unwrap();
 
     case.run_alone(None).outcome.unwrap();
-    case.run_alone(Some(Planted::Control(bug))).outcome.unwrap_err()
+    case.run_alone(Some(bug)).outcome.unwrap_err()
 }
 
 #[test]
 fn the_sweep_of_healing_notices_a_recovery_that_fills_the_sibling_of_a_dead_disk() {
     let bug = engine_control::planted::Bug::HealingIgnoresSpace;
-    let why = complaint_of_healing("3x2/copies/57/disk-1a/then-disk-2a/dead", bug);
+    let why = complaint_of_healing("3x2/copies/57/disk-1a/then-disk-2a/dead", Planted::Control(bug));
     assert!(why.contains("no space left") || why.contains("too full"), "{why}");
 }
 
 #[test]
 fn the_sweep_of_healing_notices_healed_copies_that_keep_the_room_of_clients() {
     let bug = engine_control::planted::Bug::HealedCopiesStay;
-    let why = complaint_of_healing("3x2/copies/57/disk-1a/then-disk-2a/dead", bug);
+    let why = complaint_of_healing("3x2/copies/57/disk-1a/then-disk-2a/dead", Planted::Control(bug));
     assert!(why.contains("no space left") || why.contains("too full"), "{why}");
 }
 
 #[test]
 fn the_sweep_of_healing_notices_an_exclusion_that_leaves_writes_without_parity() {
     let bug = engine_control::planted::Bug::SpeedBeforeRedundancy;
-    let why = complaint_of_healing("3x1/2+1/40/host-1/then-disk-2a/lossy", bug);
+    let why = complaint_of_healing("3x1/2+1/40/host-1/then-disk-2a/lossy", Planted::Control(bug));
     assert!(why.starts_with("lost"), "{why}");
+}
+
+#[test]
+fn the_sweep_of_healing_notices_freeing_and_recovery_that_wait_for_each_other() {
+    let bug = engine::planted::Bug::FreeingAwaitsRecovery;
+    let why = complaint_of_healing("3x1/2+1/full-91/host-1/then-snapshots/rebooted", Planted::Engine(bug));
+    assert!(why.starts_with("unfreed: during snapshots"), "{why}");
 }

@@ -26,7 +26,7 @@ impl Part {
     }
 
     /// One host of each shape, and one disk of each size in it.
-    fn all_in(scene: Scene) -> Vec<Self> {
+    pub(super) fn all_in(scene: Scene) -> Vec<Self> {
         let hosts = scene.hardware.hosts;
         let mut parts = Vec::new();
         for (host, disks) in hosts.iter().enumerate().filter(|(host, disks)| !hosts[..*host].contains(disks))

@@ -1,7 +1,7 @@
 //! A virtual machine that fills its image evenly, keeps overwriting it, and reads it back on demand.
 
 use crate::workload::{WORK, image_name, poisoned};
-use client::{AdminDone, ClientCore, ImageHandle, IoDone, Op, OpenMode};
+use client::{AdminDone, ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode};
 use collections::SortedMap;
 use reactor::{Env, Event, IoBuf, Mono, Service};
 use sim_env::clock::Nanos;
@@ -21,6 +21,10 @@ pub(super) struct GuestState {
     /// The objects that it is to write, and those that it is to read.
     pub(super) to_write: VecDeque<u64>,
     pub(super) to_read: VecDeque<u64>,
+    /// The requests that do not make an object one of `written`.
+    pub(super) to_change: VecDeque<(u64, RequestKind)>,
+    /// The pool may be full, so that only overwrites, discards and reads have to succeed.
+    pub(super) expects_refusals: bool,
     /// How many it has been given to write in all.
     pub(super) given: usize,
     pub(super) is_overwriting: bool,
@@ -36,9 +40,12 @@ pub(super) struct GuestState {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RequestKind {
+pub(super) enum RequestKind {
     Write,
     Overwrite,
+    /// This many of the first blocks are written. That takes space if the object is new, or a snapshot has them.
+    Rewrite(usize),
+    Discard,
     Read,
 }
 
@@ -50,7 +57,8 @@ struct Request {
 impl GuestState {
     /// Whether all objects that it was given are written or read.
     pub(super) fn is_done(&self) -> bool {
-        self.to_write.is_empty() && self.to_read.is_empty() && self.whole_objects_in_flight() == 0
+        let has_begun_all = self.to_write.is_empty() && self.to_change.is_empty() && self.to_read.is_empty();
+        has_begun_all && self.whole_objects_in_flight() == 0
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -76,20 +84,29 @@ impl GuestState {
 
 pub(super) struct Guest {
     core: ClientCore,
+    /// The number of its image.
+    image: usize,
     state: Rc<RefCell<GuestState>>,
     handle: Option<ImageHandle>,
     overwrites: usize,
 }
 
 impl Guest {
-    pub(super) fn new(core: ClientCore, state: Rc<RefCell<GuestState>>) -> Self {
-        Self { core, state, handle: None, overwrites: 0 }
+    pub(super) fn new(core: ClientCore, image: usize, state: Rc<RefCell<GuestState>>) -> Self {
+        Self { core, image, state, handle: None, overwrites: 0 }
     }
 
     fn submit(&mut self, env: &mut dyn Env, state: &mut GuestState, object: u64, kind: RequestKind) {
         let offset = object * OBJECT_BYTES as u64;
-        let len = if kind == RequestKind::Overwrite { BLOCK_BYTES } else { OBJECT_BYTES };
+        let len = match kind {
+            RequestKind::Overwrite => BLOCK_BYTES,
+            RequestKind::Rewrite(blocks) => blocks * BLOCK_BYTES,
+            RequestKind::Write | RequestKind::Discard | RequestKind::Read => OBJECT_BYTES,
+        };
         let op = |mut buf: IoBuf| {
+            if kind == RequestKind::Discard {
+                return Some(Op::Discard { offset, len: len as u64 });
+            }
             if kind == RequestKind::Read {
                 return Some(Op::Read { offset, buf });
             }
@@ -111,6 +128,10 @@ impl Guest {
         while state.whole_objects_in_flight() < DEPTH {
             if let Some(object) = state.to_write.pop_front() {
                 self.submit(env, state, object, RequestKind::Write);
+            } else if let Some((object, kind)) =
+                state.to_change.pop_front_if(|(object, _)| !state.in_flight.contains_key(object))
+            {
+                self.submit(env, state, object, kind);
             } else if let Some(&object) =
                 state.to_read.front().filter(|object| !state.in_flight.contains_key(object))
             {
@@ -143,6 +164,7 @@ fn complete(state: &mut GuestState, done: IoDone) {
     let Some(Request { kind, .. }) = state.in_flight.remove(&object) else { return };
 
     match (done.result, kind) {
+        (Err(IoError::NoSpace), RequestKind::Write | RequestKind::Rewrite(_)) if state.expects_refusals => {}
         (Err(error), _) => state.violations.push(format!("error: object {object}: {error}")),
         (Ok(()), RequestKind::Write) => state.written.push(object),
         (Ok(()), RequestKind::Read)
@@ -157,7 +179,7 @@ fn complete(state: &mut GuestState, done: IoDone) {
 impl Service for Guest {
     fn start(&mut self, env: &mut dyn Env) {
         self.core.start(env);
-        self.core.open(env, &image_name(0), OpenMode::ReadWrite);
+        self.core.open(env, &image_name(self.image), OpenMode::ReadWrite);
     }
 
     fn event(&mut self, env: &mut dyn Env, event: Event) {

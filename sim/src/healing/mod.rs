@@ -1,13 +1,18 @@
 //! The sweep of healing: what a cluster does by itself after a fault must do no harm.
 //!
 //! A `Scene` is a few hosts with one pool, filled to some level by a guest (`scene`, `guest`, `script`). Each `Case` forks from it. One
-//! disk or host has a fault (`fault`), the guest adds data, hosts are rebooted, and a second part dies. `judge` follows all that.
+//! disk or host has a fault (`fault`). Then either a second one dies (`two_faults`), or an administrator has to find the way out of a
+//! full pool (`full`). `judge` has what both demand, and `claims` compares the sentences of `status` with the cluster.
 
+mod claims;
 mod fault;
+mod full;
 mod guest;
 mod judge;
+mod loan;
 mod scene;
 mod script;
+mod two_faults;
 
 pub use fault::Role;
 pub use judge::CaseOutcome;
@@ -16,6 +21,8 @@ pub use scene::Scene;
 use crate::run::{Planted, STEPS_MAX};
 use crate::sweep::harness::{Guarded, SweepCase, SweepScene, Verdict, run_each_forked};
 use fault::Fault;
+use full::Shortage;
+use scene::Contents;
 use script::Script;
 use std::fmt;
 
@@ -35,7 +42,11 @@ impl SweepScene for Scene {
     }
 
     fn cases(self) -> Result<Vec<Case>, String> {
-        Ok(Fault::all_in(self).into_iter().map(|fault| Case { scene: self, fault }).collect())
+        let plots: Vec<Plot> = match self.contents {
+            Contents::Plain => Fault::all_in(self).into_iter().map(Plot::TwoFaults).collect(),
+            Contents::Mixed => Shortage::all_in(self).into_iter().map(Plot::Full).collect(),
+        };
+        Ok(plots.into_iter().map(|plot| Case { scene: self, plot }).collect())
     }
 
     fn run_cases(
@@ -47,16 +58,25 @@ impl SweepScene for Scene {
     }
 }
 
-/// One fault in a scene, and the part that dies after it.
+#[derive(Clone, Copy, Debug)]
+enum Plot {
+    TwoFaults(Fault),
+    Full(Shortage),
+}
+
+/// One fault in a scene, and what follows it.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     scene: Scene,
-    fault: Fault,
+    plot: Plot,
 }
 
 impl Case {
     fn run_in(self, script: &mut Script) -> Verdict<CaseOutcome> {
-        script.verdict_of(|script| judge::run(script, self.fault))
+        script.verdict_of(|script| match self.plot {
+            Plot::TwoFaults(fault) => two_faults::run(script, fault),
+            Plot::Full(shortage) => full::run(script, shortage),
+        })
     }
 }
 
@@ -65,11 +85,17 @@ impl SweepCase for Case {
     type Outcome = CaseOutcome;
 
     fn role(self) -> Role {
-        self.fault.part.role()
+        match self.plot {
+            Plot::TwoFaults(fault) => fault.part.role(),
+            Plot::Full(shortage) => shortage.part.role(),
+        }
     }
 
     fn kind(self) -> String {
-        self.fault.kind.name().to_owned()
+        match self.plot {
+            Plot::TwoFaults(fault) => fault.kind.name().to_owned(),
+            Plot::Full(shortage) => shortage.outage.name().to_owned(),
+        }
     }
 
     fn run_alone(self, planted: Option<Planted>) -> Verdict<CaseOutcome> {
@@ -79,7 +105,10 @@ impl SweepCase for Case {
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Fault { part, kind, second } = self.fault;
-        write!(f, "{}/{part}/then-{second}/{}", self.scene, kind.name())
+        let (part, then) = match self.plot {
+            Plot::TwoFaults(fault) => (fault.part, fault.second.to_string()),
+            Plot::Full(shortage) => (shortage.part, shortage.first.name().to_owned()),
+        };
+        write!(f, "{}/{part}/then-{then}/{}", self.scene, self.kind())
     }
 }

@@ -10,6 +10,8 @@ use wire::shard::Code;
 /// The size of a disk of size 1. A slice keeps a few MiB for itself.
 const UNIT_BYTES: u64 = 20 << 20;
 const FILL_PERCENTS: [u64; 4] = [40, 57, 70, 85];
+/// At `nearfull`, above `backfillfull`, where slices begin to give copies up, and above `full`.
+const MIXED_FILL_PERCENTS: [u64; 4] = [85, 91, 94, 97];
 /// Enough for a small disk to have a dozen, so that one of them is a small part of it.
 const MEMBERS_PER_UNIT: u64 = 16;
 /// Far more than fits, so that each PG has as many objects to write as it needs.
@@ -44,22 +46,43 @@ pub(super) enum Protection {
     Wide,
 }
 
+/// What fills the pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Contents {
+    /// One image.
+    Plain,
+    /// Two images, an S3 store and snapshots: see `full`.
+    Mixed,
+}
+
 /// A cluster with data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Scene {
     pub(super) hardware: Hardware,
     pub(super) protection: Protection,
+    pub(super) contents: Contents,
     /// That of the fullest disk.
     pub(super) fill_percent: u64,
 }
 
 pub(super) fn all() -> Vec<Scene> {
+    let mut scenes = with_contents(Contents::Plain, FILL_PERCENTS);
+    scenes.extend(with_contents(Contents::Mixed, MIXED_FILL_PERCENTS));
+    scenes
+}
+
+fn with_contents(contents: Contents, fill_percents: [u64; 4]) -> Vec<Scene> {
     let mut scenes = Vec::new();
     for hardware in HARDWARE {
         let has_pairs = hardware.hosts.iter().filter(|disks| disks.len() >= 2).count() >= 3;
         for protection in [Protection::Copies, Protection::Narrow, Protection::Wide] {
             if protection != Protection::Wide || has_pairs {
-                scenes.extend(FILL_PERCENTS.map(|fill_percent| Scene { hardware, protection, fill_percent }));
+                scenes.extend(fill_percents.map(|fill_percent| Scene {
+                    hardware,
+                    protection,
+                    contents,
+                    fill_percent,
+                }));
             }
         }
     }
@@ -91,6 +114,7 @@ impl Scene {
             shards_per_host,
             pg_count: (units * MEMBERS_PER_UNIT / u64::from(copies)) as u32,
             image_bytes: IMAGE_OBJECTS * wire::OBJECT_BYTES as u64,
+            images: if self.contents == Contents::Mixed { 2 } else { 1 },
             near: false,
             // A process that goes on finds its sockets' data at once.
             net: NetOptions { retransmit_ns: MS, ..NetOptions::default() },
@@ -109,6 +133,7 @@ impl fmt::Display for Scene {
             Protection::Narrow => "2+1",
             Protection::Wide => "4+2",
         };
-        write!(f, "{}/{protection}/{}", self.hardware.name, self.fill_percent)
+        let contents = if self.contents == Contents::Mixed { "full-" } else { "" };
+        write!(f, "{}/{protection}/{contents}{}", self.hardware.name, self.fill_percent)
     }
 }

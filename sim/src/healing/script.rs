@@ -1,8 +1,10 @@
 //! Sets a scene up, fills it, and injects its faults.
 
 use super::fault::{FaultKind, Part};
+use super::full::Belongings;
 use super::guest::{Guest, GuestState};
-use super::scene::{IMAGE_OBJECTS, Scene};
+use super::loan::Lendable;
+use super::scene::{Contents, IMAGE_OBJECTS, Scene};
 use crate::cluster::NodeState;
 use crate::racks::put;
 use crate::run::Planted;
@@ -30,7 +32,7 @@ use wire::{BLOCK_BYTES, DiskUuid, NodeId, ObjectId, SliceId};
 const POLL_MS: u64 = 30;
 const FILL_LIMIT_NS: Nanos = 60 * SEC;
 /// For the nodes' reports to show what has been written.
-const REPORTS_NS: Nanos = 2 * SEC;
+pub(super) const REPORTS_NS: Nanos = 2 * SEC;
 /// It stands for the default's ten minutes.
 pub(super) const OUT_AFTER_S: u64 = 15;
 /// A host that swaps is stopped for this long, and then runs until the harness's next poll.
@@ -43,12 +45,16 @@ const EXCHANGE_NS: Nanos = 3 * SEC;
 
 pub(super) struct Script {
     pub(super) scene: Scene,
-    pub(super) world: World,
+    pub(super) world: Lendable<World>,
     pub(super) guest: Rc<RefCell<GuestState>>,
+    /// What a pool of mixed contents holds beside the guest's image.
+    pub(super) belongings: Belongings,
+    /// The parts that have died, and have no successor.
+    pub(super) dead: Vec<Part>,
     /// The objects that are not written yet, with the PGs in turn.
-    unwritten: VecDeque<u64>,
+    pub(super) unwritten: VecDeque<u64>,
     /// How many objects fill the fullest disk of the sound cluster.
-    capacity_objects: u64,
+    pub(super) capacity_objects: u64,
     swapping_host: Option<usize>,
 }
 
@@ -65,8 +71,10 @@ impl Script {
         world.set_poll_interval(POLL_MS);
         Self {
             scene,
-            world,
+            world: Lendable::new(world),
             guest: Rc::default(),
+            belongings: Belongings::default(),
+            dead: Vec::new(),
             unwritten: VecDeque::new(),
             capacity_objects: 0,
             swapping_host: None,
@@ -136,34 +144,49 @@ impl Script {
 
         self.start_guest();
         self.capacity_objects = self.count_capacity();
-        self.write_up_to(self.scene.fill_percent);
-        let guest = self.guest.clone();
-        self.world
-            .until(FILL_LIMIT_NS, "setup: the fill", |_| (!guest.borrow().is_done()).then(String::new))?;
+        match self.scene.contents {
+            Contents::Plain => {
+                self.write_up_to(self.scene.fill_percent);
+                self.await_guest(&self.guest.clone())?;
+            }
+            Contents::Mixed => self.fill_mixed()?,
+        }
 
         self.guest.borrow_mut().is_overwriting = true;
         self.world.pass(REPORTS_NS)
     }
 
-    fn start_guest(&mut self) {
-        let cluster = &mut self.world.cluster;
-        let (_, image) = cluster.board.borrow().decode::<Image>(key::IMAGES).remove(0);
+    pub(super) fn await_guest(&mut self, guest: &RefCell<GuestState>) -> Result<(), Over> {
+        self.world.until(FILL_LIMIT_NS, "setup: the fill", |_| (!guest.borrow().is_done()).then(String::new))
+    }
 
-        // Real PGs have millions of objects, and so are of one size.
-        let mut by_pg = vec![Vec::new(); cluster.options.pg_count as usize];
+    /// The images in the order of their creation.
+    pub(super) fn images(&self) -> Vec<Image> {
+        let images = self.world.cluster.board.borrow().decode::<Image>(key::IMAGES);
+        images.into_iter().map(|(_, image)| image).collect()
+    }
+
+    /// The numbers of an image's objects, for each PG.
+    pub(super) fn objects_by_pg(&self, image: &Image) -> Vec<Vec<u64>> {
+        let pg_count = self.world.cluster.options.pg_count;
+        let mut by_pg = vec![Vec::new(); pg_count as usize];
         for index in 0..IMAGE_OBJECTS {
-            let pg = placement::pg_of(
-                ObjectId { pool: image.pool, image: image.id, index },
-                cluster.options.pg_count,
-            );
+            let pg = placement::pg_of(ObjectId { pool: image.pool, image: image.id, index }, pg_count);
             by_pg[pg.index as usize].push(index);
         }
+        by_pg
+    }
+
+    fn start_guest(&mut self) {
+        // Real PGs have millions of objects, and so are of one size.
+        let by_pg = self.objects_by_pg(&self.images()[0]);
         let rounds = by_pg.iter().map(Vec::len).min().unwrap_or(0);
         self.unwritten =
             (0..rounds).flat_map(|round| by_pg.iter().map(move |objects| objects[round])).collect();
 
+        let cluster = &mut self.world.cluster;
         let core = cluster.new_client(0, &cluster.control_addrs(), client::Options::default());
-        cluster.start_program(cluster.clients[0], Box::new(Guest::new(core, self.guest.clone())));
+        cluster.start_program(cluster.clients[0], Box::new(Guest::new(core, 0, self.guest.clone())));
     }
 
     fn count_capacity(&self) -> u64 {
@@ -202,14 +225,16 @@ impl Script {
             self.world.pass(POLL_MS * MS)?;
         }
         self.world.run_to(end)?;
+        self.tend_store()?;
 
-        let violations = std::mem::take(&mut self.guest.borrow_mut().violations);
+        let mut violations = std::mem::take(&mut self.guest.borrow_mut().violations);
+        violations.append(&mut self.belongings.scratch.borrow_mut().violations);
         let Some(violation) = violations.into_iter().next() else { return Ok(()) };
         Err(self.fail(format!("{violation}; the slices have {}", self.fill_levels())))
     }
 
     /// How full each slice is, and with how many PGs.
-    fn fill_levels(&self) -> String {
+    pub(super) fn fill_levels(&self) -> String {
         let (view, reports) = self.map();
         let levels = reports.slices().map(|(slice, stat)| {
             let percent = (stat.used_bytes * 100).checked_div(stat.size_bytes).unwrap_or(0);
@@ -219,6 +244,7 @@ impl Script {
     }
 
     pub(super) fn kill(&mut self, part: Part) {
+        self.dead.push(part);
         match part.disk {
             Some(disk) => self.device(part.host, disk).gone = true,
             None => self.world.cluster.power_off(part.host),
@@ -278,6 +304,7 @@ impl Script {
                 .change("retirement", |keys| Ok(disks::retire_disk(keys, disk, &Retired::default())?.1))?;
         }
 
+        self.dead.retain(|dead| *dead != part);
         self.world.cluster.power_off(part.host);
         for disk in self.disks_of(part) {
             self.device(part.host, disk).repair();

@@ -12,12 +12,12 @@ use wire::layers::{Level, blocks};
 use wire::{ImageId, Layer};
 
 /// By image and index, the lowest layer first.
-pub(super) type Stacks = SortedMap<(ImageId, u64), Vec<Level>>;
+pub(crate) type Stacks = SortedMap<(ImageId, u64), Vec<Level>>;
 type Views = Vec<Option<Layer>>;
 
 impl World {
     /// What the primaries have on their disks.
-    pub(super) fn stacks(&self) -> Stacks {
+    pub(crate) fn stacks(&self) -> Stacks {
         let board = self.cluster.board.borrow();
         let (pgs, pools, mut stacks) = (board.pgs(), board.pools(), Stacks::new());
         for (disk, entry) in self.cluster.slices() {
