@@ -17,6 +17,7 @@ use std::net::{Shutdown, SocketAddr};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self, UnixListener, UnixStream};
 use std::time::Duration;
+use support_os::paths::{read_system_bytes, read_system_text};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 use wire::ClusterId;
@@ -54,7 +55,7 @@ fn socket_address(api: SocketAddr) -> io::Result<net::SocketAddr> {
 
 /// Finds the API's address, provided that exactly one service runs on this host.
 fn find_only_service() -> Result<SocketAddr, Error> {
-    let table = std::fs::read("/proc/net/unix").map_err(doing("look for services"))?;
+    let table = read_system_bytes("/proc/net/unix").map_err(doing("look for services"))?;
     let name_start = format!(" @{SOCKET_PREFIX}");
 
     let mut services = SortedSet::new();
@@ -78,7 +79,7 @@ fn find_only_service() -> Result<SocketAddr, Error> {
 
 /// Returns `None` also if the list of users cannot be read, so that fewer users are trusted then.
 fn service_uid() -> Option<u32> {
-    let passwd = std::fs::read_to_string("/etc/passwd").ok()?;
+    let passwd = read_system_text("/etc/passwd").ok()?;
     for line in passwd.lines() {
         let fields: Vec<&str> = line.split(':').collect();
         if let [SERVICE_USER, _password, uid, ..] = fields[..]

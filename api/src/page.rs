@@ -34,6 +34,9 @@ pub(crate) fn file(path: &str) -> Option<Response> {
     Some(with_content_type(media_type, Body::Full(Some(bytes))))
 }
 
+/// The limit for a file of the page that is read from a folder.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
 fn contents(name: &str) -> Option<Bytes> {
     if name == "troubleshooting.md" {
         return Some(Bytes::from_static(TROUBLESHOOTING));
@@ -44,7 +47,8 @@ fn contents(name: &str) -> Option<Bytes> {
         && let Some(folder) = std::env::var_os("DRYSTONE_PAGE_DIR")
     {
         // A file that cannot be read is reported as not found.
-        return std::fs::read(std::path::Path::new(&folder).join(name)).ok().map(Bytes::from);
+        let path = std::path::Path::new(&folder).join(name);
+        return support_os::paths::read_bytes(&path, FILE_BYTES_MAX).ok().map(Bytes::from);
     }
 
     let (_, bytes) = FILES.iter().find(|(file_name, _)| *file_name == name)?;

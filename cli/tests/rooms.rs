@@ -23,6 +23,7 @@ fn code(path: &Path) -> String {
     }
     let text = std::fs::read_to_string(path).unwrap();
     let shipped = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let shipped = shipped.split("#[cfg(test)]\npub(super) mod tests {").next().unwrap();
     shipped.lines().map(|line| line.split("//").next().unwrap().to_owned() + "\n").collect()
 }
 
@@ -137,6 +138,24 @@ fn below_the_command_nothing_prints_prompts_or_catches_signals() {
             "{room} has {found:?}"
         );
     }
+}
+
+/// Clippy's bans would hold for tests, too, which may read what they like.
+#[test]
+fn nothing_is_read_whole_without_a_limit() {
+    const UNLIMITED: [&str; 5] = ["fs::read(", "fs::read;", "fs::read)", "read_to_string", "read_to_end(&"];
+
+    let mut limited = 0;
+    for room in rooms().iter().map(String::as_str).chain(["deploy/kubernetes"]) {
+        let code = code(&root().join(room).join("src"));
+        for statement in code.split_inclusive(';') {
+            if UNLIMITED.iter().any(|call| statement.contains(call)) {
+                assert!(statement.contains(".take("), "{room} does not use `whole_files` in {statement}");
+                limited += 1;
+            }
+        }
+    }
+    assert!(limited > 0, "not even `bytes_of` was found");
 }
 
 /// A top folder may import from the groups before its own.

@@ -8,8 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use support_os::deadline::Deadline;
+use support_os::paths::read_text;
 use support_os::process::{last_lines, wait_for_exit};
 use support_os::procfs;
+
+/// The limit for fio's report, which has some kilobytes for each job.
+const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// The fio of Debian 12.
 pub const FIO_VERSION: &str = "fio-3.33";
@@ -164,7 +168,7 @@ impl FioRun {
         if !status.success() {
             return Err(failed(format!("run {} ended with {status}:\n{said}", self.name)));
         }
-        let text = std::fs::read_to_string(&self.output);
+        let text = read_text(&self.output, OUTPUT_BYTES_MAX);
         let text = text.map_err(|error| failed(format!("left no result of {}: {error}", self.name)))?;
         let mut result = parse(&text).ok_or_else(|| failed(format!("result not understood:\n{said}")))?;
         result.cpu = cpu;

@@ -20,7 +20,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 use support_os::child::kill;
 use support_os::deadline::Deadline;
-use support_os::paths::write_durably;
+use support_os::paths::{bytes_of, into_text, write_durably};
 use support_os::ports::free_ports;
 use support_os::process::{last_lines, run_to_end, wait_for_exit, wait_readable};
 use support_os::{overrides, procfs};
@@ -29,6 +29,8 @@ use wire::{ClusterId, NodeId};
 
 /// How long a node may take until it serves, on a slow machine under load.
 pub const READY_LIMIT: Duration = Duration::from_secs(30);
+/// A process that has ended has left no more in its pipe.
+const ERRORS_BYTES_MAX: u64 = 1 << 20;
 /// How long a node may take to stop cleanly.
 pub const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// How long the threads of a process may take to obey SIGSTOP, and how often that is checked.
@@ -402,7 +404,9 @@ impl Fleet {
         };
         let mut said = String::new();
         if let Some(stderr) = child.stderr.as_mut() {
-            stderr.read_to_string(&mut said).map_err(doing("read a node's errors"))?;
+            said = bytes_of(stderr, ERRORS_BYTES_MAX)
+                .and_then(into_text)
+                .map_err(doing("read a node's errors"))?;
         }
         Ok((status.code().unwrap_or(-1), said))
     }

@@ -9,6 +9,7 @@ use crate::settings::DeviceSelector;
 use crate::{Device, DeviceOptions};
 use collections::SortedMap;
 use reactor::Mono;
+use reactor::backend::whole_files::read_system_text;
 use std::net::{IpAddr, Ipv6Addr};
 
 /// For how many milliseconds an address that no device had is not searched again. Thousands of connections may ask for it at once.
@@ -80,8 +81,7 @@ fn has_address(selector: &DeviceSelector, address: IpAddr) -> bool {
 
 /// An entry of a port's table. `None` if it is empty or beyond the end, or the device is gone.
 fn listed_gid(DeviceSelector { name, port, .. }: &DeviceSelector, index: u8) -> Option<Gid> {
-    let text =
-        std::fs::read_to_string(format!("/sys/class/infiniband/{name}/ports/{port}/gids/{index}")).ok()?;
+    let text = read_system_text(format!("/sys/class/infiniband/{name}/ports/{port}/gids/{index}")).ok()?;
     let gid = Gid(text.trim().parse::<Ipv6Addr>().ok()?.octets());
     (!gid.is_zero()).then_some(gid)
 }

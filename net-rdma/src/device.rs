@@ -8,6 +8,7 @@ use crate::sizing::EARLY_DEVICES_MAX;
 use crate::{Gid, RdmaError};
 use rdma_sys as sys;
 use reactor::Arena;
+use reactor::backend::whole_files::read_system_text;
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::ffi::CStr;
@@ -569,7 +570,7 @@ fn read_gid(context: NonNull<sys::ibv_context>, selector: &DeviceSelector, index
     }
 
     let path = format!("/sys/class/infiniband/{name}/ports/{port}/gid_attrs/types/{index}");
-    let is_roce_v2 = std::fs::read_to_string(path).is_ok_and(|kind| kind.trim() == "RoCE v2");
+    let is_roce_v2 = read_system_text(path).is_ok_and(|kind| kind.trim() == "RoCE v2");
     Some(GidEntry { index, gid, is_roce_v2 })
 }
 

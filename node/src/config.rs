@@ -23,7 +23,7 @@ use std::convert::identity;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use support_os::addresses::host_bits;
-use support_os::paths::{SETTINGS_BYTES_MAX, into_text, read_bytes};
+use support_os::paths::{SETTINGS_BYTES_MAX, into_text, read_bytes, read_system_text};
 use wire::pages::BearerToken;
 use wire::{ClusterId, NodeId};
 
@@ -766,9 +766,9 @@ pub fn host_allows_locking() -> Option<u64> {
 }
 
 pub(crate) fn host_name() -> Result<String, ConfigError> {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").map(|name| name.trim().to_string()).map_err(
-        |error| bad("node.host", format!("is not set and the machine has no readable name: {error}")),
-    )
+    read_system_text("/proc/sys/kernel/hostname").map(|name| name.trim().to_string()).map_err(|error| {
+        bad("node.host", format!("is not set and the machine has no readable name: {error}"))
+    })
 }
 
 #[cfg(test)]

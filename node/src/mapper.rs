@@ -4,6 +4,7 @@
 use rustix::fs::{major, minor};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use support_os::paths::read_system_text;
 
 /// Where mappings have their names.
 pub const DIR: &str = "/dev/mapper";
@@ -24,7 +25,7 @@ impl Block {
 
     /// An attribute; empty if there is none.
     pub fn text(&self, name: &str) -> String {
-        std::fs::read_to_string(self.0.join(name)).unwrap_or_default().trim().to_owned()
+        read_system_text(self.0.join(name)).unwrap_or_default().trim().to_owned()
     }
 
     fn linked(&self, dir: &str) -> impl Iterator<Item = Self> + use<> {

@@ -7,15 +7,18 @@ use crate::protocol::{LAG_LIMIT, Request, control_socket};
 use crate::service::{MACHINES, socket_of};
 use crate::usage::is_stopped;
 use serde::de::DeserializeOwned;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use support_os::deadline::{Deadline, wait_for};
+use support_os::paths::bytes_of;
 
 /// How long the service may take to reply.
 const REPLY_LIMIT: Duration = Duration::from_secs(30);
+/// The longest reply lists the sockets of all images.
+const REPLY_BYTES_MAX: u64 = 256 << 20;
 /// How long a socket is waited for while the cluster does not answer the service.
 const CLUSTER_LIMIT: Duration = Duration::from_secs(10);
 const LOOK: Duration = Duration::from_millis(20);
@@ -26,8 +29,7 @@ fn exchange(socket: &Path, request: &Request) -> io::Result<Vec<u8>> {
     stream.write_all(&serde_json::to_vec(request)?)?;
     stream.shutdown(Shutdown::Write)?;
 
-    let mut reply = Vec::new();
-    stream.read_to_end(&mut reply)?;
+    let reply = bytes_of(stream, REPLY_BYTES_MAX)?;
     if reply.is_empty() { Err(ErrorKind::ConnectionReset.into()) } else { Ok(reply) }
 }
 

@@ -9,6 +9,7 @@ use serde::Serialize;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use support_os::kernel::{UblkSupport, ublk_support, upstream_version};
+use support_os::paths::read_system_bytes;
 use wire::{ClusterId, ImageId, Layer};
 
 /// Where the kernel shows its block devices.
@@ -227,7 +228,7 @@ pub fn announce(device: Device) {
 
 /// What a file of `/sys` or `/proc` says.
 fn read(dir: &Path, file: &str) -> Option<String> {
-    std::fs::read(dir.join(file)).ok().map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
+    read_system_bytes(dir.join(file)).ok().map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
 }
 
 #[cfg(test)]

@@ -10,10 +10,11 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::sync::atomic::AtomicBool;
 use support_os::host_name;
+use support_os::paths::read_system_text;
 
 /// What tells this host from others of its name, until it reboots.
 pub fn boot_id() -> Option<String> {
-    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let text = read_system_text("/proc/sys/kernel/random/boot_id").ok()?;
     Some(text.trim().to_owned())
 }
 

@@ -24,7 +24,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use support_os::deadline::{wait_for, wall_ms};
-use support_os::paths::{read_text, write_durably};
+use support_os::paths::{read_bytes, read_system_text, read_text, write_durably};
 use wire::HoldNumber;
 
 /// For tests: a folder that stands for `/`.
@@ -49,6 +49,8 @@ const USAGE: &str = ".usage";
 const FILE_NAME_BYTES_MAX: usize = 255;
 /// Longest record that is read.
 const RECORD_BYTES_MAX: u64 = 64 << 10;
+/// The largest note has the usage of all devices, with some hundred bytes for each.
+const NOTE_BYTES_MAX: u64 = 16 << 20;
 
 /// Names of the values.
 const IMAGE: &str = "DRYSTONE_IMAGE";
@@ -293,7 +295,7 @@ impl Store {
 
     /// Whether a process watches that also serves devices of the ublk driver.
     pub fn is_served(&self) -> bool {
-        let says = std::fs::read_to_string(self.root.join(RUNNING).join(WATCHED));
+        let says = read_note(&self.root.join(RUNNING).join(WATCHED));
         self.is_watched() && says.is_ok_and(|text| text == UBLK)
     }
 
@@ -330,7 +332,7 @@ impl Store {
 
     /// Why an image cannot be served.
     pub fn told(&self, backend: &Backend) -> Option<String> {
-        std::fs::read_to_string(self.root.join(RUNNING).join(format!("{}{WHY}", backend.as_str()))).ok()
+        read_note(&self.root.join(RUNNING).join(format!("{}{WHY}", backend.as_str()))).ok()
     }
 
     fn hold_note(&self, backend: &Backend) -> PathBuf {
@@ -347,7 +349,7 @@ impl Store {
 
     /// What was noted. Devices of older versions have no note until they are connected again.
     pub fn first_hold(&self, backend: &Backend) -> Option<HoldNumber> {
-        std::fs::read_to_string(self.hold_note(backend)).ok()?.parse().ok().map(HoldNumber)
+        read_note(&self.hold_note(backend)).ok()?.parse().ok().map(HoldNumber)
     }
 
     fn generation_note(&self, backend: &Backend) -> PathBuf {
@@ -361,7 +363,7 @@ impl Store {
 
     /// What was noted. Devices of older versions have no note until they are connected again.
     pub fn generation(&self, backend: &Backend) -> Option<u64> {
-        std::fs::read_to_string(self.generation_note(backend)).ok()?.parse().ok()
+        read_note(&self.generation_note(backend)).ok()?.parse().ok()
     }
 
     /// Forgets the notes by which a device is fenced.
@@ -387,7 +389,7 @@ impl Store {
     /// What was noted.
     pub fn idleness(&self, backend: &Backend) -> Option<Idleness> {
         let note = self.idle_note(backend);
-        let text = std::fs::read_to_string(&note).ok()?;
+        let text = read_note(&note).ok()?;
         let is_wanted = text == WANTED && was_written_within(&note, WANTED_LIMIT);
         Some(if is_wanted { Idleness::Wanted } else { Idleness::UntilRequest })
     }
@@ -402,7 +404,7 @@ impl Store {
         let file = rustix::fs::stat(self.root.join(RUNNING).join(WATCHED)).ok()?;
         let (major, minor) = (rustix::fs::major(file.st_dev), rustix::fs::minor(file.st_dev));
         let file = format!("{major:02x}:{minor:02x}:{}", file.st_ino);
-        std::fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
+        read_system_text("/proc/locks").ok()?.lines().find_map(|line| {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 [_, "FLOCK", _, "WRITE", pid, locked, ..] if locked == file => {
                     Pid::from_raw(pid.parse().ok()?)
@@ -420,7 +422,7 @@ impl Store {
 
     /// What was published, as long as its process lives.
     pub fn usages(&self) -> Vec<ImageUsage> {
-        let text = std::fs::read(self.root.join(RUNNING).join(USAGE)).unwrap_or_default();
+        let text = read_bytes(&self.root.join(RUNNING).join(USAGE), NOTE_BYTES_MAX).unwrap_or_default();
         let (pid, usages): (i32, _) = serde_json::from_slice(&text).unwrap_or_default();
         if Pid::from_raw(pid.max(0)).is_none_or(is_over) { Vec::new() } else { usages }
     }
@@ -518,7 +520,7 @@ impl Store {
             if entry.metadata().ok()?.len() > RECORD_BYTES_MAX {
                 return None;
             }
-            let record = Record::parse(&std::fs::read_to_string(entry.path()).ok()?);
+            let record = Record::parse(&read_note(&entry.path()).ok()?);
             if record.is_none() {
                 tracing::warn!(file = %entry.path().display(), "not a record of a mapped image");
             }
@@ -564,6 +566,11 @@ impl Store {
         let setting = setting.trim().trim_matches(['"', '\'']);
         (!setting.is_empty()).then(|| setting.to_owned())
     }
+}
+
+/// Reads a file that one of our programs has written.
+fn read_note(path: &Path) -> std::io::Result<String> {
+    read_text(path, NOTE_BYTES_MAX)
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::time::Duration;
+use support_os::paths::read_system_text;
 use wire::control::MetaRequest;
 
 /// How the client sits in its host program.
@@ -375,7 +376,7 @@ pub fn this_host() -> Host {
 /// This process as a person knows it.
 #[doc(hidden)]
 pub fn this_program() -> Program {
-    let read = |path| std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
+    let read = |path| read_system_text(path).map(|text| text.trim().to_owned()).unwrap_or_default();
     Program {
         host: read("/proc/sys/kernel/hostname"),
         pid: std::process::id(),

@@ -4,17 +4,19 @@ use super::{Demo, POOL, REFRESH, STEP_LIMIT};
 use admin::Error;
 use admin::error::doing;
 use std::ffi::OsStr;
+use std::io::Read;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use support_os::child::{self, Child};
 use support_os::deadline::{Deadline, Stopwatch};
+use support_os::paths::bytes_of;
 use support_os::process::{last_lines, wait_for_exit};
 
 const IMAGE: &str = "disk2";
 pub(super) const SOCKET: &str = "nbd.sock";
 /// How much of this program is copied.
-const SAMPLE_BYTES: usize = 8 << 20;
+const SAMPLE_BYTES: u64 = 8 << 20;
 
 /// `drystone attach`, until this is dropped.
 pub(super) struct Service {
@@ -42,8 +44,9 @@ impl Demo<'_> {
         }
         self.say("an image over NBD: qemu-img copies a file into it and compares the two")?;
         let file = self.dir.path().join("sample");
-        let mut sample = std::fs::read(&self.binary).map_err(doing("read this program"))?;
-        sample.truncate(SAMPLE_BYTES);
+        let program = std::fs::File::options().read(true).open(&self.binary);
+        let sample = program.and_then(|program| bytes_of(program.take(SAMPLE_BYTES), SAMPLE_BYTES));
+        let mut sample = sample.map_err(doing("read this program"))?;
         sample.resize(sample.len().next_multiple_of(4096), 0);
         std::fs::write(&file, &sample).map_err(doing("make a file"))?;
         self.cluster.create_image(IMAGE, POOL, sample.len() as u64)?;

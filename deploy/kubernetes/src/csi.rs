@@ -19,6 +19,7 @@ mod snapshots;
 mod staging;
 mod turns;
 mod volumes;
+mod whole_files;
 
 mod proto {
     tonic::include_proto!("csi.v1");

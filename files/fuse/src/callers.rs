@@ -4,6 +4,7 @@ use collections::SortedSet;
 use files_gateway::mount::{ProcessGroup, RunnableThread};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process_group};
+use support_os::paths::read_system_bytes;
 
 /// Places among the fields of `/proc/THREAD/stat` that follow the name.
 const STAT_FLAGS_INDEX: usize = 6;
@@ -21,7 +22,7 @@ fn status(thread: u32, field: &str) -> Option<String> {
         return None;
     }
 
-    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
+    let status = read_system_bytes(format!("/proc/{thread}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
     status.lines().find_map(|line| line.strip_prefix(field)).map(|value| value.trim().to_owned())
 }
@@ -82,7 +83,7 @@ fn task_directory(thread: u32) -> String {
 
 /// A number from the `stat` of a thread or process, or 0 if that has ended.
 fn stat_field(directory: &str, index: usize) -> u64 {
-    let stat = std::fs::read(format!("{directory}/stat")).unwrap_or_default();
+    let stat = read_system_bytes(format!("{directory}/stat")).unwrap_or_default();
     let stat = String::from_utf8_lossy(&stat);
     let field = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(index));
     field.and_then(|field| field.parse().ok()).unwrap_or(0)

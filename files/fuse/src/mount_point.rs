@@ -14,6 +14,7 @@ use std::process::Command;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::error::at;
+use support_os::paths::read_system_bytes;
 use support_os::process::run_to_end;
 use support_os::{host_name, procfs, random_bytes};
 
@@ -215,7 +216,7 @@ fn remove_dead_mounts(path: &Path) -> Result<(), Error> {
 
 /// An id that depends only on the host, its boot and the directory. Returns `None` if one of them cannot be identified.
 fn stable_client_id(dir: &OwnedFd) -> Option<ClientId> {
-    let boot_id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
+    let boot_id = read_system_bytes("/proc/sys/kernel/random/boot_id").ok()?;
     let stat = rustix::fs::fstat(dir).ok()?;
 
     let mut hasher = DefaultHasher::new();
@@ -313,7 +314,7 @@ fn resolve(dir: &Path) -> io::Result<PathBuf> {
 /// The topmost mount on this directory, if it is ours.
 fn mounted_on(path: &Path) -> Result<Option<TableEntry>, Error> {
     let table_path = Path::new("/proc/thread-self/mounts");
-    let table = std::fs::read(table_path).map_err(at("read", table_path))?;
+    let table = read_system_bytes(table_path).map_err(at("read", table_path))?;
 
     for line in String::from_utf8_lossy(&table).lines().rev() {
         let fields: Vec<_> = line.split(' ').take(4).map(procfs::unescape).collect();

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use support_os::error::doing;
+use support_os::paths::read_system_bytes;
 
 /// This variable tells the processes with the same command line apart.
 const ROLE: &str = "DRYSTONE_MOUNT_ROLE";
@@ -133,7 +134,7 @@ fn track_submounts(pipe: impl AsFd, path: &Path) -> io::Result<SubmountClones> {
 
     let mut clones = SubmountClones::default();
     loop {
-        let table = std::fs::read(MOUNT_TABLE)?;
+        let table = read_system_bytes(MOUNT_TABLE)?;
         let table = String::from_utf8_lossy(&table);
         if has_closed(&pipe)? {
             clones.update_paths(&table, path);

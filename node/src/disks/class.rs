@@ -7,6 +7,7 @@ use engine_control::ControlStatus;
 use placement::layout::DiskTraits;
 use std::fs;
 use std::path::Path;
+use support_os::paths::read_system_text;
 
 /// How the vendors or models of emulated and remote SCSI disks begin.
 const VIRTUAL: [&str; 9] =
@@ -45,7 +46,7 @@ fn of_entry(entry: &Path, depth: u8) -> Option<&'static str> {
     if !beneath.is_empty() {
         return ["hdd", "ssd", "nvme"].into_iter().find(|class| beneath.contains(class));
     }
-    let (name, read) = (entry.file_name()?.to_str()?, |file| fs::read_to_string(entry.join(file)));
+    let (name, read) = (entry.file_name()?.to_str()?, |file| read_system_text(entry.join(file)));
     let is_virtual = |file| read(file).is_ok_and(|text| VIRTUAL.iter().any(|word| text.starts_with(word)));
     let rotates = read("queue/rotational").is_ok_and(|text| text.trim() == "1");
     Some(if name.starts_with("nvme") {

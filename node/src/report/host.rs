@@ -9,7 +9,7 @@ use admin::scrape::{PageClient, PageError};
 use placement::{Node, key};
 use std::net::SocketAddr;
 use std::time::Duration;
-use support_os::paths::read_text;
+use support_os::paths::{read_system_text, read_text};
 use wire::NodeId;
 
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ pub(super) fn sources(options: &Options) -> Vec<Source> {
 
 fn system() -> Content {
     let field = |file: &str, name: &str| {
-        let text = std::fs::read_to_string(file).unwrap_or_default();
+        let text = read_system_text(file).unwrap_or_default();
         let value = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("unknown");
         value.trim_matches([' ', '\t', ':', '"']).to_owned()
     };

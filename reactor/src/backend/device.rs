@@ -4,6 +4,7 @@
 //! older kernel, a container without sysfs) counts as the answer that promises least.
 
 use super::transfer::TransferLimits;
+use super::whole_files::read_system_text;
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 use wire::BLOCK_BYTES;
@@ -101,7 +102,7 @@ impl Device {
 
 /// Where a partition begins on its drive. A whole drive has no such attribute.
 fn partition_start_bytes(root: &Path, major: u32, minor: u32) -> u64 {
-    let text = std::fs::read_to_string(root.join(format!("dev/block/{major}:{minor}/start")));
+    let text = read_system_text(root.join(format!("dev/block/{major}:{minor}/start")));
     let sectors = text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0u64);
     sectors * u64::from(SECTOR_BYTES)
 }
@@ -130,7 +131,7 @@ impl Queue {
     }
 
     fn text(&self, attribute: &str) -> Option<String> {
-        let text = std::fs::read_to_string(self.0.as_deref()?.join(attribute)).ok()?;
+        let text = read_system_text(self.0.as_deref()?.join(attribute)).ok()?;
         Some(text.trim().to_owned())
     }
 

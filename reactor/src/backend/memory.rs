@@ -1,6 +1,6 @@
 //! How much memory this process may have, and giving back what it has freed.
 
-use std::fs::read_to_string;
+use super::whole_files::read_system_text;
 use std::path::Path;
 
 /// Where a version of cgroups keeps its limits on memory.
@@ -17,12 +17,12 @@ const CGROUP_V2: CgroupHierarchy =
 /// The host's memory, or the lowest limit of this process's cgroup and those above it. `root` is `/` but in tests.
 pub fn available_memory(root: &Path) -> Option<u64> {
     let total_bytes = host_memory(root)?;
-    let cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    let cgroups = read_system_text(root.join("proc/self/cgroup")).unwrap_or_default();
     Some(cgroups.lines().filter_map(|line| cgroup_limit(root, line)).fold(total_bytes, u64::min))
 }
 
 fn host_memory(root: &Path) -> Option<u64> {
-    let meminfo = read_to_string(root.join("proc/meminfo")).ok()?;
+    let meminfo = read_system_text(root.join("proc/meminfo")).ok()?;
     let kib = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next())?;
     Some(kib.parse::<u64>().ok()?.saturating_mul(1024))
 }
@@ -42,7 +42,7 @@ fn cgroup_limit(root: &Path, line: &str) -> Option<u64> {
     let files =
         directories.flat_map(|directory| hierarchy.limits.iter().map(move |name| directory.join(name)));
     // A file that is missing or says `max` sets no limit.
-    files.filter_map(|file| read_to_string(file).ok()?.trim().parse().ok()).min()
+    files.filter_map(|file| read_system_text(file).ok()?.trim().parse().ok()).min()
 }
 
 /// Has the allocator give free memory back to the kernel, also where it lies between what is in use.

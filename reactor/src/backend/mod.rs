@@ -40,6 +40,7 @@ mod stats;
 mod timers;
 mod transfer;
 mod transport;
+pub mod whole_files;
 
 pub use self::choice::Backend;
 pub use self::core::host_queues::HostQueues;

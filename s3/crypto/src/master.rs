@@ -6,8 +6,9 @@
 use crate::secret::{KEY_BYTES, Secret};
 use crate::{CustomerKey, Error};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use reactor::backend::whole_files::bytes_of;
 use s3_protocol::KeyId;
-use std::io::Read;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -65,16 +66,13 @@ pub struct MasterKeys(Vec<MasterKey>);
 
 impl MasterKeys {
     pub fn read(path: &Path) -> Result<Self, MasterKeyError> {
-        let mut bytes = Vec::new();
-        std::fs::File::options()
-            .read(true)
-            .open(path)
-            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-            .map_err(|error| MasterKeyError::Unreadable(path.to_owned(), error))?;
+        let file = std::fs::File::options().read(true).open(path);
+        let bytes =
+            file.and_then(|file| bytes_of(file, FILE_BYTES_MAX)).map_err(|error| match error.kind() {
+                ErrorKind::FileTooLarge => MasterKeyError::TooLarge(path.to_owned()),
+                _ => MasterKeyError::Unreadable(path.to_owned(), error),
+            })?;
 
-        if bytes.len() as u64 > FILE_BYTES_MAX {
-            return Err(MasterKeyError::TooLarge(path.to_owned()));
-        }
         Self::parse(&String::from_utf8_lossy(&bytes), path)
     }
 

@@ -1,5 +1,6 @@
 //! The kernel's version, and how far its ublk driver can be used.
 
+use crate::paths::read_system_text;
 use std::path::Path;
 
 /// Major, minor and patch number. As a tuple it compares in the order of releases.
@@ -7,7 +8,7 @@ pub type KernelVersion = (u32, u32, u32);
 
 /// The trimmed text of a file below `root`, or `None` if it cannot be read: which files exist depends on the kernel.
 pub fn read_trimmed(root: &Path, path: &str) -> Option<String> {
-    let contents = std::fs::read_to_string(root.join(path)).ok()?;
+    let contents = read_system_text(root.join(path)).ok()?;
     Some(contents.trim().to_owned())
 }
 

@@ -34,5 +34,5 @@ pub fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
 
 /// This machine's name, as its clients report it. It is empty if `/proc` cannot be read, which is no reason for a program to fail.
 pub fn host_name() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+    paths::read_system_text("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }

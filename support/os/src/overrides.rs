@@ -5,10 +5,11 @@
 
 use crate::Error;
 use crate::error::{at, doing};
+use crate::paths::{SETTINGS_BYTES_MAX, bytes_of};
 use rustix::process::{Signal, getpid, kill_process};
 use std::ffi::OsString;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::Path;
 
 /// Names a file whose contents seed the identifiers of disks and slices. Placement follows from those.
@@ -38,9 +39,8 @@ pub fn new_identifier() -> Result<u128, Error> {
 #[allow(clippy::disallowed_methods, reason = "a test's seed is no disk")]
 pub fn next_identifier(path: &Path) -> Result<u128, Error> {
     let mut file = std::fs::File::options().read(true).append(true).open(path).map_err(at("open", path))?;
-    let mut contents = Vec::new();
     file.lock().map_err(at("lock", path))?;
-    file.read_to_end(&mut contents).map_err(at("read", path))?;
+    let contents = bytes_of(&file, SETTINGS_BYTES_MAX).map_err(at("read", path))?;
     file.write_all(b"+").map_err(at("write", path))?;
 
     let half = |number: u8| {

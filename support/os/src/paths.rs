@@ -3,9 +3,11 @@
 use crate::Error;
 use crate::error::at;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+pub use reactor::backend::whole_files::{bytes_of, read_bytes, read_system_bytes, read_system_text};
 
 /// The mode of a new file that holds data or secrets.
 pub const PRIVATE_MODE: u32 = 0o600;
@@ -17,29 +19,6 @@ pub fn create_private(path: &Path) -> io::Result<File> {
 
 /// The limit for a file of settings, keys or certificates, in bytes.
 pub const SETTINGS_BYTES_MAX: u64 = 1 << 20;
-
-fn too_large(bytes_max: u64) -> io::Error {
-    io::Error::new(io::ErrorKind::FileTooLarge, format!("it has more than {bytes_max} bytes"))
-}
-
-/// Reads all of a source into memory, unless it has more than `bytes_max`. Whatever a person can name is read through this function.
-pub fn bytes_of(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    source.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > bytes_max { Err(too_large(bytes_max)) } else { Ok(bytes) }
-}
-
-/// The same for a file or a pipe. A device, such as a disk that was named by mistake, and a file that is too large are not read at all.
-pub fn read_bytes(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
-    let metadata = path.metadata()?;
-    if metadata.file_type().is_block_device() || metadata.file_type().is_char_device() {
-        return Err(io::Error::other("it is a device, and not a file"));
-    }
-    if metadata.len() > bytes_max {
-        return Err(too_large(bytes_max));
-    }
-    bytes_of(OpenOptions::new().read(true).open(path)?, bytes_max)
-}
 
 /// Reads a text file that a user has written. It must not be a pipe, for which a service would wait.
 pub fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {

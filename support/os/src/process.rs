@@ -3,6 +3,7 @@
 use crate::Error;
 use crate::deadline::Deadline;
 use crate::error::doing;
+use crate::paths::read_system_text;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Pid;
 use std::io::Write;
@@ -78,7 +79,7 @@ pub fn run_with_input(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Er
 pub fn last_lines(path: &Path) -> String {
     const LINES: usize = 12;
 
-    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let text = read_system_text(path).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(LINES)..].join("\n")
 }

@@ -1,5 +1,6 @@
 //! What the kernel counts about a process: CPU time and memory.
 
+use crate::paths::read_system_text;
 use collections::SortedMap;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -25,14 +26,14 @@ const EXIT_CODE: usize = 52;
 /// Whether this process may read its terminal: one in the background would be stopped by that.
 pub fn is_in_foreground() -> bool {
     // Without `/proc` there is no way to tell, and the foreground is the usual case.
-    let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else { return true };
+    let Ok(stat) = read_system_text("/proc/self/stat") else { return true };
     stat_text(&stat, PGRP) == stat_text(&stat, TPGID)
 }
 
 /// How a process has exited, even if it cannot be reaped yet because one of its threads still waits for a drive.
 pub fn exit_status(pid: u32) -> Option<ExitStatus> {
     const ZOMBIE: &str = "Z";
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = read_system_text(format!("/proc/{pid}/stat")).ok()?;
     let status = stat_text(&stat, EXIT_CODE)?.parse().ok()?;
     (stat_text(&stat, STATE)? == ZOMBIE).then(|| ExitStatus::from_raw(status))
 }
@@ -82,7 +83,7 @@ fn malformed(pid: u32) -> io::Error {
 
 /// CPU time of a process so far. Also answers for one that has ended and not been waited for.
 pub fn cpu_time(pid: u32) -> io::Result<CpuTime> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let stat = read_system_text(format!("/proc/{pid}/stat"))?;
     parse_stat(&stat).ok_or_else(|| malformed(pid))
 }
 
@@ -143,16 +144,16 @@ pub fn thread_usage(pid: u32) -> io::Result<SortedMap<u32, ThreadUsage>> {
 
 /// Returns `None` if the thread has exited.
 fn read_thread_usage(task: &Path) -> Option<ThreadUsage> {
-    let schedstat = std::fs::read_to_string(task.join("schedstat")).ok()?;
+    let schedstat = read_system_text(task.join("schedstat")).ok()?;
     let cpu_ns = schedstat.split_whitespace().next()?.parse().ok()?;
 
-    let stat = std::fs::read_to_string(task.join("stat")).ok()?;
+    let stat = read_system_text(task.join("stat")).ok()?;
     Some(ThreadUsage { cpu: Duration::from_nanos(cpu_ns), page_faults: stat_number(&stat, MINFLT)? })
 }
 
 /// CPU time that the whole machine has been at work: all processes, the kernel's own threads and its interrupts.
 pub fn busy_time() -> io::Result<Duration> {
-    let text = std::fs::read_to_string("/proc/stat")?;
+    let text = read_system_text("/proc/stat")?;
     parse_busy(&text).ok_or_else(|| io::Error::other("/proc/stat has an unknown form"))
 }
 
@@ -167,7 +168,7 @@ fn parse_busy(text: &str) -> Option<Duration> {
 
 /// The TCP segments that this network namespace has sent.
 pub fn tcp_segments_sent() -> io::Result<u64> {
-    let text = std::fs::read_to_string("/proc/net/snmp")?;
+    let text = read_system_text("/proc/net/snmp")?;
     let mut rows = text.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
     let (names, values) = rows.next().zip(rows.next()).ok_or(io::ErrorKind::InvalidData)?;
 
@@ -177,7 +178,7 @@ pub fn tcp_segments_sent() -> io::Result<u64> {
 
 /// The bytes that have crossed this network namespace's loopback device.
 pub fn loopback_bytes() -> io::Result<u64> {
-    let text = std::fs::read_to_string("/proc/net/dev")?;
+    let text = read_system_text("/proc/net/dev")?;
     let counters = text.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
     let received = counters.and_then(|counters| counters.split_whitespace().next()?.parse().ok());
     Ok(received.ok_or(io::ErrorKind::InvalidData)?)
@@ -185,7 +186,7 @@ pub fn loopback_bytes() -> io::Result<u64> {
 
 /// Resident memory in bytes.
 pub fn resident_bytes(pid: u32) -> io::Result<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let text = read_system_text(format!("/proc/{pid}/status"))?;
     let kib = parse_resident_kib(&text).ok_or_else(|| malformed(pid))?;
     Ok(kib * 1024)
 }
@@ -199,7 +200,7 @@ fn parse_resident_kib(status: &str) -> Option<u64> {
 /// namespace of its own.
 pub fn locks_without_limit() -> bool {
     // If a file cannot be read, the limit is assumed to apply.
-    let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
+    let read = |name: &str| read_system_text(format!("/proc/self/{name}")).unwrap_or_default();
     may_lock(&read("status"), &read("uid_map"))
 }
 

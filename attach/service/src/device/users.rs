@@ -6,6 +6,7 @@ use collections::{SortedMap, SortedSet};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use std::fmt;
 use std::path::{Path, PathBuf};
+use support_os::paths::read_system_text;
 
 const PROC: &str = "/proc";
 /// Most file systems have a folder here for each device that they use, as long as they do.
@@ -282,7 +283,7 @@ fn processes() -> impl Iterator<Item = u32> {
 
 /// A device's name for people: device mapper has better ones.
 fn name_above(name: &str) -> String {
-    let better = std::fs::read_to_string(Path::new(BLOCK).join(name).join("dm/name"));
+    let better = read_system_text(Path::new(BLOCK).join(name).join("dm/name"));
     better.map_or_else(|_| format!("/dev/{name}"), |better| format!("/dev/mapper/{}", better.trim()))
 }
 

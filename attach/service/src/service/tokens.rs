@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
-use support_os::paths::{with_suffix, write_atomically, write_durably};
+use support_os::paths::{SETTINGS_BYTES_MAX, read_bytes, with_suffix, write_atomically, write_durably};
 use wire::block_crc;
 
 /// Nothing tells when a program at an address has ended, so no token is added for one once there are this many files.
@@ -49,7 +49,7 @@ impl FormerUser {
         let process = process_of(entry).filter(|process| !is_over(*process))?;
         let path = entry.path();
         let modified = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
-        let file: TokenFile = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
+        let file: TokenFile = serde_json::from_slice(&read_bytes(&path, SETTINGS_BYTES_MAX).ok()?).ok()?;
 
         let origin = Origin::Process(process.as_raw_nonzero().get().unsigned_abs());
         let user = User { origin, image: file.export.filter(|_| file.boot_id == boot_id())? };
@@ -249,7 +249,8 @@ impl TokenStore for TokenFiles {
             return None;
         }
 
-        let file: TokenFile = serde_json::from_slice(&fs::read(self.path(user)).ok()?).ok()?;
+        let file: TokenFile =
+            serde_json::from_slice(&read_bytes(&self.path(user), SETTINGS_BYTES_MAX).ok()?).ok()?;
         match &file.boot_id {
             Some(former) if file.boot_id != boot_id() => {
                 self.is_durable(user).then(|| file.token.with_boot_id(former))

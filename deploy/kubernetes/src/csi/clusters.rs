@@ -6,6 +6,7 @@
 use super::ids::{self, CLUSTER_BYTES_MAX, ClusterName};
 use super::snapshots::RecentNames;
 use super::turns::Turns;
+use super::whole_files::read_bytes;
 use crate::drystone::{Credentials, Drystone};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -87,11 +88,11 @@ impl Cluster {
     fn copy_key(&self, copy: &Path) -> io::Result<()> {
         let Credentials::File(original) = &self.drystone.credentials else { return Ok(()) };
         let _copying = self.copying.lock();
-        let key = match fs::read(original) {
+        let key = match read_bytes(original) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             read => read?,
         };
-        if fs::read(copy).is_ok_and(|copied| copied == key) {
+        if read_bytes(copy).is_ok_and(|copied| copied == key) {
             return Ok(());
         }
 

@@ -1,6 +1,7 @@
 //! Mounts and file systems of this host.
 
 use super::request::FileSystem;
+use super::whole_files::{read_bytes, read_text};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::net::SocketAddr;
@@ -64,10 +65,7 @@ impl Mount {
                 source: source.into(),
             })
         };
-        Ok(String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?)
-            .lines()
-            .filter_map(parse)
-            .collect())
+        Ok(String::from_utf8_lossy(&read_bytes("/proc/self/mountinfo")?).lines().filter_map(parse).collect())
     }
 
     /// The topmost mount at a path. The path itself is not touched: its file system may have failed.
@@ -87,7 +85,7 @@ impl Mount {
     pub fn error_count(&self) -> Option<u64> {
         let device = std::fs::read_link(format!("/sys/dev/block/{}", self.number)).ok()?;
         let count = Path::new("/sys/fs/ext4").join(device.file_name()?).join("errors_count");
-        std::fs::read_to_string(count).ok()?.trim().parse().ok()
+        read_text(count).ok()?.trim().parse().ok()
     }
 
     /// Whether it is this file system of Drystone's.
@@ -113,7 +111,7 @@ pub fn number(path: &Path) -> Option<String> {
 /// Whether the kernel is known to refuse writes to a device.
 pub fn is_read_only(device: &str) -> bool {
     let Some(number) = number(Path::new(device)) else { return false };
-    std::fs::read_to_string(format!("/sys/dev/block/{number}/ro")).is_ok_and(|flag| flag.trim() == "1")
+    read_text(format!("/sys/dev/block/{number}/ro")).is_ok_and(|flag| flag.trim() == "1")
 }
 
 /// The read-only loop device over a device, if it has one. The kubelet's own loop devices are writable.

@@ -6,6 +6,7 @@ use super::host;
 use super::ids::VolumeId;
 use super::names;
 use super::request::Parameters;
+use super::whole_files::read_text;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -116,7 +117,7 @@ impl Crypt {
         let name = name_of(id);
         for entry in std::fs::read_dir("/sys/block")? {
             let folder = entry?.path();
-            if std::fs::read_to_string(folder.join("dm/name")).is_ok_and(|found| found.trim_end() == name) {
+            if read_text(folder.join("dm/name")).is_ok_and(|found| found.trim_end() == name) {
                 return Ok(Some(Self { name, folder }));
             }
         }
@@ -159,7 +160,7 @@ impl Crypt {
 
     /// Whether it decrypts this device. A table that was only loaded has its device already, but gives no size.
     pub fn is_over(&self, device: &str) -> bool {
-        let read = |path: PathBuf| std::fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
+        let read = |path: PathBuf| read_text(path).ok().map(|text| text.trim().to_owned());
         let Some(number) = host::number(Path::new(device)) else { return false };
         let mut below = std::fs::read_dir(self.folder.join("slaves")).into_iter().flatten().flatten();
 
