@@ -22,9 +22,10 @@ use wire::{NodeId, PgId, SliceId};
 
 /// How many slices, images or connections a list names.
 const LISTED_MAX: usize = 5;
-/// The problems that a replacement of the disk, or its opening, ends.
-const DISK_FAULTS: [ProblemKind; 5] = [
+/// The problems that a replacement of the disk, its opening, or room beneath it ends.
+const DISK_FAULTS: [ProblemKind; 6] = [
     ProblemKind::DiskFailed,
+    ProblemKind::HostFull,
     ProblemKind::DiskOpening,
     ProblemKind::DiskFailing,
     ProblemKind::DiskSlow,
@@ -135,10 +136,10 @@ impl Explainer<'_> {
         self.report(&problem.sentence);
 
         let view = &self.state.view;
-        if disk.is_damaged() || problem.kind == ProblemKind::DiskFailing {
+        if disk.is_damaged() || matches!(problem.kind, ProblemKind::DiskFailing | ProblemKind::HostFull) {
             self.advise(&problem.remedy);
         }
-        if disk.opening_percent.is_none() {
+        if disk.opening_percent.is_none() && !disk.lacks_space() {
             self.advise_rescue(slices_of(view, disk.disk));
         }
         self.advise(disk.remedy(self.data_loss_flag(slices_of(view, disk.disk))));

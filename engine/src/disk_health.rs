@@ -6,7 +6,8 @@
 //! | what | the slice is given up |
 //! |---|---|
 //! | a write fails, or the device is gone or cut short | at once; the disk's other slices if other copies are there |
-//! | a write finds the file system full | at once, and no other slice with it |
+//! | the file system beneath the disk is full | if enough other copies have room (`core::host_space`) |
+//! | a write fails for that, because no ballast is left | at once, and no other slice with it |
 //! | no operation ends for `disk_timeout_s` although some are in flight | if other copies are there |
 //! | one operation takes three times as long although others end | the same |
 //! | `PROBES_MAX` probes of an idle device fail in a row | the same |
@@ -63,7 +64,8 @@ pub enum Fault {
     Disk,
     /// The disk ends nothing. Its other slices go likewise, and all come back when it answers.
     Hang,
-    /// The file system or thin device beneath the slice is full. Nothing is wrong with the disk, so it is always tried again.
+    /// The file system or thin device beneath the slice is full. Nothing is wrong with the disk, so it is tried again when
+    /// there may be room, or when it is needed.
     NoSpace,
     /// The slice must not serve, whatever its disk does. Never tried again.
     Refused,

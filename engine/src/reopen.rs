@@ -24,6 +24,8 @@ const PAUSE: Backoff = Backoff { min_ms: TICK_MS, max_ms: 256 * TICK_MS };
 const PAUSE_FOR_SPACE: Backoff = Backoff { min_ms: TICK_MS, max_ms: 16 * TICK_MS };
 /// Ticks of service after which earlier failures are forgotten.
 const CALM_TICKS: u32 = 600;
+/// Ticks of service after which a slice that has come back knows how the other members of its PGs fare.
+const SETTLED_TICKS: u32 = 10;
 
 /// How a slice is opened again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,6 +95,15 @@ impl ReopenBackoff {
         }
     }
 
+    /// Whether it has not just come back.
+    pub(crate) fn has_settled(&self) -> bool {
+        self.failures == 0 || self.served >= SETTLED_TICKS
+    }
+
+    pub(crate) fn lacked_space(&self) -> bool {
+        self.fault == Some(Fault::NoSpace)
+    }
+
     /// Counts a tick of the pause.
     pub(crate) fn tick_failed(&mut self) {
         self.pause = self.pause.saturating_sub(1);
@@ -101,8 +112,8 @@ impl ReopenBackoff {
     /// Whether the slice is to be opened now. `can_be_spared`: its PGs do without it.
     pub(crate) fn is_due(&self, can_be_spared: bool) -> bool {
         let is_wanted = match self.fault {
-            Some(Fault::Hang | Fault::NoSpace) => true,
-            Some(Fault::Slice | Fault::Disk) => !can_be_spared,
+            Some(Fault::Hang) => true,
+            Some(Fault::Slice | Fault::Disk | Fault::NoSpace) => !can_be_spared,
             Some(Fault::Refused) | None => false,
         };
         !self.is_opening && (self.salvages || is_wanted && self.pause == 0)

@@ -268,6 +268,7 @@ impl SliceState {
             erasing: self.erasing,
             opening_percent: self.store.as_deref().and_then(SliceStore::opening_percent),
             ssd_share_full: self.store.as_deref().is_some_and(SliceStore::ssd_share_is_full),
+            lacks_space: self.is_open() && self.store.as_deref().is_some_and(SliceStore::lacks_space),
             memory: Some(self.memory).filter(|memory| memory.budget_bytes > 0),
             state: condition.to_string(),
             code: failure.as_ref().map(|why| why.code),

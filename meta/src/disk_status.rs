@@ -52,6 +52,8 @@ pub struct DiskStatus {
     /// The code of `reason`.
     #[serde(skip)]
     pub failure: Option<DiskFailure>,
+    /// Whether the disk is sound, but the file system or thin device beneath it is full. It then takes no new data, or does not serve.
+    pub host_full: bool,
     /// Why a slice that still serves is suspect, or will soon accept no more writes. Its data is being copied elsewhere.
     pub failing: Option<String>,
     /// The code of `failing`, if the disk is only suspect.
@@ -110,6 +112,11 @@ impl DiskStatus {
         let is_ssd_at_fault =
             stats.iter().filter_map(|stat| stat.failure_on(node, disk)).any(DiskFailure::is_of_ssd);
         let first_failed = stats.iter().find(|stat| stat.state().failure().is_some());
+        let failure = first_failed.and_then(|stat| stat.failure_on(node, disk));
+        let host_full = match failure {
+            Some(failure) => failure == DiskFailure::NoSpace,
+            None => stats.iter().any(|stat| stat.lacks_space),
+        };
         let is_opening =
             live.is_some_and(|live| disk.slices.iter().any(|slice| live.opening.contains(&slice.id)));
 
@@ -126,7 +133,8 @@ impl DiskStatus {
             slices: disk.slices.len(),
             slices_failed,
             reason,
-            failure: first_failed.and_then(|stat| stat.failure_on(node, disk)),
+            failure,
+            host_full,
             failing,
             suspicion: first_failing.and_then(|stat| stat.code).filter(|code| code.is_suspicion()),
             opening_percent: if is_opening { Some(mean_opening_percent(&stats)) } else { None },
@@ -149,7 +157,7 @@ impl DiskStatus {
 
     /// Whether the disk is sound, and only what holds it is full.
     pub fn lacks_space(&self) -> bool {
-        self.failure == Some(DiskFailure::NoSpace)
+        self.host_full
     }
 
     /// Whether the log or the index of a slice is damaged.
@@ -173,7 +181,9 @@ impl DiskStatus {
         }
 
         if self.lacks_space() {
-            return format!("make room beneath {path} on {host}, and the disk comes back by itself");
+            return format!(
+                "make room in the file system beneath {path} on {host}, and the disk goes on by itself"
+            );
         }
 
         if let Some(ssd) = self.blamed_ssd {
@@ -190,7 +200,9 @@ impl DiskStatus {
 
     /// The disk's state for tables. Details follow a colon.
     pub fn state(&self) -> String {
-        if let Some(reason) = &self.reason {
+        if self.lacks_space() {
+            "no space: the file system beneath it is full".to_owned()
+        } else if let Some(reason) = &self.reason {
             format!("FAILED: {reason}")
         } else if let Some(percent) = self.opening_percent {
             format!("opening, {percent}%")
@@ -348,11 +360,11 @@ pub struct ClassFullness<'a> {
     pub fullest_percent: u64,
 }
 
-/// The fullness of each class. Disks that are down, failed or drained do not count.
+/// The fullness of each class. Disks that are down, failed, drained or without space beneath them do not count.
 pub fn fullness_by_class(disks: &[DiskStatus]) -> Vec<ClassFullness<'_>> {
     let mut disks_by_class: SortedMap<&Option<String>, Vec<&DiskStatus>> = SortedMap::new();
     for disk in disks {
-        if disk.up && disk.reason.is_none() && disk.weight > 0.0 {
+        if disk.up && disk.reason.is_none() && !disk.lacks_space() && disk.weight > 0.0 {
             disks_by_class.entry(&disk.class).or_default().push(disk);
         }
     }

@@ -251,7 +251,7 @@ section! {
         #[example = "\"1GiB\""]
         #[default = "1GiB, or 64MiB if `data_dir` is on tmpfs or has less than 8GiB free"]
         meta_bytes: ByteSize,
-        /// Whether the metadata region takes its space only as it is written. The node then stops voting while its file system is full.
+        /// Whether the metadata region takes its space only as it is written. In a full file system the node then votes until it has written 16 MiB more.
         /// `drystone start` sets this if its disk is a sparse file beside the region.
         #[example = "true"]
         #[default = "false"]

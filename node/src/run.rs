@@ -5,7 +5,7 @@
 //! told to stop.
 
 mod assemble;
-
+mod ballast;
 mod disk_watch;
 mod drive_health;
 mod flatten;

@@ -226,6 +226,11 @@ pub struct Full;
 pub trait Disk {
     /// What the device promises; `None` for an index that does not exist.
     fn disk_info(&self, disk: DiskIndex) -> Option<DiskInfo>;
+    /// Whether the file system beneath a sparse disk is full. Writes to new places then succeed for a few megabytes more, while those to
+    /// places that were written before go on. It is cheap enough for every batch.
+    fn lacks_space(&self, _: DiskIndex) -> bool {
+        false
+    }
     /// Starts an operation. On refusal the operation comes back untouched.
     fn submit(&mut self, disk: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)>;
 }

@@ -147,11 +147,11 @@ fn found(
     if host.disks.is_empty() {
         space::create_disk_file(&directory.disk_file(), options.size, context)?;
         host.disks.push(directory.disk_file());
-        // When the host's file system fills, several slices would fail one after the other, and the cluster would copy data between them.
+        // Each further slice would need ballast of its own in the host's file system.
         host.slices = Some(1);
         // Deleted data then gives its space back to the host.
         host.set.push("discard = true".to_owned());
-        // A full file system takes this disk offline, so space set aside for the metadata would keep nothing running.
+        // The directory stays small. The node's ballast carries the metadata through a full file system.
         host.set.push("meta_sparse = true".to_owned());
     }
 

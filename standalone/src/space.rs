@@ -18,9 +18,9 @@ pub const DISK_SIZE_MIN: ByteSize = ByteSize(GIB);
 const DEFAULT_SIZE_MAX: ByteSize = ByteSize(100 * GIB);
 /// Less free space than this is reported.
 const LOW_SPACE: ByteSize = ByteSize(128 << 20);
-/// With less than this, the node's own writes would take the disk offline.
+/// With less than this, a node that starts can set no space aside, and its own writes would take the disk offline.
 const NO_SPACE: ByteSize = ByteSize(8 << 20);
-/// The warning is repeated while there is no space, because the node's errors bury it.
+/// The warning is repeated while there is no space.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
 
 fn free_space(path: &Path) -> Result<ByteSize, Error> {
@@ -86,8 +86,8 @@ impl SpaceMonitor {
         if free < LOW_SPACE && is_due {
             self.remind_at = Some(Deadline::after(REMINDER_INTERVAL));
             context.note(&format!(
-                "warning: the file system of {} has only {free} free. When it is full, the disk goes offline and clients wait; \
-                 stored data is kept. Then free some space or move the directory, and restart this command",
+                "warning: the file system of {} has only {free} free. While it is full, stored data can be read, and new data is \
+                 refused. Then free some space, and all goes on by itself",
                 shell_word(directory_of(&self.disk_file))
             ));
         } else if free.0 > 2 * LOW_SPACE.0 {

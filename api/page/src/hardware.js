@@ -46,6 +46,7 @@ const drainState = ({ draining }) => ({ tone: "idle", word: draining ? "draining
 /** @param {Disk} disk @returns {State} */
 export function diskState(disk) {
   const full = fullness(share(disk.used_bytes, disk.size_bytes));
+  if (disk.host_full) return { tone: "warning", word: "host is full" };
   if (disk.reason) return { tone: "error", word: "failed" };
   if (!disk.up) return { tone: "error", word: "host down" };
   if (typeof disk.opening_percent === "number") return { tone: "warning", word: `opening, ${disk.opening_percent}%` };

@@ -25,6 +25,7 @@ impl DataCore {
                 SliceLife::Failed(_) => self.poll_reopen(env, at),
                 SliceLife::Closed => {}
             }
+            self.follow_host_space(env, at);
             self.report_stalls(env, at);
         }
 

@@ -17,6 +17,7 @@ mod fairness;
 mod forgotten;
 mod gather;
 mod give_away;
+mod host_space;
 mod images;
 mod in_flight;
 mod inventory;

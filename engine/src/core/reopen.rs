@@ -14,7 +14,9 @@ use wire::{Epoch, SliceId, Status};
 impl DataCore {
     /// Reopens a slice that has failed, when it is time.
     pub(crate) fn poll_reopen(&mut self, env: &mut dyn Env, at: usize) {
-        let can_be_spared = self.can_spare(at);
+        let lacked_space = self.shared.slices.get(at).is_some_and(|slice| slice.reopen.lacked_space());
+        let can_be_spared =
+            if lacked_space { self.should_leave_for_space(env, at) } else { self.can_spare(at) };
         let is_running = self.shared.is_running();
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         slice.reopen.tick_failed();

@@ -68,11 +68,20 @@ impl DataCore {
         }
 
         for at in 0..self.shared.slices.len() {
-            let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { continue };
+            let Some(slice) = self.shared.slices.get(at).or_bug() else { continue };
             if !slice.wants_flush() {
                 continue;
             }
 
+            if slice
+                .store
+                .as_deref()
+                .is_some_and(|store| store.lacks_space() != env.lacks_space(slice.disk()))
+            {
+                self.follow_host_space(env, at);
+            }
+
+            let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { continue };
             slice.has_unflushed = false;
             if let Some(store) = slice.store.as_deref_mut() {
                 store.flush(env);

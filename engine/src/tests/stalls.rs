@@ -211,6 +211,49 @@ fn a_slice_in_a_full_file_system_says_so_and_comes_back_soon_after_there_is_room
     assert!(times_open(&cluster, 0) > before);
 }
 
+#[test]
+fn a_slice_that_lacks_space_and_has_the_only_copy_serves_as_a_full_one() {
+    // What a much smaller slice keeps free is more than the 5 % that make it full.
+    let mut cluster = Cluster::on_disks(8, Planted::none(), 1 << 30);
+    cluster.lease_ms = 3_600_000;
+    cluster.decide(0, &[0], &[0]);
+    let conn = cluster.dial(0, 1);
+    (0..4).for_each(|index| cluster.put(conn, index, 0, index as u8));
+
+    cluster.disk(0, |disk| disk.lacks_space = true);
+    cluster.pass(60_000);
+
+    let refused = cluster.write(conn, 9, 0, 9);
+    assert_eq!(cluster.status(refused), Status::NoSpace);
+    cluster.put(conn, 2, 0, 7);
+    assert_eq!([2, 3].map(|index| cluster.get(conn, index, 0)), [7, 3]);
+
+    cluster.disk(0, |disk| disk.lacks_space = false);
+    cluster.pass(2_000);
+    cluster.put(conn, 9, 0, 9);
+    assert_eq!(cluster.slice_failed(0), None);
+}
+
+#[test]
+fn a_slice_that_lacks_space_leaves_until_there_is_room_or_it_is_needed() {
+    for is_needed in [false, true] {
+        let (mut cluster, _) = serving(9, &[0, 1], Planted::none());
+        let before = times_open(&cluster, 1);
+        cluster.disk(1, |disk| disk.lacks_space = true);
+        cluster.pass(60_000);
+        assert!(cluster.slice_failed(1).is_some());
+        assert_eq!(times_open(&cluster, 1), before, "it comes and goes");
+
+        if is_needed {
+            cluster.decide(1, &[1], &[0, 1]);
+        } else {
+            cluster.disk(1, |disk| disk.lacks_space = false);
+        }
+        cluster.pass(60_000);
+        assert_eq!(times_open(&cluster, 1), before + 1);
+    }
+}
+
 /// Its memory has the changes that its disk has never made.
 #[test]
 fn a_member_whose_store_has_failed_confirms_nothing_by_comparison() {

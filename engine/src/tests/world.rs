@@ -28,6 +28,8 @@ pub(super) struct DiskMem {
     pub(super) bytes: u64,
     /// Every operation fails like this.
     pub(super) broken: Option<DiskError>,
+    /// The file system beneath it is full, and writes live on ballast.
+    pub(super) lacks_space: bool,
     /// Reads fail like this.
     pub(super) unreadable: Option<DiskError>,
     /// Of this many writes of several blocks only the first block, which tells of the others, arrives.
@@ -180,6 +182,7 @@ impl World {
     pub(super) fn event_for(&mut self, node: usize, env: &mut ScriptedEnv, due: Due) -> Event {
         env.now = Mono(self.now);
         env.backlogs = self.held_conns.iter().map(|(conn, held)| (*conn, backlog_of(held))).collect();
+        env.without_space = Vec::from_iter(self.disks[&node].lacks_space.then_some(DiskIndex(0)));
 
         match due {
             Due::Event(event) => event,

@@ -99,6 +99,8 @@ pub(crate) struct Bitmap {
     /// The blocks of the front below this one are preferred for the index, and avoided by all else. 0 without such a zone.
     index_end: u64,
     index_cursor: u64,
+    /// While the device lacks space: the bits of `words` that are set for free blocks (`slice::room`).
+    withheld: Option<Vec<u64>>,
 }
 
 impl Bitmap {
@@ -127,6 +129,7 @@ impl Bitmap {
             back_cursor: 0,
             index_end: 0,
             index_cursor: 0,
+            withheld: None,
         };
 
         if let Some(last) = map.groups.last_mut() {
@@ -687,6 +690,53 @@ fn run_starts(mut bits: u64, len: u64) -> u64 {
 /// `n` low bits.
 pub(crate) fn ones(n: u64) -> u64 {
     if n >= WORD_BITS { u64::MAX } else { (1 << n) - 1 }
+}
+
+/// Free blocks that count as used for a while, because there may be no space behind them.
+impl Bitmap {
+    #[inline]
+    pub(crate) fn withholds(&self) -> bool {
+        self.withheld.is_some()
+    }
+
+    /// Withholds up to this many free blocks. It leaves the first ones, which are the likeliest to have been written before.
+    pub(crate) fn withhold(&mut self, mut blocks: u64) {
+        let mut withheld = vec![0; self.words.len()];
+        for (index, taken) in withheld.iter_mut().enumerate().rev() {
+            let Some(word) = self.words.get_mut(index) else { continue };
+            let free = u64::from(word.count_zeros());
+            let Some(left) = blocks.checked_sub(free) else { break };
+
+            blocks = left;
+            *taken = !std::mem::replace(word, u64::MAX);
+            self.account(index as u64 * WORD_BITS, -(free as i64));
+        }
+        self.withheld = Some(withheld);
+    }
+
+    /// Frees a used run that has no space behind it any more, or withholds it with the others.
+    pub(crate) fn release_discarded(&mut self, run: Extent) {
+        let Some(withheld) = &mut self.withheld else {
+            self.release_run(run);
+            return;
+        };
+
+        for block in run.blocks() {
+            if let Some(word) = withheld.get_mut((block / WORD_BITS) as usize) {
+                *word |= 1 << (block % WORD_BITS);
+            }
+        }
+    }
+
+    /// Frees all that is withheld.
+    pub(crate) fn release_withheld(&mut self) {
+        let Some(withheld) = self.withheld.take() else { return };
+        for (index, taken) in withheld.into_iter().enumerate().filter(|(_, taken)| *taken != 0) {
+            let Some(word) = self.words.get_mut(index) else { continue };
+            *word &= !taken;
+            self.account(index as u64 * WORD_BITS, taken.count_ones().into());
+        }
+    }
 }
 
 #[cfg(test)]

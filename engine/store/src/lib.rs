@@ -72,6 +72,7 @@ pub use slice::moves::defrag::DefragOptions;
 pub use slice::objects::bands::MirroredImages;
 pub use slice::objects::groups::{DIGEST_BUCKETS, Digests, Group, GroupOf, HINTS_MAX, bucket_of, digest_of};
 pub use slice::prefetch::ComingWrites;
+pub use slice::room::working_bytes;
 pub use slice::salvage::DamagedPart;
 pub use slice::store::SliceStore;
 pub use slice::tentative::{ShardChange, ShardStates};

@@ -298,3 +298,31 @@ fn deletes_wait_for_a_checkpoint_when_their_pages_exceed_the_reserve() {
     f.each((0..OBJECTS).step_by(12).map(others), |env, store, o| store.delete(env, 1, o, version(2)));
     f.sound();
 }
+
+#[test]
+fn a_store_whose_device_lacks_space_is_full_and_stays_within_its_working_space() {
+    const MIB: u64 = 256;
+    const OBJECTS: u64 = 100;
+    let mut f = Full::new(7, MIB);
+    (0..OBJECTS).for_each(|i| f.write(object(1, i), 0, &[i + 1; 32]).unwrap());
+    f.sound();
+    let (used_bytes, _) = f.store.space();
+    let written_before = f.env.written_blocks();
+
+    f.store.set_lacks_space(true);
+    assert!(f.store.space().0 * 100 >= f.store.usable_bytes() * 95);
+    for i in 0..20 * OBJECTS {
+        f.write(object(1, i % OBJECTS), 0, &[i; 32]).unwrap();
+        settle(&mut f.env, &mut f.store);
+    }
+    f.sound();
+
+    // The log's head was taken before.
+    let grown_bytes = (f.env.written_blocks() - written_before) * B as u64;
+    assert!(grown_bytes <= working_bytes(MIB << 20) + (8 << 20), "{grown_bytes}");
+
+    f.store.set_lacks_space(false);
+    assert!(f.store.space().0 < 2 * used_bytes);
+    assert!(f.fill(32) > 1_900);
+    f.sound();
+}

@@ -1,6 +1,6 @@
 //! Disks that have failed, are slow, full or drained, or that placement groups wait for.
 
-use super::{Facts, Problem, ProblemKind, Subject};
+use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::disk_status::{self, ClassFullness, DiskStatus, fullness_by_class, growth_advice};
 use crate::drains::copies_on_disk;
 use crate::names::slice_name;
@@ -42,6 +42,11 @@ fn problem(kind: ProblemKind, disk: &DiskStatus, what: &str, remedy: impl Into<S
 
 /// That a disk's node is down is a problem of the node.
 fn worst_fault(disk: &DiskStatus) -> Option<Problem> {
+    if disk.lacks_space() {
+        let effect = if disk.reason.is_some() { "is out of service" } else { "takes no new data" };
+        let what = format!("is sound, but {effect}: the file system or thin device that holds it is full");
+        return Some(problem(ProblemKind::HostFull, disk, &what, disk.remedy("")));
+    }
     if let Some(reason) = &disk.reason {
         let sentence = format!(
             "{}: {} of {} slices have failed: {reason}",
@@ -200,22 +205,37 @@ pub(super) fn full_slices(&Facts { view, reports, .. }: &Facts) -> Vec<Problem> 
     let mut remaining: Vec<(SliceId, &SliceStat)> = reports.slices().collect();
     let mut problems = Vec::new();
     for (kind, threshold, meaning) in thresholds {
-        let mut reached = remaining.extract_if(.., |(slice, stat)| {
+        let reached = Vec::from_iter(remaining.extract_if(.., |(slice, stat)| {
             refusing.contains(slice) || Settings::reaches(stat.used_bytes, stat.size_bytes, threshold)
-        });
-        let Some((first, stat)) = reached.next() else { continue };
-        let more = match reached.count() {
+        }));
+        // A slice that is full of data comes first, as room on its host would not help it.
+        let Some(&(first, stat)) = reached.iter().min_by_key(|(_, stat)| stat.lacks_space) else { continue };
+        let more = match reached.len() - 1 {
             0 => String::new(),
             others => format!(" and {others} more"),
         };
 
         let name = slice_name(view, first);
+        if stat.lacks_space
+            && let Some(disk) = disk_of(view, first)
+        {
+            let sentence = format!("slice {name}{more} became {meaning}");
+            let problem = Problem::new(kind, Subject::cluster(), sentence, "make room beneath the disks");
+            problems.push(problem.caused_by(ProblemKind::HostFull, Scope::Disk(disk)));
+            continue;
+        }
+
         let percent = u128::from(stat.used_bytes) * 100 / u128::from(stat.size_bytes.max(1));
         let sentence = format!("slice {name} ({percent}%){more} reached {threshold}%, {meaning}");
         let remedy = "add disks or remove data: `drystone explain full` says what takes the space";
         problems.push(Problem::new(kind, Subject::cluster(), sentence, remedy));
     }
     problems
+}
+
+fn disk_of(view: &View, slice: SliceId) -> Option<DiskUuid> {
+    let node = view.nodes().get(&view.home(slice)?.node)?;
+    node.disks.iter().find(|disk| disk.slices.iter().any(|own| own.id == slice)).map(|disk| disk.uuid)
 }
 
 /// A disk with copies that take part in a merge: see `crate::salvage`.

@@ -96,6 +96,8 @@ kinds! {
     ClockWrong = "clock_wrong", Warning;
     /// Slices of a disk have failed.
     DiskFailed = "disk_failed", Warning;
+    /// The file system or thin device beneath a sound disk is full.
+    HostFull = "host_full", Warning;
     /// A disk still serves, and will soon accept no more writes.
     DiskFailing = "disk_failing", Warning;
     /// A disk is being opened.

@@ -102,6 +102,7 @@ pub(super) fn blame(view: &View, mut problem: Problem, slices: &SortedSet<SliceI
         {
             problem = problem
                 .caused_by(ProblemKind::DiskFailed, Scope::Disk(disk.uuid))
+                .caused_by(ProblemKind::HostFull, Scope::Disk(disk.uuid))
                 .caused_by(ProblemKind::DiskOpening, Scope::Disk(disk.uuid));
         }
     }

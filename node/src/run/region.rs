@@ -38,6 +38,10 @@ pub fn open(
         }
         region => region?,
     };
+    if config.meta_sparse {
+        super::ballast::keep_for_region(&region);
+    }
+
     let lack = if config.meta_sparse { None } else { reserve(&region) };
     match lack {
         Some(lack) if is_only_voter => {

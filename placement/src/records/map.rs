@@ -667,6 +667,9 @@ pub struct SliceStat {
     /// Its index has outgrown its share of an SSD.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ssd_share_full: bool,
+    /// It serves, and is full because the file system beneath its disk is. What it cannot use counts as used.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_space: bool,
     /// `open`, `failing: …`, `failed: …`.
     pub state: String,
     /// The code of the reason in `state`. Nodes before 0.8.0 publish none, so read it through [`Self::failure`].

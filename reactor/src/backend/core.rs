@@ -600,6 +600,10 @@ impl Disk for CoreEnv {
         self.disks.info(disk)
     }
 
+    fn lacks_space(&self, disk: DiskIndex) -> bool {
+        self.disks.lacks_space(disk)
+    }
+
     fn submit(&mut self, disk: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
         self.disks.submit(&mut self.ring, &mut self.events, disk, op, token)
     }

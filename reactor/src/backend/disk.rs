@@ -38,7 +38,7 @@ static PAUSE_SPEC: types::Timespec = types::Timespec::new().nsec(PAUSE.subsec_na
 /// `BLOCK_URING_CMD_DISCARD`: the kernel's io_uring command for block devices, since Linux 6.12. Punching a hole is
 /// something else there: it writes zeroes, if need be one by one.
 const DISCARD: u32 = 0x1200;
-/// Set in the user data of the timeout that ends a `PAUSE`.
+/// Set in the user data of what an operation waits for before it is submitted again: a `PAUSE`, or the dropping of ballast.
 const PAUSE_ENDED: u64 = 1 << 32;
 
 struct InFlight {
@@ -136,6 +136,10 @@ impl Disks {
             Some(file) => Some(file.info()),
             None => self.late.get(disk).map(|file| file.info()),
         }
+    }
+
+    pub(crate) fn lacks_space(&self, disk: DiskIndex) -> bool {
+        self.files.get(usize::from(disk.0)).is_some_and(|file| file.lacks_space())
     }
 
     /// Adopts the late disks up to this one; each brings room of its own. They are used by their
@@ -257,6 +261,13 @@ impl Disks {
             tracing::warn!(disk = op.disk.0, "the drive cannot be polled after all; it interrupts instead");
             self.polled.disable(usize::from(op.disk.0));
             return self.push(ring, index);
+        }
+
+        if matches!(-result, libc::ENOSPC | libc::EDQUOT)
+            && let Some(entry) = self.files.get(usize::from(op.disk.0)).and_then(|file| make_room(file, op))
+        {
+            // SAFETY: the entry points to no memory, and its descriptor lives as long as the disk.
+            return unsafe { ring.push(entry, Class::Disk, u64::from(index) | PAUSE_ENDED) };
         }
 
         match advance(op, result, self.retries_max) {
@@ -497,6 +508,15 @@ fn build_entry(
             .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
             .build(),
     }
+}
+
+/// The submission that drops ballast for the rest of a write. A flush is never repeated: the kernel reports its failure only once.
+#[cold]
+fn make_room(file: &DiskFile, op: &InFlight) -> Option<squeue::Entry> {
+    if !matches!(op.op, DiskOp::Write { .. }) {
+        return None;
+    }
+    file.ballast()?.drop_entry((total_bytes(&op.op)? - op.done) as u64)
 }
 
 /// Accounts for the kernel's result, which is a number of bytes or a negated errno, and decides how to go on.

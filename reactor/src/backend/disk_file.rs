@@ -1,6 +1,7 @@
 //! A drive as the process holds it: opened once, locked against other processes, shared by the cores
 //! that own its slices.
 
+use super::ballast::Ballast;
 use super::device::{Device, DeviceError, SYSFS};
 use super::polled::Polling;
 use super::transfer::TransferLimits;
@@ -10,13 +11,15 @@ use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use thiserror::Error;
 use wire::BLOCK_BYTES;
 
 /// `statfs` type of tmpfs: memory, so written is as durable as it gets.
 const TMPFS_MAGIC: i64 = 0x0102_1994;
+/// The unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
 /// The ioctl that tells a block device's size in bytes: `_IOR(0x12, 114, size_t)`.
 const BLKGETSIZE64: libc::c_ulong = 0x8008_1272;
 /// Attempts to lock a disk, and the time between two: two seconds in all. On a busy machine the kernel takes
@@ -72,6 +75,7 @@ pub struct DiskFile {
     device: Option<Device>,
     /// Whether the page cache is bypassed.
     direct: bool,
+    ballast: OnceLock<Ballast>,
 }
 
 impl DiskFile {
@@ -123,7 +127,7 @@ impl DiskFile {
         }
 
         tracing::debug!(path = %path.display(), ?info, ?device, direct, "disk opened");
-        Ok(Arc::new(Self { path, file, info, device, direct }))
+        Ok(Arc::new(Self { path, file, info, device, direct, ballast: OnceLock::new() }))
     }
 
     /// Where it was opened.
@@ -178,6 +182,33 @@ impl DiskFile {
     /// drive hangs those never end, and neither would this one.
     pub fn current_bytes(&self) -> io::Result<u64> {
         if self.device.is_some() { device_bytes(&self.file) } else { Ok(self.file.metadata()?.len()) }
+    }
+
+    /// Sets up to `bytes` aside beside a sparse file, or takes back what its writes have used of them. To be called now and then, outside
+    /// any loop: it waits for the file system.
+    pub fn refill_ballast(&self, bytes: u64) -> io::Result<()> {
+        if let Some(ballast) = self.ballast() {
+            return ballast.refill(bytes);
+        }
+
+        let meta = self.file.metadata()?;
+        let is_sparse = meta.is_file() && meta.blocks() * STAT_BLOCK_BYTES < meta.len();
+        // Through the page cache, a write may report the failure of an earlier one, which repeating it would hide.
+        if is_sparse && (self.direct || self.info.write_through) {
+            let ballast = Ballast::beside(&self.path, bytes)?;
+            self.ballast.get_or_init(|| ballast);
+        }
+        Ok(())
+    }
+
+    pub(super) fn ballast(&self) -> Option<&Ballast> {
+        self.ballast.get()
+    }
+
+    /// See `Disk::lacks_space`.
+    #[inline]
+    pub(super) fn lacks_space(&self) -> bool {
+        self.ballast().is_some_and(Ballast::is_short)
     }
 
     /// The descriptor that operations are submitted for.

@@ -2,14 +2,15 @@
 //!
 //! `core` is the loop, `ring` its io_uring, `polled` a second one for drives that are polled, and `probe` what the kernel
 //! offers for them. `epoll` stands in for io_uring where that is refused, and `choice` decides when it does.
-//! `disk_file` and `disk` are the drives, `device` what the kernel says of them, `links` which connections
-//! there are, `mesh` the rings between cores, `transport` the seam behind which `net-tcp` and `net-rdma` live. `launch`
+//! `disk_file` and `disk` are the drives, `ballast` the space kept for sparse ones, `device` what the kernel says of them, `links` which
+//! connections there are, `mesh` the rings between cores, `transport` the seam behind which `net-tcp` and `net-rdma` live. `launch`
 //! starts a node's cores on threads that glommio pins; `foreign` drives the same loop from somebody else's thread (fio,
 //! QEMU), for which `host_thread` can make one.
 //!
 //! Nothing outside this module and the transports names io_uring, glommio, sockets or threads. Start
 //! reading at `core`.
 
+mod ballast;
 mod busy;
 mod choice;
 mod clock;

@@ -66,6 +66,8 @@ pub struct ScriptedEnv {
     /// Frames in a backlog before `Full`.
     pub send_queue_frames: usize,
     pub shortage: Option<Shortage>,
+    /// The disks whose file system is full.
+    pub without_space: Vec<DiskIndex>,
 }
 
 impl ScriptedEnv {
@@ -83,6 +85,7 @@ impl ScriptedEnv {
             backlogs: SortedMap::new(),
             send_queue_frames: SEND_QUEUE_FRAMES,
             shortage: None,
+            without_space: Vec::new(),
         }
     }
 }
@@ -112,6 +115,10 @@ impl Timers for ScriptedEnv {
 impl Disk for ScriptedEnv {
     fn disk_info(&self, disk: DiskIndex) -> Option<DiskInfo> {
         self.disks.get(usize::from(disk.0)).map(|queue| queue.info)
+    }
+
+    fn lacks_space(&self, disk: DiskIndex) -> bool {
+        self.without_space.contains(&disk)
     }
 
     fn submit(&mut self, disk: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {

@@ -1,4 +1,9 @@
 //! Whether there is room for a mutation: the reserve, and what will be free soon.
+//!
+//! While the file system beneath a sparse disk is full, a free block may have no space behind it. The store then withholds all of them but
+//! the reserve and a margin, and so is full like any other. What its mutations free has been written before, and is used again.
+
+use wire::BLOCK_BYTES;
 
 use crate::planted::Bug;
 use crate::slice::store::SliceStore;
@@ -9,9 +14,27 @@ use crate::types::StoreError;
 const RESERVE_DIVISOR: u64 = 64;
 const RESERVE_BLOCKS_MIN: u64 = 768;
 const RESERVE_BLOCKS_MAX: u64 = 32_768;
+/// The bound of `margin_of`: 4 MiB.
+const MARGIN_BLOCKS_MAX: u64 = 1024;
 
 /// What a mutation may take beside its data: its commit block, the next commit's block, one more page and one more node.
 const MUTATION_OVERHEAD_BLOCKS: u64 = 4;
+
+fn reserve_of(blocks: u64) -> u64 {
+    (blocks / RESERVE_DIVISOR).clamp(RESERVE_BLOCKS_MIN, RESERVE_BLOCKS_MAX)
+}
+
+/// Blocks beyond the reserve that stay free when the device lacks space. They are for the changes that are on their way, and for the
+/// databases of volumes, which may grow in a full pool.
+fn margin_of(blocks: u64) -> u64 {
+    (reserve_of(blocks) / 2).min(MARGIN_BLOCKS_MAX)
+}
+
+/// About how much new space a slice of this size goes on to take after it was told that its device lacks space.
+pub fn working_bytes(slice_bytes: u64) -> u64 {
+    let blocks = slice_bytes / BLOCK_BYTES as u64;
+    (reserve_of(blocks) + margin_of(blocks)) * BLOCK_BYTES as u64
+}
 
 /// A mutation's effect on the space it needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,7 +50,27 @@ pub(crate) enum SpaceEffect {
 impl SliceStore {
     /// Blocks kept for other things than new data.
     pub(crate) fn reserve(&self) -> u64 {
-        (self.device.blocks() / RESERVE_DIVISOR).clamp(RESERVE_BLOCKS_MIN, RESERVE_BLOCKS_MAX)
+        reserve_of(self.device.blocks())
+    }
+
+    /// Whether it withholds its free space.
+    #[inline]
+    pub fn lacks_space(&self) -> bool {
+        self.space.withholds()
+    }
+
+    /// Tells an open store what `Disk::lacks_space` says of its device.
+    pub fn set_lacks_space(&mut self, lacks_space: bool) {
+        if !lacks_space {
+            self.space.release_withheld();
+        } else if !self.lacks_space() {
+            tracing::warn!(
+                slice = self.device.slice().0,
+                "no space left beneath the disk: the slice is full until there is room"
+            );
+            let kept = self.kept_from(SpaceEffect::Grow) + margin_of(self.device.blocks());
+            self.space.withhold(self.space.free_blocks().saturating_sub(kept));
+        }
     }
 
     /// Blocks that can be used now.

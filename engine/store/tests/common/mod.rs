@@ -111,6 +111,12 @@ pub struct TestEnv {
 }
 
 impl TestEnv {
+    /// The blocks that would take space in a sparse file.
+    pub fn written_blocks(&self) -> u64 {
+        (self.stable.len() + self.cached.keys().filter(|block| !self.stable.contains_key(block)).count())
+            as u64
+    }
+
     pub fn new(size: u64, kind: DiskKind, seed: u64) -> Self {
         Self {
             arena: Arena::new(64 << 20).unwrap(),

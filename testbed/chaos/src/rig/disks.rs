@@ -141,13 +141,23 @@ impl Rig {
     pub fn fill_disk(&self, index: usize, room: u64) -> Result<(), ChaosError> {
         let mut outcome = Ok(());
         for doublings in 0..FILL_TRIES {
-            let limit = self.disk_used(index)? + (room << doublings);
+            let limit = self.file_system_used(index)? + (room << doublings);
             outcome = self.limit_disk(index, limit);
-            if outcome.is_ok() || self.disk_used(index)? < limit {
+            if outcome.is_ok() || self.file_system_used(index)? < limit {
                 break;
             }
         }
         outcome
+    }
+
+    /// Bytes that a node's disks take now, with the space that it has set aside beside them.
+    fn file_system_used(&self, index: usize) -> Result<u64, ChaosError> {
+        let disks = self.disks(index)?;
+        let disk = disks.first().ok_or(Error::NoCluster)?;
+        let failed = ChaosError::io(format!("look at the file system of {}", disk.display()));
+
+        let stats = rustix::fs::statvfs(disk).map_err(std::io::Error::from).map_err(failed)?;
+        Ok((stats.f_blocks - stats.f_bfree) * stats.f_frsize)
     }
 
     /// Bytes that a node's disks take now.

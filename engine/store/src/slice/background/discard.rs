@@ -179,7 +179,7 @@ impl SliceStore {
     pub(crate) fn discarded(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
         // The discard of `Bug::DiscardTooEarly` has no run.
         let Some(run) = self.background.discards.in_flight.take() else { return };
-        self.space.release_run(run);
+        self.space.release_discarded(run);
         match result {
             Ok(()) => {
                 self.space.mark_trimmed(run);

@@ -123,9 +123,16 @@ fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other(
     load.more(100);
 
     // The client alone may need a minute to fill it: it pauses, and placement may give this disk only an eighth of its writes.
-    let filled = std::fs::write(small.at.join("ballast"), vec![1; SMALL_BYTES]);
+    let filled = std::fs::write(small.at.join("filler"), vec![1; SMALL_BYTES]);
     assert_eq!(filled.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
-    goes_out(cluster, load, &small.at.join("disk2"), "no space left on the device");
+
+    let disk = small.at.join("disk2");
+    let status =
+        wait_for_problem(&cluster, &[disk.to_str().unwrap(), "is sound, but is out of service", "make room"]);
+    assert_eq!(status.nodes_up(), 3, "the node lives");
+    load.more(200);
+    wait_clean_elsewhere(&cluster, &disk);
+    load.finish(&cluster);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 use super::rig::User;
 use testbed_system::disk_rig::{Mount, need_mounts};
+use testbed_system::hosts::assert_says;
+use testbed_system::wait_until;
 
 #[test]
 fn a_file_system_without_o_direct_works() {
@@ -15,31 +17,41 @@ fn a_file_system_without_o_direct_works() {
 }
 
 #[test]
-fn a_host_disk_that_fills_is_named_and_loses_nothing() {
+fn what_is_stored_can_be_read_while_the_host_disk_is_full_and_writes_go_on_afterwards() {
     need_mounts();
     let user = User::new();
-    let _mount = Mount::tmpfs(&user.path("small"), 220 << 20);
-    let fill = "fallocate -l $(($(stat -fc '%a * %S' small) - 1000000)) small/filler";
+    let _mount = Mount::tmpfs(&user.path("small"), 300 << 20);
+    let fill = "! cat /dev/zero >> small/filler";
 
-    user.ok(fill);
+    user.ok(&format!("{fill}; truncate --size -1M small/filler"));
     user.refused("small/data $FLAGS", "is full");
     user.ok("rm small/filler");
     let running = user.start("small/data $FLAGS");
     user.store(&running);
 
-    user.ok(fill);
-    user.ok("truncate --size -64M small/filler");
     let image = running.line("qemu-img info").replace("qemu-img info", "");
-    let write = format!("exec qemu-io -f raw -c 'write 16M 70M' {image}");
-    let writer = user.spawn(&write);
-    let running = running.until("free some space").until("no space left");
-    drop(writer);
+    let write = |range: &str| format!("qemu-io -f raw -c 'write {range}' {image}");
+    let status = format!("{}; \"$DRYSTONE\" status || true", running.line(". "));
+    user.ok(&write("8M 4M"));
+
+    user.ok(fill);
+    let refused = user.ok(&format!("for _ in 1 2; do {} 2>&1 || true; done", write("16M 70M")));
+    assert_says(&refused, "No space left");
+    let running = running.until("free some space");
+    wait_until("the cause to be named", || user.ok(&status).contains("is sound, but takes no new data"));
+
+    // Overwrites of more than the file system has ever had room for, beside a program that takes each free byte.
+    user.ok(&format!("for _ in $(seq 20); do {}; {fill}; done", write("8M 4M")));
+    user.compare(&running);
+
+    user.ok("rm small/filler");
+    wait_until("the problem to end", || user.ok(&status).contains("health ok"));
+    user.ok(&write("16M 70M"));
+    assert!(!running.stderr().contains("slice has failed"), "{}", running.stderr());
 
     running.kill();
+    user.ok(fill);
     user.refused("small/data", "free some space");
     user.ok("truncate --size -12M small/filler");
-    let running = user.start("small/data");
-    user.compare(&running);
-    user.ok("rm small/filler");
-    user.ok(&write);
+    user.compare(&user.start("small/data"));
 }

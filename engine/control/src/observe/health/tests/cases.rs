@@ -67,6 +67,7 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         FlagSet => world.patch(key::SETTINGS, json!({"noout": true})),
 
         DiskFailed | PoolUnplaceable => world.patch(key::live(NODE), json!({"failed": [SLICE]})),
+        HostFull => report_slice(world, json!({"lacks_space": true})),
         DiskFailing => report_slice(world, json!({"state": "failing: a page is damaged"})),
         DiskOpening => world.patch(key::live(NODE), json!({"opening": [SLICE]})),
         DiskSlow => report_slice(world, json!({"service_us": 65_536})),
