@@ -364,6 +364,10 @@ pub trait Net {
     fn shortage(&self) -> Option<Shortage> {
         None
     }
+    /// Whether this process has lately had no descriptor left at all, so that even its peers' connections could not be made or taken.
+    fn lacks_descriptors(&self) -> bool {
+        false
+    }
 }
 
 /// How long a transport waits for a connection to be established: the kernel repeats a lost SYN after one second.

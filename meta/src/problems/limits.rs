@@ -1,11 +1,11 @@
-//! Nodes that refuse clients because they have too many connections.
+//! Nodes that refuse clients, or even their peers, because they have too many connections.
 
 use super::{Facts, Problem, ProblemKind, Subject};
 use crate::names::node_name;
 use placement::LimitMet;
 
 const FEWER_CLIENTS: &str = "run fewer client threads; `drystone status --links` lists the connections";
-const MORE_FILES: &str =
+pub(super) const MORE_FILES: &str =
     "raise LimitNOFILE= in the node's unit, and the limit of its running process with prlimit";
 
 pub(super) fn check(&Facts { view, reports, .. }: &Facts) -> Vec<Problem> {
@@ -21,7 +21,12 @@ pub(super) fn check(&Facts { view, reports, .. }: &Facts) -> Vec<Problem> {
         };
 
         let name = node_name(view, node);
-        let sentence = format!("{name} refuses further clients: it has too many connections for {limit}");
+        let effect = if view.connectivity.lacks_descriptors(node) {
+            "has run out of file descriptors"
+        } else {
+            "refuses further clients"
+        };
+        let sentence = format!("{name} {effect}: it has too many connections for {limit}");
         problems.push(Problem::new(
             ProblemKind::ConnectionLimit,
             Subject::node(view, node),

@@ -1,5 +1,6 @@
 //! Nodes and leaders that clients miss. One client's word makes the client the subject, as either end may be at fault.
 
+use super::limits::MORE_FILES;
 use super::network::what_to_check;
 use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::client_misses::summarize;
@@ -41,6 +42,12 @@ fn host_name(reporter: &Reporter) -> String {
     if reporter.host.is_empty() { reporter.address.to_string() } else { reporter.host.clone() }
 }
 
+/// What to do about a client's faulty link, which may lead to a node.
+fn remedy_for(view: &View, node: Option<NodeId>, fault: LinkFault) -> &'static str {
+    let is_exhausted = node.is_some_and(|node| view.connectivity.lacks_descriptors(node));
+    if is_exhausted { MORE_FILES } else { what_to_check(fault) }
+}
+
 fn of_client(view: &View, ClientMiss { reporter, miss }: &ClientMiss) -> Problem {
     let fault = miss.fault;
     let what = match &miss.target {
@@ -72,7 +79,7 @@ fn of_client(view: &View, ClientMiss { reporter, miss }: &ClientMiss) -> Problem
         None => (Subject::new(Scope::Client, host), sentence),
     };
 
-    let mut problem = Problem::new(kind, subject, sentence, what_to_check(fault));
+    let mut problem = Problem::new(kind, subject, sentence, remedy_for(view, miss.target.node(), fault));
     problem.stalled_images.extend(miss.target.volume());
     for own in view.nodes().values().filter(|node| node.control.ip() == reporter.address) {
         for cause in [ProblemKind::NodeExcluded, ProblemKind::NodeUnreachable, ProblemKind::NodeDown] {
@@ -104,7 +111,7 @@ fn unreachable_nodes(view: &View, misses: &[ClientMiss]) -> Vec<Problem> {
         let hosts = Vec::from_iter(entries.iter().map(|entry| host_name(&entry.reporter)));
         let sentence =
             format!("{} has faulty links to the clients on {}", node_name(view, node), some_of(&hosts));
-        let remedy = what_to_check(first.miss.fault);
+        let remedy = remedy_for(view, Some(node), first.miss.fault);
         problems.push(Problem::new(
             ProblemKind::NodeUnreachable,
             Subject::node(view, node),

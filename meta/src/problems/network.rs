@@ -1,5 +1,6 @@
 //! The leader's verdict on the network between the nodes: who is excluded and why, or why that would not help.
 
+use super::limits::MORE_FILES;
 use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::names::{node_name, tcp_ports};
 use crate::txn::{counted, format_seconds, some_of};
@@ -48,6 +49,12 @@ pub(super) fn what_to_check(fault: LinkFault) -> &'static str {
 
 /// What to check, with the ports or the address of the link's far end.
 fn remedy_for(view: &View, link: &FaultyLink) -> String {
+    if let Some(end) =
+        [link.reporter, link.peer].into_iter().find(|end| view.connectivity.lacks_descriptors(*end))
+    {
+        return format!("{} has run out of file descriptors: {MORE_FILES}", node_name(view, end));
+    }
+
     let advice = what_to_check(link.fault);
     let Some(peer) = view.nodes().get(&link.peer) else { return advice.to_owned() };
     let name = node_name(view, link.peer);
@@ -96,7 +103,7 @@ fn describe(evidence: &Evidence) -> String {
 }
 
 fn excluded_node(view: &View, node: NodeId, exclusion: &Exclusion) -> Problem {
-    let Exclusion { evidence, lost_leases, .. } = exclusion;
+    let Exclusion { evidence, lost_leases, lacked_descriptors, .. } = exclusion;
     let mut reasons = Vec::new();
     if *lost_leases > 0 {
         reasons.push(format!("it is flapping, and has lost its lease {lost_leases} times"));
@@ -106,7 +113,9 @@ fn excluded_node(view: &View, node: NodeId, exclusion: &Exclusion) -> Problem {
             LinkFault::Late { stalled_percent, .. } => stalled_percent,
             _ => None,
         });
-    if let Some(percent) = slowness {
+    if *lacked_descriptors {
+        reasons.push("it ran out of file descriptors, and could not connect to other nodes".to_owned());
+    } else if let Some(percent) = slowness {
         reasons.push(format!("it is slow, and has answered late for {percent} % of the time"));
     } else if !evidence.links.is_empty() {
         reasons.push(describe(evidence));
@@ -116,7 +125,7 @@ fn excluded_node(view: &View, node: NodeId, exclusion: &Exclusion) -> Problem {
     }
 
     let mut sentence = format!("{} is excluded: {}", node_name(view, node), reasons.join(", and "));
-    if evidence.link_count == 1 && *lost_leases == 0 && slowness.is_none() {
+    if evidence.link_count == 1 && *lost_leases == 0 && slowness.is_none() && !lacked_descriptors {
         sentence += ". Either end may be at fault";
     }
     if view.connectivity.verdict().needed.contains(&node) {
@@ -133,12 +142,14 @@ fn excluded_node(view: &View, node: NodeId, exclusion: &Exclusion) -> Problem {
     };
 
     let remedy = match evidence.links.first() {
+        _ if *lacked_descriptors => MORE_FILES.to_owned(),
         Some(link) => remedy_for(view, link),
         None => what_to_check(LinkFault::Flapping).to_owned(),
     };
     let problem = Problem::new(ProblemKind::NodeExcluded, Subject::node(view, node), sentence, remedy);
     let members = domain_members(view);
     match members.first() {
+        _ if *lacked_descriptors => problem.caused_by(ProblemKind::ConnectionLimit, Scope::Node(node)),
         Some(first) if members.contains(&node) => {
             problem.caused_by(ProblemKind::DomainExcluded, Scope::Domain(*first))
         }

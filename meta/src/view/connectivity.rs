@@ -55,6 +55,10 @@ impl Connectivity {
         self.verdict.excluded.contains_key(&node)
     }
 
+    pub fn lacks_descriptors(&self, node: NodeId) -> bool {
+        self.reports.get(&node).is_some_and(|report| report.lacks_descriptors)
+    }
+
     /// The worse of what the two ends report of their link.
     pub fn fault_between(&self, one: NodeId, other: NodeId) -> Option<LinkFault> {
         let reported = |reporter, peer| Some(self.reports.get(&reporter)?.peers.get(&peer)?.fault);

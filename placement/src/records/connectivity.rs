@@ -2,7 +2,7 @@
 //!
 //! | key | value | written by |
 //! |---|---|---|
-//! | `/link-reports/ID` | [`LinkReport`], bound to the node's lease | that node, while one of its links is faulty |
+//! | `/link-reports/ID` | [`LinkReport`], bound to the node's lease | that node, while one of its links is faulty or it lacks descriptors |
 //! | `/network-verdict` | [`NetworkVerdict`], bound to a lease that each leader renews | the node that leads the metadata |
 //!
 //! Both are kept in memory, so they need no space in the metadata's region. A sound cluster has neither.
@@ -99,6 +99,9 @@ pub struct PeerFault {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LinkReport {
     pub peers: SortedMap<NodeId, PeerFault>,
+    /// The node has no file descriptor left, so it can neither make nor take a connection. That explains every cut link of it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_descriptors: bool,
 }
 
 /// One entry of a [`LinkReport`].
@@ -128,6 +131,9 @@ pub struct Exclusion {
     pub evidence: Evidence,
     /// How often it had lost its lease in a short time, if it is flapping. Otherwise 0.
     pub lost_leases: u32,
+    /// It lacked file descriptors when it was chosen, so the network is not at fault.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacked_descriptors: bool,
     /// It returns when it has been up, with sound links, for this long.
     pub probation_ms: u64,
     /// That time is running.

@@ -661,6 +661,10 @@ impl Net for CoreEnv {
     fn shortage(&self) -> Option<Shortage> {
         open_files::shortage(self.now)
     }
+
+    fn lacks_descriptors(&self) -> bool {
+        open_files::is_exhausted(self.now)
+    }
 }
 
 impl Mesh for CoreEnv {

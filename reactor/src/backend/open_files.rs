@@ -9,7 +9,7 @@ use crate::env::Mono;
 use crate::limits::{CORE_CONNECTIONS_MAX, ClientPriority, Shortage};
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 /// The limit is raised no further: some runtimes allow a billion, and child processes may loop over all numbers.
@@ -22,6 +22,8 @@ static CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
 static OTHER_FILES: AtomicUsize = AtomicUsize::new(0);
 /// The last shortage, and when it ends.
 static SHORTAGE: Mutex<Option<(Shortage, Mono)>> = Mutex::new(None);
+/// Until when the last `EMFILE` counts, as a `Mono`.
+static EXHAUSTED_UNTIL: AtomicU64 = AtomicU64::new(0);
 
 /// Counts one connection for as long as it lives.
 pub struct ConnectionGuard(());
@@ -120,7 +122,20 @@ pub(super) fn admit_client(priority: ClientPriority, core_connections: usize) ->
 
 /// Reports that a system call has failed with `EMFILE`.
 pub fn report_exhaustion() {
+    EXHAUSTED_UNTIL.store(clock::mono().plus_ms(SHORTAGE_MS).0, Ordering::Relaxed);
     report(Shortage::OpenFiles { limit: limit() });
+}
+
+/// The same for a listener outside the cores, if that is why it could not accept.
+pub fn report_if_exhausted(error: &io::Error) {
+    if error.raw_os_error() == Some(libc::EMFILE) {
+        report_exhaustion();
+    }
+}
+
+/// See `Net::lacks_descriptors`.
+pub fn is_exhausted(now: Mono) -> bool {
+    now.0 < EXHAUSTED_UNTIL.load(Ordering::Relaxed)
 }
 
 /// Records that a limit was met, and logs it once for as long as that goes on.

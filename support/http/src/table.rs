@@ -6,6 +6,7 @@
 
 use collections::SortedMap;
 use futures_util::task::AtomicWaker;
+use reactor::backend::open_files::report_if_exhausted;
 use std::cell::Cell;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -133,7 +134,7 @@ impl ConnectionTable {
     /// Waits for the listener's next connection, and makes room for it.
     pub async fn accept(&self, listener: &TcpListener) -> (TcpStream, ConnectionSlot) {
         loop {
-            if let Ok((stream, _)) = listener.accept().await
+            if let Ok((stream, _)) = listener.accept().await.inspect_err(report_if_exhausted)
                 && let Ok(socket) = self.sockets.clone().acquire_owned().await
             {
                 return (stream, self.insert(socket));

@@ -27,6 +27,7 @@ use drystone::{Hosting, NodeAddresses, OpenMode};
 use offered::Offered;
 use placement::layers::{self, ImageOptions};
 use placement::serial::SERIAL_LABEL;
+use reactor::backend::open_files;
 use requests::{Answer, Reply};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
@@ -38,7 +39,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support_os::deadline::poll_until;
+use support_os::deadline::{mono, poll_until};
 use support_os::process::spawn_thread;
 use wire::control::{MetaReply, MetaRequest};
 
@@ -154,6 +155,11 @@ impl Setup {
             if let Some(sockets) = &mut sockets {
                 sockets.turn(self)?;
                 descriptors.extend(sockets.descriptors()?);
+            }
+
+            // A connection that cannot be accepted keeps its listener readable.
+            if open_files::is_exhausted(mono()) {
+                descriptors.clear();
             }
 
             let mut wanted = Vec::from_iter(descriptors.iter().map(|fd| PollFd::new(fd, PollFlags::IN)));

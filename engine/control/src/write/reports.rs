@@ -3,7 +3,7 @@
 use super::{Answer, NodeState, Part, Tag, Turn};
 use crate::periods::REWRITE_MS;
 use crate::records::publish;
-use placement::connectivity::link_report_key;
+use placement::connectivity::{LinkReport, link_report_key};
 use reactor::Retry;
 
 /// Writes `/stats/N`. The statistics know which of their parts is due.
@@ -38,7 +38,7 @@ pub(super) struct LinkReporter {
 impl Part for LinkReporter {
     fn plan(&mut self, node: &mut NodeState, turn: &mut Turn<'_>) {
         let id = node.config.node;
-        let wanted = Some(node.probes.report()).filter(|report| !report.peers.is_empty());
+        let wanted = Some(node.probes.report()).filter(|report| **report != LinkReport::default());
         if node.view.connectivity.reports().get(&id) == wanted || !self.retry.is_due(turn.now) {
             return;
         }

@@ -101,7 +101,8 @@ impl Network {
         for node in Vec::from_iter(self.world.view.nodes().keys().copied()) {
             let own = links.iter().filter(|(reporter, _)| *reporter == node.0);
             let peers = own.map(|(_, peer)| (NodeId(*peer), PeerFault { fault, path: LinkPath::Public }));
-            self.world.put(&link_report_key(node), &LinkReport { peers: peers.collect() });
+            self.world
+                .put(&link_report_key(node), &LinkReport { peers: peers.collect(), ..LinkReport::default() });
         }
     }
 
@@ -434,7 +435,7 @@ fn where_all_links_are_late_a_cut_is_judged_and_forgiven_as_ever() {
 
     let cut = PeerFault { fault: SILENT, path: LinkPath::Public };
     let peers = (1..=4).map(|peer| (NodeId(peer), cut)).collect();
-    network.world.put(&link_report_key(NodeId(5)), &LinkReport { peers });
+    network.world.put(&link_report_key(NodeId(5)), &LinkReport { peers, ..LinkReport::default() });
     network.run(REACTION_MS);
     assert_eq!(network.excluded(), [5]);
 

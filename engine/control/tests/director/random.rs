@@ -67,7 +67,7 @@ fn steps(nodes: u64) -> impl Strategy<Value = Vec<Step>> {
 
 fn exclude(world: &mut World, node: NodeId, peer: NodeId) {
     let cut = PeerFault { fault: LinkFault::Silent, path: LinkPath::Public };
-    world.put(&link_report_key(node), &LinkReport { peers: [(peer, cut)].into() });
+    world.put(&link_report_key(node), &LinkReport { peers: [(peer, cut)].into(), ..LinkReport::default() });
 
     let mut verdict = world.view.connectivity.verdict().clone();
     verdict.excluded.insert(node, Exclusion::default());

@@ -93,7 +93,10 @@ fn a_member_returns_as_soon_as_its_link_is_reported_as_repaired() {
         let key = link_report_key(NodeId(nodes[0]));
         let report = |fault| {
             let entry = PeerFault { fault, path: LinkPath::Public };
-            LinkReport { peers: cuts.iter().map(|(_, peer)| (NodeId(*peer), entry)).collect() }
+            LinkReport {
+                peers: cuts.iter().map(|(_, peer)| (NodeId(*peer), entry)).collect(),
+                ..LinkReport::default()
+            }
         };
 
         // The fourth pause lasts from 35 s to 75 s.

@@ -3,8 +3,15 @@
 use super::super::socket::Claimed;
 use super::{Setup, socket_of};
 use crate::Error;
-use std::os::unix::net::UnixListener;
+use reactor::backend::open_files::report_if_exhausted;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
+
+/// Takes a connection that waits. A lack of descriptors is reported, which also makes the thread pause.
+pub fn accept(listener: &UnixListener) -> Option<UnixStream> {
+    let (stream, _) = listener.accept().inspect_err(report_if_exhausted).ok()?;
+    Some(stream)
+}
 
 pub struct ImageSocket {
     pub name: String,
@@ -26,7 +33,7 @@ impl ImageSocket {
 
     /// Closes the connection of a machine, if one waits. QEMU ends then, unless it runs already.
     pub fn refuse(&self, setup: &Setup, why: impl FnOnce() -> Error) {
-        if let Ok((stream, _)) = self.listener.accept() {
+        if let Some(stream) = accept(&self.listener) {
             setup.refusals.note(&self.name, net_tcp::peer_process(&stream), why().to_string());
         }
     }

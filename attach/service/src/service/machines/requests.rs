@@ -1,6 +1,7 @@
 //! The service's end of the [control socket](crate::protocol). No caller can hold up the thread by sending nothing.
 
 use super::super::socket::Claimed;
+use super::listener::accept;
 use crate::Error;
 use crate::protocol::{Request, SocketError, control_socket};
 use serde_json::Value;
@@ -86,7 +87,7 @@ impl Requests {
     pub fn answer(&mut self, mut reply_to: impl FnMut(Request) -> Answer) {
         self.workers.retain(|worker| !worker.is_finished());
         while self.has_room()
-            && let Ok((stream, _)) = self.listener.accept()
+            && let Some(stream) = accept(&self.listener)
         {
             if stream.set_nonblocking(true).is_ok() {
                 self.callers.push(Caller {

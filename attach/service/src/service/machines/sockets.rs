@@ -1,7 +1,7 @@
 //! The sockets of the offered images and of their protected snapshots, and the virtual machines that are connected to them.
 
 use super::super::socket;
-use super::listener::ImageSocket;
+use super::listener::{ImageSocket, accept};
 use super::offered::Offered;
 use super::orphans::Orphans;
 use super::{Setup, socket_of};
@@ -228,7 +228,7 @@ impl Sockets {
                 }
                 continue;
             }
-            let Ok((stream, _)) = socket.listener.accept() else { continue };
+            let Some(stream) = accept(&socket.listener) else { continue };
 
             let process = net_tcp::peer_process(&stream).and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
             let setup = setup.clone();

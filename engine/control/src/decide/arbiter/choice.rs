@@ -4,6 +4,7 @@
 //!
 //! - No link that passes no packets is left among the rest, and no other faulty link unless the choice tolerates it.
 //! - Every excluded node has a faulty link to the rest.
+//! - A cut link with one end that lacks descriptors counts against that end alone.
 //! - Slowness excludes only a minority of the hosts, one of two, or one side of the border of a rack, room or site.
 
 use super::cover::{FaultGraph, Nodes};
@@ -24,6 +25,7 @@ pub(super) struct NodeTraits {
     pub is_excluded: bool,
     /// It has lately been excluded or lost a lease, or a client misses it.
     pub has_history: bool,
+    pub lacks_descriptors: bool,
     pub is_voter: bool,
     pub is_leader: bool,
 }
@@ -101,6 +103,27 @@ pub(super) fn ends(link: &FaultyLink) -> [NodeId; 2] {
 
 impl NetworkSituation<'_> {
     pub(super) fn choose(&self) -> Choice {
+        let exhausted: Nodes = self.links.iter().filter_map(|link| self.exhausted_end(link)).collect();
+        let is_unexplained = |link: &&FaultyLink| !ends(link).iter().any(|end| exhausted.contains(end));
+        let links = Vec::from_iter(self.links.iter().filter(is_unexplained).copied());
+
+        let mut choice = NetworkSituation { links: &links, ..*self }.choose_by_links();
+        choice.excluded.extend(exhausted);
+        choice
+    }
+
+    /// The end of a cut link that lacks descriptors, if only one does.
+    fn exhausted_end(&self, link: &FaultyLink) -> Option<NodeId> {
+        let lacks_descriptors = |end| self.nodes.get(&end).is_some_and(|node| node.lacks_descriptors);
+        match [link.reporter, link.peer].map(lacks_descriptors) {
+            _ if !link.fault.is_cut() => None,
+            [true, false] => Some(link.reporter),
+            [false, true] => Some(link.peer),
+            _ => None,
+        }
+    }
+
+    fn choose_by_links(&self) -> Choice {
         let cheapest = |covers: SortedSet<Nodes>| covers.into_iter().min_by_key(|cover| self.cost(cover));
         let severed = self.links_beyond(Tolerance::Overload);
         let unavoidable = cheapest(self.covers(&severed)).unwrap_or_default();

@@ -184,7 +184,8 @@ impl Exclusions {
         choice.excluded.retain(|node| accused.contains(node) || self.is_excluded(*node));
 
         for node in &choice.excluded {
-            self.exclude(survey, *node);
+            self.exclude(survey, *node).lacked_descriptors =
+                survey.view.connectivity.lacks_descriptors(*node);
         }
         if is_complete {
             self.acquit_others(survey.view, &choice);

@@ -50,6 +50,7 @@ impl Survey<'_> {
             has_history: verdict.returned.contains_key(&node.id)
                 || self.lost_leases.count(node.id) > 0
                 || self.view.troubles().missed_nodes().contains_key(&node.id),
+            lacks_descriptors: self.view.connectivity.lacks_descriptors(node.id),
             is_voter: self.voters.contains(&node.id),
             is_leader: node.id == self.leader,
         }

@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - The report is empty while all links are sound, and has no peer that is simply down.
+//! - The report is empty while all links are sound and the node has descriptors, and has no peer that is simply down.
 //! - Silence counts only within one session of each end. Other faults count within one process of the peer.
 //! - The report does not change for a changed figure alone, unless that of a loss was far off.
 
@@ -145,6 +145,7 @@ impl Probes {
         if has_new_suspicion {
             self.expedite(env);
         }
+        self.report.lacks_descriptors = env.lacks_descriptors();
         self.update_report(env.now());
         new_load
     }

@@ -4,6 +4,7 @@ mod ansible_wait;
 mod backends;
 mod bad_input;
 mod cluster_network;
+mod descriptors;
 mod drain;
 mod founding;
 mod joining;

@@ -163,3 +163,18 @@ fn a_node_that_hangs_goes_also_where_all_share_one_host() {
     assert_eq!(choose(&nodes, &between(1..=2, 3..=3, LinkFault::Unresponsive)).excluded, ids([3]));
     assert_eq!(choose(&nodes, &between(1..=1, 2..=3, SILENT)).excluded, ids([1]));
 }
+
+#[test]
+fn hosts_that_lack_descriptors_are_excluded_and_never_their_sound_peers() {
+    for exhausted in subsets(&[1, 2, 3, 4]).map(ids).filter(|set| set.len() < 4) {
+        let mut nodes = cluster(4);
+        for (id, node) in &mut nodes {
+            node.lacks_descriptors = exhausted.contains(id);
+        }
+
+        let mut links = between(1..=4, 1..=4, SILENT);
+        links.retain(|link| ends(link).iter().any(|end| exhausted.contains(end)));
+        assert_eq!(choose(&nodes, &links).excluded, exhausted);
+        assert_eq!(choose(&nodes, &[]).excluded, ids([]), "the connections that they have still work");
+    }
+}
