@@ -3,11 +3,12 @@
 use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::family::{Progress, name_of};
+use crate::health::recovery::RecoveryStatus;
 use crate::state::{ClusterState, describe_forecast};
 use crate::units::ByteSize;
 use collections::{SortedMap, SortedSet};
 use meta::drains::left_on_node;
-use meta::problems::{JobBlocker, wait_of};
+use meta::problems::{Evaluation, JobBlocker, wait_of};
 use meta::txn::disks::is_retired;
 use meta::txn::{counted, last_word, some_of};
 use placement::layers::{self, Seen};
@@ -27,7 +28,7 @@ pub struct ClusterTask {
     pub subject: String,
     /// How far the work is, or what it waits for, as text for a person.
     pub state: String,
-    /// The progress of flattening or compacting a disk image. Null for other work.
+    /// The progress of recovery, or of flattening or compacting a disk image. Null for other work.
     progress: Option<Progress>,
 }
 
@@ -139,13 +140,19 @@ impl TaskCollector<'_> {
             parts.push(format!("{} for space", counted(forecast.lacking_room, "PG waits", "PGs wait")));
         }
 
-        if !parts.is_empty() {
-            self.add(
-                "recovery",
-                "all pools",
-                format!("{}{obstacle}; see `drystone explain pg`", parts.join("; ")),
-            );
+        if parts.is_empty() {
+            return;
         }
+
+        let assessment = Evaluation::run(&self.state.facts(), &|_| false);
+        let progress = RecoveryStatus::of(&self.state.reports, &assessment).map(|status| status.progress());
+        let done = progress.map(|progress| format!("{progress}: ")).unwrap_or_default();
+        self.tasks.push(ClusterTask {
+            kind: "recovery",
+            subject: "all pools".to_owned(),
+            state: format!("{done}{}{obstacle}; see `drystone explain pg`", parts.join("; ")),
+            progress,
+        });
     }
 
     fn add_voter_change(&mut self) {

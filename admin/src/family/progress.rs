@@ -9,12 +9,12 @@ use serde::Serialize;
 use std::fmt;
 use wire::ImageId;
 
-/// The progress of background work on an image.
+/// The progress of background work.
 #[derive(Clone, Copy, Serialize, JsonSchema)]
 pub struct Progress {
-    /// The offset that the work has reached, in bytes.
+    /// How much of the work is done, in bytes.
     pub done_bytes: u64,
-    /// The offset at which the work ends, in bytes.
+    /// How much there is in all, in bytes.
     pub total_bytes: u64,
 }
 

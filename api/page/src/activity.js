@@ -10,11 +10,7 @@ import { poolState } from "./pools.js";
 import { listing, table } from "./table.js";
 
 /** @param {Item<"tasks">} task */
-function progressOf({ kind, progress: own }) {
-  const pgs = kind === "recovery" && status().data?.pgs;
-  if (pgs) return progress(pgs.clean, pgs.total, `${count(pgs.clean)} of ${count(pgs.total)} PGs`);
-  return own && progress(own.done_bytes, own.total_bytes, `of ${bytes(own.total_bytes)}`);
-}
+const progressOf = ({ progress: own }) => own && progress(own.done_bytes, own.total_bytes, `of ${bytes(own.total_bytes)}`);
 
 /** @param {Item<"tasks">} task */
 const taskKey = ({ kind, subject }) => `${kind} ${subject}`;

@@ -615,6 +615,9 @@ pub struct NodeStats {
     /// The object copies that its primaries have lately recovered in a minute, while some are missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered_per_minute: Option<std::num::NonZeroU64>,
+    /// The object copies that its primaries have made since the cluster last had none to make.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovered: Option<std::num::NonZeroU64>,
     /// What the copy of the metadata on its disks lacks, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_gaps: Option<super::restored::CopyGaps>,

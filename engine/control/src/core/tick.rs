@@ -39,7 +39,7 @@ impl ControlCore {
     }
 
     fn on_slow_tick(&mut self, now: Mono) {
-        self.node.stats.sample_recovery(now);
+        self.node.stats.sample_recovery(&self.node.view, now);
         self.node.feed.set_recovery_rate(rate_per_core(&self.node.view));
         self.parts.pg_requests.retry();
 

@@ -1,6 +1,7 @@
-//! How fast this node's primaries recover, for `status`.
+//! How fast and how far this node's primaries recover, for `status`.
 
 use crate::units::NS_PER_MS;
+use crate::view::View;
 use reactor::Mono;
 use std::collections::VecDeque;
 
@@ -8,10 +9,17 @@ use std::collections::VecDeque;
 const SAMPLES_MAX: usize = 30;
 const MS_PER_MINUTE: u64 = 60_000;
 
+/// Whether some PG has yet to fill a slice that is up.
+pub(crate) fn is_recovering(view: &View) -> bool {
+    view.pgs().values().map(|entry| &entry.record).any(|record| {
+        record.target.iter().any(|slice| !record.in_sync.contains(slice) && view.serves(*slice))
+    })
+}
+
 /// Measures how fast this node's primaries recover.
 #[derive(Default)]
 pub(crate) struct RecoveryMeter {
-    /// Object copies so far.
+    /// Object copies since the cluster last had none to make.
     recovered: u64,
     /// That count at earlier moments of the present recovery, the oldest first.
     samples: VecDeque<(Mono, u64)>,
@@ -20,6 +28,10 @@ pub(crate) struct RecoveryMeter {
 impl RecoveryMeter {
     pub(crate) fn add(&mut self, copies: u64) {
         self.recovered += copies;
+    }
+
+    pub(crate) fn recovered(&self) -> u64 {
+        self.recovered
     }
 
     /// Takes a sample, and returns the copies of a minute. That is 0 if none is `missing`.

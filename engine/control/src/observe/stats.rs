@@ -2,11 +2,12 @@
 //! It is written seldom, in parts of bounded size, and ends with the node's lease.
 
 use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
-use crate::observe::recovery::RecoveryMeter;
+use crate::observe::recovery::{RecoveryMeter, is_recovering};
 use crate::periods::{STATS_INTERVAL_MS, STATS_PAUSE_MAX_MS};
 use crate::records::while_live;
 use crate::thresholds::Thresholds;
 use crate::units::NS_PER_MS;
+use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use engine::msg::PgReport;
 use meta::restored::record_json;
@@ -144,8 +145,14 @@ impl Stats {
     }
 
     /// To be called once a second.
-    pub(crate) fn sample_recovery(&mut self, now: Mono) {
+    pub(crate) fn sample_recovery(&mut self, view: &View, now: Mono) {
         let missing = self.pgs.values().map(|stat| stat.missing).sum();
+        // A node that has done its part keeps its count, or the cluster's progress would fall back.
+        if missing == 0 && self.recovery.recovered() > 0 && !is_recovering(view) {
+            self.recovery = RecoveryMeter::default();
+            self.dirty.insert(FIRST_PART);
+        }
+
         let rate = NonZeroU64::new(self.recovery.sample(now, missing));
         if std::mem::replace(&mut self.recovered_per_minute, rate) != rate {
             self.dirty.insert(FIRST_PART);
@@ -368,6 +375,7 @@ impl Stats {
             lacks_io_uring: self.lacks_io_uring,
             nvme: self.nvme.clone(),
             recovered_per_minute: self.recovered_per_minute,
+            recovered: NonZeroU64::new(self.recovery.recovered()),
             copy_gaps: self.copy_gaps,
         }
     }

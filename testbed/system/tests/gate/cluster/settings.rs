@@ -65,6 +65,13 @@ fn recovery_keeps_to_its_rate_and_status_says_when_it_ends() {
         cluster.ok(&["tasks"]).contains("at the recovery_rate of 1MiB/s")
     });
 
+    let progress = || {
+        let tasks = json(&cluster.ok(&["tasks", "--json"]));
+        let task = tasks.as_array().unwrap().iter().find(|task| task["kind"] == "recovery").unwrap();
+        ["done_bytes", "total_bytes"].map(|field| task["progress"][field].as_u64().unwrap())
+    };
+    assert_eq!(progress(), [0, IMAGE_BYTES]);
+
     let watch = support_os::deadline::Stopwatch::start();
     cluster.ok(&["unset", "norecover"]);
     let mut recovery = Value::Null;
@@ -80,6 +87,12 @@ fn recovery_keeps_to_its_rate_and_status_says_when_it_ends() {
         recovery["seconds_left"].as_u64() >= Some(recovery["objects"].as_u64().unwrap() / 16),
         "{recovery}"
     );
+
+    wait_until("what has moved and what has not to add up", || {
+        let [done_bytes, total_bytes] = progress();
+        done_bytes > 0 && total_bytes == IMAGE_BYTES
+    });
+    assert!(cluster.ok(&["status"]).contains("% of 32MiB done)"));
 
     assert_eq!(cluster.ok(&["set", "prefer", "recovery"]), "prefer is recovery\n");
     assert_eq!(cluster.ok(&["unset", "recovery_rate"]), "recovery_rate is none\n");
