@@ -40,6 +40,11 @@ fn competes(record: &PgRecord, member: &MemberState, own: Presence, theirs: Pres
     member.in_sync || (record.merging.contains(&member.slice) && !was_purged)
 }
 
+/// Whether a copy in sync once had everything. Restored metadata counts every holder as in sync, also one that was still being filled.
+fn was_known_complete(cx: &PgContext) -> bool {
+    cx.shared.cluster_settings.images.are_confirmed()
+}
+
 impl Primary {
     /// Compares a member's state of an object with the primary's.
     pub(super) fn compare_object(
@@ -177,8 +182,12 @@ impl Primary {
 
     pub(super) fn step_aside(&self, cx: &mut PgContext) {
         let objects = self.divergences.awaited_count();
-        tracing::warn!(pg = %self.id, slice = %self.slice, objects, "this copy has gone back in time: another one leads");
-        cx.shared.metrics.gone_back.add(1);
+        if was_known_complete(cx) {
+            tracing::warn!(pg = %self.id, slice = %self.slice, objects, "this copy has gone back in time: another one leads");
+            cx.shared.metrics.gone_back.add(1);
+        } else {
+            tracing::info!(pg = %self.id, slice = %self.slice, objects, "this copy is incomplete: another one leads");
+        }
         cx.send_control(ToControl::Behind { pg: self.id, epoch: self.epoch, slice: self.slice });
     }
 
@@ -193,7 +202,7 @@ impl Primary {
             member.lagged_at_start && member.in_sync && member.missing.len() > BEHIND_OBJECTS_MAX
         });
         for index in gone_back.iter() {
-            cx.shared.metrics.gone_back.add(1);
+            cx.shared.metrics.gone_back.add(u64::from(was_known_complete(cx)));
             self.desync(cx, index, Desync::Behind);
         }
     }

@@ -152,3 +152,37 @@ fn what_was_erased_since_the_backup_is_damaged_until_it_is_removed() {
     wait_until("good health", || cluster.ok(&["status"]).contains("health ok"));
     assert!(cluster.export("kept") == kept);
 }
+
+#[test]
+fn a_copy_that_was_being_filled_before_a_rebuild_has_not_gone_back_in_time() {
+    const IMAGE_BYTES: usize = 96 * MIB;
+    use_short_leases();
+    let mut cluster = TestCluster::start(3);
+    cluster.run("pool create p --copies 2 --pgs 1");
+    cluster.settle();
+    cluster.import("i", &pattern(1, IMAGE_BYTES));
+
+    cluster.run("set recovery_rate 1MiB");
+    cluster.run("pool set p --copies 3 --yes");
+    wait_until("the third copy to be begun", || {
+        cluster.data("status")["recovery"]["objects_per_minute"].as_u64() > Some(0)
+    });
+    wait_for_catalogues(&cluster);
+    cluster.fleet.stop_all().unwrap();
+
+    (0..3).for_each(|index| lose_metadata(&cluster, index));
+    revive(&cluster, 0, &["rebuild"]);
+    cluster.fleet.start_all().unwrap();
+    cluster.run("unset recovery_rate");
+    cluster.settle();
+
+    for (index, node) in cluster.fleet.nodes.iter().enumerate() {
+        let log = std::fs::read_to_string(node.dir.join("log")).unwrap();
+        assert!(!log.contains("back in time"), "{log}");
+
+        let metrics = cluster.metrics(index);
+        let mut counts = metrics.lines().filter(|line| line.starts_with("drystone_gone_back_total"));
+        assert!(counts.all(|line| line.ends_with(" 0")), "node {index} blames a disk");
+    }
+    assert!(cluster.export("i") == pattern(1, IMAGE_BYTES));
+}
