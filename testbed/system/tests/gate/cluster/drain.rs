@@ -186,3 +186,21 @@ fn nothing_is_called_drained_while_it_has_copies() {
     assert_eq!(node(&cluster, 5)["copies"], 0);
     assert!(cluster.run("status").contains("(host5) is drained"));
 }
+
+#[test]
+fn a_host_that_cannot_be_emptied_is_never_called_drained_of_its_copies() {
+    let cluster = TestCluster::with_image(3, IMAGE_BYTES);
+    cluster.run("pool create q --copies 1 --pgs 8");
+    cluster.run("node drain 1 --partial --yes");
+    wait_until("all that can move to have moved", || {
+        let node = node(&cluster, 1);
+        node["copies"] == 8 && node["primaries"] == 0
+    });
+
+    assert_eq!(node(&cluster, 1)["drain"]["scope"], "everything");
+    assert_eq!(node(&cluster, 1)["draining"], true);
+    let tasks = cluster.run("tasks");
+    assert!(tasks.contains("8 copies to go") && !tasks.contains("done"), "{tasks}");
+    let status = cluster.run("status");
+    assert!(status.contains("(host1) is being drained") && !status.contains("is drained"), "{status}");
+}
