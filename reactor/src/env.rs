@@ -226,6 +226,11 @@ pub struct Full;
 pub trait Disk {
     /// What the device promises; `None` for an index that does not exist.
     fn disk_info(&self, disk: DiskIndex) -> Option<DiskInfo>;
+    /// Whether the file system beneath a sparse disk is full. Writes to new places then succeed for a few megabytes more, while those to
+    /// places that were written before go on. It is cheap enough for every batch.
+    fn lacks_space(&self, _: DiskIndex) -> bool {
+        false
+    }
     /// Starts an operation. On refusal the operation comes back untouched.
     fn submit(&mut self, disk: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)>;
 }
@@ -358,6 +363,10 @@ pub trait Net {
     /// The limit that any core of this process has met in the last seconds. It takes a lock, so it is not for the data path.
     fn shortage(&self) -> Option<Shortage> {
         None
+    }
+    /// Whether this process has lately had no descriptor left at all, so that even its peers' connections could not be made or taken.
+    fn lacks_descriptors(&self) -> bool {
+        false
     }
 }
 

@@ -615,6 +615,9 @@ pub struct NodeStats {
     /// The object copies that its primaries have lately recovered in a minute, while some are missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered_per_minute: Option<std::num::NonZeroU64>,
+    /// The object copies that its primaries have made since the cluster last had none to make.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovered: Option<std::num::NonZeroU64>,
     /// What the copy of the metadata on its disks lacks, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_gaps: Option<super::restored::CopyGaps>,
@@ -667,6 +670,9 @@ pub struct SliceStat {
     /// Its index has outgrown its share of an SSD.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ssd_share_full: bool,
+    /// It serves, and is full because the file system beneath its disk is. What it cannot use counts as used.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_space: bool,
     /// `open`, `failing: …`, `failed: …`.
     pub state: String,
     /// The code of the reason in `state`. Nodes before 0.8.0 publish none, so read it through [`Self::failure`].

@@ -600,6 +600,10 @@ impl Disk for CoreEnv {
         self.disks.info(disk)
     }
 
+    fn lacks_space(&self, disk: DiskIndex) -> bool {
+        self.disks.lacks_space(disk)
+    }
+
     fn submit(&mut self, disk: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
         self.disks.submit(&mut self.ring, &mut self.events, disk, op, token)
     }
@@ -656,6 +660,10 @@ impl Net for CoreEnv {
 
     fn shortage(&self) -> Option<Shortage> {
         open_files::shortage(self.now)
+    }
+
+    fn lacks_descriptors(&self) -> bool {
+        open_files::is_exhausted(self.now)
     }
 }
 
