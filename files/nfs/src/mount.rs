@@ -3,11 +3,13 @@
 use crate::caller::{Caller, checked_name};
 use crate::handle::HandleFormat;
 use crate::rpc::{self, RpcError};
+use crate::wakers::{join_all, unless};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
-use files_protocol::{FileKind, FileSystem, Handle, Op};
-use placement::files::Export;
+use files_protocol::{Credentials, Error, FileKind, FileSystem, Files, Handle, Op};
+use placement::files::{Export, ExportPath};
 use std::net::IpAddr;
+use wire::ImageId;
 
 const MOUNTPROC3_MNT: u32 = 1;
 const MOUNTPROC3_DUMP: u32 = 2;
@@ -20,12 +22,24 @@ const MNTPATHLEN: u32 = 1024;
 /// The most mounts that are remembered. The list is only informational.
 const MOUNTS_MAX: usize = 1024;
 const RETRY_MS: u64 = 100;
+/// How long the list of exports waits to hear whether a directory exists. A file system without a leader must not hold up the others.
+const LOCATE_TIMEOUT_MS: u64 = 2000;
 
 /// An entry of the list that DUMP returns.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MountEntry {
     host: IpAddr,
     path: Vec<u8>,
+}
+
+/// A path that is exported to a caller.
+struct VisiblePath<'a> {
+    /// The path that the caller mounts, which begins with the file system's name.
+    path: String,
+    exports: &'a [Export],
+    image: ImageId,
+    /// The directory, if the caller also has an export above it.
+    nested: Option<&'a ExportPath>,
 }
 
 fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -61,7 +75,7 @@ impl<H: Host> Caller<'_, H> {
                 self.server.mounts.borrow_mut().remove(&MountEntry { host, path });
             }
             MOUNTPROC3_UMNTALL => self.server.mounts.borrow_mut().retain(|mount| mount.host != host),
-            MOUNTPROC3_EXPORT => self.list_exports(&file_systems, out),
+            MOUNTPROC3_EXPORT => self.list_exports(&file_systems, out).await,
             _ => return Err(RpcError::ProcUnavail),
         }
         Ok(())
@@ -117,16 +131,29 @@ impl<H: Host> Caller<'_, H> {
     }
 
     /// The paths that are exported to the caller's address, with their exports. It learns of no others.
-    fn visible<'a>(&self, file_systems: &'a [FileSystem]) -> Vec<(String, &'a [Export])> {
+    fn visible<'a>(&self, file_systems: &'a [FileSystem]) -> Vec<VisiblePath<'a>> {
+        let is_visible = |exports: &[Export]| self.peer.matching_export(exports).is_some();
+
         let mut visible = Vec::new();
-        for FileSystem { name, options, .. } in file_systems {
-            visible.push((format!("/{name}"), options.exports.as_slice()));
-            for directory in &options.directories {
-                visible.push((format!("/{name}{}", directory.path), directory.exports.as_slice()));
+        for FileSystem { name, image, options, .. } in file_systems {
+            let has_root = is_visible(&options.exports);
+            if has_root {
+                let path = format!("/{name}");
+                visible.push(VisiblePath { path, exports: &options.exports, image: *image, nested: None });
+            }
+
+            let directories = Vec::from_iter(options.directories.iter().filter(|it| is_visible(&it.exports)));
+            for directory in &directories {
+                let is_nested =
+                    has_root || directories.iter().any(|outer| outer.path.is_above(&directory.path));
+                visible.push(VisiblePath {
+                    path: format!("/{name}{}", directory.path),
+                    exports: &directory.exports,
+                    image: *image,
+                    nested: is_nested.then_some(&directory.path),
+                });
             }
         }
-
-        visible.retain(|(_, exports)| self.peer.matching_export(exports).is_some());
         visible
     }
 
@@ -137,21 +164,38 @@ impl<H: Host> Caller<'_, H> {
                 break;
             }
 
-            if visible.iter().any(|(path, _)| is_within(&mount.path, path.as_bytes())) {
+            if visible.iter().any(|visible| is_within(&mount.path, visible.path.as_bytes())) {
                 out.present().bytes(mount.host.to_string().as_bytes()).bytes(&mount.path);
             }
         }
         out.end_list();
     }
 
-    fn list_exports(&self, file_systems: &[FileSystem], out: &mut Writer) {
-        for (path, exports) in self.visible(file_systems) {
+    /// Whether the leader says that a nested directory does not exist.
+    async fn is_missing(&self, visible: &VisiblePath<'_>) -> bool {
+        let Some(directory) = visible.nested else { return false };
+
+        let host = &self.server.host;
+        let root = Credentials::default();
+        let op = Op::Locate { path: directory.as_str().into() };
+        let call = host.files().call(&root, Handle::root(visible.image), op);
+        let answer = unless(host.sleep(LOCATE_TIMEOUT_MS), call).await;
+        matches!(answer, Some(Err(Error::NotFound | Error::NotDirectory)))
+    }
+
+    /// libnfs mounts every listed path below the one that it wants, and fails if one is missing. So those are left out.
+    async fn list_exports(&self, file_systems: &[FileSystem], out: &mut Writer) {
+        let visible = self.visible(file_systems);
+        let missing = join_all(visible.iter().map(|path| self.is_missing(path))).await;
+
+        let present = visible.iter().zip(missing).filter(|(_, is_missing)| !is_missing);
+        for (VisiblePath { path, exports, .. }, _) in present {
             if out.size() >= self.reply_budget {
                 break;
             }
 
             out.present().bytes(path.as_bytes());
-            for export in exports {
+            for export in *exports {
                 out.present().bytes(export.to.to_string().as_bytes());
             }
             out.end_list();

@@ -31,6 +31,22 @@ fn link(file: &[u8], directory: &[u8], name: &[u8]) -> Call<'static> {
 }
 
 #[test]
+fn a_nested_export_is_listed_once_its_directory_exists() {
+    let (rig, mut owner, root) = exported(1);
+    rig.cluster.run("fs export home --directory /later --to 127.0.0.1 --any-port");
+    rig.cluster.run("fs export home --directory /p --to 127.0.0.1 --any-port");
+    let list = |client: &mut Connection| {
+        client.send(&Call::new([rpc::MOUNT, 3, 5], |out| out)).unwrap();
+        String::from_utf8_lossy(client.receive_record().unwrap()).into_owned()
+    };
+
+    wait_until("the exports", || list(&mut owner).contains("/home/p"));
+    assert!(!list(&mut owner).contains("/home/later"));
+    owner.make(&v3::mkdir(&root, b"later", 0o777)).unwrap();
+    assert!(list(&mut owner).contains("/home/later"));
+}
+
+#[test]
 fn the_hosts_of_a_directory_reach_nothing_outside_it() {
     let (rig, mut owner, root) = exported(1);
     rig.cluster.run("fs snap create home@one");
