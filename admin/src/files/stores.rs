@@ -37,7 +37,7 @@ pub struct StoreDetails {
     pub contested_domains: Vec<String>,
     /// The store's domain names.
     pub domains: Vec<String>,
-    /// The best URL to give to clients. Null if no service answers for the store.
+    /// The URL for clients and links: on the shared port if the store has a name there, and by its first domain if it has one. Null if no service answers for the store.
     pub endpoint: Option<String>,
     /// The URL of each service, for a load balancer.
     pub endpoints: Vec<String>,
@@ -112,20 +112,21 @@ impl StoreDetails {
         let lost = owners.lost.iter().filter(|claim| claim.store == id && shared_port.is_some());
         let contested_domains = Vec::from_iter(lost.map(|claim| claim.domain.clone()));
         let own_domain = options.domains.iter().find(|domain| !contested_domains.contains(domain));
-        let shared_host = map.s3_endpoint.host_of(id, &volume.name).or(own_domain.cloned());
-        let shared_endpoint =
-            shared_host.filter(|_| !options.unlisted).and_then(|host| shared_endpoint(map, &host));
+        let base_host = map.s3_endpoint.host_of(id, &volume.name);
+        let shared_url = |host: Option<&String>| shared_endpoint(map, host.filter(|_| !options.unlisted)?);
+        let shared = shared_url(own_domain.or(base_host.as_ref()));
 
         let domain = options.domains.first();
-        let own_endpoint =
-            options.port.and_then(|port| best_endpoint(map, &metadata.services, id, port, domain));
+        let own = options.port.and_then(|port| own_endpoint(map, &metadata.services, id, port, domain));
+        let shared_endpoint = shared_url(base_host.as_ref().or(own_domain));
+        let is_shared_answered = !shared_endpoints(map).is_empty();
         Self {
             name: volume.name,
             status: volume.status,
             port: options.port,
             shared_port,
             contested_domains,
-            endpoint: own_endpoint.or(shared_endpoint.clone()),
+            endpoint: if is_shared_answered { shared.or(own) } else { own.or(shared) },
             shared_endpoint,
             endpoints: match options.port {
                 Some(port) => endpoints(map, id, port),
@@ -200,12 +201,17 @@ fn shared_endpoint(map: &FileMap, host: &str) -> Option<String> {
     let direct =
         ProxyAddress { is_tls: map.gateways().any(|(_, s3)| s3.is_tls), port: map.s3_endpoint.port? };
 
-    Some(match map.s3_endpoint.proxy.unwrap_or(direct) {
+    Some(url_at(map.s3_endpoint.proxy.unwrap_or(direct), host))
+}
+
+/// A URL without the port that its scheme implies.
+fn url_at(address: ProxyAddress, host: &str) -> String {
+    match address {
         ProxyAddress { is_tls: true, port: HTTPS_PORT } => format!("https://{host}"),
         ProxyAddress { is_tls: false, port: HTTP_PORT } => format!("http://{host}"),
         ProxyAddress { is_tls: true, port } => format!("https://{host}:{port}"),
         ProxyAddress { is_tls: false, port } => format!("http://{host}:{port}"),
-    })
+    }
 }
 
 /// The sorted URLs of the services that listen on the shared port.
@@ -239,8 +245,8 @@ pub(crate) fn endpoints(map: &FileMap, store: ImageId, port: u16) -> Vec<String>
     urls
 }
 
-/// A URL that survives the loss of a host if there is one, or else that of a single service.
-fn best_endpoint(
+/// The URL of a store's own port: one that survives the loss of a host if there is one, or else that of a single service.
+fn own_endpoint(
     map: &FileMap,
     records: &ServiceRecords,
     store: ImageId,
@@ -250,11 +256,13 @@ fn best_endpoint(
     let gateways = records.values().filter_map(|record| Some((record, record.s3.as_ref()?)));
     let mut listening = gateways.filter(|(_, s3)| s3.address.is_some() && !s3.failures.contains_key(&store));
 
-    // With TLS, clients must use the domain, because that is what the certificate names.
+    // Outsiders may not reach the addresses, and a certificate names the domain.
     if let Some(domain) = domain
-        && let Some((_, s3)) = listening.clone().find(|(_, s3)| s3.is_tls)
+        && let Some((_, s3)) = listening.clone().max_by_key(|(_, s3)| s3.is_tls)
     {
-        return Some(url(s3, domain, port));
+        return Some(
+            map.s3_endpoint.proxy.map_or_else(|| url(s3, domain, port), |proxy| url_at(proxy, domain)),
+        );
     }
 
     if let Some(service_address) = map.address
@@ -276,31 +284,36 @@ mod tests {
         let mut map = FileMap::default();
         map.address = "10.0.0.9/24".parse().ok();
         let mut records = ServiceRecords::new();
+        let domain = "s3.example.com".to_owned();
         let mut best_with = |host: &str, bound: Option<&str>, s3: Value| {
             let record = json!({"host": host, "version": "", "s3": s3, "details": {"s3_bound": bound}});
             map.services.insert(host.into(), from_value(record.clone()).unwrap());
             map.s3.insert(host.into(), from_value(s3).unwrap());
             records.insert(host.into(), from_value(record).unwrap());
-            best_endpoint(&map, &records, ImageId(7), 9000, Some(&"s3.example.com".to_owned()))
+            [None, Some(&domain)].map(|domain| own_endpoint(&map, &records, ImageId(7), 9000, domain))
         };
 
-        assert_eq!(best_with("off", None, json!({})), None);
+        assert_eq!(best_with("off", None, json!({})), [None, None]);
         assert_eq!(
             best_with("failed", Some("::"), json!({"address": "::", "failures": {"7": "in use"}})),
-            None
+            [None, None]
         );
         assert_eq!(
-            best_with("bound", Some("fd00::1"), json!({"address": "fd00::1"})).unwrap(),
-            "http://[fd00::1]:9000"
+            best_with("bound", Some("fd00::1"), json!({"address": "fd00::1"})).map(Option::unwrap),
+            ["http://[fd00::1]:9000", "http://s3.example.com:9000"]
         );
         assert_eq!(
-            best_with("host1", Some("::"), json!({"address": "10.1.0.1"})).unwrap(),
-            "http://10.0.0.9:9000"
+            best_with("host1", Some("::"), json!({"address": "10.1.0.1"})).map(Option::unwrap),
+            ["http://10.0.0.9:9000", "http://s3.example.com:9000"]
         );
         assert_eq!(
-            best_with("host1", Some("::"), json!({"address": "::", "is_tls": true})).unwrap(),
-            "https://s3.example.com:9000"
+            best_with("host1", Some("::"), json!({"address": "::", "is_tls": true})).map(Option::unwrap),
+            ["https://10.0.0.9:9000", "https://s3.example.com:9000"]
         );
+
+        map.s3_endpoint.proxy = Some(ProxyAddress { is_tls: true, port: HTTPS_PORT });
+        let proxied = own_endpoint(&map, &records, ImageId(7), 9000, Some(&domain));
+        assert_eq!(proxied.unwrap(), "https://s3.example.com");
         assert_eq!(endpoints(&map, ImageId(7), 9), ["http://[fd00::1]:9", "https://host1:9"]);
     }
 }

@@ -188,12 +188,14 @@ pub fn shell_exports(access_key: &str, secret: &str, endpoint: Option<&str>) -> 
     ];
     let mut lines = Vec::from_iter(variables.map(|(name, value)| format!("export {name}={}", quoted(value))));
 
-    if let Some(url) = endpoint.map(quoted) {
-        let remote = "RCLONE_CONFIG_DRYSTONE";
-        lines.push(format!("export AWS_ENDPOINT_URL={url}"));
-        lines.push(format!("export {remote}_TYPE=s3 {remote}_PROVIDER=Other {remote}_LIST_URL_ENCODE=true"));
-        lines.push(format!("export {remote}_ENV_AUTH=true {remote}_ENDPOINT={url}"));
-    }
+    // The secret is not shown again, so lines without an endpoint must work once the shell has one.
+    let url = endpoint.map(quoted);
+    lines.extend(url.as_ref().map(|url| format!("export AWS_ENDPOINT_URL={url}")));
+    let url = url.as_deref().unwrap_or("\"${AWS_ENDPOINT_URL-}\"");
+
+    let remote = "RCLONE_CONFIG_DRYSTONE";
+    lines.push(format!("export {remote}_TYPE=s3 {remote}_PROVIDER=Other {remote}_LIST_URL_ENCODE=true"));
+    lines.push(format!("export {remote}_ENV_AUTH=true {remote}_ENDPOINT={url}"));
     lines.join("\n")
 }
 

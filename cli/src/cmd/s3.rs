@@ -271,9 +271,8 @@ fn info(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<()
     lines.push(format!("port      {}", or_dash(about.port)));
     lines.extend(about.domains.iter().map(|domain| format!("domain    {domain}")));
     lines.extend(about.endpoint.iter().map(|url| format!("endpoint  {url}")));
-    lines.extend(
-        about.shared_endpoint.iter().filter(|_| about.port.is_some()).map(|url| format!("shared    {url}")),
-    );
+    let second_name = about.shared_endpoint.iter().filter(|_| about.shared_endpoint != about.endpoint);
+    lines.extend(second_name.map(|url| format!("shared    {url}")));
     lines.extend(about.endpoints.iter().map(|url| format!("gateway   {url}")));
     lines.extend(shown.keys.describe().iter().map(|key| format!("needs     {key}")));
     lines.extend(about.obstacle().map(|why| format!("\n{why}")));

@@ -32,7 +32,7 @@ pub struct Share {
     /// How long the link works, at most 7d [default: 1d].
     #[arg(long, value_name = "TIME")]
     pub expires: Option<Seconds>,
-    /// The URL of a proxy in front of the store [default: the store's first domain, or else its endpoint].
+    /// The URL of a proxy in front of the store [default: the store's endpoint].
     #[arg(long, value_name = "URL")]
     pub endpoint: Option<String>,
 }
@@ -58,20 +58,9 @@ fn parse_endpoint(text: &str) -> Result<String, Error> {
     Ok(url.to_owned())
 }
 
-fn store_endpoint(cluster: &mut Cluster, store: &Store) -> Result<String, Error> {
-    let details = StoreDetails::read(cluster, store.id)?;
-    let endpoint = details.endpoint.clone().ok_or_else(|| {
-        Error::refused(ACTION, details.obstacle().unwrap_or_else(|| "no service answers S3".to_owned()))
-    })?;
-
-    // A link is for outsiders, who know the store by its name and may not reach its address.
-    if let Some(shared) = details.shared_endpoint.filter(|_| details.domains.is_empty()) {
-        return Ok(shared);
-    }
-    Ok(match (endpoint.split_once("://"), details.domains.first(), details.port) {
-        (Some((scheme, _)), Some(domain), Some(port)) => format!("{scheme}://{domain}:{port}"),
-        _ => endpoint,
-    })
+fn store_endpoint(details: &StoreDetails) -> Result<String, Error> {
+    let why = || details.obstacle().unwrap_or_else(|| "no service answers S3".to_owned());
+    details.endpoint.clone().filter(|_| !details.status.closed).ok_or_else(|| Error::refused(ACTION, why()))
 }
 
 /// The newest access key of the bucket's owner, which outlasts a rotation that is in progress.
@@ -103,7 +92,7 @@ impl Operation for Share {
 
         let endpoint = match &self.endpoint {
             Some(text) => parse_endpoint(text)?,
-            None => store_endpoint(cluster, &found.store)?,
+            None => store_endpoint(&StoreDetails::read(cluster, found.store.id)?)?,
         };
         let signer = signer(&found)?;
         let request = PresignedGet {
