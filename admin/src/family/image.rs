@@ -6,9 +6,10 @@ use crate::cluster::Cluster;
 use crate::units::ByteSize;
 use collections::SortedMap;
 use meta::selection::{ImageSet, NUMBERS_MAX, of_numbers};
-use meta::txn::{Keys, clones, images};
+use meta::txn::{Keys, clones, images, tenants};
 use placement::files::is_volume;
 use placement::layers::{self, Layers, Trashed, key_of};
+use placement::tenants::{SUSPENDED, suspension_of, tenant_in};
 use placement::{Image, ImageState, Pool, key};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -113,6 +114,8 @@ pub struct ImageDetails {
     pub trashed: Option<Trashed>,
     /// Whether a backup stream is being imported into the image.
     pub receiving: bool,
+    /// Whether its tenant is suspended or removed. Whatever `state` is, it cannot be attached then.
+    pub closed: bool,
 }
 
 impl ImageDetails {
@@ -163,12 +166,19 @@ impl ImageDetails {
     ) -> Result<Vec<Self>, Error> {
         let mut images: Vec<Image> = cluster.list(&narrowed(key::IMAGES))?;
         images.retain(is_wanted);
-        let keys = cluster.keys(&[
+
+        // A single image costs only the record of its own tenant.
+        let suspensions = match &images[..] {
+            [only] => tenant_in(&only.name).map(suspension_of),
+            _ => Some(SUSPENDED.to_owned()),
+        };
+        let tables = [
             narrowed(layers::FLATTENING),
             narrowed(layers::LAYERS),
             narrowed(layers::OPTIONS),
             key::POOLS.to_owned(),
-        ])?;
+        ];
+        let keys = cluster.keys(&Vec::from_iter(tables.into_iter().chain(suspensions)))?;
 
         let mut parents = ParentCache::default();
         let mut details = Vec::new();
@@ -204,6 +214,7 @@ impl ImageDetails {
             flattening: Progress::of_flattening(keys, image.id)?,
             trashed: options.trashed,
             receiving: options.receiving.is_some(),
+            closed: tenant_in(&image.name).is_some_and(|tenant| tenants::is_suspended(keys, tenant)),
             image,
         })
     }

@@ -4,9 +4,11 @@
 //! callers of the API could reach the files of the service's host. A field with `#[arg(skip)]` exists only in JSON.
 
 use crate::data::transfer::DEFAULT_DEPTH;
+use crate::files::describe_quota;
 use crate::units::typed::TextOrNumber;
 use crate::units::{ByteSize, Count};
 use crate::{Error, listings};
+use placement::files::FsOptions;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, de};
 use std::borrow::Cow;
@@ -91,6 +93,13 @@ impl QuotaChange {
     /// The limit on files or objects after this change.
     pub fn count_after(self, before: Option<u64>) -> Option<u64> {
         self.count.or(before).filter(|limit| *limit > 0)
+    }
+
+    /// What a plan says of this change, unless it is empty. `unit` is the plural of what is counted.
+    pub(super) fn effect(self, before: &FsOptions, unit: &str) -> Option<String> {
+        let quota =
+            describe_quota(self.bytes_after(before.quota_bytes), self.count_after(before.quota_files), unit);
+        (!self.is_empty()).then(|| format!("its quota from now on: {quota}"))
     }
 }
 

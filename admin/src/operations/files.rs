@@ -159,6 +159,7 @@ impl Operation for Create {
         let name = fs_image_name(&self.name);
         let pool = cluster.pool_or_only(self.pool.as_deref(), &format!("make {}", display_name(&name)))?;
         let mut plan = creation_plan(cluster, context, &name, &pool, self.names_pool.as_deref())?;
+        plan.extend(quota.effect(&FsOptions::default(), "files"));
         plan.extend(self.export.iter().map(|network| format!("hosts in {network} may mount it")));
 
         let labels = self.labels.clone();
@@ -237,10 +238,7 @@ impl Operation for Limit {
             let after: FsOptions =
                 cluster.dry_run(Edit::FileSystem { image: image.id, change: change.clone() })?;
             changes.push(change);
-            effects.push(format!(
-                "its quota from now on: {}",
-                describe_fs_quota(after.quota_bytes, after.quota_files)
-            ));
+            effects.extend(quota.effect(&after, "files"));
         }
         if let Some(time) = self.keep_expired {
             let change = FsChange::KeepExpired(time.0);

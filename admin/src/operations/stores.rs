@@ -230,7 +230,8 @@ impl Create {
 
         let name = volume_image_name(Kind::Store, &self.name);
         let pool = cluster.pool_or_only(self.pool.as_deref(), &format!("make {}", display_name(&name)))?;
-        let plan = creation_plan(cluster, context, &name, &pool, self.names_pool.as_deref())?;
+        let mut plan = creation_plan(cluster, context, &name, &pool, self.names_pool.as_deref())?;
+        plan.extend(quota.effect(&FsOptions::default(), "objects"));
 
         let port = self.settings.port.map_or_else(|| default_port(cluster), Ok)?;
         let changes = Box::new([
@@ -315,7 +316,9 @@ impl Operation for Change {
         };
 
         let effect = format!("from now on it has {port}, and these domains: {}", some_of(&after.domains));
-        Ok(Planned::Proceed((image, quota), Plan::new(format!("change store {}", self.name), effect)))
+        let mut plan = Plan::new(format!("change store {}", self.name), effect);
+        plan.extend(quota.effect(&after, "objects"));
+        Ok(Planned::Proceed((image, quota), plan))
     }
 
     fn apply(
