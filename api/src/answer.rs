@@ -65,6 +65,9 @@ pub(crate) fn json(value: &impl Serialize) -> Result<Response, ApiError> {
 pub(crate) struct ApiError {
     #[serde(skip)]
     pub status: StatusCode,
+    /// Why the cluster does not accept the caller's key, if that is what has failed.
+    #[serde(skip)]
+    denial: Option<Denial>,
     pub error: ErrorReport,
     /// The state of each node, if the cluster does not answer. Only administrators and monitors get it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -83,6 +86,21 @@ impl ApiError {
     /// The cluster does not know the caller.
     pub fn unauthorized(message: impl Into<String>) -> Self {
         Self::new(Kind::Denied, message).status(StatusCode::UNAUTHORIZED)
+    }
+
+    pub fn unknown_key() -> Self {
+        Self::unauthorized(
+            "the cluster does not know this key: it is mistyped or suspended, or was removed or changed",
+        )
+    }
+
+    /// Reduces the refusal of a key to its reason. The client's own words also name a request, a node's address and advice for a shell.
+    pub fn for_stranger(self) -> Self {
+        match self.denial {
+            None => self,
+            Some(Denial::UnknownKey | Denial::BadProof) => Self::unknown_key(),
+            Some(denial) => Self::unauthorized(denial.to_string()),
+        }
     }
 
     /// A bound of the service is reached, and nothing was done.
@@ -137,7 +155,7 @@ impl From<ErrorReport> for ApiError {
             Kind::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self { status, error, findings: Vec::new() }
+        Self { status, denial: None, error, findings: Vec::new() }
     }
 }
 
@@ -153,7 +171,7 @@ impl From<Error> for ApiError {
         // A key that lacks a right is forbidden. Every other denial means that the key itself is not accepted.
         match admin::access::denial_of(&error) {
             None | Some(Denial::NoRight | Denial::NoRightToParent | Denial::Suspended) => refusal,
-            Some(_) => refusal.status(StatusCode::UNAUTHORIZED),
+            denial => Self { denial, ..refusal.status(StatusCode::UNAUTHORIZED) },
         }
     }
 }

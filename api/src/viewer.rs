@@ -166,7 +166,7 @@ impl Viewer {
 
         // The last error of a thread that has ended still counts. Its last view is too old to be trusted.
         match latest.borrow().as_ref().map(|refresh| &refresh.result) {
-            Some(Err(error)) => Err(error.clone()),
+            Some(Err(error)) => Err(error.clone().for_stranger()),
             Some(Ok(view)) if !has_thread_ended => Ok(view.clone()),
             _ => Err(ApiError::internal()),
         }
@@ -289,7 +289,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
     if let Some(key) = key {
         // A node that has no secret yet may have let the client in without its key.
         if !key.is_of(id) || (rights.role == KeyRole::Admin && lacks_keys(cluster)?) {
-            return Err(ApiError::unauthorized("the cluster does not know this key"));
+            return Err(ApiError::unknown_key());
         }
         if !rights.role.is_tenant() {
             name = key_name(cluster, key)?;
