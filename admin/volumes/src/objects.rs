@@ -4,11 +4,14 @@
 mod batch;
 mod listing;
 mod remove;
+mod restore;
 mod share;
 mod transfer;
+mod undelete;
 
 pub use listing::{ObjectListing, ObjectQuery, list};
 pub use remove::Remove;
+pub use restore::Restore;
 pub use s3_http::attachment;
 pub use share::Share;
 pub use transfer::{Get, Put};
@@ -20,7 +23,8 @@ use admin::Error;
 use admin::operations::{Definition, Flow};
 use clap::Args;
 use s3_protocol::{
-    BeginReply, BeginRequest, Bucket, ENCRYPTION, Entry, KEY_BYTES_MAX, ObjectName, Op, VersionId,
+    BeginReply, BeginRequest, Bucket, ENCRYPTION, Entry, Error as Refusal, KEY_BYTES_MAX, Object, ObjectName,
+    Op, VersionId,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -28,8 +32,13 @@ use serde::{Deserialize, Serialize};
 pub const PUT: Definition = Definition::of::<Put>("s3/object-put").streaming(Flow::In);
 pub const GET: Definition = Definition::of::<Get>("s3/object-get").streaming(Flow::Out);
 
-pub(super) const OPERATIONS: &[Definition] =
-    &[PUT, GET, Definition::of::<Remove>("s3/object-rm"), Definition::of::<Share>("s3/object-share")];
+pub(super) const OPERATIONS: &[Definition] = &[
+    PUT,
+    GET,
+    Definition::of::<Remove>("s3/object-rm"),
+    Definition::of::<Restore>("s3/object-restore"),
+    Definition::of::<Share>("s3/object-share"),
+];
 
 /// A version of an object, or a delete marker.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -92,16 +101,20 @@ impl ObjectPath {
         let version =
             version.map(|text| text.parse().map_err(|_| Error::not_found("version", text))).transpose()?;
 
-        let reply: BeginReply = store.call(Op::Begin(BeginRequest {
-            bucket: Some(self.bucket.clone()),
-            documents: vec![ENCRYPTION.to_owned()],
-            key: Some(self.key.clone()),
-            version,
-            ..BeginRequest::default()
-        }))?;
+        let reply: BeginReply = store.call(begin(&self.bucket, &self.key, version))?;
         let bucket = reply.bucket.clone().ok_or_else(|| Error::not_found("bucket", &self.bucket))?;
         Ok(ObjectLookup { store, name: ObjectName::new(bucket.id, &self.key), bucket, version, reply })
     }
+}
+
+fn begin(bucket: &str, key: &str, version: Option<VersionId>) -> Op {
+    Op::Begin(BeginRequest {
+        bucket: Some(bucket.to_owned()),
+        documents: vec![ENCRYPTION.to_owned()],
+        key: Some(key.to_owned()),
+        version,
+        ..BeginRequest::default()
+    })
 }
 
 /// What the leader has under an object's key.
@@ -134,5 +147,22 @@ impl ObjectLookup {
             Some(object) if !object.entry.is_marker => Ok(&object.entry),
             _ => Err(self.not_found()),
         }
+    }
+
+    /// Asks the leader for a version of the same key, or for its latest. A delete marker counts as none.
+    fn sibling(&self, version: Option<VersionId>) -> Result<Option<Object>, Error> {
+        let reply: BeginReply = self.store.call(begin(&self.bucket.name, &self.name.key, version))?;
+        Ok(reply.object.filter(|object| !object.entry.is_marker))
+    }
+
+    /// Refuses a new version for which the quotas or the pool have no room. The leader checks that again when it stores one.
+    fn check_room(&self, size: u64) -> Result<(), Error> {
+        if self.reply.room_bytes.is_some_and(|room| room < size) {
+            return Err(self.store.error_for(Refusal::QuotaExceeded));
+        }
+        if self.reply.is_pool_full && size > 0 {
+            return Err(self.store.error_for(Refusal::NoSpace));
+        }
+        Ok(())
     }
 }

@@ -33,6 +33,39 @@ pub(super) fn unless_replaced(entry: &Entry) -> Condition {
     Condition { matches: Some(EtagMatch::OneOf(vec![entry.etag.to_string()])), ..Condition::default() }
 }
 
+/// The condition that there is no such version, or only a delete marker.
+pub(super) fn unless_present() -> Condition {
+    Condition { matches_not: Some(EtagMatch::Any), ..Condition::default() }
+}
+
+/// Sends a deletion for each item, and returns the items whose conditions no longer held.
+pub(super) fn delete_each<'a, T>(
+    store: &Store,
+    context: &dyn Context,
+    items: &'a [T],
+    deletion: impl Fn(&T) -> Op,
+) -> Result<Vec<&'a T>, Error> {
+    let stop = context.stop()?;
+    let mut changed = Vec::new();
+    for chunk in items.chunks(DELETIONS_IN_FLIGHT) {
+        if stop.is_requested() {
+            return Err(Error::Interrupted);
+        }
+
+        let results = store.client.block_on(async |gateway| {
+            join_all(chunk.iter().map(|item| gateway.call::<DeletedVersion>(deletion(item)))).await
+        });
+        for (item, result) in chunk.iter().zip(results) {
+            match result {
+                Ok(_) => {}
+                Err(Refusal::PreconditionFailed | Refusal::NoSuchKey) => changed.push(item),
+                Err(why) => return Err(store.error_for(why)),
+            }
+        }
+    }
+    Ok(changed)
+}
+
 impl Batch {
     /// With `is_recursive`, a key that ends with a slash stands for all that begin with it.
     pub(super) fn find(
@@ -110,31 +143,15 @@ impl Batch {
 
     /// Returns what has been done, in words.
     pub(super) fn delete(&self, context: &dyn Context) -> Result<String, Error> {
-        let deletion = |entry: &Entry| Op::Delete {
+        let deletion = |entry: &&Entry| Op::Delete {
             name: ObjectName::new(self.bucket.id, &entry.key),
             version: None,
             condition: unless_replaced(entry),
             bypasses_governance: false,
         };
 
-        let stop = context.stop()?;
-        let mut deleted = 0;
-        for chunk in Vec::from_iter(self.entries.values()).chunks(DELETIONS_IN_FLIGHT) {
-            if stop.is_requested() {
-                return Err(Error::Interrupted);
-            }
-
-            let results = self.store.client.block_on(async |store| {
-                join_all(chunk.iter().map(|entry| store.call::<DeletedVersion>(deletion(entry)))).await
-            });
-            for result in results {
-                match result {
-                    Ok(_) => deleted += 1,
-                    Err(Refusal::PreconditionFailed | Refusal::NoSuchKey) => {}
-                    Err(why) => return Err(self.store.error_for(why)),
-                }
-            }
-        }
+        let entries = Vec::from_iter(self.entries.values());
+        let deleted = entries.len() - delete_each(&self.store, context, &entries, deletion)?.len();
 
         let mut text = format!("{} deleted", counted(deleted, "object", "objects"));
         if deleted < self.entries.len() {

@@ -47,6 +47,8 @@ pub struct ObjectQuery {
 pub struct ObjectListing {
     /// The prefixes that stand for further keys. Each ends with a slash.
     pub folders: Vec<String>,
+    /// Those of the folders that have only old versions and delete markers in them. Only a listing of versions has any.
+    pub deleted_folders: Vec<String>,
     /// The objects, with the newest version of each first.
     pub objects: Vec<ObjectSummary>,
     /// For `after`; null on the last page.
@@ -76,6 +78,19 @@ impl Cursor {
     }
 }
 
+/// Those folders on a page of versions that a listing of the current objects lacks.
+fn deleted_folders(store: &Store, listing: ListQuery, folders: &[String]) -> Result<Vec<String>, Error> {
+    if listing.scope == ListScope::Objects || folders.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    // The current objects are among the versions, so their page reaches as far, unless long keys have cut it short.
+    let current: ListPage = store.call(Op::List(ListQuery { scope: ListScope::Objects, ..listing }))?;
+    let is_covered = |folder: &String| current.next.as_ref().is_none_or(|(last, _)| folder <= last);
+    let is_deleted = |folder: &&String| is_covered(folder) && current.prefixes.binary_search(folder).is_err();
+    Ok(folders.iter().filter(is_deleted).cloned().collect())
+}
+
 pub fn list(cluster: &mut Cluster, query: ObjectQuery) -> Result<ObjectListing, Error> {
     let limit = query.limit.unwrap_or(DEFAULT_LIMIT);
     require((1..=PAGE_MAX).contains(&limit), ACTION, &format!("limit is a number from 1 to {PAGE_MAX}"))?;
@@ -88,16 +103,18 @@ pub fn list(cluster: &mut Cluster, query: ObjectQuery) -> Result<ObjectListing, 
 
     let store = Store::to_read(cluster, query.store.as_deref(), "list the objects of")?;
     let (bucket, _) = store.bucket(&query.bucket)?;
-    let page: ListPage = store.call(Op::List(ListQuery {
+    let listing = ListQuery {
         bucket: bucket.id,
         scope: if query.versions { ListScope::Versions(cursor.version) } else { ListScope::Objects },
         prefix: query.prefix.unwrap_or_default(),
         delimiter: if query.recursive { "" } else { "/" }.to_owned(),
         after: cursor.key,
         limit,
-    }))?;
+    };
+    let page: ListPage = store.call(Op::List(listing.clone()))?;
 
     Ok(ObjectListing {
+        deleted_folders: deleted_folders(&store, listing, &page.prefixes)?,
         folders: page.prefixes,
         objects: page.entries.into_iter().map(ObjectSummary::from).collect(),
         next: page.next.map(|(key, scope)| Cursor::encode(&key, scope)),

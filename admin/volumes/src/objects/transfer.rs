@@ -1,6 +1,7 @@
 //! Streams an object's data from or to a file. A pipe may block for long, so a thread of its own serves the file, while the
 //! caller's thread keeps the gateway's connections and reservations alive.
 
+use super::batch::unless_present;
 use super::{ObjectLookup, ObjectPath, ObjectSummary};
 use crate::master_key::MasterKeySource;
 use crate::store::Store;
@@ -19,7 +20,7 @@ use placement::files::Kind;
 use s3_crypto::{DataKey, KeyWrapper};
 use s3_gateway::{KeyError, ObjectWriter};
 use s3_protocol::{
-    Condition, Details, ENCRYPTION, Entry, Error as Refusal, Etag, EtagMatch, ObjectData, Op, PART_BYTES_MAX,
+    Condition, Details, ENCRYPTION, Entry, Error as Refusal, Etag, ObjectData, Op, PART_BYTES_MAX,
     StoredVersion, VersionId, Versioning,
 };
 use schemars::JsonSchema;
@@ -63,8 +64,16 @@ fn run<T>(
     })
 }
 
-/// Reads a file on another thread. An empty chunk is its end.
-fn read_in_background(file: File) -> Result<mpsc::Receiver<io::Result<Vec<u8>>>, Error> {
+/// The data of an upload, with the length and the digest of what has arrived.
+struct Source {
+    /// An empty chunk is the end.
+    chunks: mpsc::Receiver<io::Result<Vec<u8>>>,
+    size: u64,
+    md5: Md5,
+}
+
+/// Reads a file on another thread.
+fn read_in_background(file: File) -> Result<Source, Error> {
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
     spawn_thread("object-source", move || {
         loop {
@@ -77,7 +86,7 @@ fn read_in_background(file: File) -> Result<mpsc::Receiver<io::Result<Vec<u8>>>,
             }
         }
     })?;
-    Ok(chunks)
+    Ok(Source { chunks, size: 0, md5: Md5::new() })
 }
 
 /// Stores an object of at most 5 GiB. Over HTTP its data is the request's body.
@@ -100,6 +109,10 @@ pub struct Put {
     #[arg(long)]
     #[serde(default)]
     pub no_replace: bool,
+    /// With --no-replace, succeed all the same if the object has exactly this data, so that an upload can be repeated. The size must be known.
+    #[arg(long, requires = "no_replace")]
+    #[serde(default)]
+    pub accept_identical: bool,
     #[command(flatten)]
     #[serde(skip)]
     pub keys: MasterKeySource,
@@ -108,6 +121,8 @@ pub struct Put {
 pub struct PlannedUpload {
     found: ObjectLookup,
     size: Option<u64>,
+    /// The object may have this data already, so the data is only compared.
+    is_comparison: bool,
 }
 
 /// The key of a new object, and its sealed form.
@@ -155,22 +170,38 @@ struct StagedData {
 impl PlannedUpload {
     /// The leader checks the quotas at the commit. This spares the transfer, and bounds what is staged.
     fn check_fits(&self, size: u64) -> Result<(), Error> {
-        let ObjectLookup { store, reply, .. } = &self.found;
         require(size <= PART_BYTES_MAX, "upload more than 5 GiB at once", "use an S3 client")?;
+        self.found.check_room(size)
+    }
 
-        if reply.room_bytes.is_some_and(|room| room < size) {
-            return Err(store.error_for(Refusal::QuotaExceeded));
+    /// Reads the next chunk, and refuses data of another length than was announced. An empty chunk is the end.
+    async fn receive(&self, source: &mut Source, bar: &Bar) -> Result<Vec<u8>, Error> {
+        let chunk = source.chunks.recv().await.ok_or(Error::Interrupted)?.map_err(doing("read the data"))?;
+        source.size += chunk.len() as u64;
+        source.md5.update(&chunk);
+
+        let size = source.size;
+        if let Some(expected) = self.size
+            && (size > expected || (chunk.is_empty() && size < expected))
+        {
+            let why = format!("{size} bytes came, but its size is {expected}");
+            return Err(Error::refused(format!("store {}", self.found.label()), why));
         }
-        if reply.is_pool_full && size > 0 {
-            return Err(store.error_for(Refusal::NoSpace));
-        }
-        Ok(())
+
+        bar.report(ProgressEvent::Position(size));
+        Ok(chunk)
+    }
+
+    /// Reads all data, and stores none.
+    async fn etag_of(&self, mut source: Source, bar: &Bar) -> Result<Etag, Error> {
+        while !self.receive(&mut source, bar).await?.is_empty() {}
+        Ok(Etag { md5: source.md5.finalize().into(), parts: 0 })
     }
 
     async fn stage(
         &self,
         gateway: s3_gateway::Store,
-        source: File,
+        mut source: Source,
         key: Option<NewKey>,
         bar: &Bar,
     ) -> Result<StagedData, Error> {
@@ -178,27 +209,20 @@ impl PlannedUpload {
         let (key, sealed_key) = key.map(|new| (new.key, new.sealed)).unzip();
         let mut writer =
             gateway.writer_with_key(self.size.unwrap_or(PART_BYTES_MAX), key, 0).await.map_err(failed)?;
-        let mut chunks = read_in_background(source)?;
-        let mut md5 = Md5::new();
-        let mut size = 0;
 
         loop {
-            let chunk = chunks.recv().await.ok_or(Error::Interrupted)?.map_err(doing("read the data"))?;
-            size += chunk.len() as u64;
-            if let Some(expected) = self.size
-                && (size > expected || (chunk.is_empty() && size < expected))
-            {
-                let why = format!("{size} bytes came, but its size is {expected}");
-                return Err(Error::refused(format!("store {}", self.found.label()), why));
-            }
+            let chunk = self.receive(&mut source, bar).await?;
             if chunk.is_empty() {
-                return Ok(StagedData { writer, size, md5: md5.finalize().into(), sealed_key });
+                return Ok(StagedData {
+                    writer,
+                    size: source.size,
+                    md5: source.md5.finalize().into(),
+                    sealed_key,
+                });
             }
 
-            self.check_fits(size)?;
-            md5.update(&chunk);
+            self.check_fits(source.size)?;
             writer.write(&chunk).await.map_err(failed)?;
-            bar.report(ProgressEvent::Position(size));
         }
     }
 }
@@ -226,11 +250,18 @@ impl Put {
         }
     }
 
+    /// The object that is in the way, if it has this data and that is accepted.
+    fn identical_object(&self, found: &ObjectLookup, etag: Etag) -> Result<Entry, Error> {
+        let present = if self.accept_identical { found.sibling(None)? } else { None };
+        present.map(|object| object.entry).filter(|entry| entry.etag == etag).ok_or_else(|| exists(found))
+    }
+
     fn commit(
         &self,
         found: &ObjectLookup,
         StagedData { writer, size, md5, sealed_key }: StagedData,
     ) -> Result<Entry, Error> {
+        let etag = Etag { md5, parts: 0 };
         let mut details = Details::default();
         details.set_header("content-type", self.content_type.as_deref().map(str::as_bytes));
         details.set_header(Details::SEALED_KEY, sealed_key.as_deref());
@@ -239,10 +270,7 @@ impl Put {
             name: found.name.clone(),
             data: ObjectData { extent, md5, checksum: None },
             details,
-            condition: Condition {
-                matches_not: self.no_replace.then_some(EtagMatch::Any),
-                ..Condition::default()
-            },
+            condition: if self.no_replace { unless_present() } else { Condition::default() },
         };
 
         match found.store.client.block_on(async |_| writer.commit(put).await) {
@@ -252,10 +280,11 @@ impl Put {
                 is_latest: true,
                 size,
                 modified_ms,
-                etag: Etag { md5, parts: 0 },
+                etag,
                 ..Entry::default()
             }),
-            Err(Refusal::PreconditionFailed) => Err(exists(found)),
+            // An earlier attempt may have ended while this one ran.
+            Err(Refusal::PreconditionFailed) => self.identical_object(found, etag),
             Err(why) => Err(found.store.error_for(why)),
         }
     }
@@ -275,8 +304,18 @@ impl Operation for Put {
         }
 
         let store = Store::to_change(cluster, self.path.store.as_deref(), "put an object into")?;
-        let upload = PlannedUpload { found: self.path.look_up(store, None)?, size: self.known_size()? };
-        upload.check_fits(upload.size.unwrap_or(0))?;
+        let found = self.path.look_up(store, None)?;
+        let size = self.known_size()?;
+
+        // The ETag of an object that came in parts says nothing of its data as a whole.
+        let may_be_identical = found.entry().is_ok_and(|old| Some(old.size) == size && old.etag.parts == 0);
+        let is_comparison = self.no_replace && self.accept_identical && may_be_identical;
+        let upload = PlannedUpload { found, size, is_comparison };
+        if is_comparison {
+            let what = format!("compare the data with {}", upload.found.label());
+            return Ok(Planned::Proceed(upload, Plan::with(what, ["it exists, and stays as it is"])));
+        }
+        upload.check_fits(size.unwrap_or(0))?;
 
         let found = &upload.found;
         let mut plan =
@@ -299,10 +338,19 @@ impl Operation for Put {
         upload: PlannedUpload,
     ) -> ApplyResult<Self> {
         let found = &upload.found;
-        let source = self.open(context).map_err(at("read", &self.source))?;
-        let key = found.create_key(&self.keys, context)?;
+        let source = read_in_background(self.open(context).map_err(at("read", &self.source))?)?;
         let stop = context.stop()?;
 
+        if upload.is_comparison {
+            let bar = context.bar("comparing", upload.size);
+            let etag = run(&found.store, &stop, async |_| upload.etag_of(source, &bar).await);
+            bar.report(ProgressEvent::End);
+
+            let entry = self.identical_object(found, etag?)?;
+            return Ok(Outcome::new(entry.into(), format!("{} has this data already", found.label())));
+        }
+
+        let key = found.create_key(&self.keys, context)?;
         let bar = context.bar("uploading", upload.size);
         let staged = run(&found.store, &stop, async |gateway| upload.stage(gateway, source, key, &bar).await);
         bar.report(ProgressEvent::End);

@@ -36,6 +36,11 @@ pub enum ObjectCommand {
     #[command(after_help = "Example:
   drystone s3 object rm photos 2031/cat.jpg")]
     Rm(WithConsent<objects::Remove>),
+    /// Bring back a deleted object, a deleted folder, or an old version
+    #[command(after_help = "Examples:
+  drystone s3 object restore photos 2031/cat.jpg
+  drystone s3 object restore photos 2031/ --recursive --deleted-within 2h")]
+    Restore(WithConsent<objects::Restore>),
 }
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, command: ObjectCommand) -> Result<(), Error> {
@@ -49,6 +54,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, command: ObjectCommand
         ObjectCommand::Get(change) => global.change(cluster, change),
         ObjectCommand::Share(change) => global.change(cluster, change),
         ObjectCommand::Rm(change) => global.change(cluster, change),
+        ObjectCommand::Restore(change) => global.change(cluster, change),
     }
 }
 

@@ -139,7 +139,9 @@ move_data(large, small)
 back_up(large, small)
 use_session(large)
 read_everything(large)
+large.call("s3/bucket-set", {"name": "photos", "versioning": "enabled"}, wait=60)
 large.call("s3/object-rm", OBJECT, wait=60)
+large.call("s3/object-restore", OBJECT, wait=60)
 
 assert called == set(ROUTES), set(ROUTES) - called
 print(f"{len(called)} routes work")

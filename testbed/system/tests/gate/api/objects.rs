@@ -94,6 +94,41 @@ fn folders_and_versions_are_listed_downloaded_and_deleted() {
 }
 
 #[test]
+fn old_versions_and_deleted_objects_are_restored() {
+    let rig = with_bucket("none");
+    let api = rig.admin();
+    let restore = |body: Value| api.post("s3/object-restore", body);
+    put(&api, "a/x", b"first").ok();
+    restore(object("a/x")).refuses(400, "invalid", "never had versioning");
+
+    rig.ok("s3 bucket set photos --versioning enabled");
+    let second = put(&api, "a/x", b"second").ok();
+    let version = |id: &Value| json!({"bucket": "photos", "key": "a/x", "version": id});
+    restore(version(&second["version"])).refuses(400, "invalid", "the current version");
+    restore(version(&json!("null"))).ok();
+    assert_eq!(rig.ok("s3 object get photos a/x -"), "first");
+    assert_eq!(api.post("s3/object-get", version(&second["version"])).body, b"second");
+
+    for key in ["a/xy", "b/z"] {
+        put(&api, key, b"1").ok();
+    }
+    rig.ok("s3 object rm photos a/ --recursive --yes");
+    assert_eq!(api.get("objects?bucket=photos&versions=true").ok()["deleted_folders"], json!(["a/"]));
+    restore(object("a/x")).ok();
+    restore(object("a/x")).refuses(400, "invalid", "nothing that still has a version");
+    assert_eq!(names(&api, "recursive=true"), ["a/x", "b/z"]);
+
+    restore(json!({"bucket": "photos", "key": "a", "recursive": true})).refuses(400, "invalid", "slash");
+    rig.ok("s3 object restore photos a/ --recursive --deleted-within 1h --yes");
+    assert_eq!(names(&api, "recursive=true"), ["a/x", "a/xy", "b/z"]);
+
+    let again = "b/z&no_replace=true&accept_identical=true";
+    put(&api, again, b"1").ok();
+    put(&api, again, b"2").refuses(409, "exists", "photos/b/z");
+    assert_eq!(names(&api, "prefix=b/&versions=true"), ["b/z"]);
+}
+
+#[test]
 fn a_browser_gets_an_object_only_as_an_attachment_and_only_that_one() {
     isolated(|| {
         let rig = with_bucket("auto");

@@ -230,6 +230,7 @@ s3/object-put {"store": "vm", "bucket": "one", "key": "a"}
 s3/object-get {"store": "vm", "bucket": "one", "key": "a"}
 s3/object-share {"store": "vm", "bucket": "one", "key": "a"}
 s3/object-rm {"store": "vm", "bucket": "one", "key": "a"}
+s3/object-restore {"store": "vm", "bucket": "one", "key": "a"}
 s3/allow {"store": "vm", "path": "one", "public": true, "read_only": true}
 s3/disallow {"store": "vm", "path": "one", "public": true}
 s3/master-key-rotate {"store": "vm"}
