@@ -3,11 +3,11 @@
 /** @import { Item } from "./api.js" */
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
-import { nameField, poolField, SIZE } from "./fields.js";
+import { forceField, nameField, poolField, SIZE } from "./fields.js";
 import { bytes } from "./format.js";
 import { action, command, notice, prose } from "./parts.js";
 import { kindOf, shortName } from "./rights.js";
-import { go } from "./route.js";
+import { go, param } from "./route.js";
 
 /** @typedef {Item<"disks">} Disk */
 /** @typedef {{about: string, done?: () => void}} Step What a question gets as one of several in a row. */
@@ -44,8 +44,10 @@ export const resize = (name, size) =>
     fields: {
       size: { label: "New size", hint: `It has ${bytes(size)}. Give a size like 20G, or a change like +5G.`, format: SIZE },
       shrink: { label: "Make it smaller", hint: "What lies past the new end is erased.", check: true },
+      force: forceField(),
     },
-    request: ({ size, shrink }) => operation("image/resize", { name, size, shrink: Boolean(shrink) }),
+    request: ({ size, shrink, force }) =>
+      operation("image/resize", { name, size, shrink: Boolean(shrink), force: Boolean(force) }),
     destroys: ({ shrink }) => Boolean(shrink) && name,
   });
 
@@ -85,51 +87,58 @@ const moveToTrash = (name) =>
           ["30d", "for 30 days"],
         ],
       },
-      force: {
-        label: "Also while it is exported or mounted",
-        hint: "Whoever uses it gets errors.",
-        check: true,
-        when: () => kindOf(name) === "fs/",
-      },
+      force: forceField(),
     },
     request: ({ expires, force }) => operation("trash/move", { name, force: Boolean(force), ...(expires && { expires }) }),
     destroys: ({ expires, force }) => Boolean(expires || force) && shortName(name),
     done: () => go("trash"),
   });
 
-/** For an unfinished import or a standby, which the trash does not take. @param {string} name */
+/** For an unfinished import or removal, or a standby, which the trash does not take. @param {string} name */
 const removeImage = (name) =>
   ask({
     title: `Remove ${name}`,
     verb: "Remove",
-    request: () => operation("image/rm", { name }),
+    fields: { force: forceField() },
+    request: ({ force }) => operation("image/rm", { name, force: Boolean(force) }),
     destroys: () => name,
     done: () => go("images"),
   });
 
 /** @param {string} image @param {string} state */
 export const removalAction = (image, state) =>
-  state === "importing" || state === "standby"
+  ["importing", "removing", "standby"].includes(state)
     ? action("image/rm", "Remove", () => removeImage(image))
     : action("trash/move", "Move to trash", () => moveToTrash(image));
 
+/** The page of an entry of the trash ends with the entry. @param {string} entry */
+const isShown = (entry) => param("name") === entry;
+
 /** @param {string} entry @param {string} former */
-export const restore = (entry, former) =>
+const restore = (entry, former) =>
   ask({
     title: `Restore ${former}`,
     verb: "Restore",
     fields: { name: nameField(kindOf(former), "Restore it as", shortName(former)) },
     request: (_, { name }) => operation("trash/restore", { entry, name: name && kindOf(former) + shortName(name) }),
+    done: ({ name }) => isShown(entry) && go("image", { name: kindOf(former) + shortName(name) }),
   });
 
 /** @param {string} entry @param {string} name */
-export const removeForGood = (entry, name) =>
+const removeForGood = (entry, name) =>
   ask({
     title: `Remove ${name} for good`,
     verb: "Remove for good",
     request: () => operation("trash/rm", { entry }),
     destroys: () => name,
+    done: () => isShown(entry) && go("trash"),
   });
+
+/** @param {string} entry like `trash/4` @param {string} former @param {"quiet"} [look] */
+export const trashActions = (entry, former, look) => [
+  action("trash/restore", "Restore", () => restore(entry, former), { of: former, look }),
+  action("trash/rm", "Remove", () => removeForGood(entry, former), { of: former, look }),
+];
 
 /** @param {{id: number, host: string}} node */
 export const drainNode = ({ id: node, host }) =>
@@ -139,15 +148,22 @@ export const drainNode = ({ id: node, host }) =>
     fields: {
       scope: {
         label: "It gives away",
+        flag: "primaries-only",
         options: [
-          ["primaries", "its primaries: for a restart"],
+          ["primaries-only", "its primaries: for a restart"],
           ["repair", "its primaries: for a repair of up to 4 hours"],
           ["everything", "its primaries and copies: before it is removed"],
         ],
       },
+      partial: { label: "Move only what fits", check: true, onAdvice: true, when: ({ scope }) => scope === "everything" },
     },
-    request: ({ scope }) =>
-      operation("node/drain", { node, primaries_only: scope !== "everything", ...(scope === "repair" && { downtime: "4h" }) }),
+    request: ({ scope, partial }) =>
+      operation("node/drain", {
+        node,
+        primaries_only: scope !== "everything",
+        partial: Boolean(partial),
+        ...(scope === "repair" && { downtime: "4h" }),
+      }),
   });
 
 /** @param {{id: number, host: string}} node */

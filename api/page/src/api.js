@@ -19,6 +19,8 @@ const SESSION_KEY = "drystone.session";
 /** A proxy with basic authentication needs `Authorization` for itself. */
 const SESSION_HEADER = "Drystone-Authorization";
 const ANSWER_LIMIT_MS = 30_000;
+/** Tells the other tabs of a logout. Unlike a session that ends by itself, that leaves nothing behind. */
+const logouts = new BroadcastChannel("drystone.logout");
 
 /** An error of the API, or one of the kind `offline` if no answer came, or `proxy` if a proxy has refused. */
 export class Failure extends Error {
@@ -167,8 +169,17 @@ export const canLogOut = () => localStorage.getItem(SESSION_KEY) !== null;
 export async function logOut() {
   const done = call("session/logout", { body: {} });
   end("You are logged out.");
+  dispatchEvent(new Event("logout"));
+  logouts.postMessage(null);
   await done.catch(() => {});
 }
 
-// Tabs share the session: one that shows another key's view begins again.
-addEventListener("storage", ({ key }) => key === SESSION_KEY && location.reload());
+logouts.onmessage = () => dispatchEvent(new Event("logout"));
+
+// Tabs share the session: one that shows another key's view begins again. A reload would lose its uploads.
+addEventListener("storage", ({ key }) => {
+  if (key !== SESSION_KEY) return;
+  delete account.session;
+  delete account.ended;
+  dispatchEvent(new Event("session"));
+});

@@ -37,6 +37,9 @@ import { unserved, volumeLink } from "./volumes.js";
 /** @typedef {Answer<"bucket">} Bucket */
 /** @typedef {Bucket["allowed"][number]} Grant */
 
+/** They work after the lines that come with a new access key. */
+const CLIENT_COMMANDS = ["aws s3 ls", "rclone lsd drystone:", 'restic --repo "s3:$AWS_ENDPOINT_URL/BUCKET" init'].join("\n");
+
 export const allStores = () => live("stores", { limit: LIST_MAX });
 
 /** @param {string} store */
@@ -70,6 +73,12 @@ export const createAccessKey = (store, about = "") =>
       snippet("Access key", made.access_key),
       snippet("Secret", made.secret_key ?? ""),
       snippet("For aws, rclone and restic", made.shell ?? ""),
+      !made.endpoint &&
+        notice(
+          "warning",
+          prose("The store has no endpoint yet. Once it has one, put `export AWS_ENDPOINT_URL=ENDPOINT` before these lines."),
+        ),
+      snippet("Then try one of these", CLIENT_COMMANDS),
     ],
   });
 
@@ -264,7 +273,7 @@ function settings(store, source, bucket, isOwn) {
     ["Store", volumeLink(`s3/${store}`)],
     ["Owner", bucket.owner],
     ["Used", usage(bucket.used_bytes, bucket.quota_bytes)],
-    ["Objects", countOf(bucket.objects, bucket.quota_objects)],
+    [hasVersions(bucket) ? "Versions" : "Objects", countOf(bucket.objects, bucket.quota_objects)],
     ["Open uploads", bucket.uploads > 0 && `${count(bucket.uploads)}, with ${bytes(bucket.upload_bytes)}`],
     ["Versioning", bucket.versioning],
     ["Created", moment(bucket.created_ms)],
@@ -320,6 +329,8 @@ export function bucketView() {
         tab("settings", "Settings and access"),
       ),
     ),
-    param("tab") ? settings(store, source, bucket, isOwn) : objectBrowser(store, bucket, isOwn),
+    param("tab")
+      ? settings(store, source, bucket, isOwn)
+      : objectBrowser(store, bucket, { isOwn, isClosed: Boolean(volume?.closed) }),
   ];
 }

@@ -4,6 +4,7 @@
 /** @import { Answer, Body, Change } from "./api.js" */
 /** @import { Child } from "./dom.js" */
 /** @import { Field } from "./fields.js" */
+import { advisedFields, inDialogWords } from "./advice.js";
 import { account, call, Failure, sendData } from "./api.js";
 import { find, h, patch } from "./dom.js";
 import { input, VERBATIM } from "./fields.js";
@@ -34,11 +35,15 @@ const TASK_WAIT_S = 20;
 /** Behind a balancer only one service knows a task. This many others in a row may be asked. */
 const TASK_MISSES_MAX = 100;
 const dialog = /** @type {HTMLDialogElement} */ (find("#dialog"));
+let logoutCount = 0;
 
 /** @template {Change} P @param {P} path @param {Body<P>} body @returns {Request} */
 export const operation = (path, body) => ({ path, body });
 
-export const closeDialog = () => dialog.close();
+const closeDialog = () => dialog.close();
+
+/** A question is about its view and its session. A result stays until it is closed, since it may hold a secret. */
+const closeQuestion = () => dialog.querySelector("[type=submit]") && closeDialog();
 
 dialog.addEventListener("keydown", (event) => {
   if (event.key !== "Tab") return;
@@ -48,8 +53,12 @@ dialog.addEventListener("keydown", (event) => {
   event.preventDefault();
   to?.focus();
 });
-// A question is about the view behind it. A result stays, since it may hold a secret.
-addEventListener("hashchange", () => dialog.querySelector("[type=submit]") && closeDialog());
+addEventListener("hashchange", closeQuestion);
+addEventListener("session", closeQuestion);
+addEventListener("logout", () => {
+  logoutCount += 1;
+  closeDialog();
+});
 dialog.addEventListener("close", () => {
   if (dialog.open) return;
   dialog.replaceChildren();
@@ -111,6 +120,9 @@ export function ask({ title, verb, fields, edits, request, destroys, about, afte
   let timer = 0;
 
   const definitions = /** @type {Record<string, Field>} */ (fields ?? {});
+  /** The fields that a refusal has advised. @type {Set<string>} */
+  const advised = new Set();
+  const reworded = (/** @type {string} */ text) => inDialogWords(text, definitions);
   const controls = () => /** @type {HTMLInputElement[]} */ ([...inputs.querySelectorAll("[name]")]);
 
   /** A field that does not apply is empty. */
@@ -129,9 +141,16 @@ export function ask({ title, verb, fields, edits, request, destroys, about, afte
 
   function hideInapplicable() {
     for (const control of controls()) {
-      control.disabled = definitions[control.name]?.when?.(values()) === false;
+      const { when, onAdvice } = definitions[control.name] ?? {};
+      control.disabled = when?.(values()) === false || (Boolean(onAdvice) && !advised.has(control.name));
       control.parentElement?.toggleAttribute("hidden", control.disabled);
     }
+  }
+
+  /** @param {Failure} error */
+  function followAdvice({ message }) {
+    for (const name of advisedFields(message, definitions)) advised.add(name);
+    hideInapplicable();
   }
 
   const doomed = () => destroys?.(values());
@@ -146,13 +165,20 @@ export function ask({ title, verb, fields, edits, request, destroys, about, afte
     };
     patch(
       outcome,
-      plan && h("div.plan", {}, h("h3", {}, "Plan"), h("p.what", {}, plan.what), sentences([...plan.effects, ...plan.notes])),
+      plan &&
+        h(
+          "div.plan",
+          {},
+          h("h3", {}, "Plan"),
+          h("p.what", {}, plan.what),
+          sentences([...plan.effects, ...plan.notes].map(reworded)),
+        ),
       plan && h("div.same", {}, h("h3", {}, "The same as a command"), command(plan.command)),
       !plan &&
         !error &&
         mayPlan &&
         h("p.awaited", {}, waits ? "Asking for the plan…" : "The plan appears here. Nothing changes until you agree."),
-      error && notice("error", prose(error.message)),
+      error && notice("error", prose(reworded(error.message))),
       plan &&
         name &&
         !whyNot &&
@@ -182,8 +208,9 @@ export function ask({ title, verb, fields, edits, request, destroys, about, afte
     if (state !== asked) return;
     const once = crypto.getRandomValues(new BigUint64Array(2)).join("-");
     state = answer instanceof Failure ? { error: answer } : { plan: answer, once };
+    if (answer instanceof Failure) followAdvice(answer);
     draw();
-    if (!fields) find("#confirm")?.focus();
+    if (controls().every(({ disabled }) => disabled)) find("#confirm")?.focus();
   }
 
   function replan(delay = 0) {
@@ -208,9 +235,10 @@ export function ask({ title, verb, fields, edits, request, destroys, about, afte
     };
     find("#dialog [type=submit]")?.focus();
     tell(true);
+    const logoutsBefore = logoutCount;
     const task = await carryOut(request(chosen, edited()), once, plan.seal, tell).catch(Failure.of);
     // The result may hold a secret, which must not appear after a logout.
-    if (!account.session) return;
+    if (logoutCount !== logoutsBefore) return;
 
     refresh();
     if (task instanceof Failure) {
@@ -219,6 +247,7 @@ export function ask({ title, verb, fields, edits, request, destroys, about, afte
         task.message =
           "No answer came, so the change may have been made. If you try again, the same service does not make it twice.";
       state = isUnsure ? { plan, once, error: task } : { error: task };
+      followAdvice(task);
       if (task.code === "changed" && form.isConnected) {
         toast(notice("warning", "Nothing was done, because the plan has changed meanwhile. Please read it again."));
         // A second click must not confirm a plan that nobody has read.

@@ -19,6 +19,8 @@ import { ownPatterns } from "./rights.js";
  * @property {Format} [format]
  * @property {boolean} [half] shares its row with a neighbour
  * @property {(values: Record<string, string>) => boolean} [when] whether it applies; otherwise it is hidden
+ * @property {boolean} [onAdvice] it is hidden until a refusal advises its flag
+ * @property {string} [flag] the command's flag for it, if that is not named like the field; it may be one of its options
  */
 
 /** @typedef {{pattern: RegExp, mistake: string, inputmode?: string}} Format The pattern is for the whole value. */
@@ -74,6 +76,14 @@ export function nameField(kind, label = "Name", value = "") {
   const patterns = ownPatterns(kind);
   return { label, value, hint: patterns.includes("*") ? "" : `Your key owns names like ${patterns.join(" or ")}.` };
 }
+
+/** Overrides a refusal. @param {string} risk @returns {Field} */
+export const forceField = (risk = "Whoever uses it gets errors.") => ({
+  label: "Do it anyway",
+  hint: risk,
+  check: true,
+  onAdvice: true,
+});
 
 /** @param {string[]} pools @returns {Field} */
 export const poolField = (pools, value = "") => ({ label: "Pool", value, options: asOptions(pools), half: true });

@@ -26,7 +26,7 @@ import {
 import { createAction, poolFirst } from "./pools.js";
 import { owns, seesContents, shortName } from "./rights.js";
 import { go, param } from "./route.js";
-import { isStandby, snapshotCard } from "./snapshots.js";
+import { isFrozen, isOpenToClients, snapshotCard } from "./snapshots.js";
 import { listing, table } from "./table.js";
 import { unserved, volumeFacts, volumeHeading, volumeLink, volumeState } from "./volumes.js";
 
@@ -253,7 +253,7 @@ export function fileSystemView() {
   if (!fs) return absent(name || "File system", source);
 
   const image = `fs/${name}`;
-  const isOwn = owns(fs.pool_name, image) && !isStandby(fs);
+  const isOwn = owns(fs.pool_name, image) && !isFrozen(fs);
   const about = facts([
     ["State", volumeState(fs)],
     ["Used", usage(fs.used_bytes, fs.quota_bytes), isOwn && rowAction("fs/set", "Quota", `of ${name}`, () => setTotalQuota(fs))],
@@ -273,7 +273,7 @@ export function fileSystemView() {
         null,
         loaded(source, () => about),
       ),
-      !isStandby(fs) && card("Mount it", null, loaded(source, mountLines)),
+      isOpenToClients(fs) && card("Mount it", null, loaded(source, mountLines)),
     ),
     card(
       "Exports",

@@ -2,7 +2,7 @@
 
 /** @import { Answer, Item } from "./api.js" */
 /** @import { Fact } from "./parts.js" */
-import { createImage, removalAction, removeForGood, resize, restore } from "./actions.js";
+import { createImage, removalAction, resize, trashActions } from "./actions.js";
 import { Failure, get } from "./api.js";
 import { operation } from "./dialog.js";
 import { h } from "./dom.js";
@@ -32,13 +32,14 @@ import {
 import { createAction, poolFirst, poolNames } from "./pools.js";
 import { isTenant, owns } from "./rights.js";
 import { href, param } from "./route.js";
-import { commonFacts, parentLink, snapshotCard, standbyNotice } from "./snapshots.js";
+import { closedState, commonFacts, isFrozen, isOpenToClients, parentLink, snapshotCard, standbyNotice } from "./snapshots.js";
 import { filter, listing, table } from "./table.js";
 
 /** @typedef {Item<"images">} Image */
 
-/** @param {Pick<Image, "state" | "flattening" | "standby">} image */
-function unusual({ state, flattening, standby }) {
+/** @param {Pick<Image, "state" | "flattening" | "standby" | "closed">} image */
+function unusual({ state, flattening, standby, closed }) {
+  if (closed) return closedState();
   if (standby) return badge("idle", "standby");
   if (flattening) return badge("idle", `flattening, ${percent(share(flattening.done_bytes, flattening.total_bytes))}`);
   return state !== "ready" && badge(state === "damaged" ? "error" : "idle", state);
@@ -157,6 +158,9 @@ const attachLines = (name) =>
     snippet("As a disk for libvirt", `drystone attach show --for libvirt ${lastWord(name)}`),
   );
 
+/** The name that an image had before it was moved to the trash. @param {Pick<Image, "name" | "trashed">} image */
+const former = (image) => image.trashed?.name ?? image.name;
+
 export function imageView() {
   const name = param("name");
   const source = live("image", { name, no_space: true });
@@ -180,17 +184,20 @@ export function imageView() {
     [
       "I/O limits",
       describeLimits(found.limits) || muted("none"),
-      !isTenant() && !found.standby && rowAction("image/set", "Edit", "limits", editLimits),
+      !isTenant() && !isFrozen(found) && rowAction("image/set", "Edit", "limits", editLimits),
     ],
     ...commonFacts(name, found),
   ];
-  const buttons = [
-    !found.standby && action("image/resize", "Resize", () => resize(name, found.disk_bytes)),
-    removalAction(name, found.state),
-  ];
+  const buttons = found.trashed
+    ? trashActions(name, former(found))
+    : [
+        !isFrozen(found) && action("image/resize", "Resize", () => resize(name, found.disk_bytes)),
+        removalAction(name, found.state),
+      ];
 
   return [
-    heading(name, null, owns(found.pool_name, name) && buttons),
+    heading(former(found), null, owns(found.pool_name, former(found)) && buttons),
+    found.trashed && notice("idle", `It is in the trash, as ${name}. It keeps its data and snapshots, and can be restored.`),
     found.standby && standbyNotice(),
     h(
       "div.columns",
@@ -208,17 +215,13 @@ export function imageView() {
       ),
     ),
     snapshotCard(name, found),
-    !found.standby && card("Attach it", null, attachLines(name)),
+    isOpenToClients(found) && card("Attach it", null, attachLines(name)),
   ];
 }
 
 export function trash() {
-  const former = (/** @type {Item<"trash">} */ image) => image.trashed?.name ?? image.name;
   const buttons = (/** @type {Item<"trash">} */ image) =>
-    owns(image.pool_name, former(image)) && [
-      rowAction("trash/restore", "Restore", former(image), () => restore(image.name, former(image))),
-      rowAction("trash/rm", "Remove", former(image), () => removeForGood(image.name, former(image))),
-    ];
+    owns(image.pool_name, former(image)) && trashActions(image.name, former(image), "quiet");
   return [
     heading("Trash", "These keep their data and snapshots, and can be restored."),
     listing("trash", {

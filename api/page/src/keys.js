@@ -74,9 +74,10 @@ function rightsFields(key) {
     role: { label: "Role", value: key?.role, options: ROLES, half: !key },
     images: {
       ...list("Names that it owns", key?.images, "All names, also other tenants'", "One on each line, like vm* or fs/home."),
+      flag: "image",
       when: withPatterns(key),
     },
-    pools: list("Pools", key?.pools, "All pools", "One on each line."),
+    pools: { ...list("Pools", key?.pools, "All pools", "One on each line."), flag: "pool" },
     also_read: list("Names that it also reads", key?.also_read, "None", "Such as templates to clone."),
   };
 }
@@ -107,7 +108,12 @@ const TENANT_FIELD = {
 };
 
 /** @type {Field} */
-const KEEP_ACCESS_FIELD = { label: "Keep its exports and access keys valid", check: true, when: ({ revoke }) => !revoke };
+const KEEP_ACCESS_FIELD = {
+  label: "Keep its exports and access keys valid",
+  flag: "keep-access",
+  check: true,
+  when: ({ revoke }) => !revoke,
+};
 
 function createKey() {
   const { role, ...scope } = rightsFields();
@@ -201,7 +207,12 @@ const revokeOldSecrets = (name) =>
     verb: "Revoke",
     fields: {
       force: { label: "Also while clients use them", check: true },
-      revoke: { label: "Also remove its exports and access keys", hint: "Do so if an old secret was stolen.", check: true },
+      revoke: {
+        label: "Also remove its exports and access keys",
+        hint: "Do so if an old secret was stolen.",
+        flag: "revoke-access",
+        check: true,
+      },
       keep: KEEP_ACCESS_FIELD,
     },
     request: ({ force, revoke, keep }) =>
@@ -218,6 +229,7 @@ const removeKey = ({ name, role, tenant }) =>
       revoke: {
         label: "Also remove its exports and access keys",
         hint: tenant ? "Otherwise they work again if the tenant is resumed." : "NFS and S3 clients do not depend on the key.",
+        flag: "revoke-access",
         check: true,
         when: () => isTenantRole(role),
       },

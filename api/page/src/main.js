@@ -7,7 +7,6 @@
 import { log, tasks } from "./activity.js";
 import { account, canLogOut, Failure, logIn, logOut, renew, resume } from "./api.js";
 import { bucketList, bucketView } from "./buckets.js";
-import { closeDialog } from "./dialog.js";
 import { find, h, patch } from "./dom.js";
 import { fileSystemList, fileSystemView } from "./files.js";
 import { duration } from "./format.js";
@@ -23,7 +22,7 @@ import { problemView } from "./problems.js";
 import { isTenant, kindOf, shortName } from "./rights.js";
 import { href, param, route } from "./route.js";
 import { storeList, storeView } from "./stores.js";
-import { uploadCard } from "./uploads.js";
+import { pendingUploads, uploadCard } from "./uploads.js";
 import { allUsage, tenantOverview } from "./usage.js";
 
 /** @typedef {{title: string, show: () => Child, group?: string, below?: string, roles?: Session["role"][]}} View */
@@ -119,6 +118,7 @@ function login() {
       loginError
         ? notice("error", prose(loginError.message), sentences(loginError.findings))
         : account.ended && notice("idle", account.ended),
+      pendingUploads(),
     ),
     h("p", {}, "Run this on the service's host. It prints a link that logs in once."),
     command("drystone console"),
@@ -275,8 +275,7 @@ function navigate() {
 
 addEventListener("hashchange", navigate);
 addEventListener("session", () => {
-  if (account.session) loginError = undefined;
-  closeDialog();
+  if (account.ended === undefined) loginError = undefined;
   forget();
 });
 addEventListener("keydown", (event) => {

@@ -1,14 +1,15 @@
 // The objects of a bucket. The page never reads their contents: the browser saves them, as attachments.
 
-/** @import { Answer, Reply } from "./api.js" */
+/** @import { Answer, Query, Reply } from "./api.js" */
 /** @import { Format } from "./fields.js" */
 /** @import { Column } from "./table.js" */
-import { account, call, Failure } from "./api.js";
+import { account, call, Failure, get } from "./api.js";
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
 import { bytes, count, moment } from "./format.js";
-import { drawNow, LEADER_MS, live } from "./live.js";
+import { drawNow, LEADER_MS, watch } from "./live.js";
 import { action, empty, icon, link, loaded, muted, none, notice, prose, rowAction, snippet, tag, toast } from "./parts.js";
+import { restoreVersion, undeleteFolder, undeleteObject } from "./restore.js";
 import { isOffered } from "./rights.js";
 import { go, param } from "./route.js";
 import { cursors, filter, PAGE_ROWS, pager, search, table, turnBack } from "./table.js";
@@ -17,7 +18,8 @@ import { chooseFiles, dropTarget } from "./uploads.js";
 /** @typedef {Answer<"objects">["objects"][number]} Stored */
 /** @typedef {{store: string, bucket: string, prefix: string}} Folder */
 /** @typedef {{store: string, bucket: string, key: string, version?: Stored["version"]}} Target */
-/** @typedef {{key: string, object?: Stored}} Row A row without an object is a folder. */
+/** @typedef {{key: string, object?: Stored, isDeleted?: boolean}} Row A row without an object is a folder. What is deleted can be restored. */
+/** @typedef {{isOwn: boolean, isClosed: boolean, keepsVersions: boolean}} Abilities */
 
 /** The keys that are ticked, and the page of the list that they are on. */
 let selection = { page: "", keys: /** @type {Set<string>} */ (new Set()) };
@@ -77,6 +79,14 @@ const deleteObject = (target, losesData) =>
     request: () => operation("s3/object-rm", target),
     // An object's own name may be too long or too strange to type.
     destroys: () => losesData && "delete",
+  });
+
+/** @param {Target} target */
+const removeMarker = (target) =>
+  ask({
+    title: `Remove a delete marker of ${target.key}`,
+    verb: "Remove marker",
+    request: () => operation("s3/object-rm", target),
   });
 
 /**
@@ -139,10 +149,17 @@ function breadcrumbs(folder) {
 }
 
 /** @param {Folder} folder @param {Row} row @param {boolean} maySelect */
-function nameCell(folder, { key, object }, maySelect) {
+function nameCell(folder, { key, object, isDeleted }, maySelect) {
   const name = key.slice(folder.prefix.length);
   const box = maySelect && tickBox(`Select ${key}`, [key]);
-  if (!object) return h("span.entry", {}, box, icon("file-systems"), folderLink(folder, key, name));
+  if (!object)
+    return h(
+      "span.entry",
+      {},
+      box,
+      icon("file-systems"),
+      h("span", {}, folderLink(folder, key, name), " ", isDeleted && tag("deleted")),
+    );
 
   const notes = param("versions") && [object.delete_marker && tag("delete marker"), !object.latest && tag("older")];
   const isPast = object.delete_marker || !object.latest;
@@ -155,42 +172,84 @@ function nameCell(folder, { key, object }, maySelect) {
   );
 }
 
-/** @param {Folder} folder @param {Stored} object @param {{isOwn: boolean, keepsVersions: boolean}} how */
-function objectActions({ store, bucket }, object, { isOwn, keepsVersions }) {
+/** @param {Folder} folder @param {Stored} object @param {Row} row @param {Abilities} how */
+function objectActions({ store, bucket }, object, { isDeleted }, { isOwn, isClosed, keepsVersions }) {
   const version = param("versions") ? object.version : undefined;
   const target = { store, bucket, key: object.key, version };
   const name = version ? `${object.key}, version ${version}` : object.key;
-  const hasData = !object.delete_marker && (object.size_bytes > 0 || !object.key.endsWith("/"));
+  if (isDeleted) return isOwn && rowAction("s3/object-restore", "Restore", object.key, () => undeleteObject(target));
+  if (object.delete_marker) return isOwn && rowAction("s3/object-rm", "Remove marker", name, () => removeMarker(target));
+
+  const hasData = object.size_bytes > 0 || !object.key.endsWith("/");
   const losesData = hasData && (Boolean(version) || !keepsVersions);
 
   return [
+    isOwn && !object.latest && rowAction("s3/object-restore", "Restore", name, () => restoreVersion(target, keepsVersions)),
     hasData &&
       h("button.quiet", { type: "button", "aria-label": `Download ${name}`, onclick: () => download(target) }, "Download"),
-    hasData && isOwn && rowAction("s3/object-share", "Share", name, () => shareObject(target)),
+    hasData && isOwn && !isClosed && rowAction("s3/object-share", "Share", name, () => shareObject(target)),
     isOwn && rowAction("s3/object-rm", "Delete", name, () => deleteObject(target, losesData)),
   ];
 }
 
-/** @param {string} store @param {Answer<"bucket">} bucket @param {boolean} isOwn */
-export function objectBrowser(store, bucket, isOwn) {
+/**
+ * A page of the names that begin with some words. Macs store an accent apart from its letter, so each spelling is asked for.
+ * @param {Query<"objects"> & Folder} query @param {string} words @param {AbortSignal} signal @returns {Promise<Answer<"objects">>}
+ */
+async function findObjects(query, words, signal) {
+  // Their keys follow each other in this order, so one cursor serves all.
+  const spellings = [...new Set([words, words.normalize("NFC"), words.normalize("NFD")])].sort();
+  const pages = [];
+  for (const spelling of spellings) {
+    const page = await get("objects", { ...query, prefix: query.prefix + spelling }, signal);
+    pages.push(page);
+    if (page.next) break;
+  }
+
+  return {
+    folders: pages.flatMap((page) => page.folders),
+    deleted_folders: pages.flatMap((page) => page.deleted_folders),
+    objects: pages.flatMap((page) => page.objects),
+    next: pages.at(-1)?.next ?? null,
+  };
+}
+
+/** Whether a version is a latest delete marker with data behind it, which may be on the next page. @param {Stored} version @param {Answer<"objects">} page */
+function hidesData({ key, latest, delete_marker: isMarker }, { objects, next }) {
+  const continues = Boolean(next) && objects.at(-1)?.key === key;
+  return latest && isMarker && (continues || objects.some((other) => other.key === key && !other.delete_marker));
+}
+
+/** @param {string} store @param {Answer<"bucket">} bucket @param {Omit<Abilities, "keepsVersions">} access */
+export function objectBrowser(store, bucket, access) {
+  const { isOwn } = access;
   const folder = { store, bucket: bucket.name, prefix: param("prefix") };
   const versions = Boolean(param("versions"));
   const before = cursors();
-  const source = live(
-    "objects",
-    { ...folder, prefix: folder.prefix + param("search"), versions, after: before.at(-1), limit: PAGE_ROWS },
-    LEADER_MS,
-  );
+  const words = param("search");
+  const query = { ...folder, versions, after: before.at(-1) ?? "", limit: PAGE_ROWS };
+  const load = (/** @type {unknown} */ _, /** @type {AbortSignal} */ signal) => findObjects(query, words, signal);
+  const source = watch(`objects ${JSON.stringify([folder, versions])}`, LEADER_MS, load, JSON.stringify([words, before]));
   const mayUpload = isOwn && isOffered("s3/object-put") && !account.session?.why_not;
-  const how = { isOwn, keepsVersions: bucket.versioning === "enabled" };
+  const how = { ...access, keepsVersions: bucket.versioning === "enabled" };
   const maySelect = isOwn && !versions && isOffered("s3/object-rm");
 
-  const shown = JSON.stringify([folder, versions, param("search"), before]);
+  const shown = JSON.stringify([folder, versions, words, before]);
   if (selection.page !== shown) selection = { page: shown, keys: new Set() };
 
-  /** @param {string} key */
-  const deleteFolder = (key) =>
-    maySelect && rowAction("s3/object-rm", "Delete", key, () => deleteAll(folder, `Delete ${key}`, [key], how.keepsVersions));
+  /** @param {Row} row */
+  const folderActions = ({ key, isDeleted }) => [
+    isOwn && isDeleted && rowAction("s3/object-restore", "Restore", key, () => undeleteFolder({ ...folder, prefix: key })),
+    maySelect && rowAction("s3/object-rm", "Delete", key, () => deleteAll(folder, `Delete ${key}`, [key], how.keepsVersions)),
+  ];
+
+  const restoreBar = () =>
+    h(
+      "div.selection",
+      {},
+      "This folder has deleted objects.",
+      isOwn && action("s3/object-restore", "Restore all deleted", () => undeleteFolder(folder)),
+    );
 
   /** @param {string[]} keys of the rows */
   function selectionBar(keys) {
@@ -214,17 +273,20 @@ export function objectBrowser(store, bucket, isOwn) {
       cell: ({ object }) => (object && !object.delete_marker ? bytes(object.size_bytes) : none()),
     },
     { title: "Modified", look: "time", cell: ({ object }) => (object ? moment(object.modified_ms) : none()) },
-    { title: "", cell: ({ key, object }) => (object ? objectActions(folder, object, how) : deleteFolder(key)) },
+    { title: "", cell: (row) => (row.object ? objectActions(folder, row.object, row, how) : folderActions(row)) },
   ];
 
   /** @param {Answer<"objects">} page */
-  function contents({ folders, objects, next }) {
+  function contents(page) {
+    const { folders, objects, next } = page;
     // The empty object that stands for this folder is listed only among versions.
     const marker = objects.find((object) => !versions && object.key === folder.prefix && object.size_bytes === 0);
     /** @type {Row[]} */
     const rows = [
-      ...folders.map((key) => ({ key })),
-      ...objects.filter((object) => object !== marker).map((object) => ({ key: object.key, object })),
+      ...folders.map((key) => ({ key, isDeleted: page.deleted_folders.includes(key) })),
+      ...objects
+        .filter((object) => object !== marker)
+        .map((object) => ({ key: object.key, object, isDeleted: hidesData(object, page) })),
     ];
 
     if (rows.length === 0 && before.length > 0) return turnBack(before);
@@ -235,11 +297,16 @@ export function objectBrowser(store, bucket, isOwn) {
       action("s3/object-rm", "Delete this folder", () => deleteObject({ store, bucket: bucket.name, key: marker.key }, false), {
         look: "quiet",
       });
-    const nothing = param("search")
+    const history =
+      !versions &&
+      hasVersions(bucket) &&
+      link("bucket", { store, name: bucket.name, prefix: folder.prefix, versions: "all" }, "Show deleted objects");
+    const nothing = words
       ? empty("No name begins like this")
-      : empty("No objects here", [mayUpload && "Drop files here to upload them.", h("br"), remove]);
+      : empty("No objects here", [mayUpload && "Drop files here to upload them.", h("br"), history, " ", remove]);
     return [
       maySelect && rows.length > 0 && selectionBar(rows.map(({ key }) => key)),
+      !words && rows.some(({ isDeleted }) => isDeleted) && restoreBar(),
       rows.length > 0 ? table("Objects", rows, ({ key, object }) => `${key} ${object?.version}`, columns) : nothing,
       pager(before, next, `Page ${count(before.length + 1)}`),
     ];
@@ -262,7 +329,7 @@ export function objectBrowser(store, bucket, isOwn) {
       (versions || hasVersions(bucket)) &&
         filter("Versions", "versions", [
           ["", "Current objects"],
-          ["all", "All versions"],
+          ["all", "All versions and deleted objects"],
         ]),
       h("div.actions", {}, buttons),
     ),

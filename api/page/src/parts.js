@@ -188,7 +188,7 @@ export const absent = (title, source, words = "", hint = null) => [
 /**
  * A button that leads to a change, unless the key is not offered that operation.
  * @param {Change} path @param {string} label @param {() => void} onclick
- * @param {{of?: string, look?: "primary" | "quiet"}} how `of` tells the buttons of a list apart, for screen readers
+ * @param {{of?: string, look?: "primary" | "quiet" | undefined}} how `of` tells the buttons of a list apart, for screen readers
  */
 export function action(path, label, onclick, { of, look } = {}) {
   if (!isOffered(path)) return null;

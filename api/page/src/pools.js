@@ -8,7 +8,7 @@ import { asOptions } from "./fields.js";
 import { bytes, count, counted, NONE, share } from "./format.js";
 import { accountActions, accountOf, describeLimits, quotaBadge } from "./limits.js";
 import { LIST_MAX, live, status } from "./live.js";
-import { action, badge, fullness, heading, link, none, rowAction, usage } from "./parts.js";
+import { action, badge, fullness, heading, link, muted, none, rowAction, usage } from "./parts.js";
 import { isTenant, ownPatterns, ownsPool } from "./rights.js";
 import { listing } from "./table.js";
 
@@ -51,6 +51,7 @@ const createPool = () =>
       },
       domain: {
         label: "Failure domain",
+        flag: "failure-domain",
         hint: "What two copies or shards may not share.",
         options: asOptions(["host", "disk", "rack", "room", "site"]),
       },
@@ -67,11 +68,18 @@ const createPool = () =>
 const removePool = (name) =>
   ask({ title: `Remove ${name}`, verb: "Remove pool", request: () => operation("pool/rm", { name }), destroys: () => name });
 
+/** @param {string} name */
+const quotaOf = (name) => accountOf("pools", name)?.quota.bytes ?? Infinity;
+
+/** What a pool may hold. The capacity of one that has passed its quota is what it holds. @param {{name: string, capacity_bytes?: number | null}} pool */
+export const poolLimit = ({ name, capacity_bytes: capacity }) => Math.min(capacity ?? 0, quotaOf(name));
+
 /** The worst that can be said of a pool. @param {Answer<"status">["pools"][number]} pool */
 export function poolState(pool) {
   const stopped = pool.pgs - pool.active - pool.changing;
   if (pool.unfound > 0) return badge("error", "lost blocks");
   if (stopped > 0) return badge("error", `${counted(stopped, "PG")} stopped`);
+  if (pool.used_bytes > quotaOf(pool.name)) return badge("error", "over its quota");
   if (pool.used_bytes > 0 && pool.available_bytes === 0) return badge("error", "full");
   if (pool.inconsistent > 0) return badge("error", "inconsistent");
   if (pool.too_full > 0) return badge("warning", "too full to recover");
@@ -104,10 +112,13 @@ function quotaCell({ name }) {
 }
 
 /** @param {Item<"pools">} pool */
-function safeLevelCell({ id }) {
+function safeLevelCell({ id, name, used_bytes: used }) {
   const safeBytes = statusOf(id)?.safe_bytes;
   if (safeBytes == null) return none();
-  return h("span", { title: "Up to this much data, the loss of a disk or host can be healed." }, bytes(safeBytes));
+
+  const title = `Up to ${bytes(safeBytes)} of data, the loss of a disk or host can be healed.`;
+  const isOutOfReach = safeBytes >= Math.max(quotaOf(name), used ?? 0);
+  return h("span", { title }, isOutOfReach ? muted("beyond its quota") : bytes(safeBytes));
 }
 
 /** @param {Item<"pools">} pool */
@@ -137,7 +148,7 @@ export function poolList() {
         { title: "Provisioned", omit, look: "number minor", cell: (pool) => bytes(pool.provisioned_bytes) },
         { title: "Quota", omit, look: "number minor", cell: quotaCell },
         { title: "Safe up to", omit, look: "number minor", cell: safeLevelCell },
-        { title: "Used", omit, sort: "used_bytes", look: "wide", cell: (pool) => usage(pool.used_bytes, pool.capacity_bytes) },
+        { title: "Used", omit, sort: "used_bytes", look: "wide", cell: (pool) => usage(pool.used_bytes, poolLimit(pool)) },
         { title: "", omit, cell: poolActions },
       ],
     }),

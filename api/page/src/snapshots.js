@@ -7,15 +7,15 @@
 import { startVolume, stopVolume } from "./actions.js";
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
-import { countLimit, nameField, orZero, poolField, WHOLE_NUMBER } from "./fields.js";
+import { countLimit, forceField, nameField, orZero, poolField, WHOLE_NUMBER } from "./fields.js";
 import { bytes, count, counted, exactDuration, moment } from "./format.js";
 import { live } from "./live.js";
-import { action, ago, card, empty, icon, imageLink, labels, loaded, muted, notice, rowAction, tag } from "./parts.js";
+import { action, ago, badge, card, empty, icon, imageLink, labels, loaded, muted, notice, rowAction, tag } from "./parts.js";
 import { poolsFor } from "./pools.js";
 import { isOffered, kindOf, owns, shortName } from "./rights.js";
 
 /** @typedef {Answer<"image/family">} Family */
-/** @typedef {Pick<Item<"images">, "pool_name" | "parent" | "schedule" | "created_ms" | "labels"> & {state: string, standby?: boolean}} Subject */
+/** @typedef {Pick<Item<"images">, "pool_name" | "parent" | "schedule" | "created_ms" | "labels"> & {state: string, standby?: boolean, closed: boolean}} Subject */
 
 /** Of snapshots and of clones, this many are shown until the reader asks for all. */
 const BRANCHES_MAX = 12;
@@ -44,7 +44,12 @@ const rollBack = (image, snapshot, step) =>
   ask({
     title: `Roll back to ${snapshot}`,
     verb: "Roll back",
-    request: () => operation("snap/rollback", { snapshot }),
+    fields: {
+      force: forceField(
+        kindOf(image) === "s3/" ? "Its users get errors, and objects without their master key cannot be read." : undefined,
+      ),
+    },
+    request: ({ force }) => operation("snap/rollback", { snapshot, force: Boolean(force) }),
     destroys: () => shortName(image),
     ...step,
   });
@@ -62,7 +67,8 @@ const removeSnapshot = (snapshot) =>
   ask({
     title: `Remove ${snapshot}`,
     verb: "Remove snapshot",
-    request: () => operation("snap/rm", { snapshots: [snapshot] }),
+    fields: { force: forceField("Whoever reads it gets errors.") },
+    request: ({ force }) => operation("snap/rm", { snapshots: [snapshot], force: Boolean(force) }),
     destroys: () => snapshot,
   });
 
@@ -139,8 +145,16 @@ const mayManage = (image, subject) => owns(subject.pool_name, image) && isOffere
 /** A disk says so by a field, and a volume by its state. @param {Subject} subject */
 export const isStandby = ({ state, standby }) => Boolean(standby) || state === "standby";
 
-/** Only its backup job changes a standby. @param {string} image @param {Subject} subject */
-const mayChange = (image, subject) => mayManage(image, subject) && !isStandby(subject);
+/** Only its backup job changes a standby, and nobody changes what is on its way in or out. @param {Subject} subject */
+export const isFrozen = (subject) => isStandby(subject) || ["importing", "trashed", "removing"].includes(subject.state);
+
+/** @param {string} image @param {Subject} subject */
+const mayChange = (image, subject) => mayManage(image, subject) && !isFrozen(subject);
+
+/** Whether clients can attach it, mount it or connect to it. @param {Subject} subject */
+export const isOpenToClients = (subject) => !isFrozen(subject) && !subject.closed;
+
+export const closedState = () => [badge("warning", "closed"), h("small", {}, "Its tenant is suspended or removed.")];
 
 export const standbyNotice = () =>
   notice(
@@ -174,7 +188,7 @@ function tree(family, current, subject) {
   const isCurrent = family.name === current;
   const snapshot = (/** @type {Family["snapshots"][number]} */ each) => {
     const name = `${family.name}@${each.name}`;
-    const buttons = isCurrent && !each.hidden && snapshotActions(current, subject, name);
+    const buttons = isCurrent && !each.hidden && subject.state !== "trashed" && snapshotActions(current, subject, name);
     const marks = [
       each.protected && tag("protected"),
       each.hidden && tag("removed, kept for its clones"),
@@ -202,7 +216,7 @@ function tree(family, current, subject) {
   const name = isCurrent
     ? h("b", {}, shortName(family.name))
     : gone
-      ? [family.name, tag(gone)]
+      ? [family.state ? imageLink(family.name) : family.name, tag(gone)]
       : imageLink(family.name, shortName(family.name));
   const line = h(
     "div.twig",

@@ -27,7 +27,7 @@ import {
 import { createAction, poolFirst } from "./pools.js";
 import { owns, seesContents, shortName } from "./rights.js";
 import { go, param } from "./route.js";
-import { isStandby, snapshotCard } from "./snapshots.js";
+import { isFrozen, isOpenToClients, snapshotCard } from "./snapshots.js";
 import { listing, table } from "./table.js";
 import { unserved, volumeFacts, volumeHeading, volumeLink, volumeState } from "./volumes.js";
 
@@ -63,6 +63,7 @@ const setEndpoint = (store) =>
       port: { label: "Port", value: `${store.port ?? ""}`, ifEmpty: "None", hint: "A number, or auto for the first free one." },
       domains: {
         label: "Domains",
+        flag: "domain",
         value: store.domains.join(", "),
         ifEmpty: "None",
         hint: "With s3.example.com, photos.s3.example.com means the bucket photos.",
@@ -154,7 +155,7 @@ export function storeView() {
   if (!store) return absent(name || "Store", source, "There is no such store");
 
   const image = `s3/${name}`;
-  const isOwn = owns(store.pool_name, image) && !isStandby(store);
+  const isOwn = owns(store.pool_name, image) && !isFrozen(store);
   const about = facts([
     ["State", volumeState(store)],
     [
@@ -182,7 +183,7 @@ export function storeView() {
         null,
         loaded(source, () => about),
       ),
-      !isStandby(store) &&
+      isOpenToClients(store) &&
         card(
           "Connect to it",
           null,

@@ -1,4 +1,4 @@
-// The queue of uploads. It works through one file at a time, also while other views are shown.
+// The queue of uploads. It works through one file at a time, also while other views are shown, and outlasts the session.
 
 /** @import { Folder } from "./objects.js" */
 import { Failure, sendData } from "./api.js";
@@ -30,20 +30,23 @@ let running;
 /** @param {Upload} upload @param {AbortSignal} signal */
 async function transfer(upload, signal) {
   const { file, target, replaces } = upload;
-  const query = { ...target, size: file.size, content_type: file.type, no_replace: !replaces };
+  // An attempt whose answer was lost may have stored the object, which then is not in the way.
+  const query = { ...target, size: file.size, content_type: file.type, no_replace: !replaces, accept_identical: !replaces };
   const onprogress = (/** @type {number} */ sent) => {
     upload.sent = sent;
     redraw();
   };
   const check = () => sendData("s3/object-put", { ...query, dry_run: true }, new Blob(), { signal });
+  const send = () => sendData("s3/object-put", query, file, { signal, onprogress });
 
   // A browser reports a refusal that comes while it sends as a lost connection. A dry run gives the reason.
   if (file.size > UNCHECKED_BYTES_MAX) await check();
   try {
-    await sendData("s3/object-put", query, file, { signal, onprogress });
+    await send();
   } catch (error) {
-    if (Failure.of(error).kind === "offline") await check();
-    throw error;
+    if (Failure.of(error).kind !== "offline") throw error;
+    await check();
+    await send();
   }
 }
 
@@ -148,11 +151,23 @@ export function uploadCard() {
   );
 }
 
-// Nothing of one key's queue is sent with another key.
+const unfinished = () => queue.filter(({ state }) => state !== "done");
+
+/** For the login, which shows no names. */
+export function pendingUploads() {
+  const left = unfinished().length;
+  return (
+    left > 0 && notice("warning", `${counted(left, "file")} could not be uploaded. Log in to retry, and keep this tab open.`)
+  );
+}
+
+// The next session may be another key's, so the queue goes on only when the reader says so.
 addEventListener("session", () => {
-  if (running) toast(notice("error", "The session has ended, so the remaining uploads were cancelled."));
-  cancel();
+  const error = new Failure({ kind: "denied", message: "The session has ended." });
+  for (const upload of queue) if (upload.state === "waiting") Object.assign(upload, { state: "failed", error });
+  running?.abort(error);
 });
+addEventListener("logout", cancel);
 addEventListener("beforeunload", (event) => {
-  if (running) event.preventDefault();
+  if (unfinished().length > 0) event.preventDefault();
 });

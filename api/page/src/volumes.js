@@ -6,7 +6,7 @@ import { removalAction, startVolume, stopVolume } from "./actions.js";
 import { h } from "./dom.js";
 import { action, badge, empty, heading, imageLink, muted, notice, prose } from "./parts.js";
 import { owns, shortName } from "./rights.js";
-import { commonFacts, isStandby, standbyNotice } from "./snapshots.js";
+import { closedState, commonFacts, isFrozen, isStandby, standbyNotice } from "./snapshots.js";
 
 /** @typedef {Item<"file-systems"> | Item<"stores">} Volume */
 
@@ -21,9 +21,7 @@ const STATE_TONES = /** @type {const} */ ({
 
 /** @param {Volume} volume */
 export const volumeState = ({ state, closed, leader, unserved_because: why }) =>
-  closed
-    ? [badge("warning", "closed"), h("small", {}, "Its tenant is suspended or removed.")]
-    : [badge(STATE_TONES[state], state), h("small", {}, leader ? `led by ${leader}` : why && prose(why))];
+  closed ? closedState() : [badge(STATE_TONES[state], state), h("small", {}, leader ? `led by ${leader}` : why && prose(why))];
 
 /** @param {string} image */
 export const volumeLink = (image) => imageLink(image, shortName(image));
@@ -32,7 +30,7 @@ export const volumeLink = (image) => imageLink(image, shortName(image));
 export function volumeHeading(image, volume) {
   const isStopped = volume.state === "stopped";
   const buttons = [
-    !isStandby(volume) &&
+    !isFrozen(volume) &&
       (isStopped ? action("fs/start", "Start", () => startVolume(image)) : action("fs/stop", "Stop", () => stopVolume(image))),
     removalAction(image, volume.state),
   ];

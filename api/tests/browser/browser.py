@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import urlencode
 
-from playwright.sync_api import Browser, FilePayload, Locator, Page, expect, sync_playwright
+from playwright.sync_api import Browser, BrowserType, FilePayload, Locator, Page, expect, sync_playwright
 
 from rig import PATIENCE_S
 
@@ -19,12 +19,16 @@ TENANT_LISTS = ("overview", "pools", "images", "file-systems", "stores", "bucket
 LISTS = (*TENANT_LISTS, "hardware", "tasks", "keys", "usage", "log")
 
 
-@contextmanager
-def chromium() -> Iterator[Browser]:
+def launch(kind: BrowserType, *flags: str) -> Browser:
     path = os.environ.get("CHROMIUM") or shutil.which("chromium")
     assert path, "no chromium on PATH, and CHROMIUM is not set"
+    return kind.launch(executable_path=path, args=["--disable-gpu", "--disable-quic", *flags])
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=path, args=["--disable-gpu", "--disable-quic"])
+        yield launch(playwright.chromium)
 
 
 def new_page(browser: Browser) -> Page:

@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from browser import act, button, log_in, open_dialog, upload, visit
+from browser import act, button, log_in, open_dialog, snippet, upload, visit
 from proxy import PASSWORD, USER, balancer
 from rig import API_PORT, Cluster, until
 
@@ -33,6 +33,18 @@ def test_a_revoked_key_leads_to_the_login_and_leaves_nothing_on_the_screen(tab, 
     expect(tab.get_by_role("alert")).to_contain_text("Your session has ended")
     expect(dialog).to_be_hidden()
     expect(tab.locator("body")).not_to_contain_text("busy")
+
+
+@pytest.mark.nightly
+def test_a_new_secret_outlasts_the_session(tab, cluster, store):
+    log_in(tab, cluster.link(cluster.key("brief", "--role=admin")))
+    visit(tab, "store", name=store)
+    act(tab, "Create access key", "s3 key create", user="late")
+    secret = snippet(tab, "Secret")
+    cluster.call("key rm brief")
+    expect(tab.get_by_text("Your session has ended")).to_be_attached()
+    assert snippet(tab, "Secret") == secret
+    cluster.call("s3 key rm late --store", store)
 
 
 def test_a_monitor_sees_the_cluster_and_why_it_can_change_nothing(tab, cluster):
@@ -79,7 +91,7 @@ def test_it_works_behind_a_balancer_with_basic_authentication(browser, cluster, 
             browser.new_context(http_credentials={"username": USER, "password": PASSWORD}) as context,
         ):
             page = context.new_page()
-            page.goto(f"{proxy.origin}/#/images")
+            page.goto(f"http://127.0.0.1:{proxy.server_port}/#/images")
             page.get_by_label("Or give a key").fill(cluster.key("remote", "--role=admin").read_text())
             page.keyboard.press("Enter")
             act(page, "Create image", "image create", name="balanced", size="1M", pool="ssd")

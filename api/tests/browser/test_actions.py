@@ -1,15 +1,17 @@
 """Each action shows its plan and its command first, and then does what they say."""
 
 import os
+import re
 import shlex
 
 import pytest
 from playwright.sync_api import expect
 
-from browser import act, button, open_dialog, planned, visit
-from rig import MARKUP, program, until
+from browser import act, button, log_in, open_dialog, planned, region, visit
+from rig import MARKUP, Cluster, program, until
 
 MIB = 1 << 20
+SEVERAL_POLLS_MS = 3000
 
 
 def names(cluster, line):
@@ -37,6 +39,20 @@ def test_an_image_from_its_creation_to_the_trash_and_back(page, cluster):
     assert "twin" not in names(cluster, "image ls")
     act(page, "Restore twin", "trash restore")
     assert info("twin")["state"] == "ready"
+
+
+def test_the_trashed_parent_of_a_clone_is_restored_from_its_page(page, cluster):
+    for line in ("image create base -p ssd -s 1M", "snap create base@s", "image clone base@s heir", "trash move base"):
+        cluster.call(line)
+    visit(page, "image", name="heir")
+    region(page, "Image").get_by_role("link", name="trash/").click()
+    expect(page.get_by_role("heading", level=1)).to_have_text("base")
+    expect(page.get_by_role("link", name="heir")).to_be_visible()
+    expect(page.locator("main button[data-key]")).to_have_text(["Restore", "Remove"])
+    expect(region(page, "Attach it")).to_have_count(0)
+
+    act(page, "Restore base", "trash restore")
+    expect(region(page, "Attach it")).to_contain_text("drystone map base")
 
 
 def test_a_standby_offers_only_what_it_allows(page, cluster):
@@ -144,6 +160,24 @@ def test_a_pool_is_created_bounded_and_removed(page, cluster):
     cluster.settle()
 
 
+@pytest.mark.nightly
+@pytest.mark.refused
+def test_a_pool_over_its_quota_is_measured_against_that(tab, tmp_path):
+    with Cluster(tmp_path, hosts=1, disks=3, disk_bytes=256 << 20) as cluster:
+        cluster.found()
+        cluster.call("pool create small --copies 2 --failure-domain disk --pgs 16")
+        (tmp_path / "data").write_bytes(b"x" * 8 * MIB)
+        cluster.call("image import", tmp_path / "data", "data")
+        cluster.call("pool set small --quota 4M")
+        log_in(tab, cluster.link())
+        expect(tab.locator(".share", has_text="Pool small")).to_contain_text("8 MiB of 4 MiB 200%")
+
+        visit(tab, "pools")
+        expect(tab.locator("td[data-title=Used]")).to_contain_text("8 MiB of 4 MiB 200%")
+        expect(tab.locator("td[data-title=State]")).to_contain_text("over its quota")
+        expect(tab.locator("td[data-title='Safe up to']")).to_have_text("beyond its quota")
+
+
 @pytest.mark.refused
 def test_neither_a_second_click_nor_a_lost_answer_makes_a_change_twice(page, cluster):
     def lose_the_answer(route):
@@ -184,6 +218,33 @@ def test_a_host_is_drained_and_undrained(page, cluster):
     page.go_back()
     act(page, "Undrain host2", "node undrain 2")
     cluster.settle()
+
+
+@pytest.mark.nightly
+@pytest.mark.refused
+def test_neither_a_disk_nor_a_host_is_called_drained_while_it_has_data(tab, tmp_path):
+    with Cluster(tmp_path, disks=2, disk_bytes=256 << 20) as cluster:
+        cluster.found()
+        cluster.call("pool create two --copies 2 --pgs 32")
+        (tmp_path / "data").write_bytes(b"x" * 16 * MIB)
+        cluster.call("image import", tmp_path / "data", "data")
+        cluster.settle()
+        log_in(tab, cluster.link())
+
+        for node, label, words, fields, state in [
+            (2, "Drain ssd2", "disk drain", {}, tab.locator("tr:has(b:text-is('ssd2')) .badge")),
+            (3, "Drain host3", "node drain", {"scope": "everything"}, tab.locator("main .badge").first),
+        ]:
+            cluster.call("set norebalance")
+            visit(tab, "host", node=node)
+            act(tab, label, words, **fields)
+            expect(state).to_have_text("draining")
+            tab.wait_for_timeout(SEVERAL_POLLS_MS)
+            expect(state).to_have_text("draining")
+            assert not re.search("can be stopped|is drained", tab.get_by_role("main").inner_text())
+
+            cluster.call("unset norebalance")
+            expect(state).to_have_text("drained")
 
 
 def test_a_disk_is_drained_and_replaced(page, cluster):

@@ -87,9 +87,9 @@ def test_replacing_asks_first_and_old_versions_come_back(page, cluster, store):
     expect(page.get_by_role("main")).to_contain_text("3 versions")
 
     page.get_by_label("Versions").select_option("all")
-    expect(buttons("Delete")).to_have_count(3)
+    expect(buttons("Delete")).to_have_count(2)
     assert download(page, buttons("Download").last).path().read_bytes() == first
-    act(page, buttons("Delete").first.get_attribute("aria-label"), "s3 object rm")
+    act(page, "Restore <i>", "s3 object restore")
     page.get_by_label("Versions").select_option("")
     assert download(page, button(page, "Download <i>")).path().read_bytes() == b"second"
 
@@ -149,7 +149,7 @@ def test_an_upload_is_refused_with_the_reason_or_cancelled(tab, cluster, store):
     upload(tab, {"late": bytes(12 << 20)})
     expect(uploads.get_by_role("meter")).to_have_attribute("aria-valuenow", re.compile("[1-9]"))
     cluster.call("key rm uploader --keep-access")
-    expect(tab.get_by_role("status")).to_contain_text("uploads were cancelled")
+    expect(tab.get_by_role("alert")).to_contain_text("1 file could not be uploaded")
     assert cluster.call("s3 bucket info tight --store", store)["objects"] == 1
 
 
@@ -164,3 +164,17 @@ def test_a_bucket_that_fills_before_the_click_stays_and_gets_a_new_plan(page, cl
     confirm(dialog, "s3 bucket rm", "filling")
     expect(dialog).to_contain_text("1 object")
     assert cluster.call("s3 bucket info filling --store", store)["objects"] == 1
+
+
+def test_a_search_finds_a_name_however_its_accents_are_stored(page, cluster, store):
+    composed, decomposed = "\u00dcbung 1", "U\u0308bung 2"
+    open_bucket(page, cluster, store, "accents")
+    upload(page, {composed: b"", decomposed: b"", "Uhr": b""})
+    names = page.locator("td.name")
+    expect(names).to_have_count(3)
+
+    for words in (composed[:3], decomposed[:4]):
+        page.get_by_role("searchbox").fill(words)
+        expect(names).to_have_text([decomposed, composed])
+        page.get_by_role("searchbox").fill("")
+        expect(names).to_have_count(3)

@@ -37,6 +37,30 @@ def test_a_tenant_sees_its_quota_and_only_its_actions(tab, cluster):
         expect(offered(tab)).to_have_text(labels)
 
 
+@pytest.mark.refused
+def test_a_suspended_tenant_has_closed_disks_and_a_plain_refusal(page, cluster):
+    key = cluster.key("owing", "--tenant").read_text().strip()
+    cluster.call("image create owing.vm -p ssd -s 1M")
+    visit(page, "image", name="owing.vm")
+    expect(region(page, "Attach it")).to_be_visible()
+
+    cluster.call("key edit owing --suspend --yes")
+    expect(region(page, "Image").locator(".badge")).to_have_text("closed")
+    expect(region(page, "Attach it")).to_have_count(0)
+    visit(page, "images", search="owing")
+    expect(page.get_by_role("table").locator(".badge")).to_have_text("closed")
+
+    button(page, "Log out").click()
+    middle = len(key) * 3 // 4
+    mistyped = key[:middle] + ("a" if key[middle] != "a" else "b") + key[middle + 1 :]
+    for each, words in [(key, "mistyped or suspended"), (key[:-1], "that is no key"), (mistyped, "mistyped")]:
+        page.get_by_label("Or give a key").fill(each)
+        with page.expect_response("**/session/login") as answer:
+            page.keyboard.press("Enter")
+        expect(page.get_by_role("alert")).to_contain_text(words)
+        assert cluster.net not in answer.value.text()
+
+
 @pytest.mark.nightly
 def test_the_page_follows_a_tenants_quota_and_rights(tab, cluster, store):
     cluster.call("image create rented -p ssd -s 1M")

@@ -1,12 +1,13 @@
 """File systems and stores are managed from the page, under names that look like markup."""
 
 import shlex
+import subprocess
 
 import pytest
 from playwright.sync_api import expect
 
 from browser import act, button, confirm, open_dialog, region, snippet, upload, visit
-from rig import MARKUP, fetch, until
+from rig import MARKUP, PATIENCE_S, fetch, until
 
 MIB = 1 << 20
 
@@ -19,6 +20,20 @@ def test_a_new_file_system_shows_how_it_is_mounted(page, cluster):
     assert info["quota_bytes"] == 8 * MIB
     assert snippet(page, "By NFS 4.1") == info["mount"]["nfs4"]
     assert shlex.split(snippet(page, "By FUSE, on a host with Drystone")) == ["drystone", "fs", "mount", name, "/mnt"]
+
+
+@pytest.mark.nightly
+def test_the_export_of_a_missing_directory_leaves_the_others_usable(page, cluster):
+    def listing():
+        url = f"nfs://{cluster.net}.1/partial?nfsport=12049&mountport=12049"
+        return subprocess.run(["nfs-ls", url], capture_output=True, text=True, timeout=PATIENCE_S)
+
+    cluster.call("fs create partial -p ssd --export 127.0.0.0/8 --any-port")
+    until(lambda: listing().returncode == 0)
+    visit(page, "file-system", name="partial")
+    act(page, "Add export", "fs export", to="127.0.0.0/8", directory="/later", any_port="on")
+    expect(region(page, "Exports")).to_contain_text("/later")
+    assert (listing().returncode, listing().stderr) == (0, "")
 
 
 @pytest.mark.nightly
