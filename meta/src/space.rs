@@ -16,7 +16,7 @@ use wire::{OBJECT_BLOCKS, PoolId, SliceId};
 /// The space of a pool, in bytes of images: copies and parity are not counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PoolSpace {
-    /// The sum of the used and the available bytes.
+    /// The sum of the used and the available bytes, but no more than the pool's quota.
     pub capacity_bytes: u64,
     /// The bytes that are written.
     pub used_bytes: u64,
@@ -33,7 +33,7 @@ impl PoolSpace {
     pub fn new(used_bytes: u64, free_bytes: u64, provisioned_bytes: u64, quota_bytes: Option<u64>) -> Self {
         let allowed_bytes = quota_bytes.map_or(u64::MAX, |quota| quota.saturating_sub(used_bytes));
         let available_bytes = free_bytes.min(allowed_bytes);
-        let capacity_bytes = used_bytes + available_bytes;
+        let capacity_bytes = (used_bytes + available_bytes).min(quota_bytes.unwrap_or(u64::MAX));
         let overcommitted_bytes = provisioned_bytes.saturating_sub(capacity_bytes);
 
         Self { capacity_bytes, used_bytes, available_bytes, provisioned_bytes, overcommitted_bytes }

@@ -105,6 +105,13 @@ struct SliceFullness<'a> {
     stat: &'a SliceStat,
 }
 
+impl SliceFullness<'_> {
+    /// The figures of a slice that has failed are stale, and those of one on a full file system include what it cannot use.
+    fn is_filled_by_data(&self) -> bool {
+        self.stat.is_open() && !self.stat.lacks_space
+    }
+}
+
 impl Explainer<'_> {
     pub(super) fn explain_full(&mut self, cluster: &mut Cluster, effort: ScanEffort) {
         let view = &self.state.view;
@@ -122,7 +129,7 @@ impl Explainer<'_> {
 
         let nearfull_percent = u64::from(view.settings().nearfull_percent);
         let nearfull_slices: Vec<&SliceFullness> =
-            slices.iter().filter(|slice| slice.stat.is_open() && slice.percent >= nearfull_percent).collect();
+            slices.iter().filter(|slice| slice.is_filled_by_data() && slice.percent >= nearfull_percent).collect();
         let nearfull_pools =
             nearfull_slices.iter().flat_map(|slice| view.pgs_of_slice(slice.id)).map(|pg| pg.pool).collect();
 

@@ -29,7 +29,6 @@ import {
   usage,
 } from "./parts.js";
 import { plot } from "./plot.js";
-import { poolLimit } from "./pools.js";
 import { problemList } from "./problems.js";
 import { choose, href, param } from "./route.js";
 import { table } from "./table.js";
@@ -191,10 +190,10 @@ function capacity(now) {
   ];
   const row = (/** @type {Child} */ name, /** @type {number} */ used, /** @type {number} */ size) =>
     h("div.share", {}, h("span", {}, name), usage(used, size));
-  const fullest = now.pools.toSorted((a, b) => share(b.used_bytes, poolLimit(b)) - share(a.used_bytes, poolLimit(a)));
+  const fullest = now.pools.toSorted((a, b) => share(b.used_bytes, b.capacity_bytes) - share(a.used_bytes, a.capacity_bytes));
   return [
     row(h("b", {}, now.disks.every(({ up }) => up) ? "All disks" : "Disks that are up"), disks.used, disks.size),
-    fullest.slice(0, POOLS_MAX).map((pool) => row([muted("Pool "), pool.name], pool.used_bytes, poolLimit(pool))),
+    fullest.slice(0, POOLS_MAX).map((pool) => row([muted("Pool "), pool.name], pool.used_bytes, pool.capacity_bytes)),
     points.length > 2 && plot("Used space", [{ name: "Used on all disks", points }], { span, format: bytes, base: 1024 }),
     h("p.outlook", {}, growth == null ? "The trend shows when the cluster has been in steady use for some hours." : outlook),
   ];

@@ -71,9 +71,6 @@ const removePool = (name) =>
 /** @param {string} name */
 const quotaOf = (name) => accountOf("pools", name)?.quota.bytes ?? Infinity;
 
-/** What a pool may hold. The capacity of one that has passed its quota is what it holds. @param {{name: string, capacity_bytes?: number | null}} pool */
-export const poolLimit = ({ name, capacity_bytes: capacity }) => Math.min(capacity ?? 0, quotaOf(name));
-
 /** The worst that can be said of a pool. @param {Answer<"status">["pools"][number]} pool */
 export function poolState(pool) {
   const stopped = pool.pgs - pool.active - pool.changing;
@@ -148,7 +145,7 @@ export function poolList() {
         { title: "Provisioned", omit, look: "number minor", cell: (pool) => bytes(pool.provisioned_bytes) },
         { title: "Quota", omit, look: "number minor", cell: quotaCell },
         { title: "Safe up to", omit, look: "number minor", cell: safeLevelCell },
-        { title: "Used", omit, sort: "used_bytes", look: "wide", cell: (pool) => usage(pool.used_bytes, poolLimit(pool)) },
+        { title: "Used", omit, sort: "used_bytes", look: "wide", cell: (pool) => usage(pool.used_bytes, pool.capacity_bytes) },
         { title: "", omit, cell: poolActions },
       ],
     }),

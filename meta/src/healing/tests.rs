@@ -393,6 +393,15 @@ fn vacancies_that_have_room_or_no_other_place_do_not_wait_for_space() {
 }
 
 #[test]
+fn a_slice_that_has_failed_is_not_called_full() {
+    let mut cluster = Cluster::new(3, 2, THREE_COPIES).filled(96);
+    cluster.fail(DEAD);
+
+    let sentence = problem(&cluster, ProblemKind::SlicesFull).unwrap().sentence;
+    assert!(sentence.contains("and 4 more"), "{sentence}");
+}
+
+#[test]
 fn the_note_on_the_safe_level_comes_with_data_and_goes_with_more_disks() {
     let note = |cluster: &Cluster| problem(cluster, ProblemKind::PoolBeyondSafeLevel);
     let mut cluster = Cluster::new(3, 2, THREE_COPIES).filled(43);
