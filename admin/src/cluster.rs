@@ -17,6 +17,7 @@ pub(crate) mod user_query;
 
 pub use addresses::{addresses, service_addresses};
 pub use clock::Validity;
+pub use drystone::DEFAULT_CONTROL_PORT;
 pub use image_io::OpenImage;
 pub use metadata::{KeyPage, Members, decode};
 pub use mirror::Mirror;
@@ -35,8 +36,6 @@ use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::{ClusterId, ImageId, PoolId, Revision};
 
-/// Port of the control core when the configuration names none.
-pub const DEFAULT_CONTROL_PORT: u16 = 7700;
 /// Port of a node's pages when the configuration names none.
 pub const DEFAULT_HTTP_PORT: u16 = 7780;
 /// The longest sleep in one poll of the client. Any event ends it earlier.

@@ -1,6 +1,5 @@
 //! The list of nodes that `--cluster` takes: `HOST[:PORT][,…]`.
 
-use super::{DEFAULT_CONTROL_PORT, ip_address};
 use crate::Error;
 use drystone::{AddressError, NodeAddresses};
 use std::net::SocketAddr;
@@ -19,10 +18,7 @@ pub fn service_addresses(list: &str) -> Result<NodeAddresses, Error> {
 }
 
 fn resolve(list: &str) -> Result<NodeAddresses, Error> {
-    let items = list.split(',').map(str::trim).filter(|item| !item.is_empty());
-    let with_ports = Vec::from_iter(items.map(with_port)).join(",");
-
-    let addresses = NodeAddresses::resolve(&with_ports).map_err(|error| match error {
+    let addresses = NodeAddresses::resolve_with_default_port(list).map_err(|error| match error {
         AddressError::Malformed { item, why, .. } | AddressError::Unresolved { item, why, .. } => {
             Error::Address { text: item, why }
         }
@@ -30,14 +26,6 @@ fn resolve(list: &str) -> Result<NodeAddresses, Error> {
     })?;
     warn_of_skipped(addresses.skipped());
     Ok(addresses)
-}
-
-fn with_port(item: &str) -> String {
-    match ip_address(item) {
-        Ok(ip) => SocketAddr::new(ip, DEFAULT_CONTROL_PORT).to_string(),
-        Err(_) if item.contains(':') => item.to_owned(),
-        Err(_) => format!("{item}:{DEFAULT_CONTROL_PORT}"),
-    }
 }
 
 /// A program resolves its list for each of its clients, so the last warning is not repeated.

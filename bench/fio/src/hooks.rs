@@ -5,70 +5,17 @@
 //! fio allocates the options block of each job and hands its address back through `thread_data`; the job
 //! lives behind its last field. Every hook is called by the job's own thread, so nothing here is shared.
 
+use crate::ending::Ending;
 use crate::job::{Job, JobError, Start};
-use crate::layout::{self, Answer, Direction, EngineOps, File, IoU, OptionEntry, ThreadData};
-use drystone::OnNoSpace;
+use crate::layout::{self, Answer, Direction, EngineOps, File, IoU, ThreadData};
+use crate::options::{OPTIONS, Options};
+use crate::rules;
+use crate::stock::StockOptions;
+use drystone::OpenMode;
 use libc::{c_char, c_int, c_uint, c_void, timespec};
-use std::ffi::{CStr, CString};
-use std::mem::offset_of;
+use std::ffi::CString;
 use std::sync::Once;
 use std::time::Duration;
-
-/// A job's options as fio fills them in. `parent` must come first: fio keeps its own pointer there.
-#[repr(C)]
-struct Options {
-    parent: *mut c_void,
-    cluster: *mut c_char,
-    image: *mut c_char,
-    full: *mut c_char,
-    transport: *mut c_char,
-    key_file: *mut c_char,
-    /// Ours: null until `init`, and again after `cleanup`. fio zeroes the block when it makes it.
-    job: *mut Job,
-    /// Ours: the job's buffers, null when there are none.
-    memory: *mut c_void,
-    memory_bytes: usize,
-}
-
-#[repr(transparent)]
-struct OptionTable([OptionEntry; 6]);
-
-// SAFETY: the table is never written to, and all its pointers lead to constants.
-unsafe impl Sync for OptionTable {}
-
-static OPTIONS: OptionTable = OptionTable([
-    OptionEntry::string(
-        c"cluster",
-        c"Drystone cluster",
-        c"Control address of any node, or several separated by commas (IP:PORT)",
-        offset_of!(Options, cluster),
-    ),
-    OptionEntry::string(
-        c"image",
-        c"Drystone image",
-        c"Name of the image to read and write",
-        offset_of!(Options, image),
-    ),
-    OptionEntry::string(
-        c"full",
-        c"Drystone full",
-        c"What a write does when there is no space: fail (error, the default) or wait until there is (wait)",
-        offset_of!(Options, full),
-    ),
-    OptionEntry::string(
-        c"transport",
-        c"Drystone transport",
-        c"How nodes are reached: auto (the default, or what DRYSTONE_TRANSPORT says), rdma or tcp",
-        offset_of!(Options, transport),
-    ),
-    OptionEntry::string(
-        c"key_file",
-        c"Drystone key",
-        c"File with the key (default: what DRYSTONE_KEY_FILE or DRYSTONE_KEY say, or /etc/drystone/client.key)",
-        offset_of!(Options, key_file),
-    ),
-    OptionEntry::END,
-]);
 
 /// What fio looks up in the library: it gets the engine in the layout of its own version.
 ///
@@ -121,7 +68,8 @@ static mut ENGINE: EngineOps = EngineOps {
     open_file: Some(nothing_to_do_for_a_file),
     close_file: Some(nothing_to_do_for_a_file),
     invalidate: Some(nothing_to_do_for_a_file),
-    unlink_file: std::ptr::null(),
+    // Without this hook, fio would remove a local file that has the name which it made up for the image.
+    unlink_file: Some(nothing_to_do_for_a_file),
     get_file_size: Some(nothing_to_do_for_a_file),
     unused_a: [std::ptr::null(); 2],
     iomem_alloc: Some(iomem_alloc),
@@ -133,58 +81,33 @@ static mut ENGINE: EngineOps = EngineOps {
 fn complain(message: &str) {
     type LogErr = unsafe extern "C" fn(*const c_char, ...) -> usize;
     let Ok(line) = CString::new(format!("drystone: {message}\n")) else { return };
+    let Some(at) = layout::symbol(c"log_err") else {
+        return eprint!("{}", line.to_string_lossy());
+    };
     // SAFETY: a fio exports `log_err` with printf's signature; the text is passed as an argument, never
     // as the format.
-    unsafe {
-        let at = libc::dlsym(libc::RTLD_DEFAULT, c"log_err".as_ptr());
-        if at.is_null() {
-            eprint!("{}", line.to_string_lossy());
-        } else {
-            let log_err = std::mem::transmute::<*mut c_void, LogErr>(at);
-            log_err(c"%s".as_ptr(), line.as_ptr());
-        }
-    }
+    unsafe { std::mem::transmute::<*mut c_void, LogErr>(at.as_ptr())(c"%s".as_ptr(), line.as_ptr()) };
 }
 
-/// An option's text.
+/// What the job's options say, unless one of them is refused.
 ///
 /// # Safety
-/// `text` is null or a C string that lives as long as the result is used.
-unsafe fn text<'a>(name: &str, text: *const c_char) -> Result<&'a str, String> {
-    if text.is_null() {
-        return Err(format!("--{name} is missing; usage: --cluster=IP:PORT[,IP:PORT…] --image=NAME"));
-    }
-    // SAFETY: not null, and a C string by the caller's promise.
-    unsafe { CStr::from_ptr(text) }.to_str().map_err(|_| format!("--{name} is not valid UTF-8"))
-}
-
-/// What the job's options say.
-///
-/// # Safety
-/// `td` is fio's live `thread_data` of a job of this engine.
+/// `td` is fio's live `thread_data` of a job of this engine, and outlives the result.
 unsafe fn start_of<'a>(td: *mut ThreadData) -> Result<Start<'a>, String> {
-    // SAFETY: fio allocated the block with `option_struct_size` bytes for this engine and keeps it, with
-    // its strings, until the job is over.
-    unsafe {
-        let options = layout::options::<Options>(td);
-        if options.is_null() {
-            return Err("fio passed no options".into());
-        }
-        let full = if (*options).full.is_null() { "error" } else { text("full", (*options).full)? };
-        let on_no_space = match full {
-            "error" => OnNoSpace::Fail,
-            "wait" => OnNoSpace::Wait,
-            other => return Err(format!("--full must be error or wait, not {other}")),
-        };
-        let transport = match (*options).transport {
-            none if none.is_null() => None,
-            name => Some(text("transport", name)?.parse().map_err(|error| format!("--transport: {error}"))?),
-        };
-        let (cluster, image) = (text("cluster", (*options).cluster)?, text("image", (*options).image)?);
-        let key_file =
-            (!(*options).key_file.is_null()).then(|| text("key_file", (*options).key_file)).transpose()?;
-        Ok(Start { cluster, image, key_file, on_no_space, transport })
-    }
+    // SAFETY: by the caller's promise. fio allocated the block with `option_struct_size` bytes for this engine and keeps
+    // it, with its strings, until the job is over.
+    let (stock, block, flag) = unsafe {
+        (StockOptions::of(td), layout::options::<Options>(td).as_ref(), layout::terminate_flag(td))
+    };
+    let own = block.ok_or("fio passed no options")?.parse()?;
+    rules::check(stock).map_err(|refusal| refusal.to_string())?;
+
+    Ok(Start {
+        own,
+        mode: if stock.changes_data() { OpenMode::ReadWrite } else { OpenMode::ReadOnly },
+        replays: stock.replays(),
+        ending: Ending::new(flag, stock.time_limit()),
+    })
 }
 
 /// Asks the cluster for the image's size, so that `--size` defaults to all of it. Runs in fio's main
@@ -192,7 +115,13 @@ unsafe fn start_of<'a>(td: *mut ThreadData) -> Result<Start<'a>, String> {
 unsafe extern "C" fn setup(td: *mut ThreadData) -> c_int {
     // SAFETY: `td` comes from a fio whose layout is known, or it would not have loaded the engine.
     let outcome = unsafe { start_of(td) }.and_then(|start| {
-        let size = crate::job::image_size(&start).map_err(|error| error.to_string())?;
+        let replays = start.replays;
+        let size = Job::start(start).map_err(|error| error.to_string())?.image_bytes();
+        // A replay gets its files and offsets from its log.
+        if replays {
+            return Ok(());
+        }
+
         // SAFETY: as above; the name is only compared, to notice a layout that is not the expected one.
         unsafe {
             let file = layout::first_file(td).ok_or("fio gave the job no file")?;
@@ -200,8 +129,10 @@ unsafe extern "C" fn setup(td: *mut ThreadData) -> c_int {
                 return Err("fio's file structure is not the expected one".to_string());
             }
             layout::set_real_file_size(file, size);
+
+            let stock = StockOptions::of(td);
+            rules::check_range(stock, stock.start_in(file), size).map_err(|refusal| refusal.to_string())
         }
-        Ok(())
     });
     status(outcome)
 }
@@ -210,7 +141,7 @@ unsafe extern "C" fn setup(td: *mut ThreadData) -> c_int {
 unsafe extern "C" fn init(td: *mut ThreadData) -> c_int {
     // SAFETY: `td` comes from a fio whose layout is known, or it would not have loaded the engine.
     let outcome = unsafe { start_of(td) }.and_then(|start| {
-        let job = Job::start(&start).map_err(|error| error.to_string())?;
+        let job = Job::start(start).map_err(|error| error.to_string())?;
         // SAFETY: the block is this job's own, and only its thread is running its hooks.
         unsafe { (*layout::options::<Options>(td)).job = Box::into_raw(Box::new(job)) };
         Ok(())
@@ -241,8 +172,11 @@ unsafe extern "C" fn prep(_: *mut ThreadData, _: *mut IoU) -> c_int {
     0
 }
 
-unsafe extern "C" fn commit(_: *mut ThreadData) -> c_int {
-    // Submission and waiting are one system call, made in `getevents`.
+unsafe extern "C" fn commit(td: *mut ThreadData) -> c_int {
+    // SAFETY: fio calls with its live structures, after `init`.
+    if let Some(Err(reason)) = unsafe { job_of(td) }.map(Job::commit) {
+        complain(&reason.to_string());
+    }
     0
 }
 
@@ -292,21 +226,21 @@ unsafe extern "C" fn getevents(
     // SAFETY: null or a valid `timespec` by fio's interface.
     let timeout = unsafe { timeout.as_ref() }
         .map(|t| Duration::new(t.tv_sec.max(0) as u64, t.tv_nsec.clamp(0, 999_999_999) as u32));
-    match job.reap(min as usize, max as usize, timeout) {
-        Ok(count) => count as c_int,
-        Err(error) => {
-            complain(&error.to_string());
-            -error.errno()
-        }
+    // This never fails: fio would ask again and again until it has all its operations back.
+    if let Err(reason) = job.reap(min as usize, max as usize, timeout) {
+        complain(&reason.to_string());
     }
+    job.reaped().len() as c_int
 }
 
 unsafe extern "C" fn event(td: *mut ThreadData, index: c_int) -> *mut IoU {
     // SAFETY: fio calls with its live structures, after `getevents` said how many there are.
     let Some(job) = (unsafe { job_of(td) }) else { return std::ptr::null_mut() };
-    let Some(done) = job.reaped(index as usize) else { return std::ptr::null_mut() };
+    let Some(done) = job.reaped().get(index as usize) else { return std::ptr::null_mut() };
     let io_u = done.user as *mut IoU;
-    if let Err(error) = &done.result {
+    if let Err(error) = &done.result
+        && !matches!(error, JobError::Abandoned)
+    {
         complain(&error.to_string());
     }
     // SAFETY: `user` is the address of the `io_u` given to `queue`, which fio keeps until it comes back

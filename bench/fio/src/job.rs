@@ -1,21 +1,22 @@
 //! One fio job: a client with one open image, and the operations in flight.
 
+use crate::ending::{Ending, GRACE, now};
+use crate::target::{Target, TargetError};
 use drystone::{
-    AdminDone, AdminError, Client, CoreError, Hosting, ImageHandle, IoBuf, IoDone, IoError, NodeAddresses,
-    OnNoSpace, Op, OpenMode, Options, SubmitError, TransportChoice,
+    AdminDone, AdminError, Client, CoreError, Hosting, ImageHandle, IoBuf, IoError, OnNoSpace, Op, OpenMode,
+    Options, SubmitError, TransportChoice,
 };
 use std::fmt;
-use std::net::SocketAddr;
 use std::ptr::NonNull;
 use std::time::Duration;
 
-/// One sleep while waiting: a safety net, everything that matters ends it earlier.
-const TURN: Duration = Duration::from_secs(1);
+/// The longest sleep while waiting. It bounds how late a job sees that fio has told it to end.
+const TURN: Duration = Duration::from_millis(250);
 
-/// What a job works on.
-pub struct Start<'a> {
-    /// `IP:PORT[,…]`.
-    pub cluster: &'a str,
+/// The values of the engine's own options.
+pub struct OwnOptions<'a> {
+    /// `HOST[:PORT][,…]`, unless the environment says.
+    pub cluster: Option<&'a str>,
     /// The image's name.
     pub image: &'a str,
     /// The file of its key, unless the environment says.
@@ -26,39 +27,64 @@ pub struct Start<'a> {
     pub transport: Option<TransportChoice>,
 }
 
+/// What a job begins with.
+pub struct Start<'a> {
+    pub own: OwnOptions<'a>,
+    /// The least that the job needs.
+    pub mode: OpenMode,
+    /// Whether its operations come from a log.
+    pub replays: bool,
+    pub ending: Ending,
+}
+
 /// Why something failed.
 #[derive(Debug)]
 pub enum JobError {
     /// Too much is in flight; not an error, fio asks again.
     Busy,
-    /// `--cluster` makes no sense.
-    Address(String),
+    /// There is no cluster to ask.
+    Target(TargetError),
     /// The client could not be made, or broke.
     Client(CoreError),
     /// The image could not be opened.
     Open(String, AdminError),
-    /// An operation was refused; nothing has happened.
-    Submit { offset: u64, len: u64, error: SubmitError },
+    /// An operation was refused; nothing has happened. `option` is the one that has asked for it, if one is to blame.
+    Submit { offset: u64, len: u64, error: SubmitError, option: Option<&'static str> },
     /// An operation failed.
     Io { error: IoError },
     /// fio passed a null buffer.
     NoBuffer,
+    /// The job was told to end while it opened the image.
+    Interrupted,
+    /// The job was told to end, and so many operations got no answer.
+    Unanswered(usize),
+    /// The job has given its client up, for a reason that it has reported.
+    Abandoned,
 }
 
 impl fmt::Display for JobError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Busy => write!(f, "too much is in flight"),
-            Self::Address(text) => {
-                write!(f, "--cluster={text} names no usable address: write IP:PORT[,IP:PORT…]")
-            }
+            Self::Target(error) => write!(f, "{error}"),
             Self::Client(error) => write!(f, "the client cannot run: {error}"),
             Self::Open(image, error) => write!(f, "cannot open image {image}: {error}"),
-            Self::Submit { offset, len, error } => {
+            Self::Submit { offset, len, error, option: Some(option) } => {
+                write!(f, "--{option} is refused: it asks for {len} bytes at {offset}: {error}")
+            }
+            Self::Submit { offset, len, error, option: None } => {
                 write!(f, "operation of {len} bytes at {offset} refused: {error}")
             }
             Self::Io { error } => write!(f, "operation failed: {error}"),
             Self::NoBuffer => write!(f, "fio passed no buffer"),
+            Self::Interrupted => write!(f, "the job was ended before its image was open"),
+            Self::Unanswered(count) => write!(
+                f,
+                "the job was told to end, and the cluster has not answered for {} s. Operations cancelled: {count}. A \
+                 cancelled write may still take effect",
+                GRACE.as_secs()
+            ),
+            Self::Abandoned => write!(f, "the job has ended"),
         }
     }
 }
@@ -69,7 +95,8 @@ impl JobError {
         match self {
             Self::Busy => libc::EAGAIN,
             Self::Submit { error: SubmitError::NotAllowed, .. } => libc::EROFS,
-            Self::Address(_) | Self::Submit { .. } | Self::NoBuffer => libc::EINVAL,
+            Self::Target(_) | Self::Submit { .. } | Self::NoBuffer => libc::EINVAL,
+            Self::Interrupted | Self::Unanswered(_) | Self::Abandoned => libc::ECANCELED,
             Self::Open(_, AdminError::NotFound) => libc::ENOENT,
             Self::Open(_, error) if error.denial().is_some() => libc::EACCES,
             Self::Client(_) | Self::Open(..) => libc::EIO,
@@ -94,59 +121,109 @@ pub struct Completed {
     pub result: Result<(), JobError>,
 }
 
+/// The operations that fio has not got back, at most `iodepth`. The client knows each by its slot.
+#[derive(Default)]
+struct InFlight {
+    users: Vec<Option<u64>>,
+    free_slots: Vec<usize>,
+}
+
+impl InFlight {
+    fn insert(&mut self, user: u64) -> usize {
+        let Some(slot) = self.free_slots.pop() else {
+            self.users.push(Some(user));
+            return self.users.len() - 1;
+        };
+        self.users[slot] = Some(user);
+        slot
+    }
+
+    fn remove(&mut self, slot: usize) -> Option<u64> {
+        let user = self.users.get_mut(slot)?.take()?;
+        self.free_slots.push(slot);
+        Some(user)
+    }
+
+    fn remove_any(&mut self) -> Option<u64> {
+        self.remove(self.users.iter().position(Option::is_some)?)
+    }
+
+    fn count(&self) -> usize {
+        self.users.len() - self.free_slots.len()
+    }
+}
+
 /// A running job.
 pub struct Job {
-    client: Client,
+    /// `None` once the job has given up. Only dropping the client ends its use of fio's buffers.
+    client: Option<Client>,
     image: ImageHandle,
+    replays: bool,
+    ending: Ending,
+    in_flight: InFlight,
     reaped: Vec<Completed>,
-}
-
-fn addresses(text: &str) -> Result<Vec<SocketAddr>, JobError> {
-    let addresses = NodeAddresses::resolve(text).map_err(|_| JobError::Address(text.to_string()))?;
-    for error in addresses.skipped() {
-        eprintln!("drystone: {error}; using the other addresses");
-    }
-    Ok(addresses.current())
-}
-
-/// The image's size in bytes, asked through a client that is gone afterwards.
-pub fn image_size(start: &Start<'_>) -> Result<u64, JobError> {
-    let job = Job::start(start)?;
-    Ok(job.client.info(job.image).map_or(0, |info| info.size_bytes))
 }
 
 impl Job {
     /// Connects and opens the image, in the thread that will use it.
-    pub fn start(start: &Start<'_>) -> Result<Self, JobError> {
-        let options = Options { on_no_space: start.on_no_space, ..Options::default() };
+    pub fn start(Start { own, mode, replays, mut ending }: Start<'_>) -> Result<Self, JobError> {
+        let Target { addresses, key } = Target::find(own.cluster, own.key_file).map_err(JobError::Target)?;
+        let options = Options { on_no_space: own.on_no_space, ..Options::default() };
         let mut hosting = Hosting::default();
-        if let Some(transport) = start.transport {
+        if let Some(transport) = own.transport {
             hosting.transport = transport;
         }
-        let key = start.key_file.map_or_else(drystone::KeySource::default, drystone::KeySource::file);
-        let mut client =
-            Client::with_key(&addresses(start.cluster)?, options, hosting, key).map_err(JobError::Client)?;
-        let ticket = client.open(start.image, OpenMode::ReadWrite.for_name(start.image));
-        loop {
+        let mut client = Client::with_key(&addresses, options, hosting, key).map_err(JobError::Client)?;
+
+        let ticket = client.open(own.image, mode);
+        let image = loop {
             match client.next_admin() {
                 Some(AdminDone::Opened { ticket: of, result }) if of == ticket => {
-                    let image = result.map_err(|error| JobError::Open(start.image.to_string(), error))?;
-                    return Ok(Self { client, image, reaped: Vec::new() });
+                    break result.map_err(|error| JobError::Open(own.image.to_owned(), error))?;
                 }
                 Some(_) => {}
+                None if ending.is_told() => return Err(JobError::Interrupted),
                 None => {
                     client.poll(Some(TURN)).map_err(JobError::Client)?;
                 }
             }
-        }
+        };
+        Ok(Self {
+            client: Some(client),
+            image,
+            replays,
+            ending,
+            in_flight: InFlight::default(),
+            reaped: Vec::new(),
+        })
+    }
+
+    /// The image's size.
+    pub fn image_bytes(&self) -> u64 {
+        self.client.as_ref().and_then(|client| client.info(self.image)).map_or(0, |info| info.size_bytes)
     }
 
     fn submit(&mut self, user: u64, offset: u64, len: u64, op: Op) -> Result<(), JobError> {
-        match self.client.submit(self.image, op, user) {
-            Ok(_) => Ok(()),
-            Err((SubmitError::Busy, _)) => Err(JobError::Busy),
-            Err((error, _)) => Err(JobError::Submit { offset, len, error }),
-        }
+        let client = self.client.as_mut().ok_or(JobError::Abandoned)?;
+        let slot = self.in_flight.insert(user);
+        let Err((error, _)) = client.submit(self.image, op, slot as u64) else { return Ok(()) };
+        self.in_flight.remove(slot);
+
+        // `rules` has checked all other sources of offsets and lengths. It cannot see into a log, nor the gap of `rw=write:100`.
+        let option = match error {
+            SubmitError::Busy => return Err(JobError::Busy),
+            SubmitError::Unaligned
+            | SubmitError::Empty
+            | SubmitError::TooLong
+            | SubmitError::OutOfRange { .. }
+                if self.replays =>
+            {
+                Some("read_iolog")
+            }
+            SubmitError::Unaligned => Some("rw"),
+            _ => None,
+        };
+        Err(JobError::Submit { offset, len, error, option })
     }
 
     /// Starts a read into `buf`.
@@ -177,23 +254,23 @@ impl Job {
     /// # Safety
     /// The memory stays valid until `unregister`, or until the job is dropped.
     pub unsafe fn register(&mut self, memory: *mut u8, bytes: usize) {
-        let Some(memory) = NonNull::new(memory) else { return };
+        let (Some(client), Some(memory)) = (&mut self.client, NonNull::new(memory)) else { return };
         // SAFETY: by the caller's promise.
-        if let Err(error) = unsafe { self.client.register(memory, bytes) } {
+        if let Err(error) = unsafe { client.register(memory, bytes) } {
             eprintln!("drystone: buffers are not registered for RDMA and will be copied: {error}");
         }
     }
 
     /// Takes registered memory back.
     pub fn unregister(&mut self, memory: *mut u8) {
-        if let Some(memory) = NonNull::new(memory) {
-            self.client.unregister(memory);
+        if let (Some(client), Some(memory)) = (&mut self.client, NonNull::new(memory)) {
+            client.unregister(memory);
         }
     }
 
     /// Whether operations are in flight.
     pub fn is_busy(&self) -> bool {
-        self.client.is_busy()
+        self.client.as_ref().is_some_and(Client::is_busy)
     }
 
     /// Starts a discard.
@@ -206,39 +283,72 @@ impl Job {
         self.submit(user, 0, 0, Op::Flush)
     }
 
-    /// Collects at least `min` and at most `max` completions, waiting at most `timeout` (`None`: for as
-    /// long as it takes). Returns how many; `reaped` has them until the next call.
-    pub fn reap(&mut self, min: usize, max: usize, timeout: Option<Duration>) -> Result<usize, JobError> {
+    /// Sends what is queued, if the job is a replay: fio then sleeps until the log's next entry. Any other job reaps first, and
+    /// saves a system call by sending then. After an error, the job has given up.
+    pub fn commit(&mut self) -> Result<(), JobError> {
+        if self.replays { self.poll(None) } else { Ok(()) }
+    }
+
+    /// Collects at least `min` and at most `max` completions, waiting at most `timeout` (`None`: for as long as it takes).
+    /// `reaped` has them until the next call. After an error, the job has given up, and its operations come back as `Abandoned`.
+    pub fn reap(&mut self, min: usize, max: usize, timeout: Option<Duration>) -> Result<(), JobError> {
         self.reaped.clear();
-        if min == 0 {
-            self.client.poll(None).map_err(JobError::Client)?;
+        let outcome = self.wait(min.min(max), max, timeout);
+
+        while self.client.is_none()
+            && self.reaped.len() < max
+            && let Some(user) = self.in_flight.remove_any()
+        {
+            self.reaped.push(Completed { user, result: Err(JobError::Abandoned) });
         }
-        let mut left = timeout;
+        outcome
+    }
+
+    /// The completions of the last `reap`.
+    pub fn reaped(&self) -> &[Completed] {
+        &self.reaped
+    }
+
+    fn wait(&mut self, min: usize, max: usize, timeout: Option<Duration>) -> Result<(), JobError> {
+        let _lowered = self.ending.lower_own_flag();
+        let deadline = timeout.and_then(|timeout| now().checked_add(timeout));
+        if min == 0 {
+            self.poll(None)?;
+        }
+
         loop {
-            while self.reaped.len() < max
-                && let Some(done) = self.client.next_io()
-            {
-                self.reaped.push(completed(done));
+            self.collect(max);
+            // This comes before any return, so that no request to end is missed.
+            let is_overdue = self.ending.is_overdue();
+            let left = deadline.map_or(TURN, |deadline| deadline.saturating_duration_since(now()));
+            if self.reaped.len() >= min || left.is_zero() || self.client.is_none() {
+                return Ok(());
             }
-            if self.reaped.len() >= min.min(max) || left.is_some_and(|left| left.is_zero()) {
-                return Ok(self.reaped.len());
+
+            if is_overdue {
+                self.client = None;
+                return Err(JobError::Unanswered(self.in_flight.count()));
             }
             // One system call sends what was queued and waits for what comes.
-            let wait = left.map_or(TURN, |left| left.min(TURN));
-            let events = self.client.poll(Some(wait)).map_err(JobError::Client)?;
-            if events == 0 {
-                left = left.map(|left| left.saturating_sub(wait));
-            }
+            self.poll(Some(left.min(TURN)))?;
         }
     }
 
-    /// A completion of the last `reap`.
-    pub fn reaped(&self, index: usize) -> Option<&Completed> {
-        self.reaped.get(index)
+    /// Turns the client's completions into fio's; a buffer's handle goes, the memory is fio's.
+    fn collect(&mut self, max: usize) {
+        while self.reaped.len() < max
+            && let Some(done) = self.client.as_mut().and_then(Client::next_io)
+            && let Some(user) = self.in_flight.remove(done.user as usize)
+        {
+            self.ending.note_answer();
+            self.reaped.push(Completed { user, result: done.result.map_err(|error| JobError::Io { error }) });
+        }
     }
-}
 
-/// Turns the client's completion into fio's; the buffer's handle goes, the memory is fio's.
-fn completed(done: IoDone) -> Completed {
-    Completed { user: done.user, result: done.result.map_err(|error| JobError::Io { error }) }
+    /// Gives a broken client up.
+    fn poll(&mut self, wait: Option<Duration>) -> Result<(), JobError> {
+        let Some(Err(error)) = self.client.as_mut().map(|client| client.poll(wait)) else { return Ok(()) };
+        self.client = None;
+        Err(JobError::Client(error))
+    }
 }

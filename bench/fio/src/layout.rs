@@ -8,8 +8,8 @@
 //! | structure | size | fields used, with offsets |
 //! |---|---|---|
 //! | `ioengine_ops` | by version | name 16, version 24, flags 28, hooks from 40, then option size and options |
-//! | `fio_option` | 1512 | name 0, lname 8, type 24, off1 28, help 112, def 120, category 1464, group 1472 |
-//! | `thread_data` | opaque | eo, files, orig_buffer: by version |
+//! | `fio_option` | 1512 | name 0, lname 8, type 24, six offsets from 28, help 112, def 120, category 1464, group 1472 |
+//! | `thread_data` | opaque | o 24; eo, subjob_number, files, orig_buffer, terminate: by version |
 //! | `io_u` | opaque | file 32, ddir 44, offset 72, xfer_buf 104, xfer_buflen 112, error 144 |
 //! | `fio_file` | opaque | file_name 40, real_file_size 48 |
 
@@ -17,6 +17,7 @@ use libc::{c_char, c_int, c_uint, c_void, timespec};
 use std::ffi::CStr;
 use std::ptr::NonNull;
 use std::sync::LazyLock;
+use std::sync::atomic::AtomicBool;
 
 /// What differs between versions of fio.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -29,8 +30,10 @@ pub struct Layout {
     late_hooks: usize,
     /// Offsets in `thread_data`.
     eo: usize,
+    subjob_number: usize,
     files: usize,
     orig_buffer: usize,
+    terminate: usize,
 }
 
 /// The versions of Debian 12 and 13.
@@ -40,16 +43,20 @@ pub const LAYOUTS: [Layout; 2] = [
         interface: 31,
         late_hooks: 6,
         eo: 4216,
+        subjob_number: 4236,
         files: 188_832,
         orig_buffer: 189_056,
+        terminate: 189_076,
     },
     Layout {
         version: "fio-3.39",
         interface: 36,
         late_hooks: 9,
         eo: 3520,
+        subjob_number: 3540,
         files: 188_144,
         orig_buffer: 188_368,
+        terminate: 188_388,
     },
 ];
 /// Words of the longest `ioengine_ops` after `iomem_free`.
@@ -138,7 +145,7 @@ pub struct EngineOps {
     pub open_file: Option<unsafe extern "C" fn(*mut ThreadData, *mut File) -> c_int>,
     pub close_file: Option<unsafe extern "C" fn(*mut ThreadData, *mut File) -> c_int>,
     pub invalidate: Option<unsafe extern "C" fn(*mut ThreadData, *mut File) -> c_int>,
-    pub unlink_file: *const c_void,
+    pub unlink_file: Option<unsafe extern "C" fn(*mut ThreadData, *mut File) -> c_int>,
     pub get_file_size: Option<unsafe extern "C" fn(*mut ThreadData, *mut File) -> c_int>,
     pub unused_a: [*const c_void; 2],
     pub iomem_alloc: Option<unsafe extern "C" fn(*mut ThreadData, usize) -> c_int>,
@@ -170,8 +177,8 @@ pub struct OptionEntry {
     pub long_name: *const c_char,
     pub alias: *const c_char,
     pub kind: c_int,
-    pub offset: c_uint,
-    pub gap_a: [u8; 24],
+    pub offsets: [c_uint; 6],
+    pub gap_a: [u8; 4],
     pub max: u64,
     pub gap_b: [u8; 48],
     pub help: *const c_char,
@@ -198,8 +205,8 @@ impl OptionEntry {
         long_name: std::ptr::null(),
         alias: std::ptr::null(),
         kind: 0,
-        offset: 0,
-        gap_a: [0; 24],
+        offsets: [0; 6],
+        gap_a: [0; 4],
         max: 0,
         gap_b: [0; 48],
         help: std::ptr::null(),
@@ -221,7 +228,7 @@ impl OptionEntry {
             name: name.as_ptr(),
             long_name: title.as_ptr(),
             kind: OPTION_STRING,
-            offset: offset as c_uint,
+            offsets: [offset as c_uint, 0, 0, 0, 0, 0],
             help: help.as_ptr(),
             category: CATEGORY_ENGINE,
             group: GROUP_ENGINE,
@@ -248,6 +255,7 @@ pub struct IoU {
     opaque: [u8; 0],
 }
 
+const TD_STOCK_OPTIONS: usize = 24;
 const FILE_NAME: usize = 40;
 const FILE_REAL_SIZE: usize = 48;
 const IO_U_DDIR: usize = 44;
@@ -282,6 +290,38 @@ unsafe fn set<T, B>(base: *mut B, offset: usize, value: T) {
 pub unsafe fn options<T>(td: *mut ThreadData) -> *mut T {
     // SAFETY: `eo` is a pointer at this offset in the accepted version.
     unsafe { get::<*mut T, _>(td, RUNNING.eo) }
+}
+
+/// The job's values of fio's own options, a `thread_options`.
+pub fn stock_options(td: *mut ThreadData) -> *mut c_void {
+    td.wrapping_byte_add(TD_STOCK_OPTIONS).cast()
+}
+
+/// One of those values.
+///
+/// # Safety
+/// `td` is fio's live `thread_data`, `offset` is from fio's table of options, and `T` is an integer.
+pub unsafe fn stock_value<T: Copy>(td: *mut ThreadData, offset: c_uint) -> T {
+    // SAFETY: by the caller's promise.
+    unsafe { get(stock_options(td), offset as usize) }
+}
+
+/// Which of the copies that `numjobs` makes this job is, from 0.
+///
+/// # Safety
+/// `td` is fio's live `thread_data`.
+pub unsafe fn copy_number(td: *mut ThreadData) -> c_uint {
+    // SAFETY: `subjob_number` is an `unsigned int` at this offset in the accepted version.
+    unsafe { get(td, RUNNING.subjob_number) }
+}
+
+/// The flag by which fio tells a job to end.
+///
+/// # Safety
+/// `td` is fio's `thread_data`, and lives as long as the result is used.
+pub unsafe fn terminate_flag(td: *mut ThreadData) -> &'static AtomicBool {
+    // SAFETY: `terminate` is a volatile `bool` at this offset in the accepted version, which fio only loads and stores whole.
+    unsafe { AtomicBool::from_ptr(td.byte_add(RUNNING.terminate).cast()) }
 }
 
 /// Gives the job the memory for all its buffers.
@@ -347,7 +387,8 @@ pub unsafe fn request(io_u: *const IoU) -> Request {
                 0 => Direction::Read,
                 1 => Direction::Write,
                 2 => Direction::Trim,
-                3 | 4 => Direction::Sync,
+                // `fsync`, `fdatasync` and `sync_file_range`.
+                3..=5 => Direction::Sync,
                 other => Direction::Other(other),
             },
             offset: get(io_u, IO_U_OFFSET),
@@ -366,13 +407,17 @@ pub unsafe fn set_error(io_u: *mut IoU, errno: c_int) {
     unsafe { set(io_u, IO_U_ERROR, errno as c_uint) }
 }
 
+/// The address of a function or variable that the program exports.
+pub fn symbol(name: &CStr) -> Option<NonNull<c_void>> {
+    // SAFETY: the name is a C string.
+    NonNull::new(unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) })
+}
+
 /// The version that the fio in this process says it is, or `None` when it says nothing (not a fio).
 pub fn running_version() -> Option<&'static str> {
-    // SAFETY: a fio exports the NUL-terminated array `fio_version_string`; a null result is handled.
-    unsafe {
-        let at = NonNull::new(libc::dlsym(libc::RTLD_DEFAULT, c"fio_version_string".as_ptr()))?;
-        CStr::from_ptr(at.as_ptr().cast()).to_str().ok()
-    }
+    let at = symbol(c"fio_version_string")?;
+    // SAFETY: in a fio, that is a NUL-terminated array.
+    unsafe { CStr::from_ptr(at.as_ptr().cast()) }.to_str().ok()
 }
 
 #[cfg(test)]

@@ -1,11 +1,13 @@
 //! The addresses of a cluster's nodes as people give them: a list in which some names may not resolve.
 
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::Duration;
 
+/// The port of a node's control core, unless its configuration names another.
+pub const DEFAULT_CONTROL_PORT: u16 = 7700;
 /// The pause before a service looks its missing names up again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -52,7 +54,7 @@ impl NodeAddresses {
     /// [skipped](Self::skipped), unless none resolves. A malformed item is always an error.
     pub fn resolve(list: &str) -> Result<Self, AddressError> {
         let mut lookups = Lookups::default();
-        for item in list.split(',').map(str::trim).filter(|item| !item.is_empty()) {
+        for item in items(list) {
             match look_up(item) {
                 Ok(addresses) => lookups.found.extend(addresses),
                 Err(error @ AddressError::Unresolved { .. }) => lookups.skipped.push(error),
@@ -64,6 +66,11 @@ impl NodeAddresses {
             return Err(lookups.skipped.into_iter().next().unwrap_or(AddressError::Empty));
         }
         Ok(Self(Arc::new(Mutex::new(lookups))))
+    }
+
+    /// Resolves `HOST[:PORT][,…]` as the command's `--cluster` does: an item without a port has [`DEFAULT_CONTROL_PORT`].
+    pub fn resolve_with_default_port(list: &str) -> Result<Self, AddressError> {
+        Self::resolve(&Vec::from_iter(items(list).map(with_port)).join(","))
     }
 
     /// The addresses that are known now. It never waits for the resolver.
@@ -123,6 +130,18 @@ impl NodeAddresses {
 impl From<Vec<SocketAddr>> for NodeAddresses {
     fn from(found: Vec<SocketAddr>) -> Self {
         Self(Arc::new(Mutex::new(Lookups { found, skipped: Vec::new() })))
+    }
+}
+
+fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+fn with_port(item: &str) -> String {
+    match item.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, DEFAULT_CONTROL_PORT).to_string(),
+        Err(_) if item.contains(':') => item.to_owned(),
+        Err(_) => format!("{item}:{DEFAULT_CONTROL_PORT}"),
     }
 }
 

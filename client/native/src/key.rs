@@ -1,5 +1,6 @@
 //! Where a client's key comes from.
 
+use crate::OwnNode;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -144,7 +145,7 @@ impl KeySource {
             return self;
         }
 
-        crate::own_node::secret_file(addresses).map_or(self, Self::own_node)
+        OwnNode::read().and_then(|node| node.key_for(addresses)).unwrap_or(self)
     }
 
     /// The file that was named, if any.

@@ -18,7 +18,7 @@ mod key;
 mod nonblocking;
 mod own_node;
 
-pub use addresses::{AddressError, NodeAddresses};
+pub use addresses::{AddressError, DEFAULT_CONTROL_PORT, NodeAddresses};
 pub use client::{
     AdminDone, AdminError, AdminTicket, Counters, FencingToken, IMAGES_MAX, ImageHandle, ImageInfo,
     ImageScan, ImageUsage, IoDone, IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options,
@@ -28,6 +28,8 @@ pub use compat::{Findings, Survey, Tenure};
 pub use key::{KeySource, KeySourceError};
 pub use net_rdma::{Choice as TransportChoice, ChoiceError as TransportChoiceError};
 pub use nonblocking::{Client, Hosting, this_host, this_program};
+#[doc(hidden)]
+pub use own_node::OwnNode;
 pub use reactor::IoBuf;
 pub use reactor::backend::CoreError;
 pub use wire::access::{Denial, Key, KeyError};

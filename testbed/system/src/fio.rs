@@ -1,5 +1,8 @@
 //! Stock fio with our engine.
 
+pub mod options;
+pub mod signals;
+
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
