@@ -10,7 +10,7 @@ groups:
           max by (kind, subject) (drystone_problem{
             severity="error",
             kind!~"no_quorum|pgs_not_serving|pgs_unfound|slices_full|unreadable|lost_blocks|damaged_names|lost_data|writes_in_conflict",
-            kind!="backup_split"
+            kind!~"backup_split|(fs|s3)_unserved|fs_address_unheld"
           })
         for: 15s
         labels: {severity: critical}
@@ -26,7 +26,7 @@ groups:
             kind!~"domain_down|voter_down|voters_missing|flag_set|scrub_overdue|ssd_share_full",
             kind!~"pgs_degraded|pgs_inconsistent|recovery_too_full|pool_unplaceable|too_few_pgs",
             kind!~"parent_unavailable|schedule_overdue|backup_(failing|late)|(flatten|shrink|import|removal)_stalled",
-            kind!~"(fs|s3)_(unserved|stopped|near_quota)|fs_address_unheld|s3_unanswered"
+            kind!~"(fs|s3)_(stopped|near_quota)|s3_unanswered"
           })
           unless on (kind) label_replace(ALERTS{alertname="DrystoneNodeDown"}, "kind", "node_down", "", "")
           unless on (kind) label_replace(ALERTS{alertname="DrystoneClockWrong"}, "kind", "clock_wrong", "", "")
@@ -88,6 +88,21 @@ groups:
           summary: "Drystone node {{ $labels.instance }} is down"
           description: "Its copies are missing until it returns or is marked out. `drystone status` shows what is affected."
           runbook: "docs/operate/troubleshooting.md#node_down"
+      # The nodes cannot tell a service that has died from one that was taken away, but the list of targets can. A service is
+      # recognised as a node is above.
+      - alert: DrystoneServiceDown
+        expr: |
+          up == 0 and on (job, instance) (
+            last_over_time(drystone_nfs_connections[1h]) or last_over_time(drystone_s3_connections[1h])
+            or last_over_time(ALERTS{alertname="DrystoneServiceDown"}[1h])
+            or up{service="drystone-serve"} or up{job="drystone-serve"}
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone service {{ $labels.instance }} is down"
+          description: "File systems and stores depend on the remaining services. See `systemctl status drystone-serve` on that host."
+          runbook: "docs/operate/troubleshooting.md#further-alerts"
       # Scrapes come at different times: what each clock differs by from Prometheus' own is compared with the nodes' median.
       - alert: DrystoneClockWrong
         expr: |
@@ -151,7 +166,7 @@ groups:
           runbook: "docs/operate/troubleshooting.md#pgs_unfound"
       # Every node shows the same problems of images, so the alerts about them go on through the restart of any of them.
       - alert: DrystoneImageDamaged
-        expr: max by (image, kind) (drystone_image_problem{health="error"})
+        expr: max by (image, kind) (drystone_image_problem{health="error", kind!~"(fs|s3)_unserved|fs_address_unheld"})
         labels: {severity: critical}
         annotations:
           summary: "Drystone image {{ $labels.image }} is damaged: {{ $labels.kind }}"
@@ -351,12 +366,16 @@ groups:
           summary: "{{ $value }} Drystone object copies or shards have been missing for half an hour"
           description: "Recovery does not finish: is a node down, or a slice full?"
           runbook: "docs/operate/troubleshooting.md#pgs_degraded"
+      # Summaries look a slice's name up, so that the alert keeps its labels when the name changes. Without one, they give its number.
       - alert: DrystoneSliceNearlyFull
         expr: drystone_slice_used_bytes / drystone_slice_size_bytes >= on(instance) group_left() drystone_threshold_ratio{threshold="nearfull"}
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Drystone slice {{ $labels.slice }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          summary: >-
+            Drystone slice
+            {{ with printf "drystone_slice_info{slice='%s'}" $labels.slice | query }}{{ first . | label "name" }}{{ else }}{{ $labels.slice }}{{ end }}
+            on {{ $labels.instance }} is {{ $value | humanizePercentage }} full
           description: "Add disks or remove images before writes to new places fail."
           runbook: "docs/operate/troubleshooting.md#slices_nearly_full"
       - alert: DrystoneSliceFull
@@ -396,7 +415,10 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Drystone slice {{ $labels.slice }} on {{ $labels.instance }} does not serve"
+          summary: >-
+            Drystone slice
+            {{ with printf "drystone_slice_info{slice='%s'}" $labels.slice | query }}{{ first . | label "name" }}{{ else }}{{ $labels.slice }}{{ end }}
+            on {{ $labels.instance }} does not serve
           description: "`drystone status` says why. With the node stopped, `drystone disk check` examines the disk."
           runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneDiskFailed
@@ -420,14 +442,20 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of slice {{ $labels.slice }} on {{ $labels.instance }} needs {{ $value | humanizeDuration }} per operation"
-          description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. If it keeps stalling, it is emptied automatically."
+          summary: >-
+            The disk of slice
+            {{ with printf "drystone_slice_info{slice='%s'}" $labels.slice | query }}{{ first . | label "name" }}{{ else }}{{ $labels.slice }}{{ end }}
+            on {{ $labels.instance }} needs {{ $value | humanizeDuration }} per operation
+          description: "Others of its class are eight times as fast; every write waits for the slowest copy. If it keeps stalling, it is emptied automatically."
           runbook: "docs/operate/troubleshooting.md#disk_slow"
       - alert: DrystoneDiskErrors
         expr: increase(drystone_slice_failures_total[10m]) > 0 or increase(drystone_slice_corrupt_reads_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Drystone slice {{ $labels.slice }} on {{ $labels.instance }} met device errors or bad checksums"
+          summary: >-
+            Drystone slice
+            {{ with printf "drystone_slice_info{slice='%s'}" $labels.slice | query }}{{ first . | label "name" }}{{ else }}{{ $labels.slice }}{{ end }}
+            on {{ $labels.instance }} met device errors or bad checksums
           description: "Answers came from other copies or shards. Consider replacing the disk."
           runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneDriveWearingOut

@@ -42,6 +42,77 @@ tests:
       - alertname: DrystoneNotScraped
         eval_time: 2h10m
         exp_alerts: []
+  # Services of which another still runs: one that has been dead for over an hour, and two that never answered. Neither a restart nor
+  # a node is one of them.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="files", instance="runs"}', values: '1x10 0 1x65'}
+      - {series: 'drystone_nfs_connections{job="files", instance="runs"}', values: '3x10 stale 3x65'}
+      - {series: 'up{job="files", instance="a"}', values: '1 0x65 1x10'}
+      - {series: 'drystone_s3_connections{job="files", instance="a"}', values: '0 stale'}
+      - {series: 'up{job="files", instance="b", service="drystone-serve"}', values: '0x65 stale'}
+      - {series: 'up{job="drystone-serve", instance="c"}', values: '0x65 stale'}
+      - {series: 'up{job="drystone", instance="node"}', values: '0x70'}
+    alert_rule_test:
+      - alertname: DrystoneServiceDown
+        eval_time: 11m45s
+        exp_alerts: &services
+          - exp_labels: {severity: warning, job: files, instance: a}
+            exp_annotations:
+              summary: "Drystone service a is down"
+              description: "File systems and stores depend on the remaining services. See `systemctl status drystone-serve` on that host."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
+          - exp_labels: {severity: warning, job: files, instance: b, service: drystone-serve}
+            exp_annotations:
+              summary: "Drystone service b is down"
+              description: "File systems and stores depend on the remaining services. See `systemctl status drystone-serve` on that host."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
+          - exp_labels: {severity: warning, job: drystone-serve, instance: c}
+            exp_annotations:
+              summary: "Drystone service c is down"
+              description: "File systems and stores depend on the remaining services. See `systemctl status drystone-serve` on that host."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
+      - {alertname: DrystoneServiceDown, eval_time: 64m, exp_alerts: *services}
+      - {alertname: DrystoneServiceDown, eval_time: 68m, exp_alerts: []}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DrystoneNodeDown"})
+        eval_time: 64m
+        exp_samples: [{labels: '{instance="node"}', value: 1}]
+  # Slices have the names that `drystone status` gives them.
+  - interval: 1m
+    input_series:
+      - {series: 'drystone_slice_info{instance="a", slice="9030984727806980358", name="host5:nvme-SERIAL1/6"}', values: '1x10'}
+      - {series: 'drystone_slice_info{instance="a", slice="1", name="host5:nvme-SERIAL1/0"}', values: '1x10'}
+      - {series: 'drystone_slice_open{instance="a", slice="9030984727806980358"}', values: '0x10'}
+      - {series: 'drystone_slice_failures_total{instance="a", slice="9030984727806980358"}', values: '0+1x10'}
+      - {series: 'drystone_slice_used_bytes{instance="a", slice="9030984727806980358"}', values: '90x10'}
+      - {series: 'drystone_slice_size_bytes{instance="a", slice="9030984727806980358"}', values: '100x10'}
+      - {series: 'drystone_threshold_ratio{instance="a", threshold="nearfull"}', values: '0.85x10'}
+    alert_rule_test:
+      - alertname: DrystoneSliceNearlyFull
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: &slice {severity: warning, instance: a, slice: "9030984727806980358"}
+            exp_annotations:
+              summary: "Drystone slice host5:nvme-SERIAL1/6 on a is 90% full"
+              description: "Add disks or remove images before writes to new places fail."
+              runbook: "docs/operate/troubleshooting.md#slices_nearly_full"
+      - alertname: DrystoneSliceClosed
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: *slice
+            exp_annotations:
+              summary: "Drystone slice host5:nvme-SERIAL1/6 on a does not serve"
+              description: "`drystone status` says why. With the node stopped, `drystone disk check` examines the disk."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
+      - alertname: DrystoneDiskErrors
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: *slice
+            exp_annotations:
+              summary: "Drystone slice host5:nvme-SERIAL1/6 on a met device errors or bad checksums"
+              description: "Answers came from other copies or shards. Consider replacing the disk."
+              runbook: "docs/operate/troubleshooting.md#further-alerts"
   # A dead voter is told by the others, until its vote has moved.
   - interval: 15s
     input_series:
@@ -352,23 +423,24 @@ tests:
   # Problems of file systems, which two nodes show; one of those goes away. The service address is one alert for all.
   - interval: 1m
     input_series:
-      - series: 'drystone_image_problem{instance="a", image="fs/f0", kind="fs_unserved", health="warning"}'
+      - series: 'drystone_image_problem{instance="a", image="fs/f0", kind="fs_unserved", health="error"}'
         values: '1x9 stale'
-      - series: 'drystone_image_problem{instance="b", image="fs/f0", kind="fs_unserved", health="warning"}'
+      - series: 'drystone_image_problem{instance="b", image="fs/f0", kind="fs_unserved", health="error"}'
         values: '1x19 stale'
       - series: 'drystone_image_problem{instance="a", image="fs/f1", kind="fs_stopped", health="warning"}'
         values: '1x9 stale'
       - series: 'drystone_image_problem{instance="b", image="fs/f1", kind="fs_stopped", health="warning"}'
         values: '1x19 stale'
-      - series: 'drystone_image_problem{instance="a", image="fs/f2", kind="fs_address_unheld", health="warning"}'
+      - series: 'drystone_image_problem{instance="a", image="fs/f2", kind="fs_address_unheld", health="error"}'
         values: '1x9 stale'
-      - series: 'drystone_image_problem{instance="b", image="fs/other", kind="fs_address_unheld", health="warning"}'
+      - series: 'drystone_image_problem{instance="b", image="fs/other", kind="fs_address_unheld", health="error"}'
         values: '1x19 stale'
       - series: 'drystone_image_problem{instance="a", image="fs/f3", kind="fs_near_quota", health="warning"}'
         values: '1x9 stale'
       - series: 'drystone_image_problem{instance="b", image="fs/f3", kind="fs_near_quota", health="warning"}'
         values: '1x19 stale'
     alert_rule_test:
+      - {alertname: DrystoneImageDamaged, eval_time: 2m, exp_alerts: []}
       - {alertname: DrystoneFileSystemUnserved, eval_time: 30s, exp_alerts: []}
       - alertname: DrystoneFileSystemUnserved
         eval_time: 2m
@@ -412,7 +484,7 @@ tests:
   # Stores. What is not implemented is no failure.
   - interval: 1m
     input_series:
-      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_unserved", health="warning"}'
+      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_unserved", health="error"}'
         values: '1x19 stale'
       - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_unanswered", health="warning"}'
         values: '1x19 stale'
@@ -503,6 +575,7 @@ tests:
       - {series: 'drystone_slice_class{instance="a", slice="3", class="ssd", paired="false"}', values: '1x30'}
       - {series: 'drystone_slice_device_busy_seconds_total{instance="a", slice="4"}', values: '0+30x30'}
       - {series: 'drystone_slice_device_operations_total{instance="a", slice="4"}', values: '0+600x30'}
+      - {series: 'drystone_slice_info{instance="a", slice="4", name="host5:nvme-SERIAL1/6"}', values: '1x30'}
       - {series: 'drystone_slice_class{instance="a", slice="4", class="ssd", paired="false"}', values: '1x30'}
       - {series: 'drystone_slice_device_busy_seconds_total{instance="a", slice="5"}', values: '0+30x30'}
       - {series: 'drystone_slice_device_operations_total{instance="a", slice="5"}', values: '0+600x30'}
@@ -513,8 +586,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, slice: "4", class: ssd, paired: "false"}
             exp_annotations:
-              summary: "The disk of slice 4 on a needs 50ms per operation"
-              description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. If it keeps stalling, it is emptied automatically."
+              summary: "The disk of slice host5:nvme-SERIAL1/6 on a needs 50ms per operation"
+              description: "Others of its class are eight times as fast; every write waits for the slowest copy. If it keeps stalling, it is emptied automatically."
               runbook: "docs/operate/troubleshooting.md#disk_slow"
   # A rack is down only when all nodes that answer say so: one that is cut off sees the others as down.
   - interval: 1m

@@ -197,15 +197,15 @@ kinds! {
     /// The removal of an image was cut off.
     RemovalStalled = "removal_stalled", Warning;
     /// A file system is exported or mounted, and no service can lead it.
-    FsUnserved = "fs_unserved", Warning;
+    FsUnserved = "fs_unserved", Error;
     /// A file system is exported or mounted, and is stopped.
     FsStopped = "fs_stopped", Warning;
     /// A file system is exported, and no service can take the service address.
-    FsAddressUnheld = "fs_address_unheld", Warning;
+    FsAddressUnheld = "fs_address_unheld", Error;
     /// A file system has used 90 % or more of a quota.
     FsNearQuota = "fs_near_quota", Warning;
     /// A store has a port, and no service can lead it.
-    S3Unserved = "s3_unserved", Warning;
+    S3Unserved = "s3_unserved", Error;
     /// A store has a port, and is stopped.
     S3Stopped = "s3_stopped", Warning;
     /// Services do not answer at a store's port, or none can take the service address.

@@ -1,4 +1,4 @@
-//! Classes, racks and numbers of PGs, for Prometheus.
+//! Names and classes of slices, racks and numbers of PGs, for Prometheus.
 
 use crate::observe::stats::Stats;
 use crate::report::metrics::registered;
@@ -8,6 +8,7 @@ use placement::layout::Level;
 use prometheus::{IntGaugeVec, Opts, Registry};
 
 pub(crate) struct LayoutMetrics {
+    names: IntGaugeVec,
     classes: IntGaugeVec,
     down: IntGaugeVec,
     lacking: IntGaugeVec,
@@ -19,6 +20,11 @@ impl LayoutMetrics {
             registered(registry, IntGaugeVec::new(Opts::new(name, help), labels)?)
         };
         Ok(Self {
+            names: gauge(
+                "drystone_slice_info",
+                "The name by which commands call a slice; always 1.",
+                &["slice", "name"],
+            )?,
             classes: gauge(
                 "drystone_slice_class",
                 "The class of a slice's disk, and whether an SSD is in front of it; always 1.",
@@ -38,8 +44,11 @@ impl LayoutMetrics {
     }
 
     pub(crate) fn set(&self, view: &View, own: &Stats, assessment: Option<&Assessment>) {
+        self.names.reset();
         self.classes.reset();
         for (slice, _) in own.slices() {
+            self.names.with_label_values(&[slice.to_string(), meta::names::slice_name(view, slice)]).set(1);
+
             let node = view.home(slice).and_then(|home| view.nodes().get(&home.node));
             let disk = node.and_then(|node| {
                 node.disks.iter().find(|disk| disk.slices.iter().any(|one| one.id == slice))

@@ -131,6 +131,8 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
             .all(|name| page.contains(name))
     });
     assert_eq!(page.matches("\ndrystone_broken_invariants_total 0").count(), 2, "of node and service");
+    let name = "drystone_slice_info{name=\"host1:";
+    assert!(page.lines().any(|line| line.starts_with(name) && line.contains("/0\",slice=")), "{page}");
     let missing: Vec<&&str> =
         wanted.iter().filter(|name| !page.contains(&format!("# TYPE {name} "))).collect();
     assert!(missing.is_empty(), "{missing:?}");

@@ -74,6 +74,7 @@ fn no_two_stores_share_a_port() {
     cluster.refuses("s3 key ls", "invalid", "drystone s3 create");
     assert_tells(cluster, "s3 create a", "has port 9000, but no service runs; start `drystone serve`");
     assert_eq!(problems(cluster), json!(["s3_unserved"]));
+    assert_tells(cluster, "status", "health ERROR");
     cluster.refuses("s3 key create u", "unreachable", "no service runs");
     let at_once = ["b", "c", "d"].map(|name| cluster.command(&["s3", "create", name]).spawn().unwrap());
     at_once.into_iter().for_each(|mut child| assert!(child.wait().unwrap().success()));
