@@ -59,8 +59,8 @@ endif
 release: tools-demo
 	$(CARGO) build --release -p cli -p drystone_fio
 
-## make package [PROGRAMS=DIR]: a deb, an rpm, a tar file, an OCI image and the drivers' packages in target, with RDMA, all from one build.
-## Build on Debian 12.
+## make package [PROGRAMS=DIR]: a deb, an rpm, a tar file, an OCI image, the drivers' packages and the Ansible collection in target,
+## with RDMA, all from one build. Build on Debian 12.
 ## make package-test [PROGRAMS=DIR]: they have the same programs, within glibc 2.34, the image runs, and the drivers install, upgrade
 ## and go. Needs root.
 .PHONY: package package-test package-programs

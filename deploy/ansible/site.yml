@@ -7,3 +7,13 @@
   serial: 1
   roles:
     - drystone
+
+- name: Drystone clients, if --limit names no node
+  hosts: all:!drystone
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Keep their keys
+      ansible.builtin.include_role:
+        name: drystone
+        tasks_from: clients.yml

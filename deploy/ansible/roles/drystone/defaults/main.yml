@@ -76,7 +76,7 @@ drystone_service_address: ""
 drystone_wipe_disks: false
 # Whether all copies and voters must be there before and after a serving node is restarted, and `drystone explain node` must allow it.
 drystone_wait_clean: true
-# How long to wait for that, and for a node to serve or to get further with opening its disks.
+# How long to wait for each of these, and for a node to serve or to get further with opening its disks.
 drystone_wait_seconds: 600
 
 # Where to write the nodes' addresses for Prometheus' file_sd_configs, and on which host.

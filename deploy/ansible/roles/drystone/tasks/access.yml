@@ -1,27 +1,33 @@
 # Each step goes by what the cluster says, so a run that was cut off is finished by the next.
+- name: Find another node to ask, in check mode
+  ansible.builtin.include_tasks: stand_in.yml
+  when: ansible_check_mode and not drystone_state.serves
+
 - name: Ask who is let in
   ansible.builtin.command: "{{ drystone_cli }} status"
+  delegate_to: "{{ drystone_speaker }}"
   register: drystone_status
   changed_when: false
   check_mode: false
-  when: drystone_state.member and (drystone_state.serves or not ansible_check_mode)
+  when: drystone_speaker_state.member and (drystone_speaker_state.serves or not ansible_check_mode)
 
-# Only drystone_closed=true closes a cluster that exists: its clients may have no keys.
-- name: See whether the cluster stays open
+# Only drystone_closed=true closes a cluster that exists: its clients may have no keys. Of a cluster that exists and cannot be
+# asked, check mode says nothing.
+- name: See whether the cluster is left alone
   ansible.builtin.set_fact:
-    drystone_stays_open: >-
-      {{ not drystone_must_close and drystone_state.member
-      and (drystone_status.stdout | default('{}') | from_json).access.clients | default('open') != 'keys' }}
+    drystone_left_alone: >-
+      {{ (drystone_state.member or drystone_members | length > 0) if drystone_status is skipped
+      else (not drystone_must_close and (drystone_status.stdout | from_json).access.clients | default('open') != 'keys') }}
 
 - name: Refuse what an open cluster cannot do
   ansible.builtin.fail:
     msg: The cluster is open, so drystone_encrypt and the group drystone_clients need drystone_closed=true
   when:
-    - drystone_stays_open | bool and drystone_status is not skipped
+    - drystone_left_alone | bool and drystone_status is not skipped
     - drystone_client_hosts | length > 0 or drystone_encrypt | default(false, true) | bool
 
 - name: Close the cluster
-  when: not drystone_stays_open | bool
+  when: not drystone_left_alone | bool
   vars:
     drystone_cluster: "{{ drystone_status.stdout | default('{}') | from_json }}"
     drystone_admitted: "{{ drystone_cluster.access.clients | default('open') }}"
@@ -51,6 +57,7 @@
 
     - name: List the keys
       ansible.builtin.command: "{{ drystone_cli }} key ls"
+      delegate_to: "{{ drystone_speaker }}"
       register: drystone_keys
       changed_when: false
       check_mode: false

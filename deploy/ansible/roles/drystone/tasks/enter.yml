@@ -1,23 +1,5 @@
-# All of the group are asked, whatever --limit says: a host that was reinstalled must not found a second cluster.
-- name: Look for the cluster on the other hosts
-  ansible.builtin.command:
-    argv: [sh, -c, "{{ drystone_look_script }}"]
-  delegate_to: "{{ item }}"
-  loop: "{{ groups['drystone'] | reject('eq', inventory_hostname) | list }}"
-  register: drystone_others
-  ignore_unreachable: true
-  changed_when: false
-
-- name: Sum their answers up
-  vars:
-    drystone_answered: "{{ drystone_others.results | selectattr('stdout', 'defined') | list }}"
-  ansible.builtin.set_fact:
-    drystone_members: >-
-      {{ drystone_answered | map(attribute='stdout') | map('from_json') | selectattr('member') | map(attribute='addresses') | list }}
-    drystone_keepers: >-
-      {{ drystone_answered | map(attribute='item') | zip(drystone_answered | map(attribute='stdout') | map('from_json'))
-      | selectattr('1.member') | selectattr('1.secret') | sort(attribute='1.serves', reverse=true) | map('list') | list }}
-    drystone_silent: "{{ drystone_others.results | rejectattr('stdout', 'defined') | map(attribute='item') | list }}"
+- name: Look for the cluster
+  ansible.builtin.import_tasks: others.yml
 
 - name: Found the cluster
   when: drystone_members | length == 0

@@ -1,6 +1,6 @@
 - name: Install the file service's unit
   ansible.builtin.copy:
-    src: "{{ role_path }}/../../../systemd/drystone-serve.service"
+    src: drystone-serve.service
     dest: /etc/systemd/system/drystone-serve.service
     owner: root
     group: root

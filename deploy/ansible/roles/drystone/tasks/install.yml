@@ -23,6 +23,22 @@
         # The file comes from the controlling machine, and `make package` does not sign it.
         disable_gpg_check: true
       when: drystone_is_rpm | bool and not (ansible_check_mode and drystone_copied is changed)
+    # Both modules compare only versions, and a package that was built again has the same.
+    - name: Compare the installed files with the package's
+      ansible.builtin.command:
+        argv: [sh, -c, "{{ drystone_build_script }}", build, "{{ drystone_package_copy }}"]
+      register: drystone_build
+      changed_when: false
+      check_mode: false
+      when: not (ansible_check_mode and drystone_copied is changed)
+    - name: Install another build of the same version
+      ansible.builtin.command: >-
+        {{ 'dnf reinstall --nogpgcheck' if drystone_is_rpm | bool else 'apt-get install --reinstall --allow-downgrades' }}
+        -y {{ drystone_package_copy }}
+      environment:
+        DEBIAN_FRONTEND: noninteractive
+      changed_when: true
+      when: drystone_build.stdout | default('') == 'other'
 
 - name: Install without a package
   when: drystone_package | length == 0
@@ -41,7 +57,7 @@
       changed_when: false
     - name: Install the unit
       ansible.builtin.copy:
-        src: "{{ role_path }}/../../../systemd/drystone.service"
+        src: drystone.service
         dest: /etc/systemd/system/drystone.service
         owner: root
         group: root

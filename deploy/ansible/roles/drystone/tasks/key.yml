@@ -36,12 +36,14 @@
           ansible.builtin.command: >-
             {{ drystone_cli }} key set {{ drystone_name | quote }} {{ drystone_rights }}
             {{ '' if '--role' in drystone_rights else '--role user' }}
+          delegate_to: "{{ drystone_speaker }}"
           changed_when: true
           when: drystone_exists
         - name: Draw the key
           ansible.builtin.command: >-
             {{ drystone_cli }} key {{ 'change' if drystone_exists else 'create' }} {{ drystone_name | quote }}
             {{ '' if drystone_exists else drystone_rights }}
+          delegate_to: "{{ drystone_speaker }}"
           register: drystone_drawn
           no_log: true
           changed_when: true
@@ -57,6 +59,7 @@
                 drystone_secret_text: "{{ drystone_comment }}\n{{ (drystone_drawn.stdout | from_json).key }}"
         - name: Drop the former one
           ansible.builtin.command: "{{ drystone_cli }} key change {{ drystone_name | quote }} --finish"
+          delegate_to: "{{ drystone_speaker }}"
           register: drystone_now
           until: drystone_now.rc == 0
           retries: "{{ drystone_key_tries }}"

@@ -4,20 +4,25 @@
   when: drystone_wait_clean | bool and not ansible_check_mode
   vars:
     drystone_usage_error: 2
+    drystone_may_stop: >-
+      {{ drystone_explained.rc == drystone_usage_error
+      or (drystone_explained.rc == 0 and (drystone_explained.stdout | from_json).stop | default('safe') != 'unsafe') }}
   block:
+    - name: Start the clock
+      ansible.builtin.import_tasks: deadline.yml
+
     - name: Ask the cluster whether the node may stop
       ansible.builtin.command: "{{ drystone_cli }} explain node {{ drystone_state.id | quote }}"
       register: drystone_explained
-      failed_when: >-
-        drystone_explained.rc not in [0, drystone_usage_error]
-        or (drystone_explained.rc == 0 and (drystone_explained.stdout | from_json).stop | default('safe') == 'unsafe')
-      until: drystone_explained is succeeded
-      retries: "{{ drystone_wait_seconds }}"
+      until: drystone_may_stop | bool or now().timestamp() > drystone_deadline | float
+      retries: "{{ drystone_tries }}"
       delay: 1
+      failed_when: false
       changed_when: false
-  rescue:
     - name: Leave the node running
       ansible.builtin.fail:
         msg: >-
-          The cluster cannot do without this node now: `drystone explain node {{ drystone_state.id }}` says why. Run the play again
-          after the repair, or with -e drystone_wait_clean=false to restart nodes although clients may have to wait.
+          {% if drystone_explained.rc != 0 %}This host cannot ask the cluster whether its node may stop: {{ drystone_explained.stderr }}
+          {% else %}The cluster cannot do without this node now: `drystone explain node {{ drystone_state.id }}` says why. Run the play
+          again after the repair, or with -e drystone_wait_clean=false to restart nodes although clients may have to wait.{% endif %}
+      when: not drystone_may_stop | bool

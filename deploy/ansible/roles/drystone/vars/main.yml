@@ -1,10 +1,18 @@
 drystone_await_script: "{{ lookup('file', 'await') }}"
+drystone_build_script: "{{ lookup('file', 'build') }}"
+drystone_contents_script: "{{ lookup('file', 'contents') }}"
 drystone_look_script: "{{ lookup('file', 'look') }}"
 drystone_state: "{{ drystone_looked.stdout | from_json }}"
+# The host that asks the cluster, and its state: this one, unless stand_in.yml has chosen another.
+drystone_speaker: "{{ drystone_stand_in[0] if drystone_stand_in | default([]) else inventory_hostname }}"
+drystone_speaker_state: "{{ drystone_stand_in[1] if drystone_stand_in | default([]) else drystone_state }}"
 # A node's own secret is named: a client's key on that host must not take its place.
-drystone_program: "{{ 'env DRYSTONE_KEY_FILE=' ~ drystone_state.secret | quote ~ ' ' if drystone_state.secret else '' }}drystone"
+drystone_program: >-
+  {{ 'env DRYSTONE_KEY_FILE=' ~ drystone_speaker_state.secret | quote ~ ' ' if drystone_speaker_state.secret else '' }}drystone
 # Older programs, to which one may go back, do not find the cluster by themselves.
-drystone_cli: "{{ drystone_program }} --json --cluster {{ drystone_state.addresses | quote }}"
+drystone_cli: "{{ drystone_program }} --json --cluster {{ drystone_speaker_state.addresses | quote }}"
+# Enough tries, a second apart, to outlast drystone_wait_seconds.
+drystone_tries: "{{ drystone_wait_seconds | int + 2 }}"
 drystone_voter_hosts: >-
   {{ groups['drystone'] | zip(groups['drystone'] | map('extract', hostvars) | map(attribute='drystone_voter', default=false)
   | map('bool')) | selectattr(1) | map('first') | list }}
