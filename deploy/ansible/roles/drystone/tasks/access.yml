@@ -16,7 +16,7 @@
 - name: See whether the cluster is left alone
   ansible.builtin.set_fact:
     drystone_left_alone: >-
-      {{ (drystone_state.member or drystone_members | length > 0) if drystone_status is skipped
+      {{ (drystone_state.member or drystone_members | length > 0) if drystone_status.stdout is not defined
       else (not drystone_must_close and (drystone_status.stdout | from_json).access.clients | default('open') != 'keys') }}
 
 - name: Refuse what an open cluster cannot do
