@@ -54,6 +54,7 @@ const UNSUPPORTED: &[(&CStr, When, &str)] = &[
     (c"bs_unaligned", When::Above(0), "offsets and lengths must be multiples of 512"),
     (c"atomic", When::Above(0), "a write that spans objects is not atomic"),
     (c"write_barrier", When::Above(0), "there are no barriers; use --fsync"),
+    (c"block_error_percentiles", When::Above(0), "it counts the erase cycles of raw flash"),
     (c"ioscheduler", When::Given, NO_BLOCK_LAYER),
     (c"prio", When::Given, NO_BLOCK_LAYER),
     (c"prioclass", When::Given, NO_BLOCK_LAYER),
@@ -90,6 +91,10 @@ pub fn check(job: StockOptions) -> Result<(), Refusal> {
         if is_refused {
             return refuse(option, *why);
         }
+    }
+
+    if job.small(c"trim_percentage") > 0 && !job.trims() {
+        return refuse(c"trim_percentage", "fio aborts at a trim unless --rw has trims; use --rw=trimwrite");
     }
 
     check_lengths(job)?;

@@ -78,6 +78,11 @@ impl StockOptions {
         directions & (WRITES | TRIMS) != 0 && !skips_its_writes && !is_read_only
     }
 
+    /// Whether `rw` has trims.
+    pub fn trims(self) -> bool {
+        self.small(c"rw") & TRIMS != 0
+    }
+
     /// Whether the job replays a log, instead of making its own operations.
     pub fn replays(self) -> bool {
         self.is_given(c"read_iolog")

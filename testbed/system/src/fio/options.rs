@@ -17,7 +17,7 @@ const FILES: [(&str, &str); 3] = [
     (BYSTANDER, "not the image"),
     (
         "aligned.log",
-        "fio version 2 iolog\nd add\nd open\nd write 0 65536\nd wait 1000 0\nd write 131072 65536\nd read 0 65536\nd close\n",
+        "fio version 2 iolog\nd add\nd open\nd write 0 65536\nd wait 10 0\nd write 131072 65536\nd read 0 65536\nd close\n",
     ),
     ("unaligned.log", "fio version 2 iolog\nd add\nd open\nd write 100 4096\nd read 100 4096\nd close\n"),
 ];
