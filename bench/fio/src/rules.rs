@@ -101,7 +101,13 @@ pub fn check(job: StockOptions) -> Result<(), Refusal> {
     for option in OFFSETS {
         job.large_values(option).try_for_each(|bytes| check_sectors(option, bytes))?;
     }
-    check_copies(job)
+
+    let checks_headers = job.small(c"do_verify") != 0 && !VERIFY_ANY_WRITER.contains(&job.small(c"verify"));
+    if checks_headers && job.changes_data() && !job.replays() {
+        check_copies(job)?;
+        check_rewrites(job)?;
+    }
+    Ok(())
 }
 
 fn check_sectors(option: &'static CStr, bytes: u64) -> Result<(), Refusal> {
@@ -126,8 +132,7 @@ fn check_lengths(job: StockOptions) -> Result<(), Refusal> {
 
 /// With files, each copy of a job has its own. Here they share the image, and would take each other's blocks for damage.
 fn check_copies(job: StockOptions) -> Result<(), Refusal> {
-    let verifies = job.small(c"do_verify") != 0 && !VERIFY_ANY_WRITER.contains(&job.small(c"verify"));
-    if !verifies || !job.changes_data() || !job.has_copies() || job.replays() {
+    if !job.has_copies() {
         return Ok(());
     }
 
@@ -143,6 +148,30 @@ fn check_copies(job: StockOptions) -> Result<(), Refusal> {
     let why = "the jobs would overwrite the blocks that the others verify; give each a range of its own, with --size and an \
                --offset_increment that is at least as large";
     refuse(c"numjobs", why)
+}
+
+/// Unless a job has `norandommap`, fio expects each block's first write, and takes a second one for damage.
+fn check_rewrites(job: StockOptions) -> Result<(), Refusal> {
+    let has_map = job.small(c"norandommap") == 0;
+    let has_random_map = has_map && job.is_random();
+    let zone_range = job.large(c"zonerange");
+    // A skewed distribution turns the map off by itself, but too late for the check of seeds that fio 3.39 has.
+    let checks_seeds = job.is_random() && job.small(c"verify_header_seed") != 0;
+
+    let causes = [
+        (
+            c"percentage_random",
+            has_random_map && (1..100).contains(&job.small_for_writes(c"percentage_random")),
+        ),
+        (c"rw_sequencer", has_random_map && job.small(c"rw_sequencer") != 0),
+        (c"zonesize", has_map && zone_range > 0 && job.large(c"zonesize") > zone_range),
+        (c"random_distribution", checks_seeds && job.small(c"random_distribution") != 0),
+    ];
+    let Some((option, _)) = causes.into_iter().find(|(_, applies)| *applies) else { return Ok(()) };
+    refuse(
+        option,
+        "the job would write blocks twice, which fio's verification takes for damage; add --norandommap",
+    )
 }
 
 /// The option that says how long the job's range is, and its bytes: zero if the range follows the image's size.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 /// Bits of the option `rw`.
 const WRITES: u32 = 1 << 1;
+const RANDOM: u32 = 1 << 2;
 const TRIMS: u32 = 1 << 3;
 
 /// fio's own options of one job.
@@ -53,13 +54,22 @@ impl StockOptions {
 
     /// The value of an option that fio stores in 32 bits: a switch, a count or a choice.
     pub fn small(self, name: &CStr) -> u32 {
+        self.small_at(name, 0)
+    }
+
+    /// The value for writes of such an option that has one for each direction.
+    pub fn small_for_writes(self, name: &CStr) -> u32 {
+        self.small_at(name, 1)
+    }
+
+    fn small_at(self, name: &CStr, index: usize) -> u32 {
         // SAFETY: fio's own offset lies within the job's options.
-        offsets(name).next().map_or(0, |offset| unsafe { layout::stock_value(self.0, offset) })
+        offsets(name).nth(index).map_or(0, |offset| unsafe { layout::stock_value(self.0, offset) })
     }
 
     /// The values of an option that fio stores in 64 bits: bytes or microseconds. A percentage reads as zero.
     pub fn large_values(self, name: &CStr) -> impl Iterator<Item = u64> + use<> {
-        // SAFETY: as in `small`.
+        // SAFETY: as in `small_at`.
         offsets(name).map(move |offset| unsafe { layout::stock_value(self.0, offset) })
     }
 
@@ -76,6 +86,11 @@ impl StockOptions {
         let skips_its_writes = directions & WRITES != 0 && self.small(c"verify_only") != 0;
 
         directions & (WRITES | TRIMS) != 0 && !skips_its_writes && !is_read_only
+    }
+
+    /// Whether `rw` is random.
+    pub fn is_random(self) -> bool {
+        self.small(c"rw") & RANDOM != 0
     }
 
     /// Whether `rw` has trims.
