@@ -2,9 +2,11 @@
 - name: Wait for a clean cluster
   when: drystone_wait_clean | bool and not ansible_check_mode
   vars:
-    drystone_pgs: "{{ (drystone_copies.stdout | from_json).pgs }}"
+    # Ansible before 2.19 evaluates these also where a condition would skip them, so they must stand a command that has failed.
+    drystone_pgs: "{{ (drystone_copies.stdout | default('{}', true) | from_json).pgs | default({}) }}"
     drystone_has_copies: "{{ drystone_copies.rc == 0 and drystone_pgs.clean == drystone_pgs.total }}"
-    drystone_unheard: "{{ (drystone_votes.stdout | from_json).members | rejectattr('heard') | map(attribute='node') | list }}"
+    drystone_unheard: >-
+      {{ (drystone_votes.stdout | default('{}', true) | from_json).members | default([]) | rejectattr('heard') | map(attribute='node') | list }}
     drystone_has_voters: "{{ drystone_votes.rc == 0 and drystone_unheard | length == 0 }}"
     drystone_advice: >-
       Run the play again when it is clean, or with -e drystone_wait_clean=false to restart nodes although clients may have to wait.
