@@ -24,7 +24,7 @@ impl DataCore {
         }
     }
 
-    /// Whether the slice's disk lacks space, and each PG that counts on it has its minimum in other members that have room.
+    /// Whether the slice's disk lacks space, and each PG that counts on it is redundant without it, in members that have room.
     pub(crate) fn should_leave_for_space(&self, env: &dyn Env, at: usize) -> bool {
         let Some(slice) = self.shared.slices.get(at).or_bug() else { return false };
         if !env.lacks_space(slice.disk()) {
@@ -38,7 +38,10 @@ impl DataCore {
                     && record.in_sync.contains(other)
                     && !self.shared.is_any_full(std::iter::once(*other))
             });
-            update.pool.scheme().count(record, others) >= usize::from(update.pool.min_copies)
+
+            // Redundancy comes before the room for new data.
+            let scheme = update.pool.scheme();
+            scheme.count(record, others) >= usize::from(update.pool.min_copies).max(scheme.needed() + 1)
         })
     }
 }

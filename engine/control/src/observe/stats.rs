@@ -445,13 +445,23 @@ mod tests {
     fn a_full_slice_stays_so_until_it_is_a_percent_below() {
         let mut stats = Stats::default();
         let mut full = |used_bytes, before: &[SliceId]| {
-            stats
-                .update_slice(SliceId(1), SliceStat { size_bytes: 1000, used_bytes, ..SliceStat::default() });
+            let state = "open".to_owned();
+            stats.update_slice(
+                SliceId(1),
+                SliceStat { size_bytes: 1000, used_bytes, state, ..SliceStat::default() },
+            );
             !stats.full(95, before).is_empty()
         };
         assert!(!full(949, &[]) && full(950, &[]));
         assert!(full(949, &[SliceId(1)]) && full(940, &[SliceId(1)]) && !full(939, &[SliceId(1)]));
         stats.update_slice(SliceId(1), SliceStat::default());
         assert!(stats.full(95, &[]).is_empty(), "a slice that is not open yet is not full");
+
+        let state = "failed: it is gone".to_owned();
+        stats.update_slice(
+            SliceId(1),
+            SliceStat { size_bytes: 1000, used_bytes: 990, state, ..SliceStat::default() },
+        );
+        assert!(stats.full(95, &[SliceId(1)]).is_empty());
     }
 }
