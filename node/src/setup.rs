@@ -1,9 +1,11 @@
-//! Makes this host a node. `draft` works out its configuration, `secret` gets the cluster's secret, `steps` carries that out.
+//! Makes this host a node. `draft` works out its configuration, `addresses` judges a change of those, `secret` gets the
+//! cluster's secret, and `steps` carries that out.
 //!
 //! Nothing is changed until everything has been checked, and the configuration file gets its name last: a command that is cut off
 //! leaves no node, and can be repeated. On a host that is a node already, both commands apply what their flags name. A storage pod
 //! repeats them at each start, so there they never fail for a disk that the node has had.
 
+mod addresses;
 mod draft;
 mod secret;
 mod steps;

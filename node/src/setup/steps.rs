@@ -1,6 +1,6 @@
 //! Checks a drafted configuration against the host, and carries it out.
 
-use super::{Options, TOKEN_TTL, join_line, refused};
+use super::{Options, TOKEN_TTL, addresses, join_line, refused};
 use crate::config::edit::{self, Document};
 use crate::config::{self, NodeConfig};
 use crate::disks::pairs::{self, Pairing};
@@ -255,12 +255,7 @@ impl<'a> Setup<'a> {
             check_room(directory_of(&args.file()), SLACK_BYTES)?;
         }
         let mut setup = Self::new(args, document, Some(before), false)?;
-        if setup.config.control != old.control && old.voters.iter().any(|voter| voter.node == old.id) {
-            setup.warnings.push(
-                "a voter's address changes: correct cluster.voters on every other host, and restart them"
-                    .into(),
-            );
-        }
+        setup.warnings.extend(addresses::check_change(&old, &setup.config)?);
         // Its node may be stopped: then nobody can be asked.
         if args.fast.is_some()
             && setup.disks.iter().any(|disk| disk.prepare.is_some())
@@ -308,6 +303,7 @@ impl<'a> Setup<'a> {
     ) -> Result<Self, Error> {
         let config = document.values()?.resolve()?;
         check::host(&config)?;
+        config.metrics_token()?;
         for label in args.labels.values().filter(|label| !label.is_empty()) {
             layout::check_word("label", label).map_err(|why| refused(why.to_string()))?;
         }

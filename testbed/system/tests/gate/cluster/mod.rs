@@ -3,6 +3,7 @@
 mod ansible_wait;
 mod backends;
 mod bad_input;
+mod changes;
 mod cluster_network;
 mod descriptors;
 mod drain;

@@ -1,0 +1,35 @@
+//! `cluster create` on a host that is a node already, as the Ansible role calls it.
+
+use std::net::TcpListener;
+use testbed_system::hosts::{Host, isolated};
+
+#[test]
+fn a_change_that_would_stop_a_node_or_its_cluster_is_refused_and_the_advised_steps_work() {
+    isolated(|| {
+        let (mut hosts, _) = Host::cluster([64; 3]);
+        let host = &hosts[0];
+        let before = host.text("node.toml");
+        std::fs::write(host.path("token"), "short").unwrap();
+        let _taken = TcpListener::bind("127.0.0.1:7781").unwrap();
+
+        let short_token = format!("--set metrics_token_file='{}'", host.path("token").display());
+        for (flags, cause) in [
+            (short_token.as_str(), "node.metrics_token_file"),
+            ("--http-port 7781", "listen on 127.0.0.1:7781"),
+            ("--control-port 7701", "stop every node, replace that address"),
+        ] {
+            for mode in ["--dry-run", "--yes"] {
+                host.refuses(&format!("cluster create --no-start {mode} {flags}"), cause);
+            }
+        }
+        assert_eq!(host.text("node.toml"), before);
+
+        hosts.iter_mut().for_each(Host::stop);
+        for host in &mut hosts {
+            host.edit(":7700", ":7701");
+            host.spawn();
+        }
+        hosts.iter().for_each(|host| host.wait_for_log("ready {"));
+        hosts[0].ok("pool create p --pgs 8");
+    });
+}
