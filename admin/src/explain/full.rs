@@ -128,8 +128,10 @@ impl Explainer<'_> {
         self.report_problems(|problem| LIMITS_OF_SPACE.contains(&problem.kind));
 
         let nearfull_percent = u64::from(view.settings().nearfull_percent);
-        let nearfull_slices: Vec<&SliceFullness> =
-            slices.iter().filter(|slice| slice.is_filled_by_data() && slice.percent >= nearfull_percent).collect();
+        let nearfull_slices: Vec<&SliceFullness> = slices
+            .iter()
+            .filter(|slice| slice.is_filled_by_data() && slice.percent >= nearfull_percent)
+            .collect();
         let nearfull_pools =
             nearfull_slices.iter().flat_map(|slice| view.pgs_of_slice(slice.id)).map(|pg| pg.pool).collect();
 

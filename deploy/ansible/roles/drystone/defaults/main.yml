@@ -74,7 +74,11 @@ drystone_service_address: ""
 
 # Whether a host that is no node yet erases what is on its disks. For -e and --limit, not for the inventory.
 drystone_wipe_disks: false
-# Whether all copies and voters must be there before and after a serving node is restarted, and `drystone explain node` must allow it.
+# The pools whose protection this run may lower, by fewer copies, a lower minimum or smaller failure domains. For -e, not for the inventory.
+drystone_lower_protection: []
+# Whether a node is restarted although the quorum or a last copy needs it, so that clients wait. For -e, not for the inventory.
+drystone_risk_outage: false
+# Whether all copies and voters must be there before and after a serving node is restarted.
 drystone_wait_clean: true
 # How long to wait for each of these, and for a node to serve or to get further with opening its disks.
 drystone_wait_seconds: 600

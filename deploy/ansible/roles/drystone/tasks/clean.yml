@@ -9,7 +9,7 @@
       {{ (drystone_votes.stdout | default('{}', true) | from_json).members | default([]) | rejectattr('heard') | map(attribute='node') | list }}
     drystone_has_voters: "{{ drystone_votes.rc == 0 and drystone_unheard | length == 0 }}"
     drystone_advice: >-
-      Run the play again when it is clean, or with -e drystone_wait_clean=false to restart nodes although clients may have to wait.
+      Run the play again when it is clean, or with -e drystone_wait_clean=false to restart those nodes that the cluster can spare.
   block:
     - name: Start the clock
       ansible.builtin.import_tasks: deadline.yml

@@ -7,6 +7,12 @@
   ansible.builtin.command: "{{ drystone_cli }} node ls"
   register: drystone_nodes
   changed_when: false
+  check_mode: false
+
+- name: Note whether check mode has left hosts or disks out
+  ansible.builtin.set_fact:
+    drystone_lags: >-
+      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('drystone_is_previewed', 'defined') | list | length > 0 }}
 
 - name: Seat the inventory's voters
   ansible.builtin.include_tasks: voters.yml
@@ -50,7 +56,9 @@
       ansible.builtin.command: "{{ drystone_cli }} fs address"
       register: drystone_services
       changed_when: false
+      check_mode: false
     - name: Set the service address
-      ansible.builtin.command: "{{ drystone_cli }} fs address --yes {{ drystone_service_address | quote }}"
-      changed_when: true
+      ansible.builtin.include_tasks: change.yml
+      vars:
+        drystone_change: fs address {{ drystone_service_address | quote }}
       when: (drystone_services.stdout | from_json).address | default('none', true) != drystone_service_address

@@ -2,7 +2,13 @@
 - name: Configure
   block:
     - name: Compare the node with the inventory
-      ansible.builtin.command: "{{ drystone_create }} --dry-run"
+      # In check mode a first token has not been written.
+      vars:
+        drystone_token_file: "{{ '/dev/stdin' if ansible_check_mode and not drystone_state.has_token else '/etc/drystone/metrics.token' }}"
+      ansible.builtin.command:
+        cmd: "{{ drystone_create }} --dry-run"
+        stdin: "{{ drystone_metrics_token }}"
+      no_log: "{{ drystone_metrics_token | string | length > 0 }}"
       register: drystone_plan
       changed_when: false
       check_mode: false

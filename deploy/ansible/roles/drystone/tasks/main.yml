@@ -63,7 +63,14 @@
 
 - name: Finish, after the last host
   ansible.builtin.include_tasks: cluster.yml
-  when: inventory_hostname == ansible_play_hosts[-1] and not ansible_check_mode
+  when: inventory_hostname == ansible_play_hosts[-1] and (drystone_state.serves or not ansible_check_mode)
+
+- name: Say what cannot be previewed without a node that serves
+  ansible.builtin.debug:
+    msg: >-
+      The node of this host does not serve, so the cluster was not asked. The run brings labels, voters and these pools in line with the
+      inventory: {{ drystone_pools | map(attribute='name') | join(', ') or 'none' }}.
+  when: inventory_hostname == ansible_play_hosts[-1] and ansible_check_mode and not drystone_state.serves
 
 - name: Close the cluster and hand out keys, after the last host
   ansible.builtin.include_tasks: access.yml

@@ -1,7 +1,7 @@
 # A clean cluster may still need this node, for example while another is cut off. Programs before 0.13.0 give no verdict, and
 # 0.1.0 does not know the command.
 - name: Wait until the node may stop
-  when: drystone_wait_clean | bool and not ansible_check_mode
+  when: not drystone_risk_outage | bool and not ansible_check_mode
   vars:
     drystone_usage_error: 2
     drystone_may_stop: >-
@@ -24,5 +24,5 @@
         msg: >-
           {% if drystone_explained.rc != 0 %}This host cannot ask the cluster whether its node may stop: {{ drystone_explained.stderr }}
           {% else %}The cluster cannot do without this node now: `drystone explain node {{ drystone_state.id }}` says why. Run the play
-          again after the repair, or with -e drystone_wait_clean=false to restart nodes although clients may have to wait.{% endif %}
+          again after the repair, or with -e drystone_risk_outage=true to restart it although clients have to wait.{% endif %}
       when: not drystone_may_stop | bool

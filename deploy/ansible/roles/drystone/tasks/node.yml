@@ -6,6 +6,10 @@
     msg: The installed program has no `cluster secure`, which drystone_closed needs.
   when: drystone_must_close and not drystone_state.closes and not ansible_check_mode
 
+- name: Judge the inventory before anything is written
+  ansible.builtin.include_tasks: judge.yml
+  when: drystone_state.member and drystone_state.configures
+
 - name: Give the node the token for its metrics
   ansible.builtin.include_tasks: secret.yml
   vars:
@@ -20,6 +24,11 @@
 - name: Bring the node in line with the inventory
   ansible.builtin.include_tasks: configure.yml
   when: drystone_state.member and drystone_state.configures
+
+- name: Note that the cluster does not have what check mode has shown
+  ansible.builtin.set_fact:
+    drystone_is_previewed: true
+  when: ansible_check_mode and (not drystone_state.member or (drystone_state.configures and (drystone_plan.stdout | from_json).prepares | length > 0))
 
 - name: Give the node its disks behind SSDs
   ansible.builtin.include_tasks: fast.yml
@@ -59,11 +68,24 @@
   when: drystone_state.member
 
 - name: Wait for a node that served before
-  ansible.builtin.include_tasks: "{{ drystone_wait }}"
-  loop: [serves.yml, clean.yml]
-  loop_control:
-    loop_var: drystone_wait
   when: drystone_state.stale and drystone_state.serves
+  block:
+    - name: Wait until it serves again
+      ansible.builtin.import_tasks: serves.yml
+  rescue:
+    - name: Give the node its former settings
+      ansible.builtin.include_tasks: put_back.yml
+
+- name: Wait for the cluster after a restart
+  ansible.builtin.include_tasks: clean.yml
+  when: drystone_state.stale and drystone_state.serves
+
+# It may need hosts that come after it, but the play must not pass one that cannot start.
+- name: Wait for a node that did not serve
+  ansible.builtin.include_tasks: serves.yml
+  vars:
+    drystone_await_mode: alone
+  when: drystone_state.member and not drystone_state.serves
 
 - name: Serve file systems
   ansible.builtin.include_tasks: files.yml

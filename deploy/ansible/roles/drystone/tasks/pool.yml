@@ -3,6 +3,7 @@
   ansible.builtin.command: "{{ drystone_cli }} pool ls"
   register: drystone_listed
   changed_when: false
+  check_mode: false
 
 - name: Bring a pool in line with the inventory
   vars:
@@ -14,18 +15,35 @@
       --{{ key | replace('_', '-') }}={{ drystone_pool[key] | quote }}{% endfor %}
       {% if 'class' in drystone_pool and drystone_pool.class.split(',') | sort != drystone_has.get('classes', []) | sort %}
       --class={{ drystone_pool.class | quote }}{% endif %}
+    drystone_is_weaker: >-
+      {{ drystone_pool.copies | default(drystone_has.copies) | int < drystone_has.copies
+      or drystone_pool.min_copies | default(drystone_has.min_copies) | int < drystone_has.min_copies
+      or drystone_pool.per_domain | default(1) | int > drystone_has.per_domain | default(1)
+      or drystone_pool.failure_domain | default('') in drystone_domains[: drystone_domains.index(drystone_has.domain | default('disk'))] }}
   block:
     - name: Create the pool
-      ansible.builtin.command: >-
-        {{ drystone_cli }} pool create {{ drystone_pool.name | quote }} {{ drystone_changes }}
-        {% for key in ['ec', 'pgs'] if key in drystone_pool %} --{{ key }}={{ drystone_pool[key] | quote }}{% endfor %}
-      changed_when: true
+      ansible.builtin.include_tasks: change.yml
+      vars:
+        drystone_change: >-
+          pool create {{ drystone_pool.name | quote }} {{ drystone_changes }}
+          {% for key in ['ec', 'pgs'] if key in drystone_pool %} --{{ key }}={{ drystone_pool[key] | quote }}{% endfor %}
       when: drystone_has | length == 0
+    - name: Keep its protection
+      ansible.builtin.fail:
+        msg: >-
+          The inventory lowers the protection of pool {{ drystone_pool.name }}, by {{ drystone_changes.split() | join(' ') }}.
+          If that is meant, run the play with -e drystone_lower_protection={{ drystone_pool.name | quote }}.
+      when:
+        - drystone_has | length > 0
+        - drystone_is_weaker | bool
+        - drystone_pool.name not in [drystone_lower_protection] | flatten | join(',') | split(',')
     - name: Change the pool
-      ansible.builtin.command: "{{ drystone_cli }} pool set --yes {{ drystone_pool.name | quote }} {{ drystone_changes }}"
-      changed_when: true
+      ansible.builtin.include_tasks: change.yml
+      vars:
+        drystone_change: pool set {{ drystone_pool.name | quote }} {{ drystone_changes }}
       when: drystone_has | length > 0 and drystone_changes | trim | length > 0
     - name: Split its placement groups
-      ansible.builtin.command: "{{ drystone_cli }} pool set --yes {{ drystone_pool.name | quote }} --pgs={{ drystone_pool.pgs | int }}"
-      changed_when: true
+      ansible.builtin.include_tasks: change.yml
+      vars:
+        drystone_change: pool set {{ drystone_pool.name | quote }} --pgs={{ drystone_pool.pgs | int }}
       when: drystone_has | length > 0 and drystone_pool.pgs | default(0) | int > drystone_has.pg_count

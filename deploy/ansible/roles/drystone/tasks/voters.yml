@@ -5,6 +5,7 @@
   retries: "{{ drystone_wait_seconds }}"
   delay: 1
   changed_when: false
+  check_mode: false
 
 - name: Compare them with the inventory
   vars:
@@ -24,6 +25,11 @@
       ansible.builtin.debug:
         msg: Nodes {{ drystone_seated | join(', ') }} go on voting. Some of the inventory's voters are missing, down or drained.
       when: not drystone_ready
+    - name: Say which votes move
+      ansible.builtin.debug:
+        msg: The voters will be nodes {{ drystone_wanted | sort | join(', ') }}, in place of {{ drystone_seated | sort | join(', ') }}.
+      changed_when: ansible_check_mode
+      when: drystone_ready and drystone_coming + drystone_going != []
     - name: Move votes
       ansible.builtin.command: "{{ drystone_cli }} meta voters {{ item | flatten | join(' ') }}"
       loop: >-

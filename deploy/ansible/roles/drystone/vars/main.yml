@@ -32,8 +32,12 @@ drystone_flags: >-
   {% if drystone_slices %} --slices {{ drystone_slices }}{% endif %}
   {% if drystone_wipe_disks | bool and not drystone_state.member %} --force{% endif %}
   --set={{ drystone_node_extra | quote }}
-  {% if drystone_metrics_token %} --set='metrics_token_file = "/etc/drystone/metrics.token"'{% endif %}
+  {% if drystone_metrics_token %} --set='metrics_token_file = "{{ drystone_token_file | default('/etc/drystone/metrics.token') }}"'{% endif %}
 drystone_create: >-
   {{ drystone_program }} cluster create {{ drystone_flags }}{% if drystone_cluster_id %} --cluster-id {{ drystone_cluster_id }}{% endif %}
+# The settings with which the running node has started.
+drystone_former_dir: /run/drystone-former
+# The failure domains, the smallest first.
+drystone_domains: [disk, host, rack, room, site]
 # Seconds for running clients to turn to a new key file.
 drystone_key_tries: 15
