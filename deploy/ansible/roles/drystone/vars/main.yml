@@ -1,10 +1,18 @@
 drystone_await_script: "{{ lookup('file', 'await') }}"
+drystone_build_script: "{{ lookup('file', 'build') }}"
+drystone_contents_script: "{{ lookup('file', 'contents') }}"
 drystone_look_script: "{{ lookup('file', 'look') }}"
 drystone_state: "{{ drystone_looked.stdout | from_json }}"
+# The host that asks the cluster, and its state: this one, unless stand_in.yml has chosen another.
+drystone_speaker: "{{ drystone_stand_in[0] if drystone_stand_in | default([]) else inventory_hostname }}"
+drystone_speaker_state: "{{ drystone_stand_in[1] if drystone_stand_in | default([]) else drystone_state }}"
 # A node's own secret is named: a client's key on that host must not take its place.
-drystone_program: "{{ 'env DRYSTONE_KEY_FILE=' ~ drystone_state.secret | quote ~ ' ' if drystone_state.secret else '' }}drystone"
+drystone_program: >-
+  {{ 'env DRYSTONE_KEY_FILE=' ~ drystone_speaker_state.secret | quote ~ ' ' if drystone_speaker_state.secret else '' }}drystone
 # Older programs, to which one may go back, do not find the cluster by themselves.
-drystone_cli: "{{ drystone_program }} --json --cluster {{ drystone_state.addresses | quote }}"
+drystone_cli: "{{ drystone_program }} --json --cluster {{ drystone_speaker_state.addresses | quote }}"
+# Enough tries, a second apart, to outlast drystone_wait_seconds.
+drystone_tries: "{{ drystone_wait_seconds | int + 2 }}"
 drystone_voter_hosts: >-
   {{ groups['drystone'] | zip(groups['drystone'] | map('extract', hostvars) | map(attribute='drystone_voter', default=false)
   | map('bool')) | selectattr(1) | map('first') | list }}
@@ -24,8 +32,12 @@ drystone_flags: >-
   {% if drystone_slices %} --slices {{ drystone_slices }}{% endif %}
   {% if drystone_wipe_disks | bool and not drystone_state.member %} --force{% endif %}
   --set={{ drystone_node_extra | quote }}
-  {% if drystone_metrics_token %} --set='metrics_token_file = "/etc/drystone/metrics.token"'{% endif %}
+  {% if drystone_metrics_token %} --set='metrics_token_file = "{{ drystone_token_file | default('/etc/drystone/metrics.token') }}"'{% endif %}
 drystone_create: >-
   {{ drystone_program }} cluster create {{ drystone_flags }}{% if drystone_cluster_id %} --cluster-id {{ drystone_cluster_id }}{% endif %}
+# The settings with which the running node has started.
+drystone_former_dir: /run/drystone-former
+# The failure domains, the smallest first.
+drystone_domains: [disk, host, rack, room, site]
 # Seconds for running clients to turn to a new key file.
 drystone_key_tries: 15
