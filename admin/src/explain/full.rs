@@ -10,6 +10,7 @@ use meta::disk_status::fullness_by_class;
 use meta::problems::ProblemKind;
 use meta::txn::codes::Protection;
 use meta::txn::{counted, last_word};
+use placement::files::is_volume;
 use placement::{Pool, Settings, SliceStat};
 use std::cmp::Reverse;
 use wire::{PoolId, SliceId};
@@ -59,17 +60,24 @@ impl ScanEffort {
 /// A kind of data that an administrator may be able to do without.
 #[derive(Clone, Copy)]
 enum Reclaimable {
+    /// What one snapshot alone has.
     Snapshots,
+    /// What a snapshot has in common with its image or with another one, so that no single removal frees it.
+    SharedData,
+    /// The files and objects that no snapshot has.
+    Volumes,
     Trash,
     RemovedParents,
 }
 
 impl Reclaimable {
-    const ALL: [Self; 3] = [Self::Snapshots, Self::Trash, Self::RemovedParents];
+    const ALL: [Self; 5] = [Self::Snapshots, Self::SharedData, Self::Volumes, Self::Trash, Self::RemovedParents];
 
     fn bytes_in(self, image: &SpaceUsage) -> u64 {
         match (self, image.standing) {
-            (Self::Snapshots, ImageLifecycle::Live) => image.snapshot_bytes + image.shared_bytes,
+            (Self::Snapshots, ImageLifecycle::Live) => image.snapshot_bytes,
+            (Self::SharedData, ImageLifecycle::Live) => image.shared_bytes,
+            (Self::Volumes, ImageLifecycle::Live) if is_volume(&image.name) => image.head_bytes,
             (Self::Trash, ImageLifecycle::Trashed) | (Self::RemovedParents, ImageLifecycle::Removed) => {
                 image.used_bytes
             }
@@ -79,7 +87,9 @@ impl Reclaimable {
 
     fn label(self) -> &'static str {
         match self {
-            Self::Snapshots => "snapshots hold",
+            Self::Snapshots => "single snapshots hold",
+            Self::SharedData => "snapshots share",
+            Self::Volumes => "files and objects outside snapshots take",
             Self::Trash => "the trash holds",
             Self::RemovedParents => "removed parents hold",
         }
@@ -91,6 +101,12 @@ impl Reclaimable {
                 "remove snapshots: `drystone image info {}` says what each would free",
                 last_word(&largest.name)
             ),
+            Self::SharedData => format!(
+                "shared data is freed only when it is deleted, and every snapshot that has it is removed: `drystone image info {}` \
+                 lists those",
+                last_word(&largest.name)
+            ),
+            Self::Volumes => format!("delete files or objects, of which {} has the most", largest.name),
             Self::Trash => "remove what nobody needs from the trash: see `drystone trash ls`".into(),
             Self::RemovedParents => {
                 "a removed parent goes with its last clone: `drystone snap ls` shows which keep it".into()

@@ -309,7 +309,10 @@ fn the_safe_level_depends_on_the_disks_that_are_left_to_take_the_copies() {
             // What is not written yet may fall less evenly than the fixture's data.
             for fill in [0, 30] {
                 for (found, even) in percents_at(fill).into_iter().zip([of_disk, of_host]) {
-                    assert!(found == even || found.map(|it| it + 1) == even, "{case}, {fill} % full: {found:?}");
+                    assert!(
+                        found == even || found.map(|it| it + 1) == even,
+                        "{case}, {fill} % full: {found:?}"
+                    );
                 }
             }
         }

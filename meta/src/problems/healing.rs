@@ -54,18 +54,20 @@ impl<'a> Withheld<'a> {
             self.pool.name,
             counted(self.records.len(), "PG", "PGs")
         );
-        let disk_bytes = ledger.vacant_bytes(self.pool).saturating_mul(100) / u64::from(percent.max(1));
+        let (missing_bytes, place) = match self.neediest_domain(view, &usable, ledger) {
+            Some((bytes, domain)) => (bytes, format!(" to {domain}")),
+            None => (ledger.vacant_bytes(self.pool), String::new()),
+        };
         let remedy = format!(
-            "{}add at least {} of disks{}, or remove data",
+            "{}add at least {} of disks{place}, or remove data",
             if view.lacks_hardware() { "replace what has failed, " } else { "" },
-            format_bytes(disk_bytes),
-            self.only_domain(view, &usable).map_or_else(String::new, |domain| format!(" to {domain}"))
+            format_bytes(missing_bytes.saturating_mul(100) / u64::from(percent.max(1))),
         );
         Some(Problem::new(ProblemKind::RecoveryTooFull, Subject::pool(self.pool), sentence, remedy))
     }
 
-    /// The host, rack, room or site in which alone the missing copies can be made, because all others have their share of each PG.
-    fn only_domain(&self, view: &View, usable: &Topology) -> Option<String> {
+    /// If every host, rack, room or site has to take its share of each PG: the one that lacks the most, and how many bytes.
+    fn neediest_domain(&self, view: &View, usable: &Topology, ledger: &Ledger<'_>) -> Option<(u64, String)> {
         let (domain, per_domain) = Domain::of(self.pool, &usable.spread(self.pool.id));
         let name_of = |spot: &Spot| match domain {
             Domain::Disk => None,
@@ -73,15 +75,21 @@ impl<'a> Withheld<'a> {
             Domain::Above(level) => usable.label(spot, level),
         };
 
-        let mut names: SortedSet<&str> = usable.spots().iter().filter_map(name_of).collect();
-        names.retain(|name| {
-            let is_there = |slice: &&_| usable.spot(**slice).is_some_and(|spot| name_of(spot) == Some(*name));
-            self.records
-                .iter()
-                .any(|record| record.target.iter().filter(is_there).count() < per_domain.into())
-        });
-        let only = names.first().filter(|_| names.len() == 1)?;
-        Some(format!("{} {only}", domain.word()))
+        let names: SortedSet<&str> = usable.spots().iter().filter_map(name_of).collect();
+        if names.len() * usize::from(per_domain) > self.pool.copies.into() {
+            return None;
+        }
+
+        let lacking_bytes = |name: &str| {
+            let is_there = |slice: &&_| usable.spot(**slice).is_some_and(|spot| name_of(spot) == Some(name));
+            let of_pg = |(pg, record): (&PgId, &&PgRecord)| {
+                let members = record.target.iter().filter(is_there).count();
+                usize::from(per_domain).saturating_sub(members) as u64 * ledger.new_copy_bytes(*pg)
+            };
+            self.pgs.iter().zip(&self.records).map(of_pg).fold(0, u64::saturating_add)
+        };
+        let (bytes, name) = names.iter().map(|name| (lacking_bytes(name), name)).max()?;
+        Some((bytes, format!("{} {name}", domain.word())))
     }
 }
 

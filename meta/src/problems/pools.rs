@@ -1,18 +1,20 @@
 //! What endangers or limits a pool, while every placement group may well be clean.
 
 use super::pgs::blame;
-use super::{Facts, Problem, ProblemKind, Subject};
+use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::date::date;
+use crate::disk_status;
 use crate::outlook::shared_host_warning;
 use crate::pg_count::PgShortage;
 use crate::placing::fits;
 use crate::space::PoolSpace;
+use crate::txn::forecast::NodeReports;
 use crate::txn::spread::Domain;
 use crate::txn::{counted, format_bytes, last_word, quoted};
 use crate::view::View;
 use collections::SortedSet;
 use placement::{PgRecord, Pool, Topology};
-use wire::SliceId;
+use wire::{DiskUuid, SliceId};
 
 /// A deep scrub is overdue after two intervals and this long, in milliseconds: one that has begun needs time to end.
 const SCRUB_SLACK_MS: u64 = 3_600_000;
@@ -22,10 +24,10 @@ const COPIES_ADVISED: usize = 3;
 const NOTABLE_LOSS_PERCENT: u64 = 5;
 
 /// `room` is `View::room`.
-pub(super) fn check(&Facts { view, date_ms, .. }: &Facts, room: &Topology, pool: &Pool) -> Vec<Problem> {
+pub(super) fn check(&Facts { view, reports, date_ms, .. }: &Facts, room: &Topology, pool: &Pool) -> Vec<Problem> {
     let mut problems = Vec::from_iter(unscrubbed(view, pool, date_ms));
     problems.extend(unprotected(view, room, pool));
-    problems.extend(unplaceable(view, room, pool));
+    problems.extend(unplaceable(view, reports, room, pool));
 
     if let Some((progress, _)) = crate::split::describe(view, pool) {
         problems.push(Problem::of_pool(
@@ -38,7 +40,7 @@ pub(super) fn check(&Facts { view, date_ms, .. }: &Facts, room: &Topology, pool:
     problems
 }
 
-fn unplaceable(view: &View, room: &Topology, pool: &Pool) -> Option<Problem> {
+fn unplaceable(view: &View, reports: &NodeReports, room: &Topology, pool: &Pool) -> Option<Problem> {
     let reason = fits(room, pool).err()?;
 
     // A suspicion may be over in a minute, and is no reason to give up a copy.
@@ -48,6 +50,16 @@ fn unplaceable(view: &View, room: &Topology, pool: &Pool) -> Option<Problem> {
         let what = format!("cannot be placed without the disks that are suspect: {reason}");
         let remedy = "wait until they are tried again, or add or replace a disk";
         return Some(Problem::of_pool(ProblemKind::PoolUnplaceable, pool, &what, remedy));
+    }
+
+    // Nor is a full file system, beneath disks that are sound.
+    let disks = disk_status::of_cluster(view, reports);
+    let cramped: SortedSet<DiskUuid> = disks.iter().filter(|disk| disk.lacks_space()).map(|disk| disk.disk).collect();
+    let with_room = all.only(|spot| room.spot(spot.slice).is_some() || cramped.contains(&spot.disk));
+    if let Some(&disk) = cramped.first().filter(|_| fits(&with_room, pool).is_ok()) {
+        let what = "cannot be placed without the disks whose file systems are full";
+        let problem = Problem::of_pool(ProblemKind::PoolUnplaceable, pool, what, "make room beneath them");
+        return Some(problem.caused_by(ProblemKind::HostFull, Scope::Disk(disk)));
     }
 
     let what =
@@ -83,7 +95,7 @@ pub(super) fn overcommitted(pool: &Pool, space: &PoolSpace) -> Problem {
         format_bytes(space.capacity_bytes),
         format_bytes(space.overcommitted_bytes)
     );
-    Problem::of_pool(ProblemKind::Overcommitted, pool, &what, "give it more room before they do")
+    Problem::of_pool(ProblemKind::Overcommitted, pool, &what, "add disks before the pool's images have grown that far")
 }
 
 pub(super) fn short_of_pgs(pool: &Pool, shortage: &PgShortage) -> Problem {

@@ -135,7 +135,11 @@ impl DeletedObjects {
         }
 
         let period = within.map(|time| format!(" within {time}")).unwrap_or_default();
-        let why = format!("nothing that still has a version was deleted there{period}");
+        let why = if !is_folder && key.ends_with('/') {
+            format!("no object of this very name was deleted{period}; --recursive restores those in the folder")
+        } else {
+            format!("nothing that still has a version was deleted there{period}")
+        };
         require(!scan.objects.is_empty(), &what, &why)?;
         Ok(Self { store, bucket, objects: scan.objects, has_more: scan.has_more })
     }

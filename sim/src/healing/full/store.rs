@@ -202,7 +202,7 @@ impl Store {
     }
 
     fn name_of(&self, object: StoredObject) -> ObjectName {
-        ObjectName::new(self.bucket, &object.number.to_string())
+        ObjectName::new(self.bucket, object.number.to_string())
     }
 
     pub(super) fn put(&mut self, script: &mut Script, count: u64) -> Result<Vec<StoredObject>, Over> {

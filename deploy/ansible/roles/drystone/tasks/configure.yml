@@ -4,9 +4,9 @@
     - name: Compare the node with the inventory
       # In check mode a first token has not been written.
       vars:
-        drystone_token_file: "{{ '/dev/stdin' if ansible_check_mode and not drystone_state.has_token else '/etc/drystone/metrics.token' }}"
-      ansible.builtin.command:
-        cmd: "{{ drystone_create }} --dry-run"
+        drystone_token_file: "{{ drystone_trial_token if ansible_check_mode and not drystone_state.has_token else '/etc/drystone/metrics.token' }}"
+      ansible.builtin.shell: # noqa: command-instead-of-shell
+        cmd: "{{ drystone_trial }}"
         stdin: "{{ drystone_metrics_token }}"
       no_log: "{{ drystone_metrics_token | string | length > 0 }}"
       register: drystone_plan

@@ -1,11 +1,11 @@
-# Nothing has been written yet, so the token for the metrics comes by standard input.
+# Nothing has been written yet, not even the token for the metrics.
 - name: Have the node's program judge the settings
   block:
     - name: Try the inventory's settings
       vars:
-        drystone_token_file: /dev/stdin
-      ansible.builtin.command:
-        cmd: "{{ drystone_create }} --dry-run"
+        drystone_token_file: "{{ drystone_trial_token }}"
+      ansible.builtin.shell: # noqa: command-instead-of-shell
+        cmd: "{{ drystone_trial }}"
         stdin: "{{ drystone_metrics_token }}"
       no_log: true
       changed_when: false
@@ -17,7 +17,7 @@
 # A restart may be due from an earlier run, which has then kept them already.
 - name: Keep the settings with which the node serves
   ansible.builtin.shell: >-
-    rm -rf {{ drystone_former_dir }} && install -d -m 0700 {{ drystone_former_dir }} && cd /etc/drystone &&
+    cd /etc/drystone && rm -rf {{ drystone_former_dir }} && install -d -m 0700 {{ drystone_former_dir }} &&
     cp -p node.toml {{ 'metrics.token' if drystone_state.has_token else '' }} {{ drystone_former_dir }}
   changed_when: false
   when: drystone_state.serves and not drystone_state.stale and not ansible_check_mode

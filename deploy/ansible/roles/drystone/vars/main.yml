@@ -35,6 +35,10 @@ drystone_flags: >-
   {% if drystone_metrics_token %} --set='metrics_token_file = "{{ drystone_token_file | default('/etc/drystone/metrics.token') }}"'{% endif %}
 drystone_create: >-
   {{ drystone_program }} cluster create {{ drystone_flags }}{% if drystone_cluster_id %} --cluster-id {{ drystone_cluster_id }}{% endif %}
+# The same as a dry run. The token for the metrics comes by standard input, for a drystone_token_file that is drystone_trial_token.
+drystone_trial_token: /run/drystone-trial.token
+drystone_trial: >-
+  trap 'rm -f {{ drystone_trial_token }}' EXIT; umask 077; cat >{{ drystone_trial_token }}; {{ drystone_create }} --dry-run
 # The settings with which the running node has started.
 drystone_former_dir: /run/drystone-former
 # The failure domains, the smallest first.

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use testbed_system::hosts::{Host, isolated};
 
 #[test]
+#[allow(clippy::disallowed_methods, reason = "another program's port")]
 fn a_change_that_would_stop_a_node_or_its_cluster_is_refused_and_the_advised_steps_work() {
     isolated(|| {
         let (mut hosts, _) = Host::cluster([64; 3]);

@@ -129,7 +129,7 @@ fn explain_full_advises_only_on_pools_that_are_short() {
         let advice = || {
             let said = host.json("explain full");
             let findings = said["findings"].to_string();
-            let is_whole = findings.matches("snapshots hold").count() == 2;
+            let is_whole = findings.matches("snapshots share").count() == 2;
             (is_whole && findings.contains("the trash holds")).then(|| said["advice"].to_string())
         };
         wait_until("both pools to be counted", || advice().is_some());
@@ -138,5 +138,6 @@ fn explain_full_advises_only_on_pools_that_are_short() {
         wait_until("advice", || advice().is_some_and(|it| it.contains("`drystone image info in-short`")));
         let advice = advice().unwrap();
         assert!(!advice.contains("in-roomy") && !advice.contains("trash"), "{advice}");
+        assert!(!advice.contains("remove snapshots"), "that alone would free nothing: {advice}");
     });
 }
