@@ -71,7 +71,8 @@ enum Reclaimable {
 }
 
 impl Reclaimable {
-    const ALL: [Self; 5] = [Self::Snapshots, Self::SharedData, Self::Volumes, Self::Trash, Self::RemovedParents];
+    const ALL: [Self; 5] =
+        [Self::Snapshots, Self::SharedData, Self::Volumes, Self::Trash, Self::RemovedParents];
 
     fn bytes_in(self, image: &SpaceUsage) -> u64 {
         match (self, image.standing) {

@@ -70,7 +70,9 @@ impl Store {
                 what,
                 why: limit_met(&self.contact, self.id).unwrap_or_else(|| why.to_string()),
             },
-            Refusal::QuotaExceeded => Error::NoRoom { what, why: why.to_string() },
+            Refusal::QuotaExceeded => {
+                Error::NoRoom { what, why: format!("{why}: see `drystone s3 bucket ls`") }
+            }
             Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
             Refusal::Unsupported => Error::Volume {
                 what,

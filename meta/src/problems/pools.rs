@@ -24,7 +24,11 @@ const COPIES_ADVISED: usize = 3;
 const NOTABLE_LOSS_PERCENT: u64 = 5;
 
 /// `room` is `View::room`.
-pub(super) fn check(&Facts { view, reports, date_ms, .. }: &Facts, room: &Topology, pool: &Pool) -> Vec<Problem> {
+pub(super) fn check(
+    &Facts { view, reports, date_ms, .. }: &Facts,
+    room: &Topology,
+    pool: &Pool,
+) -> Vec<Problem> {
     let mut problems = Vec::from_iter(unscrubbed(view, pool, date_ms));
     problems.extend(unprotected(view, room, pool));
     problems.extend(unplaceable(view, reports, room, pool));
@@ -54,7 +58,8 @@ fn unplaceable(view: &View, reports: &NodeReports, room: &Topology, pool: &Pool)
 
     // Nor is a full file system, beneath disks that are sound.
     let disks = disk_status::of_cluster(view, reports);
-    let cramped: SortedSet<DiskUuid> = disks.iter().filter(|disk| disk.lacks_space()).map(|disk| disk.disk).collect();
+    let cramped: SortedSet<DiskUuid> =
+        disks.iter().filter(|disk| disk.lacks_space()).map(|disk| disk.disk).collect();
     let with_room = all.only(|spot| room.spot(spot.slice).is_some() || cramped.contains(&spot.disk));
     if let Some(&disk) = cramped.first().filter(|_| fits(&with_room, pool).is_ok()) {
         let what = "cannot be placed without the disks whose file systems are full";
@@ -95,7 +100,12 @@ pub(super) fn overcommitted(pool: &Pool, space: &PoolSpace) -> Problem {
         format_bytes(space.capacity_bytes),
         format_bytes(space.overcommitted_bytes)
     );
-    Problem::of_pool(ProblemKind::Overcommitted, pool, &what, "add disks before the pool's images have grown that far")
+    Problem::of_pool(
+        ProblemKind::Overcommitted,
+        pool,
+        &what,
+        "add disks before the pool's images have grown that far",
+    )
 }
 
 pub(super) fn short_of_pgs(pool: &Pool, shortage: &PgShortage) -> Problem {

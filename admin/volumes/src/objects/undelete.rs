@@ -136,7 +136,9 @@ impl DeletedObjects {
 
         let period = within.map(|time| format!(" within {time}")).unwrap_or_default();
         let why = if !is_folder && key.ends_with('/') {
-            format!("no object of this very name was deleted{period}; --recursive restores those in the folder")
+            format!(
+                "no object of this very name was deleted{period}; --recursive restores those in the folder"
+            )
         } else {
             format!("nothing that still has a version was deleted there{period}")
         };
