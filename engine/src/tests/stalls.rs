@@ -237,7 +237,7 @@ fn a_slice_that_lacks_space_and_has_the_only_copy_serves_as_a_full_one() {
 #[test]
 fn a_slice_that_lacks_space_leaves_until_there_is_room_or_it_is_needed() {
     for is_needed in [false, true] {
-        let (mut cluster, _) = serving(9, &[0, 1], Planted::none());
+        let (mut cluster, _) = serving(9, &[0, 1, 2], Planted::none());
         let before = times_open(&cluster, 1);
         cluster.disk(1, |disk| disk.lacks_space = true);
         cluster.pass(60_000);
@@ -252,6 +252,14 @@ fn a_slice_that_lacks_space_leaves_until_there_is_room_or_it_is_needed() {
         cluster.pass(60_000);
         assert_eq!(times_open(&cluster, 1), before + 1);
     }
+}
+
+#[test]
+fn a_slice_that_lacks_space_stays_if_only_one_copy_would_be_left() {
+    let (mut cluster, _) = serving(9, &[0, 1], Planted::none());
+    cluster.disk(1, |disk| disk.lacks_space = true);
+    cluster.pass(60_000);
+    assert!(cluster.slice_failed(1).is_none());
 }
 
 /// Its memory has the changes that its disk has never made.

@@ -54,9 +54,12 @@ impl<'a> Withheld<'a> {
             self.pool.name,
             counted(self.records.len(), "PG", "PGs")
         );
-        let (missing_bytes, place) = match self.neediest_domain(view, &usable, ledger) {
+        let vacant_bytes = ledger.vacant_bytes(self.pool);
+        let neediest = self.neediest_domain(view, &usable, ledger);
+        // Disks for one place are good advice only if that would end most of the waiting.
+        let (missing_bytes, place) = match neediest.filter(|(bytes, _)| *bytes > vacant_bytes / 2) {
             Some((bytes, domain)) => (bytes, format!(" to {domain}")),
-            None => (ledger.vacant_bytes(self.pool), String::new()),
+            None => (vacant_bytes, String::new()),
         };
         let remedy = format!(
             "{}add at least {} of disks{place}, or remove data",
