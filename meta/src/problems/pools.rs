@@ -86,7 +86,7 @@ fn unplaceable(view: &View, reports: &NodeReports, room: &Topology, pool: &Pool)
 
 pub fn too_few_domains_advice(room: &Topology, pool: &Pool) -> String {
     let (domain, _) = Domain::of(pool, &room.spread(pool.id));
-    let advice = format!("add or undrain a {}", domain.word());
+    let advice = format!("add a {}, or undrain a node or a disk", domain.word());
     if pool.code.is_some() {
         return advice;
     }
@@ -210,19 +210,19 @@ fn unprotected(view: &View, room: &Topology, pool: &Pool) -> Option<Problem> {
         return None;
     }
 
-    let (rule, better_rule) = match domain {
-        Domain::Disk => ("has the failure domain disk".to_owned(), "--failure-domain host"),
-        _ => {
-            let members = pool.scheme().worded("copies");
-            (format!("has up to {per_domain} {members} in one {}", domain.word()), "--per-domain 1")
-        }
+    let (rule, command) = if domain == Domain::Disk {
+        (
+            "has the failure domain disk".to_owned(),
+            format!("`drystone pool set --failure-domain host {name}`"),
+        )
+    } else {
+        let members = pool.scheme().worded("copies");
+        let rule = format!("has up to {per_domain} {members} in one {}", domain.word());
+        (rule, format!("`drystone pool set --per-domain 1 {name}`"))
     };
     let what = format!("{rule}: {} would lose data with one host", counted(exposed, "PG", "PGs"));
-    let advice = format!(
-        "unless that is intended, with {} {}s or more: `drystone pool set {better_rule} {name}`",
-        pool.copies,
-        domain.max(Domain::Host).word()
-    );
+    let wanted_domain = domain.max(Domain::Host).word();
+    let advice = format!("unless that is intended, with {} {wanted_domain}s or more: {command}", pool.copies);
     Some(Problem::of_pool(ProblemKind::NoRedundancy, pool, &what, advice))
 }
 

@@ -92,7 +92,8 @@ fn recovery_keeps_to_its_rate_and_status_says_when_it_ends() {
         let [done_bytes, total_bytes] = progress();
         done_bytes > 0 && total_bytes == IMAGE_BYTES
     });
-    assert!(cluster.ok(&["status"]).contains("% of 32MiB done)"));
+    // The nodes report what is done and what is missing at different moments.
+    wait_until("status to say the same", || cluster.ok(&["status"]).contains("% of 32MiB done)"));
 
     assert_eq!(cluster.ok(&["set", "prefer", "recovery"]), "prefer is recovery\n");
     assert_eq!(cluster.ok(&["unset", "recovery_rate"]), "recovery_rate is none\n");
