@@ -68,7 +68,7 @@ static mut ENGINE: EngineOps = EngineOps {
     open_file: Some(nothing_to_do_for_a_file),
     close_file: Some(nothing_to_do_for_a_file),
     invalidate: Some(nothing_to_do_for_a_file),
-    // Without this hook, fio would remove a local file that has the name which it made up for the image.
+    // Without this hook, fio would remove a local file with the name that it has given the image.
     unlink_file: Some(nothing_to_do_for_a_file),
     get_file_size: Some(nothing_to_do_for_a_file),
     unused_a: [std::ptr::null(); 2],

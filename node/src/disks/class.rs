@@ -46,7 +46,9 @@ fn of_entry(entry: &Path, depth: u8) -> Option<&'static str> {
     if !beneath.is_empty() {
         return ["hdd", "ssd", "nvme"].into_iter().find(|class| beneath.contains(class));
     }
-    let (name, read) = (entry.file_name()?.to_str()?, |file| read_system_text(entry.join(file)));
+
+    let name = entry.file_name()?.to_str()?;
+    let read = |file| read_system_text(entry.join(file));
     let is_virtual = |file| read(file).is_ok_and(|text| VIRTUAL.iter().any(|word| text.starts_with(word)));
     let rotates = read("queue/rotational").is_ok_and(|text| text.trim() == "1");
     Some(if name.starts_with("nvme") {

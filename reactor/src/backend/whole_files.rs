@@ -20,7 +20,7 @@ pub fn bytes_of(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
 }
 
 /// The same for a file or a pipe. A device, such as a disk that was named by mistake, and a file that is too large are not read at all.
-#[allow(clippy::disallowed_methods, reason = "such a file is no disk")]
+#[allow(clippy::disallowed_methods, reason = "such a file is not a disk")]
 pub fn read_bytes(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let metadata = path.metadata()?;
     if metadata.file_type().is_block_device() || metadata.file_type().is_char_device() {

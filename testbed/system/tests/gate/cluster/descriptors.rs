@@ -81,6 +81,7 @@ fn an_attach_service_without_descriptors_rests_and_then_lets_the_waiting_machine
 
     let waiting = UnixStream::connect(&socket).unwrap();
     let before = cpu_time(pid).unwrap().total();
+    // This awaits nothing: it is the period over which the CPU time is measured.
     std::thread::sleep(WATCHED);
     let spent = cpu_time(pid).unwrap().total() - before;
     assert!(spent < WATCHED / 5, "it has spun for {spent:?}");
