@@ -80,6 +80,7 @@ pub fn run(
     drystone::KeySource::own_node(crate::secrets::path(&config.data_dir)).use_in_this_process();
     let Assembled { plans, status, late, disks, mut missing, mut memory, mut secrets } =
         assemble::assemble(config)?;
+    disks.iter().for_each(ballast::keep_for_disk);
     let running = reactor::backend::launch(plans).map_err(|error| failed(error.to_string()))?;
     if let Err(error) = open_files::count_other_files() {
         tracing::warn!(%error, "open files cannot be counted, so clients may use a part of the reserve");

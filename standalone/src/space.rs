@@ -18,7 +18,7 @@ pub const DISK_SIZE_MIN: ByteSize = ByteSize(GIB);
 const DEFAULT_SIZE_MAX: ByteSize = ByteSize(100 * GIB);
 /// Less free space than this is reported.
 const LOW_SPACE: ByteSize = ByteSize(128 << 20);
-/// With less than this, a node that starts can set no space aside, and its own writes would take the disk offline.
+/// With less than this, the files that each start writes may not fit, and a first start can set no space aside.
 const NO_SPACE: ByteSize = ByteSize(8 << 20);
 /// The warning is repeated while there is no space.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(15);

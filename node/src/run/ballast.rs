@@ -25,26 +25,31 @@ pub(super) fn keep_for_region(region: &Arc<DiskFile>) {
     keep(region, REGION_BYTES);
 }
 
-/// It has a thread of its own, because a file system may hang.
+/// Returns when the file has its ballast, so it is called before the first write. Refilling has a thread of its own, because a file
+/// system may hang.
 #[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
 fn keep(file: &Arc<DiskFile>, bytes: u64) {
     if file.device().is_some() {
         return;
     }
 
+    let mut has_warned = false;
+    let mut refill = move |file: Arc<DiskFile>| {
+        if let Err(error) = file.refill_ballast(bytes)
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            let path = file.path().display();
+            tracing::warn!(%path, %error, "no space can be set aside beside this sparse file: keep some free");
+        }
+    };
+    refill(file.clone());
+
     let file = Arc::downgrade(file);
     spawn_or_log("ballast", move || {
-        let mut has_warned = false;
-        while let Some(file) = file.upgrade() {
-            if let Err(error) = file.refill_ballast(bytes)
-                && !std::mem::replace(&mut has_warned, true)
-            {
-                let path = file.path().display();
-                tracing::warn!(%path, %error, "no space can be set aside beside this sparse file: keep some free");
-            }
-
-            drop(file);
+        loop {
             std::thread::sleep(REFILL_PAUSE);
+            let Some(file) = file.upgrade() else { return };
+            refill(file);
         }
     });
 }

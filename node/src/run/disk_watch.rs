@@ -21,7 +21,6 @@ const LOOK_PAUSE: Duration = Duration::from_secs(1);
 #[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
 pub fn watch(own: &OwnDisk, control: Poster) {
     super::drive_health::watch(own, control.clone());
-    super::ballast::keep_for_disk(own);
 
     let (disk, prepared_bytes) = (own.superblock.disk, own.superblock.disk_bytes);
     let (path, file) = (own.file.path().display().to_string(), Arc::downgrade(&own.file));

@@ -42,6 +42,7 @@ impl LatePlan {
         };
         let index = self.disks.add(disk.file.clone()).map_err(refused)?;
         let ssd = disk.ssd.clone().map_or(Ok(index), |ssd| self.disks.add(ssd)).map_err(refused)?;
+        super::ballast::keep_for_disk(&disk);
         super::disk_watch::watch(&disk, control);
         self.opened.note(&disk);
         crate::backup::offer(path, &self.status);

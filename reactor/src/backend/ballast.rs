@@ -1,22 +1,27 @@
 //! Space that is set aside beside a sparse file, so that its writes still succeed when others have filled the file system.
 //!
-//! The *ballast* is a file without a name, which ends with the process. A write that finds no space drops as much of it as it needs, and
-//! is repeated. From then on the disk *lacks space* (`Disk::lacks_space`), which tells its owner to stop writing to new places. That
-//! lasts until the file system has room for the whole ballast again.
+//! The *ballast* of `disk` is the file `disk.ballast`. A write that finds no space drops as much of it as it needs, and is repeated. From
+//! then on the disk *lacks space* (`Disk::lacks_space`), which tells its owner to stop writing to new places. That lasts until the file
+//! system has room for the whole ballast again.
+//!
+//! The file outlasts the process, because a node has to write before it can serve reads, also when it starts on a full file system.
 //!
 //! # Invariants
 //!
 //! - A core never waits for the file system here. It drops ballast through its ring, and another thread refills it.
 //! - Ballast is dropped one write at a time, so a program that goes on filling the file system gets little of it.
 
+use super::disk_file::STAT_BLOCK_BYTES;
 use io_uring::{opcode, squeue, types};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// Is added to the name of the disk's file.
+const EXTENSION: &str = "ballast";
 /// The ballast takes at most this part of the space that is free without it.
 const FREE_DIVISOR: u64 = 4;
 /// The ballast leaves this much free, and a lack ends only when it can. With less, the next write would begin it again.
@@ -32,17 +37,16 @@ pub(super) struct Ballast {
 }
 
 impl Ballast {
-    /// Takes up to `wanted_bytes` of the file system that holds `disk`.
+    /// Opens the ballast of `disk` as the last process has left it, or creates an empty one.
     #[allow(clippy::disallowed_methods, reason = "it is made outside any loop")]
-    pub(super) fn beside(disk: &Path, wanted_bytes: u64) -> io::Result<Self> {
-        let disk = disk.canonicalize()?;
-        let directory = disk.parent().ok_or(io::ErrorKind::IsADirectory)?;
-        let file =
-            OpenOptions::new().write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(directory)?;
+    pub(super) fn beside(disk: &Path) -> io::Result<Self> {
+        let path = disk.canonicalize()?.with_added_extension(EXTENSION);
+        let mut options = OpenOptions::new();
+        let file = options.write(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW).open(path)?;
 
-        let ballast = Self { file, size_bytes: AtomicU64::new(0), dropped_bytes: AtomicU64::new(0) };
-        ballast.refill(wanted_bytes)?;
-        Ok(ballast)
+        let meta = file.metadata()?;
+        let dropped_bytes = meta.len().saturating_sub(meta.blocks() * STAT_BLOCK_BYTES);
+        Ok(Self { file, size_bytes: meta.len().into(), dropped_bytes: dropped_bytes.into() })
     }
 
     #[inline]

@@ -19,7 +19,7 @@ use wire::BLOCK_BYTES;
 /// `statfs` type of tmpfs: memory, so written is as durable as it gets.
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 /// The unit of `st_blocks`.
-const STAT_BLOCK_BYTES: u64 = 512;
+pub(super) const STAT_BLOCK_BYTES: u64 = 512;
 /// The ioctl that tells a block device's size in bytes: `_IOR(0x12, 114, size_t)`.
 const BLKGETSIZE64: libc::c_ulong = 0x8008_1272;
 /// Attempts to lock a disk, and the time between two: two seconds in all. On a busy machine the kernel takes
@@ -195,8 +195,11 @@ impl DiskFile {
         let is_sparse = meta.is_file() && meta.blocks() * STAT_BLOCK_BYTES < meta.len();
         // Through the page cache, a write may report the failure of an earlier one, which repeating it would hide.
         if is_sparse && (self.direct || self.info.write_through) {
-            let ballast = Ballast::beside(&self.path, bytes)?;
+            let ballast = Ballast::beside(&self.path)?;
+            // Before any write can see it: a copy of the directory may have left a ballast that is one hole.
+            let refilled = ballast.refill(bytes);
             self.ballast.get_or_init(|| ballast);
+            refilled?;
         }
         Ok(())
     }

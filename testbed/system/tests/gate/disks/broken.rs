@@ -5,7 +5,7 @@ use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use testbed_system::disk_rig::*;
-use testbed_system::{DISK_BYTES, TestCluster, use_short_leases, wait_until};
+use testbed_system::{DISK_BYTES, TestCluster, pattern, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 /// One of a disk's two slices may have nothing to do: then a probe finds what has become of it.
@@ -133,6 +133,30 @@ fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other(
     load.more(200);
     wait_clean_elsewhere(&cluster, &disk);
     load.finish(&cluster);
+}
+
+#[test]
+fn a_node_that_restarts_on_a_full_file_system_serves_the_only_copies() {
+    use_short_leases();
+    need_mounts();
+    const SMALL_BYTES: usize = 160 << 20;
+    let dir = testbed_system::temp_dir();
+    let small = Mount::tmpfs(&dir.path().join("small"), SMALL_BYTES as u64);
+    let mut cluster = TestCluster::prepared(1);
+    cluster.fleet.nodes[0].disk = small.at.join("disk");
+    cluster.prepare_disk(&small.at.join("disk"));
+    cluster.fleet.start_all().unwrap();
+    cluster.run("pool create p --copies 1 --pgs 8");
+    let data = pattern(1, 4 << 20);
+    cluster.import("i", &data);
+
+    cluster.fleet.stop(0).unwrap();
+    let filled = std::fs::write(small.at.join("filler"), vec![1; SMALL_BYTES]);
+    assert_eq!(filled.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
+    cluster.start_node(0);
+
+    wait_for_problem(&cluster, &["is sound, but takes no new data"]);
+    assert!(cluster.export("i") == data);
 }
 
 #[test]

@@ -53,5 +53,12 @@ fn what_is_stored_can_be_read_while_the_host_disk_is_full_and_writes_go_on_after
     user.ok(fill);
     user.refused("small/data", "free some space");
     user.ok("truncate --size -12M small/filler");
-    user.compare(&user.start("small/data"));
+    let running = user.start("small/data");
+    user.compare(&running);
+
+    // The ballast has outlasted the process: 12 MiB would have been too little for a new one.
+    let image = running.line("qemu-img info").replace("qemu-img info", "");
+    user.ok(&format!("{fill}; qemu-io -f raw -c 'write 8M 4M' {image}"));
+    user.compare(&running);
+    assert!(!running.stderr().contains("slice has failed"), "{}", running.stderr());
 }
