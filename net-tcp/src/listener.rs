@@ -78,7 +78,7 @@ impl Listener {
             // The ring is shutting down.
             libc::ECANCELED => return,
             libc::EINTR | libc::EAGAIN | libc::ECONNABORTED => return self.start_accept(io),
-            libc::EMFILE => open_files::report_exhaustion(),
+            libc::EMFILE | libc::ENFILE => open_files::report_errno(errno),
             _ => tracing::warn!(error = %std::io::Error::from_raw_os_error(errno), "accepting pauses"),
         }
         self.resume_at = Some(io.now.plus_ms(ACCEPT_PAUSE_MS));

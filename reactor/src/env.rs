@@ -280,10 +280,11 @@ pub enum CloseReason {
     Protocol(wire::HeaderError),
 }
 
-/// Explains the one errno whose cause lies neither in the network nor in the peer.
+/// Explains the errnos whose cause lies neither in the network nor in the peer.
 fn errno_hint(errno: i32) -> &'static str {
     match errno {
         libc::EMFILE => ": this process has reached its limit on open files (`ulimit -n`, or LimitNOFILE=)",
+        libc::ENFILE => ": this host has reached its limit on open files (`sysctl fs.file-max`)",
         _ => "",
     }
 }

@@ -22,7 +22,7 @@ static CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
 static OTHER_FILES: AtomicUsize = AtomicUsize::new(0);
 /// The last shortage, and when it ends.
 static SHORTAGE: Mutex<Option<(Shortage, Mono)>> = Mutex::new(None);
-/// Until when the last `EMFILE` counts, as a `Mono`.
+/// Until when the last `EMFILE` or `ENFILE` counts, as a `Mono`.
 static EXHAUSTED_UNTIL: AtomicU64 = AtomicU64::new(0);
 
 /// Counts one connection for as long as it lives.
@@ -73,10 +73,7 @@ pub fn open_socket(open: impl Fn() -> Result<OwnedFd, i32>) -> Result<OwnedFd, i
         }
         opened => opened,
     };
-    if matches!(opened, Err(libc::EMFILE)) {
-        report_exhaustion();
-    }
-    let socket = opened?;
+    let socket = opened.inspect_err(|errno| report_errno(*errno))?;
 
     // The kernel gives out the lowest free number, so all below this one are in use.
     let number = socket.as_raw_fd() as usize;
@@ -120,16 +117,21 @@ pub(super) fn admit_client(priority: ClientPriority, core_connections: usize) ->
     false
 }
 
-/// Reports that a system call has failed with `EMFILE`.
-pub fn report_exhaustion() {
-    EXHAUSTED_UNTIL.store(clock::mono().plus_ms(SHORTAGE_MS).0, Ordering::Relaxed);
-    report(Shortage::OpenFiles { limit: limit() });
+/// Reports why a system call has failed, if this process or its whole host is out of descriptors.
+pub fn report_errno(errno: i32) {
+    if matches!(errno, libc::EMFILE | libc::ENFILE) {
+        EXHAUSTED_UNTIL.store(clock::mono().plus_ms(SHORTAGE_MS).0, Ordering::Relaxed);
+    }
+    // A higher limit of the process would not end the host's shortage.
+    if errno == libc::EMFILE {
+        report(Shortage::OpenFiles { limit: limit() });
+    }
 }
 
-/// The same for a listener outside the cores, if that is why it could not accept.
+/// The same for a listener outside the cores.
 pub fn report_if_exhausted(error: &io::Error) {
-    if error.raw_os_error() == Some(libc::EMFILE) {
-        report_exhaustion();
+    if let Some(errno) = error.raw_os_error() {
+        report_errno(errno);
     }
 }
 
