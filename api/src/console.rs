@@ -169,7 +169,7 @@ async fn issue_link(service: &Service, page_url: &str, request: &[u8]) -> Result
     let request: LinkRequest =
         serde_json::from_slice(request).map_err(|_| ApiError::invalid("that is no request for a link"))?;
     let key = match request.key {
-        Some(text) => Some(text.parse().map_err(|_| ApiError::unauthorized("that is no key"))?),
+        Some(text) => Some(text.parse().map_err(|_| ApiError::unauthorized("that is not a key"))?),
         None => None,
     };
 

@@ -153,7 +153,7 @@ fn lacks_keys() -> ApiError {
 }
 
 fn parse_key(text: &str) -> Result<Key, ApiError> {
-    text.parse().map_err(|why| ApiError::unauthorized(format!("that is no key: {why}")))
+    text.parse().map_err(|why| ApiError::unauthorized(format!("that is not a key: {why}")))
 }
 
 /// A text that is equal for two requests if they ask for the same.

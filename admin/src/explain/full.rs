@@ -143,6 +143,9 @@ impl Explainer<'_> {
             self.advise(disk.remedy(""));
         }
         self.report_problems(|problem| LIMITS_OF_SPACE.contains(&problem.kind));
+        // Some remedies only point to this very explanation. The advice on capacity takes their place.
+        let is_room_wanted =
+            self.advice.extract_if(.., |step| step.contains("`drystone explain full`")).count() > 0;
 
         let nearfull_percent = u64::from(view.settings().nearfull_percent);
         let nearfull_slices: Vec<&SliceFullness> = slices
@@ -159,7 +162,7 @@ impl Explainer<'_> {
         if slices.iter().any(|slice| slice.stat.erasing) {
             self.report("removed images are still being erased");
         }
-        if !nearfull_slices.is_empty() {
+        if is_room_wanted || !nearfull_slices.is_empty() {
             self.advise_on_capacity();
         }
     }

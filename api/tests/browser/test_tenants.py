@@ -53,7 +53,7 @@ def test_a_suspended_tenant_has_closed_disks_and_a_plain_refusal(page, cluster):
     button(page, "Log out").click()
     middle = len(key) * 3 // 4
     mistyped = key[:middle] + ("a" if key[middle] != "a" else "b") + key[middle + 1 :]
-    for each, words in [(key, "mistyped or suspended"), (key[:-1], "that is no key"), (mistyped, "mistyped")]:
+    for each, words in [(key, "mistyped or suspended"), (key[:-1], "that is not a key"), (mistyped, "mistyped")]:
         page.get_by_label("Or give a key").fill(each)
         with page.expect_response("**/session/login") as answer:
             page.keyboard.press("Enter")
