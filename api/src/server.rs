@@ -72,7 +72,8 @@ impl Settings {
         Ok(())
     }
 
-    fn load_certificate(&self) -> Result<Option<Tls>, Error> {
+    /// Reads the certificate and its key, if there are any.
+    pub fn load_certificate(&self) -> Result<Option<Tls>, Error> {
         let Some((cert, key)) = &self.certificate else { return Ok(None) };
 
         let tls = Tls::load(cert, key).map_err(|error| self.refusal(error.to_string()))?;

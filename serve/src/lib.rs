@@ -117,6 +117,26 @@ impl Default for Settings {
     }
 }
 
+/// Refuses settings with which a part of the service could not start. Ports are not tried, because a running service may hold them.
+pub fn check(settings: &Settings) -> Result<(), Error> {
+    if let Some(api) = &settings.api {
+        api.check()?;
+        api.load_certificate()?;
+    }
+    s3_server::load_tls(settings)?;
+    let master_keys = s3_crypto::MasterKeyFile::new(settings.s3_master_key.clone());
+    master_keys.reload().map_err(|why| Error::refused("load the master key", why.to_string()))?;
+    settings.metrics_token_file.as_deref().map(admin::scrape::read_token).transpose()?;
+
+    let api = settings.api.as_ref().and_then(|api| api.listen);
+    let addresses = [settings.nfs, settings.portmap, settings.listen, settings.metrics, api];
+    for ip in addresses.into_iter().flatten().map(|address| address.ip()).chain(settings.s3) {
+        UdpSocket::bind((ip, 0))
+            .map_err(|error| Error::refused(format!("listen at {ip}"), error.to_string()))?;
+    }
+    Ok(())
+}
+
 /// Serves until the context stops it.
 pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> Result<(), Error> {
     // A host may mount its own service, whose allocations must then not wait for the writeback of that mount.

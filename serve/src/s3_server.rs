@@ -119,12 +119,13 @@ pub(crate) struct S3Server {
     threads: Vec<PartThread>,
 }
 
-fn load_tls(settings: &Settings) -> Result<Option<Tls>, String> {
-    match (&settings.s3_cert, &settings.s3_key) {
+pub(crate) fn load_tls(settings: &Settings) -> Result<Option<Tls>, Error> {
+    let loaded = match (&settings.s3_cert, &settings.s3_key) {
         (None, None) => Ok(None),
         (Some(cert), Some(key)) => Tls::load(cert, key).map(Some).map_err(|why| why.to_string()),
         _ => Err("it needs both a certificate and its key".to_owned()),
-    }
+    };
+    loaded.map_err(|why| Error::refused("answer S3 with TLS", why))
 }
 
 /// Sizes the table by the process's limit on open files, and warns if that is too low.
@@ -148,7 +149,7 @@ fn new_connection_table() -> ConnectionTable {
 impl S3Server {
     /// The workers start only with the first port.
     pub(crate) fn new(ip: IpAddr, settings: &Settings) -> Result<Self, Error> {
-        let tls = load_tls(settings).map_err(|why| Error::refused("answer S3 with TLS", why))?;
+        let tls = load_tls(settings)?;
         let (access_log, access_log_thread) =
             settings.s3_access_log.as_deref().map(access_log::start).transpose()?.unzip();
         let master_keys = MasterKeyFile::new(settings.s3_master_key.clone());

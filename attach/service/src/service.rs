@@ -38,6 +38,7 @@ use support_os::deadline::Deadline;
 use support_os::notify::{self, Notifier};
 use support_os::paths::{absolute, with_suffix};
 use threads::{Command, Threads};
+use wire::pages::BearerToken;
 
 /// Where clients look for the service.
 pub const SOCKET: &str = "/run/drystone/nbd.sock";
@@ -177,6 +178,18 @@ fn check_exposure(args: &Settings) -> Result<(), Error> {
     }
 }
 
+/// Refuses settings with which the service could not start. Sockets are not tried, because a running service may hold them.
+pub fn check(args: &Settings) -> Result<(), Error> {
+    check_exposure(args)?;
+    tls(args)?;
+    metrics_token(args)?;
+    Ok(())
+}
+
+fn metrics_token(args: &Settings) -> Result<Option<BearerToken>, Error> {
+    Ok(args.metrics.and(args.metrics_token_file.as_deref()).map(read_token).transpose()?)
+}
+
 /// Serves until the context stops it.
 pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Result<(), Error> {
     check_exposure(args)?;
@@ -187,7 +200,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     let stop = context.stop()?;
     // Before a service that runs is replaced.
     let (keys, tls) = tls(args)?.unzip();
-    let token = args.metrics.and(args.metrics_token_file.as_deref()).map(read_token).transpose()?;
+    let token = metrics_token(args)?;
 
     let key = drystone::KeySource::default();
     key.check().map_err(|error| admin::Error::refused("use the key", error.to_string()))?;

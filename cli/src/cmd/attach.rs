@@ -88,6 +88,9 @@ pub struct AttachArgs {
     /// With --vhost-user: offer virtio's event index, as sockets on demand do. A machine with it migrates only to hosts that offer it
     #[arg(long, env = "DRYSTONE_ATTACH_EVENT_INDEX", value_parser = clap::builder::FalseyValueParser::new())]
     pub event_index: bool,
+    /// Only check these settings and the files that they name
+    #[arg(long)]
+    pub check: bool,
     /// How it uses the CPUs.
     #[command(flatten)]
     pub threads: ThreadArgs,
@@ -202,6 +205,11 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
                 fence_addresses: args.fence_addresses,
                 fence_dir: args.fence_dir.clone(),
             };
+
+            if args.check {
+                service::check(&settings)?;
+                return Ok(global.done("the settings are valid")?);
+            }
             service::serve(&global.contact(), &settings, global)
         }
     }

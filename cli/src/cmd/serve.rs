@@ -101,6 +101,9 @@ pub struct ServeArgs {
     /// What this host is called in lists and messages [default: its host name]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
+    /// Only check these settings and the files that they name
+    #[arg(long)]
+    check: bool,
 }
 
 /// Runs the command.
@@ -135,6 +138,11 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
         listen: args.api.and_then(|given| given.0),
     };
     settings.api = args.api.is_none_or(|given| given.0.is_some()).then_some(api);
+
+    if args.check {
+        serve::check(&settings)?;
+        return global.done("the settings are valid");
+    }
     serve::serve(&global.contact(), &settings, global)
 }
 

@@ -159,6 +159,26 @@ fn variables_are_read_as_people_write_them_and_errors_name_them() {
 }
 
 #[test]
+fn the_settings_of_services_are_checked_without_a_cluster() {
+    let host = Host::new(1);
+    std::fs::write(host.path("junk"), "junk").unwrap();
+
+    for service in ["serve", "attach"] {
+        assert_says(&host.ok(&format!("{service} --check")), "valid");
+    }
+    for (line, cause) in [
+        ("serve --s3-cert junk --s3-cert-key junk", "S3 with TLS"),
+        ("serve --api-cert junk --api-cert-key junk", "answer the API"),
+        ("serve --s3-master-key junk", "master key"),
+        ("serve --nfs 192.0.2.1:2049", "listen at 192.0.2.1"),
+        ("attach --listen 0.0.0.0:10809", "--without-tls"),
+        ("attach --listen 127.0.0.1:10809 --tls-psk missing", "missing"),
+    ] {
+        host.refuses(&format!("{line} --check"), cause);
+    }
+}
+
+#[test]
 fn a_store_is_not_made_for_a_bad_bucket_and_a_secret_may_come_from_a_pipe() {
     let rig = ApiRig::open();
     rig.cluster.refuses("s3 create main --port none --user anna --bucket x", "invalid", "3 to 63");
