@@ -1,5 +1,5 @@
-//! Makes this host a node. `draft` works out its configuration, `addresses` judges a change of those, `secret` gets the
-//! cluster's secret, and `steps` carries that out.
+//! Makes this host a node. `draft` works out its configuration, `addresses` and `membership` judge a change of it, `secret`
+//! gets the cluster's secret, and `steps` carries that out.
 //!
 //! Nothing is changed until everything has been checked, and the configuration file gets its name last: a command that is cut off
 //! leaves no node, and can be repeated. On a host that is a node already, both commands apply what their flags name. A storage pod
@@ -7,6 +7,7 @@
 
 mod addresses;
 mod draft;
+mod membership;
 mod secret;
 mod steps;
 
@@ -23,6 +24,7 @@ use admin::state::ClusterState;
 use admin::units::Seconds;
 pub use draft::Options;
 use drystone::KeySource;
+use engine_control::ControlError;
 use meta::clock::OFF_MAX_MS;
 use meta::txn::join::{Grant, Token};
 use meta::txn::votes::{self, Roster};
@@ -101,6 +103,10 @@ pub fn create<'a>(
     let Founding { cluster_id, voters, closed, encrypt, hides_token } = founding;
     if host.file().exists() {
         let mut setup = Setup::again(host, |cluster| cluster_id.is_none_or(|id| id == cluster))?;
+        if membership::is_removed(setup.config()) {
+            return Err(refused(ControlError::Removed(setup.config().id).to_string()));
+        }
+
         let own = crate::own_secret::read(setup.config()).ok();
         let encrypts = own.as_ref().map(|own| own.as_ref().is_some_and(|own| own.policy.encrypt));
         let differs = encrypt.zip(encrypts).is_some_and(|(wanted, present)| wanted != present);
@@ -175,7 +181,20 @@ pub fn join<'a>(
             None => theirs().ok().is_none_or(|theirs| theirs == own),
         })?;
         setup.renew(secret::renewed(setup.config(), contact, token)?);
-        return agree(&setup)?.then(|| setup.carry_out(None).map(|()| (setup, None))).transpose();
+        let is_removed = membership::is_removed(setup.config());
+        if is_removed {
+            token.ok_or_else(|| refused(ControlError::Removed(setup.config().id).to_string()))?;
+            setup.note_readmission();
+        }
+        if !agree(&setup)? {
+            return Ok(None);
+        }
+
+        if let Some(token) = token.filter(|_| is_removed) {
+            membership::readmit(host, setup.config(), contact, token)?;
+        }
+        setup.carry_out(None)?;
+        return Ok(Some((setup, None)));
     }
     let token = token.ok_or(Error::BlankHost)?;
     let (mut cluster, secret) = secret::enter(host, contact, token)?;

@@ -305,9 +305,13 @@ impl Operation for Remove {
 
         let mut outcome = done(format!("node {node} is forgotten{vote}{salvage}"))?;
         if cluster.value::<wire::access::Policy>(placement::access::ACCESS)?.is_some() {
-            let advice = "its host still has the cluster's secret, and is a node again if it is started. Stop it for good; then \
-                          `drystone cluster secure --new-secret` replaces the secret";
+            let advice = "its host still has the cluster's secret, which `drystone cluster secure --new-secret` replaces";
             outcome.notes.push(advice.to_owned());
+        }
+        if cluster.value::<bool>(placement::key::removed(node).as_str())?.is_none() {
+            outcome.notes.push(
+                "it was not drained, so it is a node again if it is started: stop it for good".to_owned(),
+            );
         }
         Ok(outcome)
     }

@@ -219,9 +219,10 @@ impl<'a, S: Source> Classifier<'a, S> {
             return None;
         }
 
-        for key in [key::drain(node), key::joined(node), key::out(node), key::LAST_NODE.to_owned()] {
+        for key in [key::drain(node), key::joined(node), key::out(node), key::removed(node)] {
             self.claim(&key);
         }
+        self.claim(key::LAST_NODE);
         self.claim(&layout::node_key(node));
         self.claim_below(&key::new_disks_of(node));
         Some(self.node_event("removed", node))
@@ -232,6 +233,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         let HostIdentity { host, control } = self.new_value(name)?;
 
         self.claim(key::LAST_NODE);
+        self.claim(&key::removed(node));
         if let Some(token) = self.below(key::JOIN_TOKENS).into_iter().find(|token| self.existed(token)) {
             self.claim(token);
         }

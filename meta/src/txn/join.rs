@@ -104,7 +104,8 @@ pub fn issue(keys: &Keys, token: Token, grant: Grant) -> Result<MetaRequest, Adm
 
 /// The prefixes that `admit` reads.
 pub fn reads_admit(token: Token) -> Vec<String> {
-    [reads_map(), vec![key::CLUSTER.to_owned(), ACCESS.to_owned(), token.key()]].concat()
+    [reads_map(), vec![key::CLUSTER.to_owned(), key::REMOVED.to_owned(), ACCESS.to_owned(), token.key()]]
+        .concat()
 }
 
 /// Keeps a number from being given out again. The write compares nothing, so its transaction must be guarded.
@@ -114,7 +115,7 @@ pub(super) fn spend_number(keys: &Keys, node: NodeId) -> Result<Write, AdminErro
 }
 
 /// Gives a host its number. It gets a known one when it repeats a join that was cut off, or when it is a node that is down and was
-/// reinstalled: it then brings that node's disks, or its name and number.
+/// reinstalled: it then brings that node's disks, or its name and number. A node that was removed for good asks for its own number.
 pub fn admit(
     keys: &Keys,
     roster: &Roster,
@@ -125,7 +126,8 @@ pub fn admit(
     let mut grant = check_token(keys, &view, applicant.token, now_ms)?;
 
     let admission = Admission { view: &view, roster, applicant, known: known_nodes(keys, &view)? };
-    let former_number = admission.former_number();
+    let removed_number = applicant.number.filter(|node| keys.contains(&key::removed(*node)));
+    let former_number = removed_number.or_else(|| admission.former_number());
     admission.check_conflicts(former_number)?;
     let node = match former_number {
         Some(node) => node,
@@ -143,6 +145,7 @@ pub fn admit(
         put(key::joined(node), &applicant.identity)?,
         spend_number(keys, node)?,
     ];
+    writes.extend(removed_number.map(|node| Write::Delete { key: key::removed(node) }));
     writes.extend(super::single_copy::confine(&view, node)?);
     if !applicant.labels.is_empty() {
         // The labels go into the same transaction, so that no pool ever sees the host without them.

@@ -138,6 +138,11 @@ pub fn forget_node(
     writes.push(super::join::spend_number(keys, node)?);
     writes.push(Write::DeletePrefix { prefix: key::new_disks_of(node) });
     writes.push(put(key::out(node), &true)?);
+
+    // A node that has only died may yet bring back copies that are needed. One that was emptied has nothing to bring.
+    if view.emptied().contains(&node) && view.pgs_of_node(node).is_empty() {
+        writes.push(put(key::removed(node), &true)?);
+    }
     Ok((lost, keys.guarded(risk.compares, writes)))
 }
 

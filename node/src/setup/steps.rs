@@ -1,6 +1,6 @@
 //! Checks a drafted configuration against the host, and carries it out.
 
-use super::{Options, TOKEN_TTL, addresses, join_line, refused};
+use super::{Options, TOKEN_TTL, addresses, join_line, membership, refused};
 use crate::config::edit::{self, Document};
 use crate::config::{self, NodeConfig};
 use crate::disks::pairs::{self, Pairing};
@@ -256,6 +256,7 @@ impl<'a> Setup<'a> {
         }
         let mut setup = Self::new(args, document, Some(before), false)?;
         setup.warnings.extend(addresses::check_change(&old, &setup.config)?);
+        membership::check_name(&old, &setup.config.host)?;
         // Its node may be stopped: then nobody can be asked.
         if args.fast.is_some()
             && setup.disks.iter().any(|disk| disk.prepare.is_some())
@@ -376,6 +377,12 @@ impl<'a> Setup<'a> {
     pub(super) fn renew(&mut self, secret: Option<NodeSecrets>) {
         self.changed |= secret.is_some();
         self.secret = secret;
+    }
+
+    /// The node was removed, and joins again.
+    pub(super) fn note_readmission(&mut self) {
+        self.changed = true;
+        self.warnings.push("it was removed from the cluster, and becomes a member again".to_owned());
     }
 
     /// Writes the secret. A new node of an open cluster must not find one that an earlier attempt has left.

@@ -229,6 +229,12 @@ pub enum ControlError {
         /// The other's address.
         control: SocketAddr,
     },
+    /// The node was drained and removed.
+    #[error(
+        "node {0} was removed from its cluster. Disable its service, or make it a member again: run `drystone cluster token` on \
+         another node, and the command that this prints here"
+    )]
+    Removed(NodeId),
     /// All of the node's disks belong to others.
     #[error("none of the disks that this node was started with are its own: {0}")]
     Disks(String),

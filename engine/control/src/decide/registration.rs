@@ -34,6 +34,7 @@ pub enum RegistrationKey {
     Group,
     Node,
     Live,
+    Removed,
     Disk(DiskUuid),
 }
 
@@ -44,6 +45,7 @@ impl RegistrationKey {
             Self::Group => GROUP_KEY.to_owned(),
             Self::Node => key::node(node),
             Self::Live => key::live(node),
+            Self::Removed => key::removed(node),
             Self::Disk(disk) => key::disk(disk),
         }
     }
@@ -125,6 +127,8 @@ pub struct Registration {
     stored_group: Option<Fetched<Group>>,
     stored_node: Option<Fetched<Node>>,
     stored_live: Option<Fetched<Live>>,
+    /// It is read only for a node without a record.
+    is_removed: Option<bool>,
     stored_disks: SortedMap<DiskUuid, Fetched<DiskRecord>>,
     /// The store's revision when it last answered about a disk. Plans from an older view are not used.
     disks_read_at: Revision,
@@ -212,6 +216,7 @@ impl Registration {
             }
             RegistrationKey::Node => self.stored_node = Some(Fetched::find(items, &name)),
             RegistrationKey::Live => self.stored_live = Some(Fetched::find(items, &name)),
+            RegistrationKey::Removed => self.is_removed = Some(items.iter().any(|item| item.key == name)),
             RegistrationKey::Disk(disk) => {
                 self.disks_read_at = self.disks_read_at.max(revision);
                 self.stored_disks.insert(disk, Fetched::find(items, &name));
@@ -219,10 +224,10 @@ impl Registration {
         }
     }
 
-    /// Whether keys are missing that are read together with this one. Disks come second, as the node's record names some.
+    /// Whether keys are missing that are read together with this one. Those that depend on the node's record come second.
     pub fn awaits_reads_beside(&self, key: RegistrationKey) -> bool {
         match key {
-            RegistrationKey::Disk(_) => !self.unread_disk_keys().is_empty(),
+            RegistrationKey::Disk(_) | RegistrationKey::Removed => !self.unread_dependent_keys().is_empty(),
             _ => !self.unread_node_keys().is_empty(),
         }
     }
@@ -237,15 +242,19 @@ impl Registration {
         keys.into_iter().filter(|(_, is_read)| !is_read).map(|(key, _)| key).collect()
     }
 
-    fn unread_disk_keys(&self) -> Vec<RegistrationKey> {
+    fn unread_dependent_keys(&self) -> Vec<RegistrationKey> {
         let disks = self.own_disks().chain(self.missing_disks()).map(|disk| disk.uuid);
-        disks.filter(|disk| !self.stored_disks.contains_key(disk)).map(RegistrationKey::Disk).collect()
+        let disks = disks.filter(|disk| !self.stored_disks.contains_key(disk)).map(RegistrationKey::Disk);
+
+        let may_be_removed = self.previous_record().is_none() && self.is_removed.is_none();
+        disks.chain(may_be_removed.then_some(RegistrationKey::Removed)).collect()
     }
 
     /// Has the next attempt begin with reading.
     pub fn forget_node_records(&mut self) {
         self.stored_node = None;
         self.stored_live = None;
+        self.is_removed = None;
     }
 
     /// Forgets all that was read and can change.
@@ -275,9 +284,12 @@ impl Registration {
         }
         self.duplicate_since = None;
 
-        let unread = self.unread_disk_keys();
+        let unread = self.unread_dependent_keys();
         if !unread.is_empty() {
             return Ok(Readiness::Read(unread));
+        }
+        if self.is_removed == Some(true) {
+            return Err(ControlError::Removed(config.node));
         }
 
         // A disk that opens from here on is not part of this registration: the checks below would have missed it.

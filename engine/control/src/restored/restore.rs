@@ -43,13 +43,14 @@ pub(super) const NOT_TAKEN: [&str; 14] = [
 ];
 /// Only the newest state knows which hosts and disks there are and how they stand, which blocks are lost, how long the cluster has run, and which
 /// keys and tokens were removed. Quotas and traffic go with the keys, and the S3 endpoint and released ports with the stores.
-const OF_THE_NEWEST: [&str; 20] = [
+const OF_THE_NEWEST: [&str; 21] = [
     placement::layout::NODES,
     placement::layout::DISKS,
     key::NODES,
     key::DISKS,
     key::OUT,
     key::JOINED,
+    key::REMOVED,
     key::LAST_NODE,
     trouble::LOST,
     placement::late::LATE,

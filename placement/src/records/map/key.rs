@@ -43,6 +43,8 @@ pub const GUARD: &str = "/guard";
 pub const JOIN_TOKENS: &str = "/join-tokens/";
 /// Hosts that were admitted.
 pub const JOINED: &str = "/joined/";
+/// Nodes that were drained and then removed. They do not register until they are admitted again.
+pub const REMOVED: &str = "/removed/";
 /// The highest node number given out.
 pub const LAST_NODE: &str = "/last-node";
 /// [`Settings`].
@@ -128,6 +130,10 @@ pub fn drain(id: NodeId) -> String {
 /// Key that marks a node out.
 pub fn out(id: NodeId) -> String {
     format!("{OUT}{:010}", id.0)
+}
+/// Key that marks a node as removed for good.
+pub fn removed(id: NodeId) -> String {
+    format!("{REMOVED}{:010}", id.0)
 }
 /// A host that was admitted under this number.
 pub fn joined(id: NodeId) -> String {

@@ -1,0 +1,71 @@
+//! What the cluster has to say about a node that exists: whether it was removed, and whether it may have another name.
+//!
+//! A cluster that does not answer objects to nothing, because its nodes must be able to start after it was stopped.
+
+use super::{Options, refused, secret};
+use crate::config::NodeConfig;
+use crate::{Error, check, own_secret};
+use admin::cluster::Cluster;
+use admin::context::Unattended;
+use admin::operations::Operation;
+use admin::operations::fields::SecretText;
+use admin::operations::join::Admit;
+use admin::state::ClusterState;
+use drystone::KeySource;
+use meta::txn::join::Token;
+use placement::key;
+
+fn runs(config: &NodeConfig) -> bool {
+    check::port(config.control).is_err()
+}
+
+/// A client of the node, or else of the other voters.
+fn connect(config: &NodeConfig) -> Option<Cluster> {
+    let other_voters = config.voters.iter().filter(|voter| voter.node != config.id);
+    let addresses = other_voters.map(|voter| voter.address).chain(runs(config).then_some(config.control));
+    let addresses: Vec<String> = addresses.map(|address| address.to_string()).collect();
+    if addresses.is_empty() {
+        return None;
+    }
+
+    secret::impatient(&addresses.join(","), KeySource::node_file(own_secret::path(config))).ok()
+}
+
+/// Whether the node was drained and removed.
+pub(super) fn is_removed(config: &NodeConfig) -> bool {
+    let mark = || connect(config)?.value::<bool>(&key::removed(config.id)).ok()?;
+    !runs(config) && mark().is_some()
+}
+
+/// Lets a node that was removed register again.
+pub(super) fn readmit(host: &Options, config: &NodeConfig, contact: &str, token: Token) -> Result<(), Error> {
+    let (mut cluster, _) = secret::enter(host, contact, token)?;
+    let admit = Admit {
+        host: config.host.clone(),
+        control: config.control,
+        token: SecretText(token.to_string()),
+        id: Some(config.id),
+        disk_owners: Vec::new(),
+        labels: host.labels.clone(),
+    };
+    admit.run(&mut cluster, &Unattended)?;
+    Ok(())
+}
+
+/// Refuses the name of another node's host: the two would become one failure domain.
+pub(super) fn check_name(old: &NodeConfig, name: &str) -> Result<(), Error> {
+    if name == old.host {
+        return Ok(());
+    }
+    let Some(current) = connect(old).and_then(|mut cluster| ClusterState::read(&mut cluster).ok()) else {
+        return Ok(());
+    };
+
+    match current.view.nodes().values().find(|node| node.id != old.id && node.host == name) {
+        Some(other) => Err(refused(format!(
+            "the host of node {} is called {name} already, and pools would take the two for one host",
+            other.id
+        ))),
+        None => Ok(()),
+    }
+}
