@@ -1,5 +1,7 @@
 # Disks to use; blank ones are prepared. Taking one off the list does not take it from its node.
 drystone_disks: []
+# Whether every blank drive in /dev/disk/by-id is used, too. Those below 1 GiB, removable ones and those that come over a network are not.
+drystone_all_blank_disks: false
 # Further disks, by the SSD that is to be in front of them: {/dev/nvme0n1: [/dev/sdb, /dev/sdc]}. And the share of each, if not the usual.
 drystone_fast: {}
 drystone_fast_size: ""
@@ -46,8 +48,9 @@ drystone_closed: ""
 drystone_encrypt: ""
 # What /metrics asks for: 16 characters or more; keep it in a vault. Left empty, it asks for nothing.
 drystone_metrics_token: ""
-# In a closed cluster each host of the group drystone_clients gets a key in /etc/drystone/client.key. Those hosts may have:
-#   drystone_key_rights   flags of `drystone key create`, such as "--pool ssd --image 'vm*'"; by default all images
+# In a closed cluster each host of the groups drystone_clients and drystone_hypervisors gets a key in /etc/drystone/client.key, unless it
+# is a node. Those hosts may have:
+#   drystone_key_rights   flags of `drystone key create`, such as "--pool ssd --image 'vm*'", or "--all-images"
 #   drystone_key_name     by default the host's name
 
 # Whether this node also runs `drystone serve`, for file systems, NFS and S3. Set it on two hosts or more; false stops none.
@@ -71,6 +74,18 @@ drystone_api_hosts: []
 drystone_serve_extra: ""
 # The address that moves between those services, such as 10.0.0.100/24, or none. Left empty, it stays as it is.
 drystone_service_address: ""
+
+# For the group drystone_hypervisors: all further lines of attach.env, such as DRYSTONE_RDMA_DEVICE=mlx5_0.
+drystone_attach_extra: ""
+# The users that run QEMU. Those that exist may use the attach service, and so all images that the host's key allows.
+drystone_attach_users: [libvirt-qemu, qemu]
+# Whether the attach service is restarted when its program or settings have changed. Guests see a pause.
+drystone_attach_restart: true
+# Whether the host gets the packages and settings for RDMA. Left empty, a hypervisor with an RDMA card does.
+drystone_rdma: ""
+
+# For the group drystone_removed: how long to wait until a host's data has moved. The drain goes on after that, for a later run.
+drystone_drain_wait: 1d
 
 # Whether a host that is no node yet erases what is on its disks. For -e and --limit, not for the inventory.
 drystone_wipe_disks: false

@@ -1,15 +1,11 @@
 # Each step goes by what the cluster says, so a run that was cut off is finished by the next.
-- name: Find another node to ask, in check mode
-  ansible.builtin.include_tasks: stand_in.yml
-  when: ansible_check_mode and not drystone_state.serves
-
 - name: Ask who is let in
   ansible.builtin.command: "{{ drystone_cli }} status"
   delegate_to: "{{ drystone_speaker }}"
   register: drystone_status
   changed_when: false
   check_mode: false
-  when: drystone_speaker_state.member and (drystone_speaker_state.serves or not ansible_check_mode)
+  when: drystone_speaker_state.member and drystone_can_ask | bool
 
 # Only drystone_closed=true closes a cluster that exists: its clients may have no keys. Of a cluster that exists and cannot be
 # asked, check mode says nothing.
@@ -24,7 +20,7 @@
     msg: The cluster is open, so drystone_encrypt and the group drystone_clients need drystone_closed=true
   when:
     - drystone_left_alone | bool and drystone_status is not skipped
-    - drystone_client_hosts | length > 0 or drystone_encrypt | default(false, true) | bool
+    - drystone_named_clients | length > 0 or drystone_encrypt | default(false, true) | bool
 
 - name: Close the cluster
   when: not drystone_left_alone | bool

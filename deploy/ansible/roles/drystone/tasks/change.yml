@@ -8,6 +8,7 @@
   block:
     - name: Ask for the plan
       ansible.builtin.command: "{{ drystone_cli }} {{ drystone_change }} --dry-run"
+      delegate_to: "{{ drystone_speaker }}"
       register: drystone_planned
       failed_when: drystone_planned.rc != 0 and not drystone_is_premature | bool
       changed_when: false
@@ -21,6 +22,7 @@
       when: drystone_is_due | bool
     - name: Carry it out
       ansible.builtin.command: "{{ drystone_cli }} {{ drystone_change }} --yes"
+      delegate_to: "{{ drystone_speaker }}"
       changed_when: true
       when: drystone_is_due | bool and not ansible_check_mode
     - name: Note that the cluster lags behind the preview

@@ -5,6 +5,7 @@
     - groups['drystone'] | map('extract', hostvars) | selectattr('drystone_looked', 'defined') | list | length == 0
   vars:
     drystone_cluster: "{{ drystone_status.stdout | from_json }}"
+    drystone_has_keys: "{{ drystone_cluster.access.clients | default('open') != 'open' }}"
   block:
     - name: Find a node
       ansible.builtin.include_tasks: stand_in.yml
@@ -22,7 +23,7 @@
     - name: Refuse what an open cluster cannot do
       ansible.builtin.fail:
         msg: The cluster is open, and so has no keys. Run the play without --limit, and with drystone_closed=true.
-      when: drystone_cluster.access.clients | default('open') == 'open'
+      when: not drystone_has_keys | bool and inventory_hostname in drystone_named_clients
 
     - name: List the keys
       ansible.builtin.command: "{{ drystone_cli }} key ls"
@@ -30,7 +31,9 @@
       register: drystone_keys
       changed_when: false
       check_mode: false
+      when: drystone_has_keys | bool
     - name: Give it its key
       ansible.builtin.include_tasks: key.yml
       vars:
         drystone_client: "{{ inventory_hostname }}"
+      when: drystone_has_keys | bool

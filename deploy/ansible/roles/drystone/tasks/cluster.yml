@@ -4,15 +4,7 @@
     drystone_awaited: "{{ ansible_play_hosts }}"
 
 - name: List the nodes
-  ansible.builtin.command: "{{ drystone_cli }} node ls"
-  register: drystone_nodes
-  changed_when: false
-  check_mode: false
-
-- name: Note whether check mode has left hosts or disks out
-  ansible.builtin.set_fact:
-    drystone_lags: >-
-      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('drystone_is_previewed', 'defined') | list | length > 0 }}
+  ansible.builtin.import_tasks: nodes.yml
 
 - name: Seat the inventory's voters
   ansible.builtin.include_tasks: voters.yml
@@ -31,29 +23,25 @@
     loop_var: drystone_pool
 
 # From the cluster's own list, so that a node that was forgotten stops alerting.
-- name: Write the targets for Prometheus
-  ansible.builtin.template:
-    src: targets.json.j2
-    dest: "{{ drystone_prometheus_targets }}"
-    mode: "0644"
-  delegate_to: "{{ drystone_prometheus_host }}"
-  become: "{{ drystone_prometheus_host != 'localhost' }}"
-  when: drystone_prometheus_targets | length > 0
-
-- name: Write the file services' targets for Prometheus
-  ansible.builtin.template:
-    src: serve-targets.json.j2
-    dest: "{{ drystone_prometheus_serve_targets }}"
-    mode: "0644"
-  delegate_to: "{{ drystone_prometheus_host }}"
-  become: "{{ drystone_prometheus_host != 'localhost' }}"
-  when: drystone_prometheus_serve_targets | length > 0
+- name: Write the targets of the nodes and of the file services
+  ansible.builtin.include_tasks: targets.yml
+  vars:
+    drystone_targets_template: "{{ drystone_targets.template }}"
+    drystone_targets_file: "{{ drystone_targets.file }}"
+    drystone_targets_host: "{{ drystone_prometheus_host }}"
+  loop:
+    - {template: targets.json.j2, file: "{{ drystone_prometheus_targets }}"}
+    - {template: serve-targets.json.j2, file: "{{ drystone_prometheus_serve_targets }}"}
+  loop_control:
+    loop_var: drystone_targets
+  when: drystone_targets.file | length > 0
 
 - name: Keep the service address
   when: drystone_service_address | length > 0
   block:
     - name: Ask for the service address
       ansible.builtin.command: "{{ drystone_cli }} fs address"
+      delegate_to: "{{ drystone_speaker }}"
       register: drystone_services
       changed_when: false
       check_mode: false

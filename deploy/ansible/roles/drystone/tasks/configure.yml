@@ -17,6 +17,9 @@
         msg: "{{ drystone_plan.stdout | from_json | dict2items | rejectattr('key', 'eq', 'token') | items2dict }}"
       changed_when: true
       when: (drystone_plan.stdout | from_json).changed
+    - name: Note whether the node has to restart
+      ansible.builtin.set_fact:
+        drystone_has_new_settings: "{{ (drystone_plan.stdout | from_json).restart_needed }}"
     - name: Note that a restart is due
       ansible.builtin.file:
         path: /run/drystone-restart

@@ -52,6 +52,7 @@
         owner: root
         group: root
         mode: "0755"
+      register: drystone_program_copied
     - name: See that the program runs here
       ansible.builtin.command: drystone --version
       changed_when: false
@@ -62,6 +63,7 @@
         owner: root
         group: root
         mode: "0644"
+      register: drystone_unit_copied
     - name: Reload systemd
       ansible.builtin.systemd:
         daemon_reload: true

@@ -1,7 +1,7 @@
 # A clean cluster may still need this node, for example while another is cut off. Programs before 0.13.0 give no verdict, and
 # 0.1.0 does not know the command.
 - name: Wait until the node may stop
-  when: not drystone_risk_outage | bool and not ansible_check_mode
+  when: not drystone_risk_outage | bool
   vars:
     drystone_usage_error: 2
     drystone_may_stop: >-
@@ -13,16 +13,22 @@
 
     - name: Ask the cluster whether the node may stop
       ansible.builtin.command: "{{ drystone_cli }} explain node {{ drystone_state.id | quote }}"
+      delegate_to: "{{ drystone_speaker }}"
       register: drystone_explained
-      until: drystone_may_stop | bool or now().timestamp() > drystone_deadline | float
+      until: drystone_may_stop | bool or ansible_check_mode or now().timestamp() > drystone_deadline | float
       retries: "{{ drystone_tries }}"
       delay: 1
       failed_when: false
       changed_when: false
+      check_mode: false
+    - name: Say that the run would wait
+      ansible.builtin.debug:
+        msg: The cluster cannot do without this node now. The run would wait for that to pass, and otherwise end here.
+      when: not drystone_may_stop | bool and ansible_check_mode
     - name: Leave the node running
       ansible.builtin.fail:
         msg: >-
           {% if drystone_explained.rc != 0 %}This host cannot ask the cluster whether its node may stop: {{ drystone_explained.stderr }}
           {% else %}The cluster cannot do without this node now: `drystone explain node {{ drystone_state.id }}` says why. Run the play
           again after the repair, or with -e drystone_risk_outage=true to restart it although clients have to wait.{% endif %}
-      when: not drystone_may_stop | bool
+      when: not drystone_may_stop | bool and not ansible_check_mode

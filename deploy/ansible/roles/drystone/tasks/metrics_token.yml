@@ -1,10 +1,12 @@
 # Without the token, Prometheus sees no names. scrape.yml needs the file also for an open cluster, whose pages ignore it.
 - name: Ask for the token of the metrics
   ansible.builtin.command: "{{ drystone_program }} --json cluster metrics-token"
+  delegate_to: "{{ drystone_speaker }}"
   register: drystone_shown
   no_log: true
   changed_when: false
-  when: drystone_state.secret and not drystone_metrics_token
+  check_mode: false
+  when: drystone_speaker_state.secret and not drystone_metrics_token
 
 - name: Bring it to Prometheus
   delegate_to: "{{ drystone_prometheus_host }}"
@@ -15,6 +17,7 @@
       register: drystone_group
       failed_when: false
       changed_when: false
+      check_mode: false
     - name: Write drystone.token beside the targets
       ansible.builtin.copy:
         content: >-

@@ -6,6 +6,14 @@
     msg: The installed program has no `cluster secure`, which drystone_closed needs.
   when: drystone_must_close and not drystone_state.closes and not ansible_check_mode
 
+- name: Find the blank drives
+  ansible.builtin.include_tasks: disks.yml
+  when: drystone_all_blank_disks | bool
+
+- name: Prepare the host for RDMA
+  ansible.builtin.include_tasks: rdma.yml
+  when: drystone_rdma | default(false, true) | bool
+
 - name: Judge the inventory before anything is written
   ansible.builtin.include_tasks: judge.yml
   when: drystone_state.member and drystone_state.configures
@@ -45,12 +53,18 @@
 - name: Look after
   ansible.builtin.import_tasks: look.yml
 
+- name: Say that the node is restarted
+  ansible.builtin.debug:
+    msg: drystone of {{ inventory_hostname }} is restarted
+  changed_when: ansible_check_mode
+  when: drystone_restarts | bool
+
 - name: Wait for the cluster before a restart
   ansible.builtin.include_tasks: "{{ drystone_wait }}"
   loop: [clean.yml, may_stop.yml]
   loop_control:
     loop_var: drystone_wait
-  when: drystone_state.stale and drystone_state.serves
+  when: drystone_restarts | bool and drystone_state.serves
 
 # Not blocking: the node may need hosts that come after it. The systemd module would take two tasks, and a run that is cut off
 # between them would leave the node stopped.
@@ -86,6 +100,12 @@
   vars:
     drystone_await_mode: alone
   when: drystone_state.member and not drystone_state.serves
+
+- name: Say that a new node gets the file service
+  ansible.builtin.debug:
+    msg: drystone-serve of {{ inventory_hostname }} is started
+  changed_when: true
+  when: drystone_serve | bool and not drystone_state.member
 
 - name: Serve file systems
   ansible.builtin.include_tasks: files.yml

@@ -1,6 +1,7 @@
 # One entry of drystone_pools. What it leaves out stays as it is.
 - name: List the pools
   ansible.builtin.command: "{{ drystone_cli }} pool ls"
+  delegate_to: "{{ drystone_speaker }}"
   register: drystone_listed
   changed_when: false
   check_mode: false

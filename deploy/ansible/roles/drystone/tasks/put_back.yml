@@ -18,7 +18,7 @@
     - name: Keep the inventory's disks
       ansible.builtin.command: >-
         {{ drystone_program }} cluster create --json --yes --no-start
-        {% for disk in drystone_disks + drystone_fast.values() | flatten %} --disk {{ disk | quote }}{% endfor %}
+        {% for disk in drystone_wanted_disks + drystone_fast.values() | flatten %} --disk {{ disk | quote }}{% endfor %}
       no_log: true
       changed_when: true
     - name: Start the node with them # noqa: command-instead-of-module

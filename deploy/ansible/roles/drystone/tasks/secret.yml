@@ -16,3 +16,9 @@
     mode: "0600"
   no_log: true
   diff: false
+  register: drystone_secret_written
+
+- name: Note that it is new
+  ansible.builtin.set_fact:
+    drystone_written_secrets: "{{ drystone_written_secrets | default([]) + [drystone_secret_file] }}"
+  when: drystone_secret_written is changed # noqa: no-handler

@@ -1,5 +1,6 @@
 - name: List the voters
   ansible.builtin.command: "{{ drystone_cli }} meta voters ls"
+  delegate_to: "{{ drystone_speaker }}"
   register: drystone_votes
   until: drystone_votes.rc == 0 and (drystone_votes.stdout | from_json).settled
   retries: "{{ drystone_wait_seconds }}"
@@ -24,7 +25,12 @@
     - name: Say why no vote moves
       ansible.builtin.debug:
         msg: Nodes {{ drystone_seated | join(', ') }} go on voting. Some of the inventory's voters are missing, down or drained.
-      when: not drystone_ready
+      when: not drystone_ready and not drystone_lags | bool
+    - name: Say that votes may move
+      ansible.builtin.debug:
+        msg: The voters will be {{ drystone_voter_hosts | join(', ') }}, once those are nodes.
+      changed_when: true
+      when: not drystone_ready and drystone_lags | bool
     - name: Say which votes move
       ansible.builtin.debug:
         msg: The voters will be nodes {{ drystone_wanted | sort | join(', ') }}, in place of {{ drystone_seated | sort | join(', ') }}.
