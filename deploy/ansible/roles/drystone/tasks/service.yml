@@ -41,7 +41,7 @@
     # A restart may be due from an earlier run, which has then kept them already.
     - name: Keep the settings with which the service runs
       ansible.builtin.shell: >-
-        rm -rf {{ drystone_kept_dir }} && install -d -m 0700 {{ drystone_kept_dir }} && cd /etc/drystone &&
+        cd /etc/drystone && rm -rf {{ drystone_kept_dir }} && install -d -m 0700 {{ drystone_kept_dir }} &&
         for file in {{ drystone_kept_files | join(' ') }}; do [ ! -f $file ] || cp -p $file {{ drystone_kept_dir }}; done
       changed_when: false
       when: drystone_unit_state.runs and not drystone_unit_state.stale and not ansible_check_mode
