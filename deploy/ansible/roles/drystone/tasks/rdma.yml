@@ -6,7 +6,7 @@
   check_mode: false
 
 - name: Give the host what RDMA needs
-  when: drystone_rdma | bool if drystone_rdma | string | length > 0 else drystone_cards.stdout | length > 0
+  when: (drystone_rdma | bool if drystone_rdma | string | length > 0 else drystone_cards.stdout | length > 0)
   block:
     - name: Find its package manager
       ansible.builtin.setup:

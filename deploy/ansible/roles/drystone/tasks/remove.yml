@@ -81,7 +81,7 @@
       delay: 1
       changed_when: true
     - name: List the nodes that are left
-      ansible.builtin.import_tasks: nodes.yml
+      ansible.builtin.include_tasks: nodes.yml
   rescue:
     - name: Fail
       ansible.builtin.import_tasks: refused.yml
