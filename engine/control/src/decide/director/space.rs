@@ -188,8 +188,12 @@ impl LeaderState {
             let mut ledger = self.ledger(view, &room, &occupancy, None);
             self.retarget_pools_with_room(view, &ledger);
 
+            // Each copy that a slice gives up may free more than the ledger expects.
+            let mut excess_bytes: SortedMap<SliceId, u64> = SortedMap::new();
             for eviction in ledger.evict(&pressed) {
-                self.apply_eviction(view, &ledger, eviction, now);
+                let of_slice = excess_bytes.entry(eviction.slice).or_default();
+                *of_slice += ledger.copy_excess_bytes_max(eviction.pg);
+                self.apply_eviction(view, &ledger, eviction, *of_slice, now);
             }
         }
         self.space.occupancy = Some(occupancy);
@@ -209,7 +213,14 @@ impl LeaderState {
         }
     }
 
-    fn apply_eviction(&mut self, view: &View, ledger: &Ledger<'_>, eviction: Eviction, now: Mono) {
+    fn apply_eviction(
+        &mut self,
+        view: &View,
+        ledger: &Ledger<'_>,
+        eviction: Eviction,
+        excess_bytes: u64,
+        now: Mono,
+    ) {
         let Eviction { pg, slice, target } = eviction;
         let Some((targets, pool)) = self.targets.get_mut(&pg.pool).zip(view.pools().get(&pg.pool)) else {
             return;
@@ -223,8 +234,8 @@ impl LeaderState {
         self.retarget.remove(&pg.pool);
         let shortage = self.space.shortages.entry(pg.pool).or_insert(Shortage::Room(Marks::default()));
         if let Shortage::Room(marks) = shortage {
-            // Erasing the copy must not pass a mark, or the same copy would be made and given up for ever.
-            let erased_bytes = ledger.projected_bytes(slice).saturating_sub(ledger.copy_excess_bytes_max(pg));
+            // Erasing the copies must not pass a mark, or the same ones would be made and given up for ever.
+            let erased_bytes = ledger.projected_bytes(slice).saturating_sub(excess_bytes);
             marks.slices.insert(slice, mark_below(erased_bytes, ledger, pool));
             marks.vacant_bytes = 0;
         }
