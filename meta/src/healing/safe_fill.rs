@@ -148,13 +148,21 @@ fn shard_ratio(pool: &Pool) -> f64 {
 
 /// How many times as much the slices hold as their pools' bytes explain. Small writes to coded pools cause most of that.
 fn overhead(view: &View, reports: &NodeReports, used_bytes: &dyn Fn(PoolId) -> u64) -> f64 {
-    // In a cluster that is nearly empty, what is being erased would outweigh all else.
+    // What is being erased is no overhead, and may outweigh all else.
     const OVERHEAD_MAX: f64 = 2.0;
+    // The first few blocks say nothing about the rest, so the excess is spread over at least this part of the space.
+    const SAMPLE_PART_MIN: f64 = 0.05;
 
     let stored_bytes = |pool: &Pool| used_bytes(pool.id) as f64 * f64::from(pool.copies) * shard_ratio(pool);
     let explained_bytes: f64 = view.pools().values().map(stored_bytes).sum();
     let held_bytes: u64 = reports.slices().map(|(_, stat)| stat.used_bytes).sum();
-    if explained_bytes > 0.0 { (held_bytes as f64 / explained_bytes).clamp(1.0, OVERHEAD_MAX) } else { 1.0 }
+    if explained_bytes == 0.0 {
+        return 1.0;
+    }
+
+    let size_bytes: u64 = reports.slices().map(|(_, stat)| stat.size_bytes).sum();
+    let sample_bytes = explained_bytes.max(size_bytes as f64 * SAMPLE_PART_MIN);
+    (1.0 + (held_bytes as f64 - explained_bytes) / sample_bytes).clamp(1.0, OVERHEAD_MAX)
 }
 
 /// Where a host is, and the class and size of each of its disks.
@@ -196,4 +204,23 @@ fn distinct_losses(view: &View, room: &Topology) -> Vec<Loss> {
         }
     }
     losses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{Cluster, THREE_COPIES};
+
+    #[test]
+    fn the_overhead_of_a_pool_that_is_nearly_empty_counts_little() {
+        // The slices hold half as much again as the pool's bytes explain.
+        let overhead_at = |fill| {
+            let cluster = Cluster::new(3, 2, THREE_COPIES).filled(fill);
+            let used_bytes = cluster.pg_bytes * u64::from(cluster.pool.pg_count) * 2 / 3;
+            overhead(&cluster.view, &cluster.reports(), &|_| used_bytes)
+        };
+
+        assert!((1.0..1.1).contains(&overhead_at(1)), "{}", overhead_at(1));
+        assert!((1.49..1.51).contains(&overhead_at(30)), "{}", overhead_at(30));
+    }
 }
