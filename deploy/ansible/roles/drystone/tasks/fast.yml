@@ -16,7 +16,7 @@
       ansible.builtin.debug:
         msg: "{{ (drystone_plan.stdout | from_json).prepares + (drystone_plan.stdout | from_json).warnings }}"
       changed_when: (drystone_plan.stdout | from_json).changed
-      when: (drystone_plan.stdout | from_json).changed or (drystone_plan.stdout | from_json).warnings
+      when: (drystone_plan.stdout | from_json).changed or (drystone_plan.stdout | from_json).warnings | length > 0
     # A new node may have started without them, and counts its cores by its disks.
     - name: Note that a new node has to restart
       ansible.builtin.file:

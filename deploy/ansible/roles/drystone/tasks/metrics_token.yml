@@ -6,7 +6,7 @@
   no_log: true
   changed_when: false
   check_mode: false
-  when: drystone_speaker_state.secret and not drystone_metrics_token
+  when: drystone_speaker_state.secret | length > 0 and not drystone_metrics_token
 
 - name: Bring it to Prometheus
   delegate_to: "{{ drystone_prometheus_host }}"
