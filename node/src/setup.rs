@@ -24,7 +24,6 @@ use admin::state::ClusterState;
 use admin::units::Seconds;
 pub use draft::Options;
 use drystone::KeySource;
-use engine_control::ControlError;
 use meta::clock::OFF_MAX_MS;
 use meta::txn::join::{Grant, Token};
 use meta::txn::votes::{self, Roster};
@@ -103,8 +102,8 @@ pub fn create<'a>(
     let Founding { cluster_id, voters, closed, encrypt, hides_token } = founding;
     if host.file().exists() {
         let mut setup = Setup::again(host, |cluster| cluster_id.is_none_or(|id| id == cluster))?;
-        if membership::is_removed(setup.config()) {
-            return Err(refused(ControlError::Removed(setup.config().id).to_string()));
+        if let Some(objection) = membership::objection(setup.config(), None) {
+            return Err(refused(objection.to_string()));
         }
 
         let own = crate::own_secret::read(setup.config()).ok();
@@ -180,17 +179,21 @@ pub fn join<'a>(
             Some(token) => token.is_of(own),
             None => theirs().ok().is_none_or(|theirs| theirs == own),
         })?;
-        setup.renew(secret::renewed(setup.config(), contact, token)?);
-        let is_removed = membership::is_removed(setup.config());
-        if is_removed {
-            token.ok_or_else(|| refused(ControlError::Removed(setup.config().id).to_string()))?;
+        let renewed = secret::renewed(setup.config(), contact, token)?;
+        let readmission = match membership::objection(setup.config(), renewed.as_ref()) {
+            Some(objection) => Some(token.ok_or_else(|| refused(objection.to_string()))?),
+            None => None,
+        };
+
+        setup.renew(renewed);
+        if readmission.is_some() {
             setup.note_readmission();
         }
         if !agree(&setup)? {
             return Ok(None);
         }
 
-        if let Some(token) = token.filter(|_| is_removed) {
+        if let Some(token) = readmission {
             membership::readmit(host, setup.config(), contact, token)?;
         }
         setup.carry_out(None)?;

@@ -1,10 +1,11 @@
-//! What the cluster has to say about a node that exists: whether it was removed, and whether it may have another name.
+//! What the cluster has to say about a node that exists: whether it would be let in, and whether it may have another name.
 //!
 //! A cluster that does not answer objects to nothing, because its nodes must be able to start after it was stopped.
 
 use super::{Options, refused, secret};
 use crate::config::NodeConfig;
 use crate::{Error, check, own_secret};
+use admin::access::denial_of;
 use admin::cluster::Cluster;
 use admin::context::Unattended;
 use admin::operations::Operation;
@@ -12,15 +13,17 @@ use admin::operations::fields::SecretText;
 use admin::operations::join::Admit;
 use admin::state::ClusterState;
 use drystone::KeySource;
+use engine_control::ControlError;
 use meta::txn::join::Token;
 use placement::key;
+use wire::access::{Denial, NodeSecrets};
 
 fn runs(config: &NodeConfig) -> bool {
     check::port(config.control).is_err()
 }
 
 /// A client of the node, or else of the other voters.
-fn connect(config: &NodeConfig) -> Option<Cluster> {
+fn connect(config: &NodeConfig, secret: Option<&NodeSecrets>) -> Option<Cluster> {
     let other_voters = config.voters.iter().filter(|voter| voter.node != config.id);
     let addresses = other_voters.map(|voter| voter.address).chain(runs(config).then_some(config.control));
     let addresses: Vec<String> = addresses.map(|address| address.to_string()).collect();
@@ -28,13 +31,25 @@ fn connect(config: &NodeConfig) -> Option<Cluster> {
         return None;
     }
 
-    secret::impatient(&addresses.join(","), KeySource::node_file(own_secret::path(config))).ok()
+    let key = secret.and_then(NodeSecrets::key).map_or_else(KeySource::none, KeySource::key);
+    secret::impatient(&addresses.join(","), key).ok()
 }
 
-/// Whether the node was drained and removed.
-pub(super) fn is_removed(config: &NodeConfig) -> bool {
-    let mark = || connect(config)?.value::<bool>(&key::removed(config.id)).ok()?;
-    !runs(config) && mark().is_some()
+/// Why the cluster would not let a node in that is stopped. `renewed` is the secret that it is about to get.
+pub(super) fn objection(config: &NodeConfig, renewed: Option<&NodeSecrets>) -> Option<ControlError> {
+    if runs(config) {
+        return None;
+    }
+
+    let own = own_secret::read(config).ok()?;
+    let mut cluster = connect(config, renewed.or(own.as_ref()))?;
+    match cluster.value::<bool>(&key::removed(config.id)) {
+        Ok(mark) => mark.map(|_| ControlError::Removed(config.id)),
+        Err(error) => {
+            let lacks_secret = own.is_none() && matches!(denial_of(&error), Some(Denial::NoKey));
+            lacks_secret.then_some(ControlError::NoSecret)
+        }
+    }
 }
 
 /// Lets a node that was removed register again.
@@ -57,7 +72,10 @@ pub(super) fn check_name(old: &NodeConfig, name: &str) -> Result<(), Error> {
     if name == old.host {
         return Ok(());
     }
-    let Some(current) = connect(old).and_then(|mut cluster| ClusterState::read(&mut cluster).ok()) else {
+    let own = own_secret::read(old).ok().flatten();
+    let Some(current) =
+        connect(old, own.as_ref()).and_then(|mut cluster| ClusterState::read(&mut cluster).ok())
+    else {
         return Ok(());
     };
 
