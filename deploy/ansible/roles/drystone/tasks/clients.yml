@@ -1,7 +1,13 @@
 # For a run that --limit has kept from all nodes. Any other run hands the keys out after its last node.
+- name: See whether a hypervisor answers whose node is to be removed
+  ansible.builtin.ping:
+  register: drystone_pinged
+  ignore_unreachable: true
+  when: inventory_hostname in drystone_client_hosts and inventory_hostname in groups['drystone_removed'] | default([])
+
 - name: Keep this client's key
   when:
-    - inventory_hostname in drystone_client_hosts
+    - inventory_hostname in drystone_client_hosts and drystone_pinged is not unreachable
     - groups['drystone'] | map('extract', hostvars) | selectattr('drystone_looked', 'defined') | list | length == 0
   vars:
     drystone_cluster: "{{ drystone_status.stdout | from_json }}"

@@ -6,6 +6,14 @@
 - name: List the nodes
   ansible.builtin.import_tasks: nodes.yml
 
+# A drain may be meant, so it is not undone.
+- name: Name the nodes that are drained
+  ansible.builtin.debug:
+    msg: Node {{ item.id }} ({{ item.host }}) is drained. If it is to stay, run `drystone node undrain {{ item.id }}`.
+  loop: "{{ drystone_nodes.stdout | from_json | selectattr('drain') | rejectattr('host', 'in', groups['drystone_removed'] | default([])) | list }}"
+  loop_control:
+    label: "{{ item.host }}"
+
 - name: Seat the inventory's voters
   ansible.builtin.include_tasks: voters.yml
   when: drystone_voter_hosts | length > 0

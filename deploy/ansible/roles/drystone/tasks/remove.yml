@@ -69,7 +69,7 @@
   block:
     - name: Say that it is removed
       ansible.builtin.debug:
-        msg: Node {{ drystone_leaver.id }} ({{ drystone_leaver.host }}) is removed, and does not join again when it is started.
+        msg: Node {{ drystone_leaver.id }} ({{ drystone_leaver.host }}) is to be removed, and will not join again when it is started.
       changed_when: ansible_check_mode
     # It counts as up until its lease has ended.
     - name: Remove the node
@@ -85,6 +85,29 @@
   rescue:
     - name: Fail
       ansible.builtin.import_tasks: refused.yml
+
+- name: See whether its attach service depends on the cluster's secret # noqa: command-instead-of-module
+  ansible.builtin.shell: systemctl --quiet is-active drystone-attach && test ! -e /etc/drystone/client.key
+  register: drystone_needs_secret
+  failed_when: false
+  changed_when: false
+  check_mode: false
+  when: drystone_is_ours | bool
+
+- name: Take the secret from it
+  when: drystone_is_ours | bool and drystone_state.secret | length > 0
+  block:
+    - name: Delete the cluster's secret
+      ansible.builtin.file:
+        path: "{{ drystone_state.secret }}"
+        state: absent
+      when: drystone_needs_secret.rc != 0
+    - name: Say that it keeps the secret
+      ansible.builtin.debug:
+        msg: >-
+          {{ inventory_hostname }} keeps the cluster's secret, and with it all rights, because its attach service has no other key. Stop
+          that service, or list the host in drystone_hypervisors, and run the play again.
+      when: drystone_needs_secret.rc == 0
 
 # The nodes have these variables, and this host may have left their group.
 - name: Take it off the targets of Prometheus
