@@ -71,7 +71,7 @@ fn bad_requests_are_refused_in_words_and_change_nothing() {
     for path in ["nothing", "/assets/../../Cargo.toml", "/assets/"] {
         api.get(path).refuses(404, "not_found", "no such route");
     }
-    rig.client("secret").get("status").refuses(401, "denied", "no key");
+    rig.client("secret").get("status").refuses(401, "denied", "not a key");
     let html = api.get("image?name=%3Cscript%3E");
     assert!(
         ["content-type: application/json", "nosniff", "default-src 'none'"]
