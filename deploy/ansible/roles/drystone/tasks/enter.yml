@@ -19,6 +19,7 @@
         {% if drystone_node_id | int > 0 and not drystone_address and ansible_facts.default_ipv4.address is defined %}
         --address {{ ansible_facts.default_ipv4.address }}{% endif %}
       no_log: true
+      register: drystone_founded
       changed_when: true
     - name: Wait for the first node
       ansible.builtin.import_tasks: serves.yml

@@ -4,9 +4,11 @@
   when: not drystone_risk_outage | bool
   vars:
     drystone_usage_error: 2
-    drystone_may_stop: >-
-      {{ drystone_explained.rc == drystone_usage_error
-      or (drystone_explained.rc == 0 and (drystone_explained.stdout | from_json).stop | default('safe') != 'unsafe') }}
+    drystone_verdict: >-
+      {{ (drystone_explained.stdout | from_json).stop | default('safe') if drystone_explained.rc == 0
+      else 'safe' if drystone_explained.rc == drystone_usage_error else 'unknown' }}
+    # The only voter of a cluster that this run has founded has no clients yet.
+    drystone_may_stop: "{{ drystone_verdict == 'safe' or (drystone_verdict == 'unavoidable' and drystone_founded | default({}) is changed) }}"
   block:
     - name: Start the clock
       ansible.builtin.import_tasks: deadline.yml
@@ -15,7 +17,7 @@
       ansible.builtin.command: "{{ drystone_cli }} explain node {{ drystone_state.id | quote }}"
       delegate_to: "{{ drystone_speaker }}"
       register: drystone_explained
-      until: drystone_may_stop | bool or ansible_check_mode or now().timestamp() > drystone_deadline | float
+      until: drystone_verdict in ['safe', 'unavoidable'] or ansible_check_mode or now().timestamp() > drystone_deadline | float
       retries: "{{ drystone_tries }}"
       delay: 1
       failed_when: false
@@ -23,12 +25,12 @@
       check_mode: false
     - name: Say that the run would wait
       ansible.builtin.debug:
-        msg: The cluster cannot do without this node now. The run would wait for that to pass, and otherwise end here.
+        msg: The cluster cannot do without this node now. Unless that passes, the run needs -e drystone_risk_outage=true.
       when: not drystone_may_stop | bool and ansible_check_mode
     - name: Leave the node running
       ansible.builtin.fail:
         msg: >-
           {% if drystone_explained.rc != 0 %}This host cannot ask the cluster whether its node may stop: {{ drystone_explained.stderr }}
           {% else %}The cluster cannot do without this node now: `drystone explain node {{ drystone_state.id }}` says why. Run the play
-          again after the repair, or with -e drystone_risk_outage=true to restart it although clients have to wait.{% endif %}
+          again{{ ' after the repair, or' if drystone_verdict == 'unsafe' else '' }} with -e drystone_risk_outage=true to restart it although clients have to wait.{% endif %}
       when: not drystone_may_stop | bool and not ansible_check_mode
