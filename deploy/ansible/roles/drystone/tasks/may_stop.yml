@@ -32,5 +32,6 @@
         msg: >-
           {% if drystone_explained.rc != 0 %}This host cannot ask the cluster whether its node may stop: {{ drystone_explained.stderr }}
           {% else %}The cluster cannot do without this node now: `drystone explain node {{ drystone_state.id }}` says why. Run the play
-          again{{ ' after the repair, or' if drystone_verdict == 'unsafe' else '' }} with -e drystone_risk_outage=true to restart it although clients have to wait.{% endif %}
+          again{{ ' after the repair, or' if drystone_verdict == 'unsafe' else '' }}
+          with -e drystone_risk_outage=true to restart it although clients have to wait.{% endif %}
       when: not drystone_may_stop | bool and not ansible_check_mode
