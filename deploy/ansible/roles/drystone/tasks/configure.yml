@@ -7,7 +7,7 @@
         drystone_token_file: "{{ drystone_trial_token if ansible_check_mode and not drystone_state.has_token else '/etc/drystone/metrics.token' }}"
       ansible.builtin.shell: # noqa: command-instead-of-shell
         cmd: "{{ drystone_trial }}"
-        stdin: "{{ drystone_metrics_token }}"
+        stdin: "{{ drystone_trial_input }}"
       no_log: "{{ drystone_metrics_token | string | length > 0 }}"
       register: drystone_plan
       changed_when: false

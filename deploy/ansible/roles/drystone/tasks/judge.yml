@@ -6,7 +6,7 @@
         drystone_token_file: "{{ drystone_trial_token }}"
       ansible.builtin.shell: # noqa: command-instead-of-shell
         cmd: "{{ drystone_trial }}"
-        stdin: "{{ drystone_metrics_token }}"
+        stdin: "{{ drystone_trial_input }}"
       no_log: true
       changed_when: false
       check_mode: false

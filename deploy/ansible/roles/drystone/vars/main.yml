@@ -56,6 +56,8 @@ drystone_create: >-
   {{ drystone_program }} cluster create {{ drystone_flags }}{% if drystone_cluster_id %} --cluster-id {{ drystone_cluster_id }}{% endif %}
 # The same as a dry run. The token for the metrics comes by standard input, for a drystone_token_file that is drystone_trial_token.
 drystone_trial_token: /run/drystone-trial.token
+# Ansible passes no empty input, and without pipelining the command would then wait for its terminal.
+drystone_trial_input: "{{ drystone_metrics_token | default('none', true) }}"
 drystone_trial: >-
   trap 'rm -f {{ drystone_trial_token }}' EXIT; umask 077; cat >{{ drystone_trial_token }}; {{ drystone_create }} --dry-run
 # The settings with which the running node has started.
