@@ -18,7 +18,8 @@ use meta::txn::join::Token;
 use placement::key;
 use wire::access::{Denial, NodeSecrets};
 
-fn runs(config: &NodeConfig) -> bool {
+/// Whether the node runs, going by its control port.
+pub(super) fn runs(config: &NodeConfig) -> bool {
     check::port(config.control).is_err()
 }
 

@@ -260,7 +260,7 @@ impl<'a> Setup<'a> {
         // Its node may be stopped: then nobody can be asked.
         if args.fast.is_some()
             && setup.disks.iter().any(|disk| disk.prepare.is_some())
-            && check::port(setup.config.control).is_err()
+            && membership::runs(&setup.config)
             && let Ok(current) = setup.own_node().and_then(|mut node| Ok(ClusterState::read(&mut node)?))
         {
             pairs::check_nodes(&current)?;
@@ -278,7 +278,7 @@ impl<'a> Setup<'a> {
 
     /// Of a host that is a node already.
     fn compare_labels(&mut self) -> Result<(), Error> {
-        let runs = check::port(self.config.control).is_err();
+        let runs = membership::runs(&self.config);
         let current = runs.then(|| ClusterState::read(&mut self.own_node().ok()?).ok()).flatten();
         let Some(current) = current else {
             let why = "its node does not answer, so its labels stay as they are: see `drystone node set`";
@@ -484,7 +484,7 @@ impl<'a> Setup<'a> {
         if self.relabelling.is_some() {
             self.labels().run(&mut self.own_node()?, &Unattended)?;
         }
-        let ran = self.before.is_some() && check::port(config.control).is_err();
+        let ran = self.before.is_some() && membership::runs(config);
         if !self.args.no_start {
             systemd::start()?;
         }
