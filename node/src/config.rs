@@ -246,7 +246,7 @@ section! {
         #[default = "half of what the host or the cgroup has beside the buffers"]
         memory: ByteSize,
         /// Size of the metadata region in `data_dir`, fixed when the node first starts. Its space is taken then, so that the
-        /// node still votes when the file system is full; btrfs and ZFS cannot do that ([a full root disk](../internals/metadata.md#a-region-that-cannot-be-written)).
+        /// node still votes when the file system is full; ZFS and a btrfs with several devices cannot do that ([a full root disk](../internals/metadata.md#a-region-that-cannot-be-written)).
         /// The smallest among the voters bounds what all can keep.
         #[example = "\"1GiB\""]
         #[default = "1GiB, or 64MiB if `data_dir` is on tmpfs or has less than 8GiB free"]

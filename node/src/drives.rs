@@ -54,7 +54,7 @@ impl NewFile {
         let Some(bytes) = self.missing(path) else { return Ok(()) };
         let file = support_os::paths::create_private(path);
         let made = file.and_then(|file| {
-            let sized = file.set_len(bytes);
+            let sized = support_os::in_place::make_sparse(&file, bytes);
             let filled = sized.and_then(|()| if self.allocate { take_space(&file, bytes) } else { Ok(()) });
             // A file without its space would be taken for a finished one next time.
             filled.inspect_err(|_| drop(std::fs::remove_file(path)))

@@ -11,6 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use support_os::deadline::Deadline;
+use support_os::in_place::make_sparse;
 use support_os::paths::directory_of;
 
 const GIB: u64 = 1 << 30;
@@ -43,7 +44,7 @@ pub fn create_disk_file(path: &Path, size: Option<ByteSize>, context: &dyn Conte
     let free = free_space(path)?;
     let half = ByteSize(free.0 / 2 / GIB * GIB);
     let size = size.unwrap_or(half.clamp(DISK_SIZE_MIN, DEFAULT_SIZE_MAX));
-    file.set_len(size.0).map_err(|error| {
+    make_sparse(&file, size.0).map_err(|error| {
         Error::refused(format!("create a disk of {size}"), format!("{error}. Give a smaller --size"))
     })?;
 

@@ -39,6 +39,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use support_os::in_place::make_sparse;
 use support_os::paths::write_durably;
 use support_os::procfs;
 use wire::access::Keyring;
@@ -397,7 +398,7 @@ pub fn meta_file(config: &NodeConfig) -> Result<Arc<DiskFile>, Error> {
         };
 
         // A file under this name always has its full size.
-        write_durably(&path, &[], META_MODE, |file| file.set_len(bytes))
+        write_durably(&path, &[], META_MODE, |file| make_sparse(file, bytes))
             .and_then(|()| sync_names(dir))
             .map_err(at("make", &path))?;
     }

@@ -6,15 +6,12 @@ use crate::config::NodeConfig;
 use crate::disks::take_space;
 use admin::units::ByteSize;
 use reactor::backend::{DiskFile, DiskOpenError};
-use rustix::fs::fstatfs;
 use rustix::io::Errno;
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
-
-/// `statfs` types of btrfs, ZFS and bcachefs: they write to new places, so space set aside serves only once.
-const COPY_ON_WRITE: [u32; 3] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e];
+use support_os::in_place::is_copied_on_write;
 
 /// Whether a file system is full or has broken down, as opposed to a mistake in the configuration.
 fn cannot_write(error: &Error) -> bool {
@@ -65,7 +62,7 @@ fn reserve(region: &DiskFile) -> Option<String> {
         // A full XFS refuses to set aside what a file has already.
         let has_all = file.metadata()?.blocks() * 512 >= bytes;
         take_space(&file, bytes).or_else(|error| if has_all { Ok(()) } else { Err(error) })?;
-        Ok(COPY_ON_WRITE.contains(&(fstatfs(&file)?.f_type as u32)))
+        is_copied_on_write(&file)
     });
     let path = path.display();
     match taken {

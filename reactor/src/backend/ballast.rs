@@ -26,6 +26,8 @@ const EXTENSION: &str = "ballast";
 const FREE_DIVISOR: u64 = 4;
 /// The ballast leaves this much free, and a lack ends only when it can. With less, the next write would begin it again.
 const MARGIN_BYTES: u64 = 8 << 20;
+/// The ballast is allocated in pieces of this size, because btrfs gives the space of an extent back only when all of it is dropped.
+const PIECE_BYTES: u64 = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct Ballast {
@@ -90,9 +92,12 @@ impl Ballast {
 }
 
 fn allocate(file: &File, bytes: u64) -> io::Result<()> {
-    // SAFETY: plain system call on a descriptor that `file` owns.
-    if unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, bytes as libc::off_t) } != 0 {
-        return Err(io::Error::last_os_error());
+    for offset in (0..bytes).step_by(PIECE_BYTES as usize) {
+        let len = PIECE_BYTES.min(bytes - offset);
+        // SAFETY: plain system call on a descriptor that `file` owns.
+        if unsafe { libc::fallocate(file.as_raw_fd(), 0, offset as libc::off_t, len as libc::off_t) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
     }
     Ok(())
 }

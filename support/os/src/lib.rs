@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod child;
 pub mod deadline;
 pub mod error;
+pub mod in_place;
 pub mod kernel;
 pub mod netlink;
 pub mod notify;

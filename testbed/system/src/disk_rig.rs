@@ -90,9 +90,20 @@ impl Mount {
 
     /// A file system on a loop device, which can be frozen.
     pub fn ext4(at: &Path, file: &Path, bytes: u64) -> Self {
+        Self::on_loop_device("mkfs.ext4", at, file, bytes)
+    }
+
+    /// A file system that copies on write, and in which every user may create files.
+    pub fn btrfs(at: &Path, file: &Path, bytes: u64) -> Self {
+        let mount = Self::on_loop_device("mkfs.btrfs", at, file, bytes);
+        tool("chmod", &["1777", at.to_str().unwrap()]);
+        mount
+    }
+
+    fn on_loop_device(mkfs: &str, at: &Path, file: &Path, bytes: u64) -> Self {
         std::fs::create_dir_all(at).unwrap();
         let device = Loop::new(file, bytes);
-        tool("mkfs.ext4", &["-q", device.device.to_str().unwrap()]);
+        tool(mkfs, &["-q", device.device.to_str().unwrap()]);
         tool("mount", &[device.device.to_str().unwrap(), at.to_str().unwrap()]);
         Self { at: at.into(), _device: Some(device), frozen: false }
     }
