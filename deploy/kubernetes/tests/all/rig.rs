@@ -248,7 +248,8 @@ impl Rig {
             cuts: 0.into(),
             driver_flags: RefCell::default(),
         };
-        let mut verb = "create".to_owned();
+        // The tests of keys call `close`.
+        let mut verb = "create --open".to_owned();
         for number in 1..=count {
             let (dir, ip) = (rig.files.path(&format!("n{number}")), format!("{}.{number}", rig.net.0));
             let disk = rig.files.disk(&format!("disk{number}"), bytes);
