@@ -162,7 +162,7 @@ impl Route {
         )
     }
 
-    /// A listing of images that reads only the page that is wanted, where the nodes can find it.
+    /// A listing of images that reads only the page that is wanted.
     pub fn search<Q: RequestType, T: Serialize + JsonSchema + 'static>(
         path: &'static str,
         summary: &str,

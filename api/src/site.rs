@@ -254,9 +254,7 @@ impl Api {
                 let fields = query.take(&route.fields)?;
                 query.end()?;
 
-                // An older node cannot search, and all pages then come from one listing.
-                let can_search = *is_search && !caller.view.mirror.holds(placement::key::IMAGES);
-                let page = paging.as_ref().zip(*order).filter(|_| can_search);
+                let page = paging.as_ref().zip(*order).filter(|_| *is_search);
                 let search = page.map(|(paging, order)| paging.of_images(order)).transpose()?;
 
                 let mut cache_key = request_fingerprint(route, &fields);

@@ -44,7 +44,6 @@ impl Service {
         command.args(["-c", AS_SYSTEMD]).arg(build.file("drystone")?);
         command.args(["--cluster", &setting.cluster_flag(), "attach", "--socket"]).arg(&nbd);
         command.arg(format!("--vhost-user={}", setting.path("").display()));
-        // An older build would refuse the flag, but ignores the variable.
         command
             .args(flags)
             .env("DRYSTONE_ATTACH_EVENT_INDEX", "true")

@@ -222,13 +222,10 @@ impl NewDisk {
         pairing.check(&mut None).map(|_| pairing.disk())
     }
 
-    /// What the plan says of its SSD. A pair is refused while some node does not know of pairs.
-    fn ssd_effect(&self, current: &ClusterState, cluster: wire::ClusterId) -> Result<Option<String>, Error> {
+    /// What the plan says of its SSD.
+    fn ssd_effect(&self, cluster: wire::ClusterId) -> Result<Option<String>, Error> {
         if self.fast.as_ref().is_some_and(|fast| is_same_path(&self.disk, &fast.ssd)) {
             return Err(disks::problem(&self.disk, DiskProblem::OwnSsd));
-        }
-        if self.fast.is_some() || self.own_ssd().is_some() {
-            pairs::check_nodes(current)?;
         }
         Ok(self.fast.as_ref().map(|fast| pairs::effect(fast, Some(cluster), self.overwrite)))
     }
@@ -277,7 +274,7 @@ pub fn add(
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
     let id = cluster.id()?;
     plan.effects.extend(args.hard_disk_note());
-    plan.effects.extend(args.ssd_effect(&current, id)?);
+    plan.effects.extend(args.ssd_effect(id)?);
     if context.is_dry_run()
         && known_disk(cluster, &path, args, id, node).map_err(Error::of_new_disk)?.is_none()
     {
@@ -337,7 +334,7 @@ pub fn replace(
         behind.map(|ssd| format!("the old disk lies behind SSD {ssd}; without --fast a blank one gets none"));
     let id = cluster.id()?;
     plan.effects.extend(args.hard_disk_note());
-    plan.effects.extend(args.ssd_effect(&current, id)?.or(note));
+    plan.effects.extend(args.ssd_effect(id)?.or(note));
     let new_path = absolute(&args.disk)?;
     if let Some(config) = &args.config {
         // Found out before anything is changed.

@@ -202,9 +202,6 @@ pub fn join<'a>(
     let token = token.ok_or(Error::BlankHost)?;
     let (mut cluster, secret) = secret::enter(host, contact, token)?;
     let (id, current) = (founded(&mut cluster, context)?, settled(&mut cluster)?);
-    if host.has_pairs() {
-        crate::disks::pairs::check_nodes(&current)?;
-    }
     let voters = voters(&mut cluster, &current)?;
     let own_disks = host
         .disks

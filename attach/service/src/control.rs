@@ -4,7 +4,6 @@ pub use crate::protocol::{Description, Refusal, Socket, SocketError};
 
 use crate::Error;
 use crate::protocol::{LAG_LIMIT, Request, control_socket};
-use crate::service::{MACHINES, socket_of};
 use crate::usage::is_stopped;
 use serde::de::DeserializeOwned;
 use std::io::{self, ErrorKind, Write};
@@ -34,14 +33,11 @@ fn exchange(socket: &Path, request: &Request) -> io::Result<Vec<u8>> {
 }
 
 fn ask<T: DeserializeOwned>(socket: &Path, request: &Request) -> Result<T, Error> {
+    let no_service = || Error::from(SocketError::NoService(socket.to_owned()));
     let reply = exchange(socket, request).map_err(|error| match error.kind() {
-        ErrorKind::NotFound | ErrorKind::ConnectionRefused if !is_stopped(socket) => {
-            SocketError::OlderService.into()
-        }
-        ErrorKind::NotFound
-        | ErrorKind::ConnectionRefused
-        | ErrorKind::ConnectionReset
-        | ErrorKind::BrokenPipe => SocketError::NoService(socket.to_owned()).into(),
+        // A service also runs without its control socket, if it could not create it.
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused if is_stopped(socket) => no_service(),
+        ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => no_service(),
         _ => Error::io(format!("ask the attach service at {}", socket.display()), error),
     })?;
 
@@ -61,12 +57,12 @@ pub fn list(socket: &Path) -> Result<Vec<Socket>, Error> {
 
 /// Has the service make the vhost-user socket of an image or a protected snapshot, and returns its path when it listens.
 pub fn add(socket: &Path, name: &str) -> Result<PathBuf, Error> {
-    await_socket(socket, name, &Request::Add { name: name.to_owned(), check: false })
+    await_socket(socket, &Request::Add { name: name.to_owned(), check: false })
 }
 
 /// As [`add`], and then fails with [`SocketError::Refused`] if a machine that starts now would be refused.
 pub fn add_checked(socket: &Path, name: &str) -> Result<PathBuf, Error> {
-    await_socket(socket, name, &Request::Add { name: name.to_owned(), check: true })
+    await_socket(socket, &Request::Add { name: name.to_owned(), check: true })
 }
 
 /// The last machine that was refused at a name's socket, unless one has been served there since.
@@ -74,34 +70,22 @@ pub fn last_refusal(socket: &Path, name: &str) -> Result<Option<Refusal>, Error>
     ask(socket, &Request::LastRefusal { name: name.to_owned() })
 }
 
-fn await_socket(socket: &Path, name: &str, request: &Request) -> Result<PathBuf, Error> {
+fn await_socket(socket: &Path, request: &Request) -> Result<PathBuf, Error> {
     let mut lag = None;
 
     wait_for(CLUSTER_LIMIT, LOOK, |is_late| {
-        let reply = ask(socket, request).or_else(|error| socket_of_older_service(socket, name, error));
+        let reply = ask::<PathBuf>(socket, request);
         let Err(Error::Socket(error)) = &reply else { return Some(reply) };
 
         let may_pass = match error {
             SocketError::Pending(_) => true,
-            SocketError::OlderService
-            | SocketError::NotListed { .. }
-            | SocketError::NoImage(_)
-            | SocketError::NotServable(_) => !lag.get_or_insert_with(|| Deadline::after(LAG_LIMIT)).passed(),
+            SocketError::NotListed { .. } | SocketError::NoImage(_) | SocketError::NotServable(_) => {
+                !lag.get_or_insert_with(|| Deadline::after(LAG_LIMIT)).passed()
+            }
             _ => false,
         };
         (is_late || !may_pass).then_some(reply)
     })
-}
-
-/// A service of an older release makes its sockets unasked if it runs with `--vhost-user`.
-fn socket_of_older_service(socket: &Path, name: &str, error: Error) -> Result<PathBuf, Error> {
-    let is_older = matches!(error, Error::Socket(SocketError::OlderService));
-    let path = socket_of(Path::new(MACHINES), name);
-    if is_older && socket == Path::new(crate::service::SOCKET) && path.exists() {
-        Ok(path)
-    } else {
-        Err(error)
-    }
 }
 
 /// Has the service remove the sockets of an image and of its snapshots, which were made on demand.

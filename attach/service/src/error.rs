@@ -127,9 +127,6 @@ pub enum MapError {
         /// What is wrong.
         source: io::Error,
     },
-    /// The service does not know what is asked of it.
-    #[error("`drystone attach` is older than this program, and cannot release the image of an unused device")]
-    OldService,
     /// The service does not give the image.
     #[error("cannot use image '{image}': {why}")]
     Refused {
@@ -232,7 +229,6 @@ impl MapError {
                     .into(),
             },
             Self::OtherCluster(_) => "`drystone map --own-service` uses this command's cluster and key".into(),
-            Self::OldService => "systemctl restart drystone-attach".into(),
             Self::NoAnswer { .. } => "`drystone status` says whether the cluster serves".into(),
             Self::Refused { .. } => "`drystone image ls` shows the images, and who has them open".into(),
             Self::Kernel { .. } => "`dmesg` may say more".into(),

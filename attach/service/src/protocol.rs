@@ -80,9 +80,6 @@ pub enum SocketError {
     /// Nobody serves at this socket.
     #[error("no attach service listens at {}", .0.display())]
     NoService(PathBuf),
-    /// The service has no control socket.
-    #[error("the attach service is older than this command, and makes no vhost-user sockets on demand")]
-    OlderService,
     /// A vhost-user disk always holds its image.
     #[error(
         "the service runs as `drystone attach --shared` or `drystone attach --read-only`, which serves no vhost-user"
@@ -141,14 +138,13 @@ impl SocketError {
             Self::NotExclusive | Self::NotOnDemand | Self::NotListed { .. } | Self::NotServable(_) => {
                 Kind::Invalid
             }
-            Self::OlderService | Self::Failed(_) => Kind::Failed,
+            Self::Failed(_) => Kind::Failed,
         }
     }
 
     pub(crate) fn hint(&self) -> Option<String> {
         Some(match self {
             Self::NoService(_) => format!("`{}` starts it", start_attach()),
-            Self::OlderService => "`systemctl restart drystone-attach` starts the installed program".into(),
             Self::NoSocket(_) => "`drystone attach socket ls` lists the sockets".into(),
             Self::NotServable(name) if name.contains('@') => {
                 format!("`drystone snap protect {}` protects the snapshot", last_word(name))

@@ -37,9 +37,6 @@ pub fn run(socket: &Path, image: &str) -> Result<(), Error> {
     let why = match ask_option(socket, option::RECONNECT, image) {
         Ok(Some(answer::ACK)) => return Ok(()),
         Ok(Some(answer::ERR_UNKNOWN)) => NO_CLIENT.into(),
-        Ok(Some(answer::ERR_UNSUP)) => {
-            "the service is older than this command; restarting it makes all its clients reconnect".into()
-        }
         Ok(_) => format!("what listens at {} does not understand the request", socket.display()),
         Err(error) => no_service(socket, &error),
     };

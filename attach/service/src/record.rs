@@ -91,7 +91,7 @@ pub struct Record {
     pub driver: Driver,
     /// The device holds its image only while somebody has it open.
     pub on_demand: bool,
-    /// For whom it is mapped. The records of older releases name nobody.
+    /// For whom it is mapped. A stored record may name nobody.
     pub owners: Owners,
     /// The service at `socket`, if `drystone map watch` runs it.
     pub service: Option<OwnService>,
@@ -347,7 +347,7 @@ impl Store {
         }
     }
 
-    /// What was noted. Devices of older versions have no note until they are connected again.
+    /// What was noted. A device without a note gets one when it is connected again.
     pub fn first_hold(&self, backend: &Backend) -> Option<HoldNumber> {
         read_note(&self.hold_note(backend)).ok()?.parse().ok().map(HoldNumber)
     }
@@ -361,7 +361,7 @@ impl Store {
         self.write(&self.generation_note(backend), &generation.to_string())
     }
 
-    /// What was noted. Devices of older versions have no note until they are connected again.
+    /// What was noted. A device without a note gets one when it is connected again.
     pub fn generation(&self, backend: &Backend) -> Option<u64> {
         read_note(&self.generation_note(backend)).ok()?.parse().ok()
     }

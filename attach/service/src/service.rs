@@ -239,7 +239,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     let inherited = inherited.and_then(|listener| Claimed::inherit(&args.socket, listener));
     let (listener, socket) = inherited.map_or_else(|| Claimed::new(&args.socket), Ok)?;
     stored::keep(&listener);
-    // Images are served without these two. Commands take pages without a control socket for those of an older release.
+    // Images are served without these two.
     let requests =
         Requests::listen(&args.socket).inspect_err(|error| tracing::warn!("no control socket: {error}")).ok();
     let pages =
@@ -278,7 +278,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         refusals: Refusals::default(),
         hosting: Hosting { transport: choice, ..Hosting::default() }.for_event_fd(),
         threads: threads.for_devices(),
-        // No older release has sockets on demand, so an upgrade gives no machine a feature that keeps it from migrating.
+        // With `--vhost-user` it is a choice: a machine that has negotiated it migrates only to a service that offers it.
         event_index: args.event_index || args.vhost_user.is_none(),
         stop: stop_machines,
     };

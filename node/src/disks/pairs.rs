@@ -15,7 +15,7 @@ use engine_store::superblock::FIRST_SLICE_BYTES;
 use engine_store::{
     DiskPlan, DiskSuper, Fast, PairError, PairWrites, PrepareError, SliceSuper, SsdSuper, SuperError, label,
 };
-use placement::{DiskFailure, Feature, NodeStats, key};
+use placement::{DiskFailure, NodeStats, key};
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use std::fs::{File, OpenOptions};
@@ -204,11 +204,6 @@ fn is_unused(path: &Path, disk: &DiskSuper) -> bool {
         let is_zero = |copy| Count::decode(copy, entry.slice) == Some(Count::default());
         file.read_exact_at(&mut copies, entry.offset).is_ok() && copies.chunks(BLOCK_BYTES).all(is_zero)
     })
-}
-
-/// Refuses a pair while a node would not know that its disks fail together.
-pub(crate) fn check_nodes(current: &ClusterState) -> Result<(), Error> {
-    current.view.require(Feature::SsdPairs).map_err(|refusal| Error::Admin(refusal.into()))
 }
 
 /// The retired disks among those that have a share of an SSD.

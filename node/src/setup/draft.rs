@@ -113,12 +113,6 @@ impl Options {
         self.data_dir.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into())
     }
 
-    /// Whether one of the disks has an SSD in front, or gets one.
-    pub(super) fn has_pairs(&self) -> bool {
-        let is_pair = |path: &PathBuf| disks::peek(path).is_ok_and(|disk| disk.fast.is_some());
-        self.fast.is_some() || self.disks.iter().filter(|path| disks::size_of(path).is_some()).any(is_pair)
-    }
-
     pub(super) fn waits(&self) -> bool {
         !self.no_start && !self.no_wait
     }

@@ -257,14 +257,6 @@ impl<'a> Setup<'a> {
         let mut setup = Self::new(args, document, Some(before), false)?;
         setup.warnings.extend(addresses::check_change(&old, &setup.config)?);
         membership::check_name(&old, &setup.config.host)?;
-        // Its node may be stopped: then nobody can be asked.
-        if args.fast.is_some()
-            && setup.disks.iter().any(|disk| disk.prepare.is_some())
-            && membership::runs(&setup.config)
-            && let Ok(current) = setup.own_node().and_then(|mut node| Ok(ClusterState::read(&mut node)?))
-        {
-            pairs::check_nodes(&current)?;
-        }
         setup.restart_needed = setup.config != NodeConfig { disks: setup.config.disks.clone(), ..old };
         if !args.labels.is_empty() {
             setup.compare_labels()?;

@@ -74,9 +74,9 @@ fn serving_status(missing: &[String]) -> String {
     }
 }
 
-/// Whether the status of an active unit says that its node serves. Nodes of version 0.1.0 have no status.
+/// Whether the status of an active unit says that its node serves.
 pub fn is_serving(status: &str) -> bool {
-    status.is_empty() || status.starts_with(SERVING)
+    status.starts_with(SERVING)
 }
 
 /// Says that the node is stopping, when it is told to: it may have stopped before anybody looks at its phase.
@@ -116,11 +116,8 @@ mod tests {
 
     #[test]
     fn a_status_says_whether_the_node_serves() {
-        assert!(
-            is_serving(&serving_status(&[]))
-                && is_serving(&serving_status(&["/dev/sdb".into()]))
-                && is_serving("")
-        );
+        assert!(is_serving(&serving_status(&[])) && is_serving(&serving_status(&["/dev/sdb".into()])));
         assert!(!is_serving("opening disks: 0 of 1 are open") && !is_serving("stopping"));
+        assert!(!is_serving(""));
     }
 }

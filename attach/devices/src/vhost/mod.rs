@@ -35,7 +35,7 @@ pub struct DiskOptions<'a> {
     pub name: &'a str,
     /// The machine is told its beginning as the disk's serial number.
     pub serial: &'a str,
-    /// Machines that start may negotiate the event index. They cannot go on under a service of 0.13.0 or older, which refuses it.
+    /// Machines that start may negotiate the event index.
     pub offers_event_index: bool,
 }
 

@@ -62,7 +62,10 @@ pub(super) fn describe(socket: &Path, image: &str) -> Result<Export, MapError> {
 pub fn release(socket: &Path, image: &str) -> Result<(), MapError> {
     match ask_option(socket, option::RELEASE, image) {
         Ok(Some(answer::ACK)) => Ok(()),
-        Ok(_) => Err(MapError::OldService),
+        Ok(_) => {
+            let source = io::Error::other("it does not understand the request to release an image");
+            Err(MapError::NoAnswer { socket: socket.to_owned(), source })
+        }
         Err(source) => Err(MapError::NoService { socket: socket.to_owned(), source }),
     }
 }

@@ -108,7 +108,7 @@ impl Directory {
         let Some((image, snapshot)) = backend.source() else { return Ok(()) };
         let pin = Pin::new(self.id, image, snapshot, self.generation(backend)?);
 
-        // Opening reports every other failure. A service that is too old for pins says that there is no such name.
+        // Opening reports every other failure.
         let answer = export::describe(&record.socket, &format!("{}/{pin}", record.image));
         let Err(MapError::Refused { why, .. }) = answer else { return Ok(()) };
         if !why_refused(&AdminError::NotFound).is_some_and(|mismatch| why.contains(&mismatch)) {

@@ -137,7 +137,7 @@ mod tests {
         }
         assert!(
             join(record(Some("b"), true), &record(None, false)).unwrap().on_demand,
-            "of an older release"
+            "a record without owners"
         );
     }
 

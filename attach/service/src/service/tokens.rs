@@ -26,7 +26,7 @@ struct TokenFile {
     #[serde(flatten)]
     token: FencingToken,
     boot_id: Option<String>,
-    /// The user's name for the image. Releases before 0.14.0 did not keep it.
+    /// The user's name for the image. A stored file may lack it, and then only its token counts.
     export: Option<String>,
     /// The user came by vhost-user.
     #[serde(default)]
