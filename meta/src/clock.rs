@@ -8,7 +8,7 @@
 use crate::planted::{Bug, Planted};
 use crate::txn::{AdminError, Keys, Source, put};
 use crate::view::View;
-use placement::{Feature, Node, key};
+use placement::{Node, key};
 use reactor::Mono;
 use reactor::invariant::OrBug;
 use serde::{Deserialize, Serialize};
@@ -100,8 +100,6 @@ pub struct ClockReading {
     pub earliest_ms: u64,
     /// A running node's clock shows the date. After a start of all hosts, the stored date is as old as the outage until then.
     pub is_current: bool,
-    /// Every node would end tokens and admissions by the running time.
-    pub counts_down: bool,
 }
 
 impl ClockReading {
@@ -126,7 +124,6 @@ impl ClockReading {
             date_ms,
             earliest_ms: if agreeing > 1 { date_ms } else { date_ms.min(own_ms) },
             is_current: agreeing > 0,
-            counts_down: nodes.iter().all(|node| node.supports(Feature::ClusterClock)),
         })
     }
 }

@@ -23,13 +23,13 @@ pub const TAKEOVER_WAIT_MS: u64 = 5_000;
 pub struct LeaderRecord {
     #[serde(flatten)]
     pub leader: Leader,
-    /// The revision of the last request that is served. Stores and older releases take no requests, and leave this out.
+    /// The revision of the last request that is served. Stores take no requests, and leave this out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flushed: Option<u64>,
     /// The revision of the last request that a mount has not answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partly_flushed: Option<u64>,
-    /// The date of a store's next work of its own, in milliseconds, or 0 while it has some. Older releases leave this out.
+    /// The date of a store's next work of its own, in milliseconds, or 0 while it has some.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub work_due_ms: Option<u64>,
 }

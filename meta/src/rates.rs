@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use wire::{ImageId, NodeId};
 
-/// Key of the history of used space, which `drystone serve` keeps. Releases before 0.7.0 pass over it.
+/// Key of the history of used space, which `drystone serve` keeps.
 pub const CAPACITY_HISTORY: &str = "/capacity-history";
 /// A report has this many of the images with the most operations, and as many with the most bytes.
 pub const IMAGES_REPORTED_MAX: usize = 100;

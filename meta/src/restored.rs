@@ -6,7 +6,7 @@ use crate::view::View;
 use collections::SortedSet;
 use placement::losses::VOLUME_LOSSES;
 use placement::restored::{HELD, RESTORED, Restored};
-use placement::{FailureDomain, Feature, Node, Pool, key, layers};
+use placement::{FailureDomain, Node, Pool, key, layers};
 use reactor::invariant::OrBug;
 use serde::Serialize;
 use thiserror::Error;
@@ -180,7 +180,6 @@ fn without_record(view: &View) -> Option<String> {
 /// Whether a node has just come up, and may be about to say that it knows more.
 fn is_about_to_report(view: &View, node: &Node) -> bool {
     view.live().contains_key(&node.id)
-        && node.supports(Feature::RestoreReports)
         && !node.disks.is_empty()
         && node.slices().all(|slice| view.holdings().of(slice).is_none())
 }

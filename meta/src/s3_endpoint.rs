@@ -1,7 +1,7 @@
 //! The port that all stores share, and which store a host name belongs to there.
 //!
 //! Each store has a name of its own below the base domain, and may claim further domains. A domain includes all names below it.
-//! Transactions refuse a claim that overlaps another store's, but older releases do not, so [`DomainOwners`] decides in any case.
+//! Transactions refuse a claim that overlaps another store's, but stored claims may overlap, so [`DomainOwners`] decides in any case.
 
 use collections::{SortedMap, SortedSet};
 use placement::files::FsOptions;

@@ -1,8 +1,8 @@
 //! Reads that cost what they touch. A *selection* is a prefix that stands for a few keys of a large table, such as the layers of one
 //! image's ancestors.
 //!
-//! A node answers it from its copy of the metadata, by the indexes of its view. No index is stored, so no program of any release
-//! can leave one behind. The answer has the real keys with their revisions. Where a node gives none, because it is older or the
+//! A node answers it from its copy of the metadata, by the indexes of its view. No index is stored, so none can become
+//! stale. The answer has the real keys with their revisions. Where a node gives none, because the
 //! selection is large, the caller reads the whole tables. So whoever reads a selection must be right with more keys, too.
 
 use crate::backup::REPLICAS;

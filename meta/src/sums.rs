@@ -2,7 +2,7 @@
 //! `Assessment`, and need neither all records of PGs nor the reports on them.
 //!
 //! A voter sums in steps, and answers at once all the same: with `null` until it has sums that are new enough. A long list of problems
-//! comes in pages. An answer without any item, as from an older node, means that the caller has to read the keys and sum them itself.
+//! comes in pages. An answer without any item means that the caller has to read the keys and sum them itself.
 //!
 //! # Invariant
 //!
@@ -10,8 +10,6 @@
 
 use crate::problems::Assessment;
 use crate::restored::record_json;
-use crate::view::View;
-use placement::Feature;
 use wire::Revision;
 use wire::control::KeyValue;
 use wire::query::Query;
@@ -20,11 +18,10 @@ use wire::subscription::tombstone;
 /// The pause before a query is repeated, in milliseconds.
 pub const SUMS_POLL_MS: u64 = 20;
 
-impl View {
-    /// Whether the voters answer a [`SumsQuery`]. The nodes then report on PGs in keys of their own, which only go to those who
-    /// need them. It holds in every cluster without a node of an older release.
+impl crate::view::View {
+    /// Always true.
     pub fn offers_sums(&self) -> bool {
-        self.supports(Feature::Differences)
+        true
     }
 }
 
@@ -82,8 +79,7 @@ pub struct PageBounds {
 
 /// The items that answer a query from an assessment with this stamp. There are none if a single problem exceeds a page.
 ///
-/// The query for the next page comes first, as a key without a value. A release that knows no pages cannot read that, and so never
-/// takes a part of the list for the whole.
+/// The query for the next page comes first, as a key without a value.
 pub fn page(assessment: &Assessment, stamp: u64, query: SumsQuery, bounds: PageBounds) -> Vec<KeyValue> {
     let skipped = query.cursor.map_or(0, |cursor| cursor.skipped);
     let ahead = assessment.problems.get(skipped..).unwrap_or_default();

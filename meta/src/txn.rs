@@ -29,7 +29,7 @@ pub mod late;
 pub mod layout;
 pub mod losses;
 pub mod moves;
-pub mod names_pools;
+mod names_pools;
 pub mod nodes;
 pub mod pg_count;
 pub mod pool_losses;

@@ -5,7 +5,6 @@
 
 mod accounts;
 mod admission;
-mod compat;
 mod report;
 mod shards;
 mod stored;
@@ -34,15 +33,13 @@ const QUOTA_PERCENT: u128 = 90;
 /// How many keys fit into one value. Other releases count on the defaults, so only tests shrink them.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
-    /// In a node's record, where it names them for older nodes.
-    named_keys_max: usize,
     /// In one page of a report.
     page_keys_max: usize,
 }
 
 impl Default for Bounds {
     fn default() -> Self {
-        Self { named_keys_max: FEW_KEYS_MAX, page_keys_max: FEW_KEYS_MAX }
+        Self { page_keys_max: FEW_KEYS_MAX }
     }
 }
 

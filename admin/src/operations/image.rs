@@ -324,7 +324,7 @@ impl Operation for Admit {
         let successor = Successor {
             host: host.clone(),
             until_ms: now.date_ms.saturating_add(lasts_ms),
-            lasts_ms: now.counts_down.then_some(lasts_ms),
+            lasts_ms: Some(lasts_ms),
         };
 
         cluster.edit::<()>(Edit::Admit { image: image.id, successor })?;

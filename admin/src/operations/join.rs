@@ -129,7 +129,7 @@ impl Operation for IssueToken {
         let now = cluster.clock()?;
         let Validity { since_ms, expires_ms } =
             self.ttl.unwrap_or(Expiry::After(TOKEN_TTL.0)).validity(now)?;
-        let lasts_ms = if now.counts_down { expires_ms.map(|ms| ms - since_ms) } else { None };
+        let lasts_ms = expires_ms.map(|ms| ms - since_ms);
         let grant = Grant {
             expires_ms: expires_ms.unwrap_or(u64::MAX),
             lasts_ms,

@@ -7,7 +7,7 @@ use super::{Problem, ProblemKind, Scope, Subject};
 use crate::clock::OFF_MAX_MS;
 use crate::txn::format_seconds;
 use collections::SortedMap;
-use placement::{Feature, Node, NodeStats};
+use placement::{Node, NodeStats};
 use wire::NodeId;
 
 const MINUTE_MS: u64 = 60_000;
@@ -29,17 +29,11 @@ pub(super) fn skew_warnings(
             continue;
         }
 
-        let node = nodes.get(id);
-        let host = node.map_or("?", |node| node.host.as_str());
-        let effect = if node.is_some_and(|node| !node.supports(Feature::ClusterClock)) {
-            "when it leads, its version empties the trash by that clock"
-        } else {
-            "harmless to data"
-        };
+        let host = nodes.get(id).map_or("?", |node| node.host.as_str());
         let direction = if wall_ms > median_ms { "ahead of" } else { "behind" };
         let skew = format_seconds(skew_ms / MINUTE_MS * 60);
         let sentence = format!(
-            "node {id} ({host}) has a wrong wall clock: {skew} {direction} the other nodes' ({effect})"
+            "node {id} ({host}) has a wrong wall clock: {skew} {direction} the other nodes' (harmless to data)"
         );
         let remedy = "set the clock, and check that the host reaches its time servers";
         warnings.push(Problem::new(
@@ -99,7 +93,7 @@ mod tests {
         for right in [&[][..], &[0], &[0, -1], &[0, 5, 0], &[-1, -1, 0, 0]] {
             assert_eq!(warnings(right), Vec::<String>::new(), "{right:?}");
         }
-        // A node of an older version says nothing of its clock.
+        // A report without a time is not compared.
         let silent = SortedMap::from([(NodeId(1), NodeStats::default())]);
         assert_eq!(skew_warnings(&SortedMap::new(), &silent), []);
     }

@@ -77,14 +77,11 @@ pub struct Assessment {
     pub spaces: SortedMap<PoolId, PoolSpace>,
     /// How many more placement groups each pool should have that has far too few.
     pub lacking_pgs: SortedMap<PoolId, u32>,
-    /// What the pools may hold of which some loss can be healed. Older voters do not say.
-    #[serde(default)]
+    /// What the pools may hold of which some loss can be healed.
     pub safe_levels: SortedMap<PoolId, SafeLevel>,
-    /// How well each backup job protects its images. Older voters do not say.
-    #[serde(default)]
+    /// How well each backup job protects its images.
     pub backups: Vec<BackupSummary>,
-    /// The drains that have not ended. Older voters do not say.
-    #[serde(default)]
+    /// The drains that have not ended.
     pub draining: Draining,
 }
 

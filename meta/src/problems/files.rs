@@ -40,19 +40,7 @@ pub fn why_leaderless(view: &View, image: ImageId) -> Option<(String, &'static s
         return Some(("no service runs".to_owned(), advice));
     }
 
-    let kind = view.names_of(image).and_then(|(_, _, name)| records::Kind::of(name));
-    let mut candidates = Vec::new();
-    for (session, service) in &view.files.services {
-        if kind != Some(records::Kind::Store) || view.files.s3.contains_key(session) {
-            candidates.push(service);
-        }
-    }
-    if candidates.is_empty() {
-        let advice = "upgrade their hosts, and restart `drystone serve`";
-        return Some(("the services are too old for stores".to_owned(), advice));
-    }
-
-    candidates.retain(|service| service.may_lead);
+    let candidates = Vec::from_iter(view.files.services.values().filter(|service| service.may_lead));
     if candidates.is_empty() {
         let advice = "run `drystone serve` on a node's host, where it has the cluster's secret";
         return Some(("no service may lead".to_owned(), advice));

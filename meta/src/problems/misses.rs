@@ -8,7 +8,6 @@ use crate::names::{name_of, node_name};
 use crate::txn::some_of;
 use crate::view::View;
 use collections::SortedMap;
-use placement::Feature;
 use placement::connectivity::LinkFault;
 use placement::stalls::{ClientMiss, MissTarget, Reporter};
 use wire::NodeId;
@@ -35,7 +34,7 @@ fn is_current(view: &View, target: &MissTarget) -> bool {
 
 /// Whether primaries leave a node for its clients' sake.
 fn is_avoided(view: &View, node: NodeId) -> bool {
-    view.troubles().missed_nodes().contains_key(&node) && view.supports(Feature::NetworkVerdicts)
+    view.troubles().missed_nodes().contains_key(&node)
 }
 
 fn host_name(reporter: &Reporter) -> String {
@@ -54,10 +53,6 @@ fn of_client(view: &View, ClientMiss { reporter, miss }: &ClientMiss) -> Problem
         MissTarget::Cluster => format!("its link to most nodes {fault}"),
         MissTarget::Node { node } if is_avoided(view, *node) => format!(
             "its link to {} {fault}. Until its probes are good again, other members are the primaries where they can be",
-            node_name(view, *node)
-        ),
-        MissTarget::Node { node } if !view.supports(Feature::NetworkVerdicts) => format!(
-            "its link to {} {fault}. Primaries move for that only when all running nodes are upgraded",
             node_name(view, *node)
         ),
         MissTarget::Node { node } => format!("its link to {} {fault}", node_name(view, *node)),

@@ -71,7 +71,7 @@ fn named_by_records(view: &View) -> impl Iterator<Item = ImageId> {
     let forgotten = view.skips().findings.keys();
     let stalls = view.troubles().client_stalls().values().flat_map(|node| &node.stalls);
     let stalled = stalls.flat_map(|stall| &stall.requests.images);
-    let reported = unusable.chain(forgotten).chain(stalled).chain(view.splits.images_of_old_clients());
+    let reported = unusable.chain(forgotten).chain(stalled);
 
     let late_copies = view.troubles().late().values().flat_map(LateCopies::values);
     let late_objects = late_copies.flat_map(|copy| copy.kept.objects.iter().chain(&copy.restored.objects));

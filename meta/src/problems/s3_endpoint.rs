@@ -13,14 +13,13 @@ pub fn why_shared_port_unanswered(view: &View) -> Option<(String, &'static str)>
     let mut failures = Vec::new();
     for record in view.files.records.values().filter(|record| record.has_s3()) {
         let host = &record.service.host;
-        match record.s3_ports() {
-            Some(ports) => failures.extend(ports.shared_failure.iter().map(|why| format!("{host}: {why}"))),
-            None => failures.push(format!("{host}: its release has no shared port")),
+        if let Some(why) = record.s3_ports().and_then(|ports| ports.shared_failure.as_ref()) {
+            failures.push(format!("{host}: {why}"));
         }
     }
 
     let why = format!("a service does not listen on the shared port {port} ({})", some_of(&failures));
-    let advice = "upgrade the service, or free the port on its host and restart it; `drystone s3 endpoint set --port PORT` chooses another";
+    let advice = "free the port on that host and restart its service; `drystone s3 endpoint set --port PORT` chooses another";
     (!failures.is_empty()).then_some((why, advice))
 }
 

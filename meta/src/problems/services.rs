@@ -35,7 +35,6 @@ fn of_service(view: &View, record: &Record) -> Vec<Problem> {
         } else {
             ProblemKind::ServicePartFailed
         };
-        // Kubernetes operators before 0.8.0 look for the beginning of this sentence.
         let sentence = format!("the service on {host} {}", failure.sentence);
         problems.push(Problem::new(kind, subject_of(record), sentence, "it keeps trying"));
     }

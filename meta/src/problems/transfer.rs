@@ -25,8 +25,7 @@ enum ScopeRecord {
 #[derive(Serialize, Deserialize)]
 struct ProblemRecord {
     kind: String,
-    /// A tenant's problem is a note although its kind is not. Older voters do not say.
-    #[serde(default)]
+    /// A tenant's problem is a note although its kind is not.
     is_note: bool,
     #[serde(with = "ScopeRecord")]
     scope: Scope,

@@ -1,16 +1,13 @@
 //! Work on images that does not get done: schedules, and the jobs of the leader.
 
-mod compat;
-
 use super::{Problem, ProblemKind, Scope};
 use crate::date::date;
 use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, with_ancestors};
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
-use compat::{half_removed, is_full_for_old_leader};
 use placement::layers::SNAPSHOTS_MAX;
 use placement::trouble::{Job, Stall};
-use placement::{Feature, Image, ImageState, PgRecord};
+use placement::{Image, ImageState, PgRecord};
 use wire::{ImageId, PgId};
 
 /// A schedule is overdue after two periods and this long, in milliseconds: a change of leader is no reason.
@@ -151,9 +148,6 @@ fn wait_among(view: &View, down: &SortedSet<PgId>, image: &Image, job: Job) -> O
         return Some(JobBlocker::Down(awaited));
     }
 
-    if stall.is_none() && job == Job::Flatten && is_full_for_old_leader(view, image) {
-        return Some(JobBlocker::Stall(Stall::Full));
-    }
     stall.map(JobBlocker::Stall)
 }
 
@@ -169,6 +163,18 @@ pub(super) fn stalled(view: &View) -> Vec<Problem> {
 
     problems.extend(half_removed(view));
     problems
+}
+
+/// The images whose records are still marked as being removed. Commands before 0.4.0 stored that mark, and left it behind when they
+/// were interrupted. The cluster does not finish such a removal, because those commands also dropped the mark of an import.
+fn half_removed(view: &View) -> impl Iterator<Item = Problem> {
+    let what = "is half removed and still takes space";
+    let advice = "repeat the command that removes it";
+
+    let images = view.irregular_records().filter(|image| image.state() == ImageState::Removing);
+    images.map(move |image| {
+        Problem::of_image(view, ProblemKind::RemovalStalled, image.id, what, advice.to_owned())
+    })
 }
 
 fn stalled_job(view: &View, image: &Image, job: Job, wait: &JobBlocker) -> Problem {
@@ -233,8 +239,6 @@ fn obstacle(view: &View, image: &Image) -> Option<&'static str> {
         Some("its shrink has to finish first: see `drystone tasks`")
     } else if snapshots >= SNAPSHOTS_MAX {
         Some("it has the most snapshots that an image can have: remove some")
-    } else if !view.supports(Feature::Snapshots) {
-        Some("upgrade the nodes that know no snapshots")
     } else {
         None
     }

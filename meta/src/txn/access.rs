@@ -4,12 +4,12 @@ use super::join::Grant;
 use super::{AdminError, Keys, NAME_BYTES_MAX, TxnBuilder, check_name, find_pool, put, some_of, tenants};
 use collections::SortedSet;
 use placement::access::{
-    ACCESS, FEW_KEYS_MAX, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord, KeySecret,
-    SECRET_CHANGE, SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
+    ACCESS, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord, KeySecret, SECRET_CHANGE,
+    SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
 };
 use placement::quotas::Account;
 use placement::tenants::{SEPARATOR, mark_of, suspension_of};
-use placement::{Feature, files, key};
+use placement::{files, key};
 use thiserror::Error;
 use wire::NodeId;
 use wire::access::{Clients, KeyRole, Policy, Rights, SecretId};
@@ -131,14 +131,6 @@ fn check_rights(keys: &Keys, rights: &Rights, former: &Rights) -> Result<(), Adm
         return Err(AccessRefusal::TooManyPatterns.into());
     }
 
-    // An older node would refuse the key.
-    if *role == KeyRole::Client && former.role != KeyRole::Client {
-        keys.require(Feature::Tenants)?;
-    }
-    if *role == KeyRole::Backup && former.role != KeyRole::Backup {
-        keys.require(Feature::BackupJobs)?;
-    }
-
     for pattern in images {
         check_pattern(pattern)?;
     }
@@ -245,9 +237,6 @@ pub fn create_key(
     let count = keys.get(Query::KeyCount.key())?.unwrap_or_else(|| keys.names(KEYS).count());
     if count >= KEYS_MAX {
         return Err(AccessRefusal::TooManyKeys.into());
-    }
-    if count >= FEW_KEYS_MAX {
-        keys.require(Feature::ManyKeys)?;
     }
 
     store(keys, KeyRecord { name: name.to_owned(), rights: rights.clone(), secrets: vec![secret] })
@@ -391,19 +380,16 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_bounded_and_more_than_a_few_need_new_nodes() {
+    fn keys_are_bounded() {
         let secured = Keys::default().after(&secure(&Keys::default()).unwrap());
-        let old_node = serde_json::json!({"id": 1, "host": "a", "version": "0.11.0", "control": "127.0.0.1:1", "cores": [], "disks": []});
-        let create = |count: usize, has_old_node: bool| {
-            let mut writes = vec![put(Query::KeyCount.key().to_owned(), &count).unwrap()];
-            writes.extend(has_old_node.then(|| put(key::node(NodeId(1)), &old_node).unwrap()));
+        let create = |count: usize| {
+            let writes = vec![put(Query::KeyCount.key().to_owned(), &count).unwrap()];
             let keys = secured.after(&MetaRequest::Txn { compares: Vec::new(), writes });
             create_key(&keys, "k", &Rights::default(), secret(1)).err().map(|error| error.to_string())
         };
 
-        assert_eq!([create(FEW_KEYS_MAX - 1, true), create(KEYS_MAX - 1, false)], [None, None]);
-        assert!(create(FEW_KEYS_MAX, true).unwrap().contains("more than 1,024 keys"));
-        assert_eq!(create(KEYS_MAX, false), Some(AccessRefusal::TooManyKeys.to_string()));
+        assert_eq!(create(KEYS_MAX - 1), None);
+        assert_eq!(create(KEYS_MAX), Some(AccessRefusal::TooManyKeys.to_string()));
     }
 
     #[test]

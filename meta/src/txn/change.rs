@@ -40,7 +40,7 @@ impl PoolChange {
         pool.scrub.light_secs = self.light_scrub_secs.unwrap_or(old.scrub.light_secs);
         pool.scrub.deep_secs = self.deep_scrub_secs.unwrap_or(old.scrub.deep_secs);
         let mut spread = self.spread.apply(view, pool, old_spread)?;
-        self.spread.apply_rails(view, pool, &mut spread)?;
+        self.spread.apply_rails(pool, &mut spread)?;
 
         spread.gains_copies = self.gains_copies.unwrap_or(spread.gains_copies && self.copies.is_none());
         spread.spreads_single_copy |= self.spreads_single_copy;

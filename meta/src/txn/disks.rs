@@ -5,7 +5,7 @@ use super::{AdminError, Keys, losses, put};
 use crate::view::View;
 use collections::SortedSet;
 use placement::losses::VOLUME_LOSSES;
-use placement::{Disk, DiskRecord, Feature, Live, PgRecord, Retired, key};
+use placement::{Disk, DiskRecord, PgRecord, Retired, key};
 use reactor::invariant::OrBug;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{DiskUuid, Epoch, PgId, SliceId};
@@ -107,12 +107,6 @@ fn may_have_newest(view: &View, pg: PgId, record: &PgRecord, slices: &SortedSet<
 pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaRequest), AdminError> {
     let view = keys.view()?;
     let (record, _) = view.disk(disk).ok_or_else(|| unknown(disk))?;
-
-    view.require(Feature::MergedCopies)?;
-    // The disk's own node counts as if it were up, since it merges when it next starts.
-    if let Some(owner) = view.nodes().get(&record.node) {
-        owner.require(Feature::MergedCopies, Some(&Live::default()))?;
-    }
 
     let slices: SortedSet<SliceId> = slices_of(&view, disk).collect();
     let mut alone = Vec::new();

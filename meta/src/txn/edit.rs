@@ -3,12 +3,12 @@
 
 mod check;
 pub mod claim;
-mod compat;
+mod refusal;
 mod serve;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use compat::EditRefusal;
+pub use refusal::EditRefusal;
 pub use serve::{EditPlan, EditRequest, EditResponse, PlanSeal, Purpose, answer};
 
 use super::backup::pull::PullEdit;
@@ -275,9 +275,6 @@ impl Edit {
     pub fn reads(&self) -> Vec<String> {
         let mut reads = self.own_reads();
         reads.extend(self.reads_of_limits());
-        if self.names_pool().is_some() {
-            reads.extend(names_pools::READS.map(str::to_owned));
-        }
         reads
     }
 

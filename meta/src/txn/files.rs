@@ -11,8 +11,8 @@ use placement::layers::ImageOptions;
 use placement::{Image, key};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use wire::ImageId;
 use wire::control::{MetaRequest, Write};
+use wire::{ImageId, NodeId};
 
 /// What errors call a file system.
 pub const NOUN: &str = Kind::FileSystem.noun();
@@ -89,6 +89,9 @@ pub enum FilesRefusal {
     KeptTooLong,
     #[error("a disk has no names: --names-pool is for file systems and stores")]
     HasNoNames,
+    /// Only nodes of 0.14.0 send this. Drop in 0.16.0.
+    #[error("node {0} is down: start it, or finish the upgrade, before you use the first names pool")]
+    MayKnowNoNamesPools(NodeId),
     #[error(
         "all ports that tenants may have are taken or held back: `drystone s3 endpoint show` has their range"
     )]
@@ -155,13 +158,12 @@ pub fn kind_of(keys: &Keys, image: &Image) -> Result<Option<Kind>, AdminError> {
     }
 }
 
-/// Refuses a new volume whose size is not `VOLUME_BYTES`, or that some node could not keep.
-pub(super) fn check_new(keys: &Keys, name: &str, size_bytes: u64) -> Result<(), AdminError> {
+/// Refuses a new volume whose size is not `VOLUME_BYTES`.
+pub(super) fn check_new(name: &str, size_bytes: u64) -> Result<(), AdminError> {
     if size_bytes != VOLUME_BYTES {
         return Err(FilesRefusal::BecomesFileSystem(name.to_owned()).into());
     }
-
-    keys.require(volume_kind(name).feature())
+    Ok(())
 }
 
 /// Whether two networks have the same addresses.

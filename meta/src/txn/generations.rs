@@ -55,8 +55,8 @@ pub fn roll_back(
     raise(keys, id, txn.finish())
 }
 
-/// The hold of a holder that is dead from the start. Nodes refuse the former holder's changes for good, and those of older clients that
-/// share the image until somebody opens it again. Newer ones name their generation.
+/// The hold of a holder that is dead from the start. Nodes refuse the former holder's changes for good, and those of clients before 0.11.0
+/// that share the image until somebody opens it again. Other clients name their generation.
 fn fencing_hold(last: Option<Hold>) -> Hold {
     let session = SessionId(0);
     match last {

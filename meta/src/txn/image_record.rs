@@ -35,11 +35,7 @@ pub(super) enum InitialState {
 
 /// The prefixes that `create_image` reads.
 pub fn reads_create_image(name: &str) -> Vec<String> {
-    let mut reads = vec![key::NEXT_ID.to_owned(), key::POOLS.to_owned(), key::image_name(name)];
-    if is_volume(name) {
-        reads.push(key::NODES.to_owned());
-    }
-    reads
+    vec![key::NEXT_ID.to_owned(), key::POOLS.to_owned(), key::image_name(name)]
 }
 
 /// Creates a disk. `now_ms` is the wall clock, for people.
@@ -65,7 +61,7 @@ pub(super) fn new_image(
 ) -> Result<(Image, MetaRequest), AdminError> {
     files::check_image_name(name)?;
     if is_volume(name) {
-        files::check_new(keys, name, size_bytes)?;
+        files::check_new(name, size_bytes)?;
     }
     let ImageSize { size_bytes, exact_bytes } = ImageSize::new(size_bytes)?;
 

@@ -7,10 +7,9 @@ use super::{
     store_addresses,
 };
 use crate::backup::{REPLICAS, Replica, replica_key};
-use crate::date::months;
 use crate::key::SEND_HISTORY;
 use placement::layers::{self, ImageOptions, Layers, SNAPSHOTS_MAX, Snapshot, Trashed, key_of};
-use placement::{Feature, Image, key};
+use placement::{Image, key};
 use wire::ImageId;
 use wire::control::MetaRequest;
 
@@ -27,7 +26,7 @@ pub fn options_of(keys: &Keys, image: ImageId) -> Result<ImageOptions, AdminErro
 
 /// The prefixes that `change_options` reads.
 pub fn reads_options(image: ImageId) -> Vec<String> {
-    vec![key::image(image), key_of(layers::OPTIONS, image), key::NODES.to_owned()]
+    vec![key::image(image), key_of(layers::OPTIONS, image)]
 }
 
 /// Changes labels or the schedule. Snapshots of a period that leaves the schedule stay.
@@ -36,8 +35,7 @@ pub fn change_options(
     image: ImageId,
     change: impl Fn(&mut ImageOptions),
 ) -> Result<(ImageOptions, MetaRequest), AdminError> {
-    let before = options_of(keys, image_of(keys, image)?.id)?;
-    let mut options = before.clone();
+    let mut options = options_of(keys, image_of(keys, image)?.id)?;
     change(&mut options);
 
     options.schedule.retain(|_, keep| *keep > 0);
@@ -45,7 +43,7 @@ pub fn change_options(
         options.at_s = None;
     }
     check_labels(&options)?;
-    check_schedule(keys, &before, &options)?;
+    check_schedule(&options)?;
 
     let request = keys.compare_and_put(key_of(layers::OPTIONS, image), &options)?;
     Ok((options, request))
@@ -60,23 +58,11 @@ fn check_labels(options: &ImageOptions) -> Result<(), LayerError> {
     Ok(())
 }
 
-/// Refuses a schedule that is out of bounds, or that some node would not follow.
-fn check_schedule(keys: &Keys, old: &ImageOptions, new: &ImageOptions) -> Result<(), AdminError> {
-    let kept = new.schedule.values().copied().fold(0, u32::saturating_add);
-    if new.schedule.len() > PERIODS_MAX || new.schedule.contains_key(&0) || kept >= SNAPSHOTS_MAX {
-        return Err(LayerError::Schedule.into());
-    }
-    if kept > 0 {
-        keys.require(Feature::Snapshots)?;
-    }
-
-    let sets_time_of_day = new.at_s.is_some() && new.at_s != old.at_s;
-    let adds_months = new
-        .schedule
-        .keys()
-        .any(|period_s| months(*period_s).is_some() && !old.schedule.contains_key(period_s));
-    if sets_time_of_day || adds_months {
-        keys.require(Feature::CalendarSchedules)?;
+fn check_schedule(options: &ImageOptions) -> Result<(), LayerError> {
+    let schedule = &options.schedule;
+    let kept = schedule.values().copied().fold(0, u32::saturating_add);
+    if schedule.len() > PERIODS_MAX || schedule.contains_key(&0) || kept >= SNAPSHOTS_MAX {
+        return Err(LayerError::Schedule);
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! The director and the primaries compare `/guard` with every PG record they write, and write none that leaves only retired
 //! copies in sync or gives an emptied node a new one. Against failures during the check, a retirement also compares its PGs'
-//! records. *Limits:* only the 900 with the fewest other copies; programs of older versions know no guard.
+//! records. *Limits:* only the 900 with the fewest other copies.
 
 use super::{AdminError, put};
 use crate::planted::{Bug, Planted};

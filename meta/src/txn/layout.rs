@@ -10,8 +10,8 @@ use super::{AdminError, Keys, TxnBuilder, some_of};
 use crate::placing::fits;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
+use placement::PlacementError;
 use placement::layout::{self, DiskTraits, Level, Location, Weight};
-use placement::{Feature, PlacementError};
 use thiserror::Error;
 use wire::control::MetaRequest;
 use wire::{DiskUuid, NodeId};
@@ -137,7 +137,6 @@ fn finish_checked(
         return Ok(None);
     }
 
-    before.require(Feature::Layout)?;
     let request = keys.guarded(compares, writes);
     let after = keys.after(&request).view()?;
     check_nesting(&after)?;

@@ -1,10 +1,9 @@
 //! The changes of the records in `placement::losses::KnownLosses`.
 
-use super::{AdminError, Keys, Source, put, with_ancestors};
+use super::{AdminError, Keys, put, with_ancestors};
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use placement::files::VOLUME_BYTES;
-use placement::key;
 use placement::losses::{
     AcceptedLoss, KnownLosses, LOSS_INDEX, Loss, LossId, LossIndex, VOLUME_LOSSES, VolumeLosses,
     VolumeVerdict,
@@ -14,7 +13,7 @@ use wire::{ImageId, PgId};
 
 /// The longest value of either key. The store takes up to 128 KiB.
 const RECORD_BYTES_MAX: usize = 120 << 10;
-/// Beyond this many marked volumes, older programs are admitted to the oldest again.
+/// Beyond this many marked volumes, the oldest lose their marks.
 const MARKED_MAX: usize = 4096;
 /// A volume and its clones keep their description as long as other volumes do, if they are at most this many.
 const SMALL_FAMILY_MAX: usize = 16;
@@ -308,11 +307,4 @@ pub fn record_verdict(
             record.verdicts.extend(verdict.map(|verdict| (volume, verdict)));
         }
     })
-}
-
-/// Whether a write takes the hold on a volume with losses, which a program that knows no ledger must not lead.
-pub fn needs_support(write: &Write, mirror: &impl Source) -> bool {
-    let Write::Put { key, .. } = write else { return false };
-    let known = || KnownLosses::read(|key| mirror.item(key).map(|item| &item.value));
-    key::parse_alive(key).is_some_and(|image| known().barred_volumes().contains(&image))
 }

@@ -1,7 +1,7 @@
 //! Which pools each loss of data has hit, so that the backups of other pools stay incremental.
 //!
-//! Losses are numbered by the count at [`LOSSES`]. Invariant: a loss that the record does not describe has hit every pool. Older
-//! programs and restores raise the count alone, and so err on that side.
+//! Losses are numbered by the count at [`LOSSES`]. Invariant: a loss that the record does not describe has hit every pool. A
+//! restore raises the count alone, and so errs on that side.
 
 use super::{AdminError, Keys, put};
 use crate::key::LOSSES;

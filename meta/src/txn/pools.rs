@@ -7,7 +7,7 @@ use super::{
 };
 use placement::layout::Spread;
 use placement::{
-    FailureDomain, Feature, Image, NextId, PgRecord, Pool, ScrubDepth, ScrubPlan, ScrubRecord, key, layers,
+    FailureDomain, Image, NextId, PgRecord, Pool, ScrubDepth, ScrubPlan, ScrubRecord, key, layers,
 };
 use wire::control::{Compare, MetaRequest};
 use wire::{PgId, PoolId};
@@ -86,7 +86,7 @@ pub fn create_pool_on(
         scrub: spec.scrub,
     };
     let mut spread = asked.apply(&view, &mut pool, &Spread::default())?;
-    if asked.classes.is_none() && view.supports(Feature::Layout) {
+    if asked.classes.is_none() {
         spread = spread::avoid_mixed_classes(&room, &pool, spread)?;
     }
 
@@ -94,13 +94,10 @@ pub fn create_pool_on(
     let other_pgs = pools.iter().map(|other| u64::from(other.pg_count)).sum();
     pool.pg_count = spec.pg_count.unwrap_or_else(|| pg_count::usual(slices, pool.copies, other_pgs));
     pool.min_copies = spec.min_copies.unwrap_or_else(|| spread::default_min_copies(&pool, &spread));
-    spread.rails = spread::default_rails(&view, &pool);
-    asked.apply_rails(&view, &pool, &mut spread)?;
+    spread.rails = spread::default_rails(&pool);
+    asked.apply_rails(&pool, &mut spread)?;
 
     check_copies(&pool)?;
-    if pool.code.is_some() {
-        keys.require(Feature::ErasureCodes)?;
-    }
     spread::check_room(&room, &pool, &spread)?;
 
     let name_key = key::pool_name(&pool.name);

@@ -2,22 +2,20 @@
 
 use super::{AdminError, Keys, TxnBuilder};
 use placement::quotas::{Account, QUOTAS, QuotaRecord};
-use placement::{Feature, key};
 use wire::control::MetaRequest;
 
 /// The prefixes that this module reads.
-pub const READS: [&str; 3] = [QUOTAS, key::NODES, key::LIVE];
+pub const READS: [&str; 1] = [QUOTAS];
 
 /// The part of [`READS`] that concerns one account.
 pub fn reads_of(account: &Account) -> Vec<String> {
-    vec![account.key(), key::NODES.to_owned(), key::LIVE.to_owned()]
+    vec![account.key()]
 }
 
 /// Replaces an account's record. One that sets nothing is deleted.
 pub fn set(keys: &Keys, account: &Account, record: &QuotaRecord) -> Result<MetaRequest, AdminError> {
     let mut txn = TxnBuilder::new(keys);
     if record.quota != Default::default() || !record.limits.is_none() {
-        keys.require(Feature::Tenants)?;
         txn.put(account.key(), record)?;
     } else if keys.contains(&account.key()) {
         txn.require_unchanged(account.key());

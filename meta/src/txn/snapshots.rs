@@ -7,7 +7,7 @@ use crate::planted::Bug;
 use collections::SortedSet;
 use placement::layers::{self, ANCESTORS_MAX, GAPS_MAX, Layers, SNAPSHOTS_MAX, Seen, Snapshot, key_of};
 use placement::skips::{SKIPS, Skips};
-use placement::{Feature, Hold, Image, key, restored};
+use placement::{Hold, Image, key, restored};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
@@ -90,7 +90,7 @@ pub fn reads_create(group: &[NewSnapshot]) -> Vec<String> {
         reads.push(key_of(layers::LAYERS, new.image));
         reads.push(layers::snapshot_name_key(new.image, &new.name));
     }
-    reads.extend([key::NODES, restored::RESTORED, SKIPS].map(str::to_owned));
+    reads.extend([restored::RESTORED, SKIPS].map(str::to_owned));
     reads
 }
 
@@ -100,7 +100,6 @@ pub fn create(
     group: &[NewSnapshot],
     now_ms: u64,
 ) -> Result<(Vec<Snapshot>, MetaRequest), AdminError> {
-    keys.require(Feature::Snapshots)?;
     let distinct: SortedSet<ImageId> = group.iter().map(|new| new.image).collect();
     if distinct.len() != group.len() || !(1..=GROUP_MAX).contains(&group.len()) {
         return Err(LayerError::Group.into());
@@ -120,8 +119,6 @@ pub(super) fn create_one(
     new: &NewSnapshot,
     now_ms: u64,
 ) -> Result<(Snapshot, MetaRequest), AdminError> {
-    keys.require(Feature::Snapshots)?;
-
     let mut txn = TxnBuilder::new(keys);
     let snapshot = add_snapshot(&mut txn, new, now_ms)?;
     Ok((snapshot, txn.finish()))

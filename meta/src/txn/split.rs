@@ -1,7 +1,6 @@
 //! Splitting a pool's placement groups: who may ask for it, what it waits for, and the records that it makes.
 //! `control::director::split` takes the steps.
 
-mod compat;
 mod estimate;
 mod progress;
 
@@ -15,7 +14,7 @@ use collections::SortedMap;
 use placement::late::late_key;
 use placement::split::{FACTOR_MAX, Split, Stage, split_key};
 use placement::trouble::{LostBlocks, LostObject, lost_key};
-use placement::{Feature, PG_COUNT_MAX, PgRecord, Pool, key, pg_of};
+use placement::{PG_COUNT_MAX, PgRecord, Pool, key, pg_of};
 use reactor::invariant::OrBug;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
@@ -80,7 +79,6 @@ pub fn ask(keys: &Keys, name: &str, to: u32) -> Result<((Pool, SplitOutcome), Me
         None if to == from => SplitOutcome::Nothing,
         None => {
             check(&view, &pool, to)?;
-            view.require(Feature::Splits)?;
             let split = Split { from, to, stage: Stage::Waiting, attempts: 0 };
             writes.push(put(split_key(pool.id), &split)?);
             SplitOutcome::Begins(split)

@@ -1,6 +1,6 @@
 //! What people ask of a pool's disks and failure domains, and how that is stored.
 //!
-//! A pool's own record says `host` or `disk`, which is all that older programs know. The rest is in its [`Spread`].
+//! A pool's own record says only `host` or `disk`. The rest is in its [`Spread`].
 
 use super::layout::{ANY_CLASS, HARD_DISKS, LayoutRefusal, check_word};
 use super::{AdminError, codes, put};
@@ -8,7 +8,7 @@ use crate::placing::fits_with;
 use crate::view::View;
 use placement::layout::{self, Level, Spread};
 use placement::rails::{self, RAILS_DEFAULT};
-use placement::{FailureDomain, Feature, Pool, Spot, Topology};
+use placement::{FailureDomain, Pool, Spot, Topology};
 use serde::{Serialize, Serializer};
 use wire::control::Write;
 
@@ -82,18 +82,8 @@ pub struct SpreadChange {
 }
 
 impl SpreadChange {
-    /// Whether it asks for more than older nodes know.
-    fn needs_layout_support(&self) -> bool {
-        let is_above = matches!(self.domain, Some(Domain::Above(_)));
-        is_above || self.per_domain > Some(1) || self.classes.is_some() || self.primary_class.is_some()
-    }
-
     /// Sets the pool's `failure_domain`, and returns its new spread.
     pub(super) fn apply(&self, view: &View, pool: &mut Pool, before: &Spread) -> Result<Spread, AdminError> {
-        if self.needs_layout_support() {
-            view.require(Feature::Layout)?;
-        }
-
         let mut spread = before.clone();
         self.apply_domain(pool, &mut spread)?;
         self.apply_classes(view, &mut spread)?;
@@ -101,12 +91,7 @@ impl SpreadChange {
     }
 
     /// Sets the rails that are asked for, once the pool's number of PGs is known.
-    pub(super) fn apply_rails(
-        &self,
-        view: &View,
-        pool: &Pool,
-        spread: &mut Spread,
-    ) -> Result<(), AdminError> {
+    pub(super) fn apply_rails(&self, pool: &Pool, spread: &mut Spread) -> Result<(), AdminError> {
         let Some(asked) = self.rails else { return Ok(()) };
         let limit = rails::most_for(pool.pg_count);
         if !asked.is_power_of_two() || asked > limit {
@@ -114,9 +99,6 @@ impl SpreadChange {
         }
 
         spread.rails = (asked > 1).then_some(asked);
-        if spread.rails.is_some() {
-            view.require(Feature::Rails)?;
-        }
         Ok(())
     }
 
@@ -196,10 +178,10 @@ pub(super) fn avoid_mixed_classes(
     Err(LayoutRefusal::WouldMix)
 }
 
-/// The rails of a new pool unless others are asked for. Beside an older node it has none.
-pub(super) fn default_rails(view: &View, pool: &Pool) -> Option<u8> {
+/// The rails of a new pool unless others are asked for.
+pub(super) fn default_rails(pool: &Pool) -> Option<u8> {
     let rails = rails::most_for(pool.pg_count).min(RAILS_DEFAULT);
-    (rails > 1 && view.supports(Feature::Layout) && view.supports(Feature::Rails)).then_some(rails)
+    (rails > 1).then_some(rails)
 }
 
 /// The minimum unless another one is asked for. It lets one domain fail, unless a single disk could then acknowledge a write, or too
@@ -230,7 +212,5 @@ pub(super) fn write_if_changed(
     if stored == *spread {
         return Ok(None);
     }
-
-    view.require(Feature::Layout)?;
     Ok(Some(put(layout::pool_key(pool.id), spread)?))
 }

@@ -16,7 +16,7 @@ use placement::access::{KEYS_MAX, KeyRecord};
 use placement::layers::{self, Trashed, key_of};
 use placement::quotas::Ownership;
 use placement::tenants::{SEPARATOR, SUSPENDED, mark_of, suspension_of};
-use placement::{Feature, Image, key};
+use placement::{Image, key};
 use wire::ImageId;
 use wire::control::MetaRequest;
 
@@ -51,7 +51,6 @@ pub fn create(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     if keys.names(SUSPENDED).count() >= SUSPENDED_MAX {
         return Err(AccessRefusal::TooManySuspended.into());
     }
-    keys.require(Feature::Suspensions)?;
 
     let mut txn = TxnBuilder::new(keys);
     txn.put(mark_of(name), &true)?;
@@ -59,7 +58,7 @@ pub fn create(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     Ok(txn.finish())
 }
 
-/// The addition to a key's removal, and to the creation of one that is no tenant's: an older `key rm` leaves the mark behind.
+/// The addition to a key's removal, and to the creation of one that is no tenant's: the metadata may still hold the mark of a removed key.
 pub fn unmark(keys: &Keys, name: &str) -> MetaRequest {
     let mut txn = TxnBuilder::new(keys);
     if keys.contains(&mark_of(name)) {

@@ -24,7 +24,7 @@ pub enum KeyScope {
     RemovedTenants,
 }
 
-/// Asks a node for one page. An older node gives no answer, and knows only `Query::Usage` itself.
+/// Asks a node for one page.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UsageQuery {
     scope: KeyScope,
@@ -63,14 +63,12 @@ impl UsageReport {
 }
 
 impl Accounts {
-    /// The answer to a range, if that is `Query::Usage` or a [`UsageQuery`].
+    /// The answer to a range, if that is a [`UsageQuery`]. `Query::Usage` without an argument asks for the first page of all keys.
     pub fn answer(&self, view: &View, caller: Option<&NamedRights>, prefix: &str) -> Option<UsageReport> {
-        let text = Query::Usage.argument_in(prefix)?;
-        if text.is_empty() {
-            return Some(self.only_page(view, caller));
-        }
-
-        let query = serde_json::from_str(text.strip_prefix('/')?).ok()?;
+        let query = match Query::Usage.argument_in(prefix)? {
+            "" => UsageQuery::first(KeyScope::All),
+            text => serde_json::from_str(text.strip_prefix('/')?).ok()?,
+        };
         Some(self.page(view, caller, &query, self.bounds.page_keys_max))
     }
 
@@ -80,7 +78,7 @@ impl Accounts {
     }
 
     /// A tenant learns of its own key, and of the pools whose images are all its own.
-    pub(super) fn page(
+    fn page(
         &self,
         view: &View,
         caller: Option<&NamedRights>,

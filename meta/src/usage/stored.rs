@@ -157,11 +157,8 @@ impl Accounts {
         self.stored.part_of(node).collect()
     }
 
-    /// Takes the keys out of a node's part, and returns all their shards. Beside an older node they stay, and there are no shards.
-    pub fn take_shards(&self, view: &View, own: &mut NodeUsage) -> Vec<UsageShard> {
-        if self.must_publish_names(view) {
-            return Vec::new();
-        }
+    /// Takes the keys out of a node's part, and returns all their shards.
+    pub fn take_shards(&self, own: &mut NodeUsage) -> Vec<UsageShard> {
         self.stored.shards.encode(&std::mem::take(&mut own.keys)).collect()
     }
 

@@ -2,8 +2,8 @@
 
 use super::{Accounts, Bounds, KeyScope, UsageQuery};
 use crate::view::View;
+use placement::access;
 use placement::quotas::{Account, NodeUsage, USAGE, USAGE_SHARDS, UsageShard};
-use placement::{access, key};
 use serde_json::{Value, json};
 use wire::control::{Change, KeyValue};
 use wire::{BLOCK_BYTES, NodeId, Revision};
@@ -11,7 +11,7 @@ use wire::{BLOCK_BYTES, NodeId, Revision};
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const WRITER: NodeId = NodeId(1);
 const READER: NodeId = NodeId(2);
-const SHRUNK: Bounds = Bounds { named_keys_max: 2, page_keys_max: 2 };
+const SHRUNK: Bounds = Bounds { page_keys_max: 2 };
 
 /// The puts and deletions of one transaction.
 type Writes = Vec<(String, Option<Value>)>;
@@ -50,15 +50,10 @@ impl Cluster {
         self.apply(vec![(access::key_of(name), Some(record))]);
     }
 
-    fn register_node(&mut self, version: &str) {
-        let node = json!({"id": 3, "host": "c", "version": version, "control": "192.0.2.3:1", "cores": [], "disks": []});
-        self.apply(vec![(key::node(NodeId(3)), Some(node))]);
-    }
-
     /// All that the writer publishes if one key stores so many blocks in its PGs.
     fn plan(&self, name: &str, blocks: u64) -> Writes {
         let mut own = NodeUsage { keys: [(name.to_owned(), blocks * BLOCK)].into(), ..NodeUsage::default() };
-        let shards = self.accounts.take_shards(&self.view, &mut own);
+        let shards = self.accounts.take_shards(&mut own);
 
         let shard = |index| (UsageShard::key(WRITER, index), shards.get(index).map(|shard| json!(shard)));
         (0..USAGE_SHARDS).map(shard).chain([(format!("{USAGE}{:010}", WRITER.0), Some(json!(own)))]).collect()
@@ -68,12 +63,12 @@ impl Cluster {
         self.apply(self.plan(name, blocks));
     }
 
-    /// What a node before 0.12.0 finds.
+    /// What the writer's own record says of a key.
     fn named_blocks(&self, name: &str) -> u64 {
         self.accounts.published()[&WRITER].bytes_of(&Account::Key(name.to_owned())) / BLOCK
     }
 
-    /// What another node of this release counts.
+    /// What another node counts.
     fn counted_blocks(&mut self, name: &str) -> u64 {
         self.accounts.sum_up(&self.view, READER, &NodeUsage::default(), 0);
         assert!(self.accounts.stored.is_complete);
@@ -84,7 +79,6 @@ impl Cluster {
 #[test]
 fn even_one_key_is_published_in_shards() {
     let mut cluster = Cluster::with_keys(&["anna"]);
-    cluster.register_node("0.12.0");
     cluster.publish("anna", 5);
 
     assert_eq!(cluster.named_blocks("anna"), 0);
@@ -92,23 +86,7 @@ fn even_one_key_is_published_in_shards() {
 }
 
 #[test]
-fn an_older_node_gets_names_while_they_fit_and_nothing_is_counted_twice() {
-    let mut cluster = Cluster::with_keys(&["anna", "bob"]);
-    for (version, named) in [("0.12.0", 0), ("0.11.0", 5), ("0.13.0", 0), ("0.11.0", 5)] {
-        cluster.register_node(version);
-        cluster.publish("anna", 5);
-        assert_eq!(cluster.named_blocks("anna"), named, "{version}");
-        assert_eq!(cluster.counted_blocks("anna"), 5, "{version}");
-    }
-
-    cluster.create_key("zoe");
-    cluster.publish("anna", 6);
-    assert_eq!(cluster.named_blocks("anna"), 0);
-    assert_eq!(cluster.counted_blocks("anna"), 6);
-}
-
-#[test]
-fn the_names_that_an_older_node_publishes_add_to_the_shards() {
+fn the_names_in_a_nodes_record_add_to_the_shards() {
     let mut cluster = Cluster::with_keys(&["anna"]);
     cluster.publish("anna", 5);
     cluster.apply(vec![(format!("{USAGE}{:010}", 3), Some(json!({"keys": {"anna": 2 * BLOCK}})))]);
@@ -134,7 +112,7 @@ fn a_shard_counts_once_its_key_is_created_again() {
 }
 
 #[test]
-fn pages_list_each_key_once_and_an_older_program_learns_that_it_misses_some() {
+fn pages_list_each_key_once() {
     let names = ["a", "b", "c", "d", "e"];
     for count in 0..=names.len() {
         let mut cluster = Cluster::with_keys(&names[..count]);
@@ -150,9 +128,5 @@ fn pages_list_each_key_once_and_an_older_program_learns_that_it_misses_some() {
             listed.extend(page.keys.into_iter().map(|key| key.name));
         }
         assert_eq!(listed, names[..count]);
-
-        let for_older = ask(wire::query::Query::Usage.key());
-        assert_eq!(for_older.keys.len(), count.min(SHRUNK.page_keys_max));
-        assert_eq!(for_older.complete, count <= SHRUNK.page_keys_max);
     }
 }

@@ -1,7 +1,6 @@
 //! Which file systems and stores need a leader: see `wanted`.
 
 use super::View;
-use placement::Feature;
 use wire::ImageId;
 
 impl View {
@@ -14,8 +13,6 @@ impl View {
         is_abandoned
             || self.files.wanted.values().any(|volumes| volumes.contains(&volume))
             || self.files.mounts.values().any(|node| node.file_systems.contains_key(&volume))
-            // An older node would not say that its clients wait. Those that do came with this feature.
-            || !self.supports(Feature::Differences)
     }
 
     /// Whether a volume has no leader only because nobody uses it.

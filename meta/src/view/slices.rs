@@ -3,7 +3,7 @@
 use super::{Drawback, View};
 use collections::SortedSet;
 use placement::layout::Weight;
-use placement::{DiskFailure, DrainScope, FailureDomain, Feature, Pool, Topology};
+use placement::{DiskFailure, DrainScope, FailureDomain, Pool, Topology};
 use wire::{NodeId, SessionId, SliceId};
 
 impl View {
@@ -11,7 +11,7 @@ impl View {
     /// After a restore, see also `Holdings::holds_back`.
     pub fn up(&self, slice: SliceId) -> Option<SessionId> {
         let node = self.home(slice)?.node;
-        if self.holdings.holds_back(slice) && self.nodes.get(&node)?.supports(Feature::RestoreReports) {
+        if self.holdings.holds_back(slice) {
             return None;
         }
 
@@ -85,13 +85,7 @@ impl View {
 
     /// What placement places on: all registered nodes, drained ones leading nothing.
     pub fn topology(&self) -> Topology {
-        let all = Topology::new(self.nodes.values()).following(&self.drained());
-        if self.follows_layout() { all.with(&self.layout) } else { all }
-    }
-
-    /// Whether placement follows the layout: all nodes know it, or did when the first pool got its record.
-    pub fn follows_layout(&self) -> bool {
-        !self.layout.pools.is_empty() || self.supports(Feature::Layout)
+        Topology::new(self.nodes.values()).following(&self.drained()).with(&self.layout)
     }
 
     /// Whether the layout affects placement (`Layout::matters`). Older nodes are kept out then.
@@ -110,7 +104,7 @@ impl View {
             self.layout.disks.get(&disk.uuid).is_some_and(|traits| traits.weight == Weight::NONE)
         };
         let mut drained_slices = node.disks.iter().filter(has_no_weight).flat_map(|disk| &disk.slices);
-        drained_slices.any(|drained| drained.id == slice) && self.follows_layout()
+        drained_slices.any(|drained| drained.id == slice)
     }
 
     /// Where new copies can go: not to nodes that are emptied or out, nor to slices that fail, are retired or have no weight.

@@ -5,7 +5,7 @@ use collections::SortedMap;
 use placement::key;
 use placement::split::{self, FACTOR_MAX, Report, Split, Stage};
 use wire::control::{Compare, KeyValue};
-use wire::{ImageId, NodeId, PoolId, Revision};
+use wire::{NodeId, PoolId, Revision};
 
 #[derive(Debug, Default)]
 pub struct Splits {
@@ -52,11 +52,6 @@ impl Splits {
     /// What a node has said last.
     pub fn report(&self, pool: PoolId, node: NodeId) -> Option<&Report> {
         self.reports.get(&(pool, node))
-    }
-
-    /// The images of the older clients that splits wait for.
-    pub(crate) fn images_of_old_clients(&self) -> impl Iterator<Item = &ImageId> {
-        self.reports.values().flat_map(|report| &report.old_clients).flat_map(|client| &client.images)
     }
 
     /// Holds until somebody writes the pool's record.

@@ -42,9 +42,8 @@ fn awaited(
     }
 
     let view = ClusterState::of_hardware(admin)?.view;
-    // Neither earlier releases nor restored metadata give pools their classes.
-    let assigns_classes =
-        view.follows_layout() && !view.layout.disks.is_empty() && !view.holdings().are_hints();
+    // Pools get no classes while restored metadata is unconfirmed.
+    let assigns_classes = !view.layout.disks.is_empty() && !view.holdings().are_hints();
     let has_classes = |pool| view.layout.pools.get(pool).is_some_and(|spread| !spread.classes.is_empty());
     if assigns_classes && !view.pools().keys().all(has_classes) {
         return Ok(Some("the classes of the pools"));

@@ -68,7 +68,7 @@ fn gain_copies(view: &View, mirror: &Mirror, pool: &Pool) -> Option<MetaRequest>
 /// A pool without classes gets those of what it lies on, once all of that has one.
 fn assign_classes(view: &View, mirror: &Mirror, pool: &Pool) -> Option<MetaRequest> {
     let mut spread = view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
-    if !spread.classes.is_empty() || pool.removing || view.layout.disks.is_empty() || !view.follows_layout() {
+    if !spread.classes.is_empty() || pool.removing || view.layout.disks.is_empty() {
         return None;
     }
 

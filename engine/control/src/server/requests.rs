@@ -13,9 +13,9 @@ use crate::observe::mirror::Mirror;
 use crate::periods::{EDIT_WAIT_MS, RANGE_WAIT_MS, RESTRICTED_LEASE_MAX_MS, SELECT_WAIT_MS};
 use crate::view::View;
 use meta::restored::record_json;
-use meta::txn::{AdminError, edit, losses, names_pools};
+use meta::txn::{AdminError, edit};
 use meta::{audit, rights};
-use placement::{Feature, USERS, key};
+use placement::{USERS, key};
 use reactor::invariant::{OrBug, holds, impossible};
 use reactor::{ConnId, Mono, WallMs};
 use serde::de::IgnoredAny;
@@ -293,19 +293,6 @@ impl Server {
             impossible();
             return Disposition::Deny;
         };
-        if !session.accepted.knows(Feature::NamesPools.hello_bit()) {
-            if names_pools::depends_on_later_image(compares, context.mirror.revision()) {
-                return Disposition::Answer(MetaReply::failed(Status::NotActive));
-            }
-
-            if writes.iter().any(|write| {
-                names_pools::needs_support(write, context.mirror)
-                    || losses::needs_support(write, context.mirror)
-            }) {
-                tracing::warn!(from = %session.accepted.from(), "refused: this program is too old for a volume with a names pool, lost data or newer kinds of export");
-                return Disposition::Answer(MetaReply::failed(Status::WrongVersion));
-            }
-        }
 
         match audit::entry(
             context.mirror,
@@ -413,7 +400,7 @@ impl Server {
         if let Some((purpose, writes)) = answer.planned
             && let Err(error) = self.admit_writes(context, conn, ticket, purpose, &writes)
         {
-            return context.answer(Query::Edit.key(), &Err::<(), _>(edit::EditRefusal(error)));
+            return context.answer(Query::Edit.key(), &Err::<(), _>(error));
         }
         next
     }

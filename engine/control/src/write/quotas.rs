@@ -12,7 +12,7 @@ use consensus::bounds::NEW_KEYS_LEAVE_PART;
 use engine::ToData;
 use placement::access::FEW_KEYS_MAX;
 use placement::files::VOLUME_BYTES;
-use placement::quotas::{Account, NodeUsage, OVER_QUOTA, USAGE, USAGE_SHARDS, UsageShard};
+use placement::quotas::{Account, NodeUsage, OVER_QUOTA, USAGE, UsageShard};
 use reactor::{Mono, Retry};
 use std::sync::Arc;
 use wire::ImageId;
@@ -78,15 +78,15 @@ impl Quotas {
         let session = node.registrar.session();
         let accounts = &node.mirror.accounts;
         let urgent = urgent_accounts(node, &own);
-        let shards = accounts.take_shards(&node.view, &mut own);
+        let shards = accounts.take_shards(&mut own);
 
         let published = accounts.published().get(&id);
         let is_due = now >= self.published_at.plus_ms(USAGE_IDLE_MS * quota_pace(node));
-        // The count of PGs vouches for all shards, and so does a record without keys.
+        // The count of PGs vouches for all shards.
         // A tenant's bytes move between its shard and the record when its key is removed or created again.
         let is_whole = is_due
             || published.is_some_and(|it| !it.removed_tenants.keys().eq(own.removed_tenants.keys()))
-            || published.is_none_or(|it| it.pgs != own.pgs || it.keys.is_empty() != own.keys.is_empty());
+            || published.is_none_or(|it| it.pgs != own.pgs);
         let has_other_leases = published.is_some_and(|it| it.leases != own.leases);
 
         let urgent_shards = SortedSet::from_iter(urgent.iter().filter_map(|account| match account {
@@ -94,13 +94,10 @@ impl Quotas {
             Account::Pool(_) => None,
         }));
         let mut writes = Vec::new();
-        for index in 0..USAGE_SHARDS {
-            let key = UsageShard::key(id, index);
+        for (index, shard) in shards.iter().enumerate() {
             let is_urgent = urgent_shards.contains(&index) || !accounts.has_current_shard(id, index);
-            match shards.get(index) {
-                Some(shard) if is_whole || is_urgent => writes.push(put_leased(key, shard, session)),
-                None if node.mirror.get(&key).is_some() => writes.push(Write::Delete { key }),
-                _ => {}
+            if is_whole || is_urgent {
+                writes.push(put_leased(UsageShard::key(id, index), shard, session));
             }
         }
 

@@ -8,7 +8,7 @@ use crate::backup::{
 use crate::txn::access::{AccessRefusal, check_pattern};
 use crate::txn::{AdminError, Keys, TxnBuilder, find_pool};
 use placement::access::KEY_PATTERNS_MAX;
-use placement::{Feature, key};
+use placement::key;
 use wire::control::{MetaRequest, Write};
 
 /// What errors call a job.
@@ -33,7 +33,7 @@ pub fn check_patterns(patterns: &[String]) -> Result<(), AccessRefusal> {
 
 /// The prefixes that this module reads.
 pub fn reads(name: &str) -> Vec<String> {
-    let shared = [JOBS, key::NODES, key::LIVE, key::POOLS].map(str::to_owned);
+    let shared = [JOBS, key::POOLS].map(str::to_owned);
     shared.into_iter().chain([status_key(name), source_key_key(name)]).collect()
 }
 
@@ -64,7 +64,6 @@ pub fn create(
 
     let further = job.schedules.iter().map(|schedule| &schedule.images);
     check_patterns(&Vec::from_iter(further.chain([&job.images]).flatten().cloned()))?;
-    keys.require(Feature::BackupJobs)?;
     if let Some(pool) = &job.pool {
         find_pool(keys, pool)?;
     }

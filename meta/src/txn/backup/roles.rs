@@ -16,7 +16,7 @@ use crate::txn::{AdminError, Keys, TxnBuilder, generations, image_of, put, requi
 use placement::files::{AccessSource, Kind, is_volume};
 use placement::layers::{self, BackupMark, Snapshot, key_of};
 use placement::restored::RESTORED;
-use placement::{Feature, Image, ImageState, key};
+use placement::{Image, ImageState, key};
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer};
 
@@ -40,7 +40,6 @@ pub fn demote(keys: &Keys, id: ImageId, demotion: &Demotion<'_>) -> Result<MetaR
         return Ok(txn.finish());
     }
 
-    keys.require(Feature::BackupJobs)?;
     let image = require_ready(image)?;
     let earlier = standby::snapshots_of(keys, id)?;
     if earlier.iter().any(|snapshot| snapshot.name == demotion.snapshot) {

@@ -4,7 +4,6 @@
 //! knows which keys tell whether the edit was made.
 
 use super::check::RightsChecker;
-use super::compat::EditRefusal;
 use super::{Edit, unreadable};
 use crate::date::OFF_MAX_MS;
 use crate::rights::sees;
@@ -27,7 +26,7 @@ const ASK_BYTES_MAX: usize = 96 << 10;
 /// Longest of all other requests. It bounds the texts that they store.
 const SHORT_BYTES_MAX: usize = 8 << 10;
 
-/// The value of `Query::Edit`. The reply is a `Result` with an [`EditRefusal`].
+/// The value of `Query::Edit`. The reply is a `Result` with an [`AdminError`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum EditRequest {
@@ -147,11 +146,10 @@ fn encode_success(value: &impl Serialize) -> Result<String, AdminError> {
 }
 
 fn encode_error(error: AdminError) -> String {
-    let refusal = EditRefusal(error);
-    match serde_json::to_string(&Err::<Value, _>(&refusal)) {
+    match serde_json::to_string(&Err::<Value, _>(&error)) {
         Ok(reply) => reply,
         // A variant that does not cross the wire is sent as its message.
-        Err(_) => json!(Err::<Value, _>(unreadable(refusal.0))).to_string(),
+        Err(_) => json!(Err::<Value, _>(unreadable(error))).to_string(),
     }
 }
 

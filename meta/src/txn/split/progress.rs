@@ -1,21 +1,16 @@
 //! What a split that is in progress waits for.
 
 use super::cancel_command;
-use super::compat;
-use crate::txn::{counted, listed, plural, some_of};
+use crate::txn::{counted, listed, plural};
 use crate::view::View;
 use placement::split::{Report, Split, Stage};
-use placement::{Feature, PgRecord, Pool};
+use placement::{PgRecord, Pool};
 use std::fmt;
 use wire::{NodeId, PgId, SliceId};
 
 /// What keeps a split from its next stage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SplitBlocker {
-    /// This node runs an earlier release.
-    OldNode(NodeId),
-    /// These clients run earlier releases.
-    OldClients(Vec<String>),
     /// The metadata regions of these nodes lack room.
     Room(Vec<NodeId>),
     /// These PGs lack copies.
@@ -49,10 +44,6 @@ impl SplitBlocker {
 impl fmt::Display for SplitBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::OldNode(node) => write!(f, "node {node} to be upgraded and restarted"),
-            Self::OldClients(names) => {
-                write!(f, "clients of earlier releases to be upgraded or stopped: {}", some_of(names))
-            }
             Self::Room(nodes) => {
                 write!(f, "room in the metadata region of {}", listed(nodes, "node", "nodes"))
             }
@@ -65,7 +56,7 @@ impl fmt::Display for SplitBlocker {
             Self::Counting(nodes) => {
                 write!(f, "{} to count the objects of the new PGs", listed(nodes, "node", "nodes"))
             }
-            Self::Reports(nodes) => write!(f, "the list of clients from {}", listed(nodes, "node", "nodes")),
+            Self::Reports(nodes) => write!(f, "a report from {}", listed(nodes, "node", "nodes")),
             Self::Primaries(pgs) => {
                 write!(f, "the {} to stop", listed(pgs, "primary of PG", "primaries of PGs"))
             }
@@ -90,12 +81,6 @@ pub fn wait_of(view: &View, pool: &Pool) -> Option<SplitBlocker> {
         return nodes.map(SplitBlocker::Catalogues);
     }
 
-    if let Err(refusal) = view.require(Feature::Splits) {
-        return Some(SplitBlocker::OldNode(refusal.node));
-    }
-    if let Some(clients) = non_empty(compat::old_clients(view, pool.id)) {
-        return Some(SplitBlocker::OldClients(clients));
-    }
     if let Some(nodes) = nodes_where(view, pool, |report| report.is_some_and(|report| report.lacks_room)) {
         return Some(SplitBlocker::Room(nodes));
     }

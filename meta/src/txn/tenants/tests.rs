@@ -364,7 +364,7 @@ impl World {
         self.accounts.count_pg(PgId { pool: PoolId(1), index: 0 }, Some(blocks.collect()));
 
         let mut own = self.accounts.own_part();
-        let shards = self.accounts.take_shards(&self.view, &mut own).into_iter().enumerate();
+        let shards = self.accounts.take_shards(&mut own).into_iter().enumerate();
         let mut writes = Vec::from_iter(
             shards.map(|(index, shard)| put(UsageShard::key(NodeId(1), index), &shard).unwrap()),
         );
@@ -438,7 +438,7 @@ impl World {
         for tenant in TENANTS {
             let expected = self.owned(tenant, |model| model.place != Place::Gone);
 
-            // An older node gives the whole tables.
+            // In the place of a large selection, a caller reads the whole tables.
             for keys in [self.read(&reads_images(tenant)), Keys::of(&self.keys, &reads_images(tenant))] {
                 let listed =
                     SortedSet::from_iter(images_of(&keys, tenant).unwrap().iter().map(|image| image.id));
