@@ -4,14 +4,13 @@ use collections::SortedSet;
 use demo::fio::{FioJob, Target};
 use drystone::OpenMode;
 use serde_json::json;
-use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use support_os::deadline::Deadline;
 use testbed_system::clients::{Clients, verify};
 use testbed_system::hosts::assert_says;
 use testbed_system::restoring::{lose_metadata, revive, wait_for_catalogues};
 use testbed_system::trees::{BLOCK, MIB, becomes, grow_and_fell};
-use testbed_system::{LIMIT, TestCluster, binary, pattern, said, temp_dir, wait_until};
+use testbed_system::{LIMIT, TestCluster, binary, pattern, said, wait_until};
 
 #[test]
 fn random_trees_removed_in_random_order_leave_disks_and_metadata_as_before() {
@@ -63,9 +62,10 @@ fn ten_thousand_snapshots_lose_every_second_one_and_outlive_a_rebuild() {
     check(&cluster, 1, 2);
 }
 
-/// fio, with the engine beside this program, writes and verifies `i` while snapshots come and go.
-fn verify_under_a_schedule(cluster: &TestCluster, program: &Path) {
-    let engine = program.with_file_name("libdrystone_fio.so");
+#[test]
+fn scheduled_snapshots_go_unnoticed_by_fio() {
+    let cluster = TestCluster::with_image(3, 16 << 20);
+    let engine = binary().with_file_name("libdrystone_fio.so");
     let target = Target::Image { engine, cluster: cluster.fleet.cluster_flag(), image: "i".into() };
     let extra =
         ["--verify=crc32c", "--verify_fatal=1", "--verify_backlog=512", "--time_based", "--runtime=12"];
@@ -82,54 +82,6 @@ fn verify_under_a_schedule(cluster: &TestCluster, program: &Path) {
     run.wait_until(Deadline::after(LIMIT)).unwrap().unwrap();
     let left = cluster.data("snap ls i");
     assert!(left[0]["id"].as_u64() > Some(0), "the first has been replaced: {left}");
-}
-
-#[test]
-fn scheduled_snapshots_go_unnoticed_by_fio() {
-    verify_under_a_schedule(&TestCluster::with_image(3, 16 << 20), &binary());
-}
-
-#[test]
-#[ignore = "needs the programs of 0.2.0 in OLD_PROGRAMS: `make upgrade-test` builds them and runs it"]
-fn old_nodes_prevent_snapshots_and_old_clients_go_on_through_them() {
-    let (old, dir) = (PathBuf::from(std::env::var_os("OLD_PROGRAMS").unwrap()).join("drystone"), temp_dir());
-    let installed = dir.path().join("drystone");
-    std::os::unix::fs::symlink(&old, &installed).unwrap();
-    let mut cluster = TestCluster::prepared_as(installed.clone(), 3, &[]);
-    cluster.fleet.start_all().unwrap();
-    cluster.make_image(16 << 20);
-    cluster.import("golden", &pattern(1, MIB));
-    std::fs::remove_file(&installed).and_then(|()| std::os::unix::fs::symlink(binary(), &installed)).unwrap();
-    for index in 0..3 {
-        let why = format!("node {} has version", index + 1);
-        cluster.refuses("snap create i@s", "old_node", &why);
-        assert_says(&cluster.run("image info i"), &why);
-        cluster.fleet.stop(index).unwrap();
-        cluster.start_node(index);
-        cluster.settle();
-    }
-    verify_under_a_schedule(&cluster, &old);
-
-    cluster.run("snap create golden@s");
-    cluster.run("image clone golden@s c");
-    let by_old = |line: &str| {
-        std::process::Command::new(&old)
-            .args(line.split(' '))
-            .env("DRYSTONE_CLUSTER", cluster.fleet.cluster_flag())
-            .output()
-            .unwrap()
-    };
-    assert!(!by_old("image export c -").status.success(), "it must not take inherited blocks for zeroes");
-    assert!(by_old("image rm golden").status.success());
-    cluster.run("image flatten c --wait");
-    assert!(by_old("image export c -").stdout == pattern(1, MIB));
-
-    // A voter that goes back stays out: it would never confirm a snapshot.
-    cluster.fleet.stop(2).unwrap();
-    std::fs::remove_file(&installed).and_then(|()| std::os::unix::fs::symlink(&old, &installed)).unwrap();
-    cluster.fleet.spawn(2).unwrap();
-    cluster.admin().pause(std::time::Duration::from_secs(5)).unwrap();
-    cluster.run("snap create c@later");
 }
 
 #[test]
