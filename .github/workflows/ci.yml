@@ -50,13 +50,12 @@ jobs:
         with:
           persist-credentials: false
       - id: list
-        # The part `kubelets` needs cgroup 1, which hosted runners lack.
-        run: echo "names=$(.ci/nightly --list | jq -cnR '[inputs] - ["kubelets"]')" >>"$GITHUB_OUTPUT"
+        run: echo "names=$(.ci/nightly --list | jq -cnR '[inputs]')" >>"$GITHUB_OUTPUT"
 
   nightly:
     needs: parts
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 330
     strategy:
       fail-fast: false
       matrix:
@@ -69,7 +68,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # Former releases are built from the history.
+          # The last release is built from the history.
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
