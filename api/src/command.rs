@@ -6,7 +6,10 @@ use clap::{Arg, Command};
 use meta::txn::quoted;
 use serde_json::Value;
 
-/// The command line, quoted for a shell. Fields that have no argument are left out; all secrets are among them.
+/// Fields that count one unit, with the flag that takes the same time and the suffix of that unit.
+const TIME_FIELDS: [(&str, &str, &str); 2] = [("minutes", "expires", "m"), ("retain_days", "retain", "d")];
+
+/// The command line, quoted for a shell. Fields that no argument stands for are left out; all secrets are among them.
 pub(crate) fn line(operation: &Definition, fields: &Fields) -> String {
     let command = (operation.augment_args)(Command::new("drystone"));
     let positionals = positionals(&command, operation.flow, fields);
@@ -19,6 +22,12 @@ pub(crate) fn line(operation: &Definition, fields: &Fields) -> String {
     for (name, value) in fields {
         if let Some(flag) = argument_for(&command, name).and_then(Arg::get_long) {
             push_flag(&mut flags, flag, value);
+        }
+    }
+
+    for (field, flag, unit) in TIME_FIELDS {
+        if let Some(count) = fields.get(field).and_then(Value::as_u64) {
+            push_flag(&mut flags, flag, &format!("{count}{unit}").into());
         }
     }
 
@@ -112,6 +121,15 @@ mod tests {
         assert_eq!(line_of("node/drain-domain", fields), "drystone node drain --rack r1 --downtime 4h");
     }
 
+    #[test]
+    fn a_count_of_minutes_or_days_becomes_a_time_with_its_unit() {
+        let fields = json!({"name": "vm", "host": "h", "minutes": 5});
+        assert_eq!(line_of("image/admit", fields), "drystone attach admit vm --host h --expires 5m");
+
+        let fields = json!({"name": "main", "retain_days": 30});
+        assert_eq!(line_of("s3/repair", fields), "drystone s3 repair main --retain 30d");
+    }
+
     /// The fields of all routes for whose argument something holds, sorted.
     fn fields_where(holds: fn(Option<&Arg>) -> bool) -> Vec<String> {
         let mut found = Vec::new();
@@ -139,12 +157,14 @@ mod tests {
             "cluster/admit control",
             "cluster/admit token",
             "disk/add disk",
+            "image/admit minutes",
             "image/send to_key",
             "node/drain-domain label",
             "node/drain-domain level",
             "node/undrain-domain label",
             "node/undrain-domain level",
             "s3/key-create secret_key",
+            "s3/repair retain_days",
         ];
         assert_eq!(fields_where(|arg| arg.is_none()), known);
     }

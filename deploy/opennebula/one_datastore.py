@@ -101,7 +101,7 @@ def export(_number: str) -> str:
     os.close(handle)
     with ExitStack() as undo:
         undo.callback(Path(file).unlink, missing_ok=True)
-        CLUSTER.call("image", "export", "--force", _image(request), file, limit_s=None)
+        CLUSTER.call("image", "export", "--overwrite", _image(request), file, limit_s=None)
         fields = {
             "IMPORT_SOURCE": file,
             "MD5": run("md5sum", file, limit_s=None).split()[0],

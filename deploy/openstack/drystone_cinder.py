@@ -330,7 +330,7 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
         """Uploads a snapshot, so that a volume in use is consistent and stays where it is."""
         with image_utils.temporary_file() as path:
             with self._cluster.moment(volume.name, "for-glance") as snapshot:
-                self._cluster.call("image", "export", "--force", snapshot, path, limit_s=None)
+                self._cluster.call("image", "export", "--overwrite", snapshot, path, limit_s=None)
             volume_utils.upload_volume(context, image_service, image_meta, path, volume, run_as_root=False)
 
     def create_export(self, context: RequestContext, volume: Volume, connector: Fields) -> None:

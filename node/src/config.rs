@@ -115,12 +115,17 @@ macro_rules! section {
                 $key:ident: $type:ty,
             )+
         }
+        $(retired: $($retired:ident),+)?
     ) => {
         $(#[doc = $about])+
         #[derive(Clone, Debug, Default, Deserialize)]
         #[serde(deny_unknown_fields)]
         pub struct $name {
             $($(#[doc = $doc])+ pub $key: Option<$type>,)+
+            $($(
+                /// A key without effect. Installed files may have it, so it is accepted with any value.
+                pub $retired: Option<serde::de::IgnoredAny>,
+            )+)?
         }
 
         impl $name {
@@ -296,11 +301,6 @@ section! {
         #[example = "\"never\""]
         #[default = "auto"]
         poll: Poll,
-        /// Without effect, and accepted so that older files keep working: all drives are used through the kernel's block
-        /// layer (`block`). For `passthrough` the node's log says so.
-        #[example = "\"block\""]
-        #[default = "block"]
-        nvme: Nvme,
         /// Send discards (TRIM) for freed space, so that SSDs stay fast and disks that are files give it back to
         /// their host. It is done in the background, in pieces of 64 KiB to 16 MiB, and starts over with each start. Drives
         /// need Linux 6.12 or later for it. Off by default: a disk that hangs while it is told keeps the node's process
@@ -320,17 +320,7 @@ section! {
         #[default = "10"]
         defrag_percent: u32,
     }
-}
-
-/// What `node.nvme` may say.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Nvme {
-    /// Through the block layer.
-    #[default]
-    Block,
-    /// The same since there is no other way.
-    Passthrough,
+    retired: nvme
 }
 
 /// Whether drives are polled.
@@ -593,12 +583,6 @@ impl ConfigFile {
             },
         };
         config.check()?;
-        if node.nvme == Some(Nvme::Passthrough) {
-            tracing::warn!(
-                "node.nvme = \"passthrough\" has no effect: drives are used through the kernel's block layer, which takes \
-                 discards from Linux 6.12 on"
-            );
-        }
         Ok(config)
     }
 }
@@ -787,6 +771,14 @@ mod tests {
 
     fn resolve(text: &str) -> Result<NodeConfig, String> {
         ConfigFile::parse(text)?.resolve().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_retired_key_is_accepted_and_changes_nothing() {
+        let without = resolve(GOOD).unwrap();
+        for value in ["block", "passthrough"] {
+            assert_eq!(resolve(&format!("{GOOD}nvme = \"{value}\"")).unwrap(), without);
+        }
     }
 
     #[test]

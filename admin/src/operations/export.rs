@@ -48,6 +48,7 @@ pub struct Export {
     #[arg(long, value_name = "BYTE", requires = "streamed")]
     pub resume: Option<u64>,
     /// Overwrite a file that exists, or a block device.
+    // Drop in 0.16.0: the alias. Cinder runs the driver of 0.14.0, which gives it, until it is restarted.
     #[arg(long = "overwrite", alias = "force")]
     #[serde(skip)]
     pub force: bool,

@@ -277,11 +277,11 @@ pub struct Admit {
     #[schemars(with = "String")]
     pub host: Option<String>,
     /// How long the migration may take to begin writing there [default: 1h].
-    #[arg(long, value_name = "TIME", conflicts_with = "minutes", value_parser = Seconds::at_most::<ADMIT_MAX_S>)]
+    #[arg(long, value_name = "TIME", value_parser = Seconds::at_most::<ADMIT_MAX_S>)]
     #[serde(skip)]
     pub expires: Option<Seconds>,
     /// How long the migration may take to begin writing there.
-    #[arg(long, hide = true, value_name = "MINUTES", default_value_t = ADMIT_MINUTES_DEFAULT, value_parser = clap::value_parser!(u64).range(1..=ADMIT_MINUTES_MAX))]
+    #[arg(skip = ADMIT_MINUTES_DEFAULT)]
     #[serde(default = "default_minutes")]
     pub minutes: u64,
 }

@@ -65,7 +65,7 @@ pub fn fetch_secrets(cluster: &mut Cluster) -> Result<NodeSecrets, Error> {
 #[serde(deny_unknown_fields)]
 pub struct IssueToken {
     /// How long it lasts, like 2h or 7d; or its last day, like 2031-04-05; or never [default: 1d].
-    #[arg(long = "expires", alias = "ttl", value_name = "TIME", value_parser = Expiry::of_permission)]
+    #[arg(long = "expires", value_name = "TIME", value_parser = Expiry::of_permission)]
     #[serde(default, deserialize_with = "typed::end_of_permission")]
     #[schemars(with = "Option<typed::TextOrNumber>")]
     pub ttl: Option<Expiry>,

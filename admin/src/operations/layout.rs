@@ -396,7 +396,7 @@ pub struct DrainDomain {
     #[arg(long)]
     pub wait: Option<Wait>,
     /// How long its nodes may be down before others take their copies and votes.
-    #[arg(long, alias = "for")]
+    #[arg(long)]
     pub downtime: Option<Seconds>,
 }
 

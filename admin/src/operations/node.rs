@@ -47,7 +47,7 @@ pub struct Drain {
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = fields::DRAIN_WAIT)]
     pub wait: Option<Wait>,
     /// How long the node may be down before others take its copies and its vote, like 4h.
-    #[arg(long, alias = "for", value_name = "TIME")]
+    #[arg(long, value_name = "TIME")]
     pub downtime: Option<Seconds>,
 }
 

@@ -140,13 +140,13 @@ pub struct Set {
     #[schemars(with = "Option<u32>")]
     pub group: Option<String>,
     /// A directory, from the root of the file system.
-    #[arg(long = "directory", alias = "tree", value_name = "PATH", group = "whose")]
+    #[arg(long = "directory", value_name = "PATH", group = "whose")]
     pub tree: Option<PathBuf>,
     /// The most that its files may take, or `none`.
-    #[arg(long = "quota", alias = "bytes", value_name = "SIZE|none", group = "limit")]
+    #[arg(long = "quota", value_name = "SIZE|none", group = "limit")]
     pub bytes: Option<OrNone<ByteSize>>,
     /// The most files and directories, or `none`.
-    #[arg(long = "max-files", alias = "files", value_name = "N|none", group = "limit")]
+    #[arg(long = "max-files", value_name = "N|none", group = "limit")]
     pub files: Option<OrNone<Count>>,
 }
 

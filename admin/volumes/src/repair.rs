@@ -84,11 +84,11 @@ pub struct RepairStore {
     #[serde(default)]
     pub finish: bool,
     /// Let the retentions that this or an earlier repair has found lost end in this many days. No known retention is shortened.
-    #[arg(long, hide = true, value_name = "DAYS", conflicts_with = "finish")]
+    #[arg(skip)]
     pub retain_days: Option<u32>,
     /// Let the retentions that this or an earlier repair has found lost end after this time, like 365d, rounded up to days. No
     /// known retention is shortened.
-    #[arg(long, value_name = "TIME", conflicts_with_all = ["finish", "retain_days"], value_parser = admin::units::whole_days)]
+    #[arg(long, value_name = "TIME", conflicts_with = "finish", value_parser = admin::units::whole_days)]
     #[serde(skip)]
     pub retain: Option<u32>,
 }

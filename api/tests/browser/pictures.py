@@ -51,7 +51,7 @@ s3 bucket create nightly --owner backup --lock
 s3 bucket create photos --owner backup
 s3 bucket set photos --versioning enabled --quota 20M
 s3 allow photos/web/ --public
-fs quota set home --user 1000 --bytes 20M
+fs quota set home --user 1000 --quota 20M
 snap schedule fs/home --daily 7
 image set mail --iops 5000 --bandwidth 200M
 pool set cold --quota 1G

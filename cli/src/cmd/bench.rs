@@ -21,7 +21,7 @@ pub struct BenchArgs {
     #[arg(short, long)]
     pub pool: Option<String>,
     /// How long the six workloads run together
-    #[arg(long, alias = "seconds", value_name = "TIME", default_value = "48s", value_parser = Seconds::at_most::<DAY_S>)]
+    #[arg(long, value_name = "TIME", default_value = "48s", value_parser = Seconds::at_most::<DAY_S>)]
     pub duration: Seconds,
     /// The size of the scratch image
     #[arg(long, default_value = "4GiB")]

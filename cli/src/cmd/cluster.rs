@@ -66,7 +66,7 @@ NFS and S3 clients that use this address continue when a service's host fails.")
     Secure(SecureArgs),
 }
 
-pub(super) fn service_address(
+fn service_address(
     global: &Global,
     cluster: &mut Cluster,
     change: WithConsent<SetAddress>,
@@ -198,7 +198,7 @@ pub struct HostArgs {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Destroy what is on the disks, unless they are this node's own
-    #[arg(long = "overwrite", alias = "force")]
+    #[arg(long = "overwrite")]
     force: bool,
     /// Also enable and start drystone-serve and drystone-attach [default: ask at a terminal, and otherwise not]
     #[arg(long, conflicts_with = "no_start")]

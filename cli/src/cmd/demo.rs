@@ -28,7 +28,7 @@ pub struct DemoArgs {
     #[arg(long, value_name = "SIZE", default_value = "2GiB")]
     pub image_size: ByteSize,
     /// How long each fio run takes; 0 measures nothing
-    #[arg(long, alias = "seconds", value_name = "TIME", default_value = "4s")]
+    #[arg(long, value_name = "TIME", default_value = "4s")]
     pub duration: Wait,
     /// The fio engine [default: libdrystone_fio.so as built or installed with this program; without one fio uses NBD]
     #[arg(long, value_name = "FILE")]

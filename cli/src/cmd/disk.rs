@@ -129,7 +129,7 @@ pub struct PrepareArgs {
     #[command(flatten)]
     pub fast: FastArgs,
     /// Destroy whatever is on the disk, and on an SSD that is new to the cluster
-    #[arg(long = "overwrite", alias = "force")]
+    #[arg(long = "overwrite")]
     pub force: bool,
     /// Say what would happen, and change nothing
     #[arg(long)]

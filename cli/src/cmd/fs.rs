@@ -4,13 +4,11 @@ mod inside;
 mod mount;
 pub(super) mod show;
 
-use super::snap::SnapCommand;
 use super::volume::{CloneArgs, RenameArgs, Volumes};
 use super::{Consent, Global};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::operations::files;
-use admin::operations::snapshot::Schedule;
 use admin_volumes::check::CheckFileSystem;
 use admin_volumes::locks;
 use admin_volumes::repair::RepairFileSystem;
@@ -107,12 +105,6 @@ NFS trusts these hosts to say who their users are. Of several exports that have 
         #[arg(long)]
         dry_run: bool,
     },
-    /// An earlier spelling of `drystone snap` with fs/NAME
-    #[command(subcommand, hide = true, alias = "snapshot")]
-    Snap(SnapCommand),
-    /// An earlier spelling of `drystone snap schedule fs/NAME`
-    #[command(hide = true)]
-    Schedule(WithConsent<Schedule>),
     /// Make a new file system from a snapshot, at once; it has no exports and no quota of its own
     #[command(after_help = "Example:
   drystone fs clone home@monday home-test")]
@@ -148,9 +140,6 @@ It reads a snapshot, so the file system may be in use. The exit code is 1 if som
 
 The file system is stopped meanwhile, and a snapshot keeps it as it was. If the repair is cut off, run it again.")]
     Repair(WithConsent<RepairFileSystem>),
-    /// An earlier spelling of `drystone cluster service-address`
-    #[command(hide = true)]
-    Address(WithConsent<files::SetAddress>),
 }
 
 /// Runs the command.
@@ -185,12 +174,9 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         FsCommand::Start(change) => global.change(cluster, change),
         FsCommand::Export(change) => global.change(cluster, change),
         FsCommand::Unexport(change) => global.change(cluster, change),
-        FsCommand::Address(change) => super::cluster::service_address(global, cluster, change),
         FsCommand::Locks { change, .. } => global.change(cluster, change),
         FsCommand::Rename(change) => volumes.rename(change),
         FsCommand::Rm { name, force, consent } => volumes.remove(&name, force, Default::default(), consent),
-        FsCommand::Snap(command) => volumes.snapshots(command),
-        FsCommand::Schedule(change) => volumes.snapshots(SnapCommand::Schedule(change)),
         FsCommand::Clone(change) => volumes.clone_to(change),
         FsCommand::Quota(command) => inside::quota(global, cluster, command),
         FsCommand::Repair(change) => global.change(cluster, change),

@@ -82,7 +82,7 @@ To give an image another name, use `drystone image rename`.")]
         #[command(flatten)]
         change: WithConsent<relocate::MoveImage>,
         /// Give up a move that was interrupted: the image stays in its pool
-        #[arg(long = "cancel", alias = "abort", conflicts_with_all = ["pool", "names_pool"])]
+        #[arg(long = "cancel", conflicts_with_all = ["pool", "names_pool"])]
         abort: bool,
     },
     /// Give an image another name; `move` takes it to another pool

@@ -46,13 +46,10 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
         name: String,
     },
     /// Give a key a new secret beside the old ones; with --finish, drop the old ones
-    #[command(
-        alias = "change",
-        after_help = "Examples:
+    #[command(after_help = "Examples:
   drystone key rotate host7 --output /etc/drystone/client.key     running clients take it by themselves
   drystone key rotate host7 --finish
-  drystone key rotate acme --finish --force --revoke-access       if the old secret was stolen"
-    )]
+  drystone key rotate acme --finish --force --revoke-access       if the old secret was stolen")]
     Rotate {
         #[command(flatten)]
         change: WithConsent<Change>,
@@ -77,11 +74,8 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
   drystone key edit anna --suspend")]
     Edit(WithConsent<Edit>),
     /// Replace all rights of a key. Its secrets stay, a tenant's patterns, and its role unless --role is given
-    #[command(
-        alias = "set",
-        after_help = "Example:
-  drystone key replace-rights backup --pool ssd --pool hdd --read-only"
-    )]
+    #[command(after_help = "Example:
+  drystone key replace-rights backup --pool ssd --pool hdd --read-only")]
     ReplaceRights(WithConsent<Set>),
     /// Remove a key. Whoever is connected with it is cut off within a second
     #[command(alias = "remove", alias = "del")]

@@ -9,7 +9,7 @@ use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::counted;
 use node::Error;
-use node::config::{ConfigFile, NodeSection, Nvme, Poll, ZeroCopy, reference, socket_address, starter};
+use node::config::{ConfigFile, NodeSection, Poll, ZeroCopy, reference, socket_address, starter};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::net::{IpAddr, SocketAddr};
@@ -99,10 +99,6 @@ pub struct NodeArgs {
     /// Whether drives are polled [node.poll]
     #[arg(long, value_name = "WHEN", value_parser = one_of::<Poll, 2>([("auto", "Those that have queues for it"), ("never", "None")]))]
     pub poll: Option<Poll>,
-    /// Without effect: drives are used through the kernel's block layer [node.nvme]
-    #[arg(long, value_name = "HOW")]
-    #[arg(value_parser = one_of::<Nvme, 2>([("block", "Through the block layer"), ("passthrough", "The same since there is no other way")]))]
-    pub nvme: Option<Nvme>,
     /// Whether disks are told what is free [node.discard]
     #[arg(long, value_name = "BOOL")]
     pub discard: Option<bool>,
@@ -179,7 +175,6 @@ impl NodeArgs {
                 disk_timeout: self.disk_timeout.map(Wait::seconds_u32),
                 disk_probe: self.disk_probe.map(|OrNone(idle)| idle.map_or(0, Wait::seconds_u32)),
                 poll: self.poll,
-                nvme: self.nvme,
                 discard: self.discard,
                 defrag_after: self.defrag_after.map(Wait::seconds_u32),
                 defrag_percent: self.defrag_percent,

@@ -3,16 +3,13 @@
 pub(super) mod inside;
 mod object;
 
-use super::snap::SnapCommand;
 use super::volume::{self, CloneArgs, RenameArgs, Volumes};
 use super::{Consent, Global, or_dash, or_unknown};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::files::{StoreDetails, describe_quota};
-use admin::operations::files::SetAddress;
 use admin::operations::s3_endpoint::{self, SharedEndpoint};
-use admin::operations::snapshot::Schedule;
 use admin::operations::stores;
 use admin::units::{ByteSize, Seconds};
 use admin_volumes::buckets::bucket_name;
@@ -135,12 +132,6 @@ It writes statements into the bucket's policy, and leaves the others there alone
     #[command(after_help = "Example:
   drystone s3 start main")]
     Start(WithConsent<stores::Start>),
-    /// An earlier spelling of `drystone snap` with s3/NAME
-    #[command(subcommand, hide = true, alias = "snapshot")]
-    Snap(SnapCommand),
-    /// An earlier spelling of `drystone snap schedule s3/NAME`
-    #[command(hide = true)]
-    Schedule(WithConsent<Schedule>),
     /// Make a new store from a snapshot, at once; it has today's keys, and no port of its own yet
     #[command(after_help = "Example:
   drystone s3 clone main@monday main-test")]
@@ -159,9 +150,6 @@ It reads a snapshot, so the store may be in use. The exit code is 1 if something
 
 The store is stopped meanwhile, and a snapshot keeps it as it was. If the repair is cut off, run it again.")]
     Repair(WithConsent<RepairStore>),
-    /// An earlier spelling of `drystone cluster service-address`
-    #[command(hide = true)]
-    Address(WithConsent<SetAddress>),
 }
 
 /// What to do with the master key.
@@ -211,7 +199,6 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
                 CreateWithUser { store: change.request, user, buckets: buckets.into_iter().collect() };
             global.asking(change.consent).perform(cluster, request)
         }
-        S3Command::Address(change) => super::cluster::service_address(global, cluster, change),
         S3Command::Endpoint(EndpointCommand::Set(change)) => global.change(cluster, change),
         S3Command::Endpoint(EndpointCommand::Show) => show_endpoint(global, cluster),
         S3Command::Set(change) => global.change(cluster, change),
@@ -221,8 +208,6 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
         S3Command::Start(change) => global.change(cluster, change),
         S3Command::Rename(change) => volumes.rename(change),
         S3Command::Rm { name, force, locks, consent } => volumes.remove(&name, force, locks, consent),
-        S3Command::Snap(command) => volumes.snapshots(command),
-        S3Command::Schedule(change) => volumes.snapshots(SnapCommand::Schedule(change)),
         S3Command::Clone(change) => volumes.clone_to(change),
         S3Command::Repair(change) => global.change(cluster, change),
         S3Command::Check(change) => {

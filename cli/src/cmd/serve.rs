@@ -37,13 +37,7 @@ pub struct ServeArgs {
     #[arg(long, env = "DRYSTONE_SERVE_S3_CERT", value_name = "FILE", requires = "s3_key")]
     s3_cert: Option<PathBuf>,
     /// The private key of that certificate, in a PEM file
-    #[arg(
-        long = "s3-cert-key",
-        alias = "s3-key",
-        env = "DRYSTONE_SERVE_S3_KEY",
-        value_name = "FILE",
-        requires = "s3_cert"
-    )]
+    #[arg(long = "s3-cert-key", env = "DRYSTONE_SERVE_S3_KEY", value_name = "FILE", requires = "s3_cert")]
     s3_key: Option<PathBuf>,
     /// Encrypt objects on request with the master key in this file, which `drystone s3 master-key create` makes; it is read again when it changes
     #[arg(long, env = "DRYSTONE_SERVE_S3_MASTER_KEY", value_name = "FILE")]
@@ -65,13 +59,7 @@ pub struct ServeArgs {
     #[arg(long, env = "DRYSTONE_SERVE_API_CERT", value_name = "FILE", requires = "api_key")]
     api_cert: Option<PathBuf>,
     /// The private key of that certificate, in a PEM file
-    #[arg(
-        long = "api-cert-key",
-        alias = "api-key",
-        env = "DRYSTONE_SERVE_API_KEY",
-        value_name = "FILE",
-        requires = "api_cert"
-    )]
+    #[arg(long = "api-cert-key", env = "DRYSTONE_SERVE_API_KEY", value_name = "FILE", requires = "api_cert")]
     api_key: Option<PathBuf>,
     /// Answer it beyond loopback without TLS: keys cross the network in the clear
     #[arg(long, env = "DRYSTONE_SERVE_API_WITHOUT_TLS", conflicts_with = "api_cert")]

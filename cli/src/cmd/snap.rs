@@ -72,46 +72,12 @@ Periods that are not named stay as they are. 0 ends a period; its snapshots stay
     Schedule(WithConsent<Schedule>),
 }
 
-impl SnapCommand {
-    /// The arguments that begin with the name of an image.
-    pub(super) fn specs(&mut self) -> Vec<&mut String> {
-        let has_image = |spec: &&mut String| spec.find('@').is_some_and(|at| at > 0);
-        match self {
-            Self::Create(change) => change.request.snapshots.iter_mut().collect(),
-            Self::Rm(change) => change.request.snapshots.iter_mut().collect(),
-            Self::Diff(args) => args.until.iter_mut().filter(has_image).chain([&mut args.since]).collect(),
-            Self::Ls { image } => image.iter_mut().collect(),
-            Self::Rename(change) => {
-                let Rename { snapshot, new_name, .. } = &mut change.request;
-                [new_name].into_iter().filter(has_image).chain([snapshot]).collect()
-            }
-            Self::Purge(change) => vec![&mut change.request.image],
-            Self::Schedule(change) => vec![&mut change.request.image],
-            Self::Protect(change) => vec![&mut change.request.snapshot],
-            Self::Unprotect(change) => vec![&mut change.request.snapshot],
-            Self::Rollback(change) => vec![&mut change.request.request.snapshot],
-        }
-    }
-}
-
-/// `snap ls`, of the volumes of one kind.
-pub(super) fn list_of_volumes(
-    global: &Global,
-    cluster: &mut Cluster,
-    kind: placement::files::Kind,
-) -> Result<(), Error> {
-    tree::run(global, cluster, None, |name| placement::files::Kind::of(name) == Some(kind))
-}
-
 /// Runs the command.
 pub fn run(global: &Global, command: SnapCommand) -> Result<(), Error> {
-    perform(global, &mut global.connect()?, command)
-}
-
-pub(super) fn perform(global: &Global, cluster: &mut Cluster, command: SnapCommand) -> Result<(), Error> {
+    let cluster = &mut global.connect()?;
     match command {
         SnapCommand::Diff(args) => diff(global, cluster, &args),
-        SnapCommand::Ls { image } => tree::run(global, cluster, image.as_deref(), |_| true),
+        SnapCommand::Ls { image } => tree::run(global, cluster, image.as_deref()),
         SnapCommand::Create(change) => global.change(cluster, change),
         SnapCommand::Rm(change) => global.change(cluster, change),
         SnapCommand::Purge(change) => global.change(cluster, change),

@@ -34,7 +34,7 @@ pub struct StartArgs {
     #[arg(long = "disk", value_name = "PATH")]
     disks: Vec<PathBuf>,
     /// Destroy what is on those disks, if the cluster is new
-    #[arg(long = "overwrite", alias = "force", requires = "disks")]
+    #[arg(long = "overwrite", requires = "disks")]
     force: bool,
     /// Where the node, NFS and S3 listen; the console stays on loopback [at first: 127.0.0.1]
     #[arg(long, value_name = "IP", value_parser = node::config::ip_address)]

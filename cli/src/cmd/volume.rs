@@ -1,6 +1,5 @@
-//! What `fs` and `s3` have in common: their snapshots, clones and names are those of their images, and both are checked.
+//! What `fs` and `s3` have in common: their clones and names are those of their images, and both are checked.
 
-use super::snap::{self, SnapCommand};
 use super::{Columns, Consent, Global, Table, or_dash, or_unknown};
 use crate::consent::WithConsent;
 use admin::Error;
@@ -33,17 +32,6 @@ impl Volumes<'_> {
         self.global.either(&store, &text)?;
         self.global.remark(store.obstacle());
         Ok(())
-    }
-
-    pub fn snapshots(self, mut command: SnapCommand) -> Result<(), Error> {
-        if let SnapCommand::Ls { image: None } = command {
-            return snap::list_of_volumes(self.global, self.cluster, self.kind);
-        }
-
-        for spec in command.specs() {
-            *spec = self.cluster.volume_spec(self.kind, spec)?;
-        }
-        snap::perform(self.global, self.cluster, command)
     }
 
     pub fn rename(self, change: WithConsent<RenameArgs>) -> Result<(), Error> {

@@ -70,7 +70,7 @@ impl Demo<'_> {
             longest.as_millis()
         ))?;
 
-        said(self.command().args(["fs", "snap", "create", SNAPSHOT]))?;
+        said(self.command().args(["snap", "create", &format!("fs/{SNAPSHOT}")]))?;
         (1..=FILES).try_for_each(|number| self.write_file(gateway, root, number, "new"))?;
         let snapshot = self.wait(gateway, gateway.open(SNAPSHOT))?;
         for (called, root, word) in [(SNAPSHOT, snapshot, "old"), (NAME, root, "new")] {

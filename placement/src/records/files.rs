@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | `/holds/IMAGE/writer` | [`Leader`] | the service that holds the volume, under its lease |
 //! | `/services/SESSION` | [`Service`] | each `drystone serve`, under its lease |
-//! | `/service-address` | [`Network`]: an address with the length of its prefix | `fs address` |
+//! | `/service-address` | [`Network`]: an address with the length of its prefix | `cluster service-address` |
 //! | `/service-address/holder` | the session of the service that has it | that service, under its lease |
 //! | `/service-connections` | the clients' ports, by the server's port and the client's address | that service, under a lease that outlasts it |
 

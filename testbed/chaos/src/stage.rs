@@ -310,7 +310,7 @@ impl Stage {
         }
         // Whether what fio read is still so tells a lost write from a stale read.
         let image = place.join("fio-image").display().to_string();
-        let _ = self.rig.command(&["image", "export", FIO_IMAGE, &image, "--force"]);
+        let _ = self.rig.command(&["image", "export", FIO_IMAGE, &image, "--overwrite"]);
         for name in ["history", "fio/fio-verify.log"] {
             let from = self.rig.dir().join(name);
             if from.exists() {

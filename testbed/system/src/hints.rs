@@ -34,7 +34,7 @@ pub fn mistake_in(words: &[String]) -> Option<String> {
     is_wrong.then(|| format!("drystone {}: {}", words.join(" "), error.to_string().lines().next().unwrap()))
 }
 
-/// The first of these words that is an earlier spelling: it still works, but the help does not show it.
+/// The first of these words that is an alias or hidden: it works, but the help does not show it.
 pub fn unlisted_in(words: &[String]) -> Option<String> {
     let root = PARSER.lock().unwrap();
     let mut command = &*root;
@@ -42,11 +42,11 @@ pub fn unlisted_in(words: &[String]) -> Option<String> {
     for word in words {
         let is_listed = if let Some(flag) = word.strip_prefix("--") {
             let flag = flag.split('=').next().unwrap();
-            let is_earlier = |arg: &clap::Arg| {
+            let is_unlisted = |arg: &clap::Arg| {
                 arg.get_all_aliases().unwrap_or_default().contains(&flag)
                     || (arg.is_hide_set() && arg.get_long() == Some(flag))
             };
-            !command.get_arguments().any(is_earlier)
+            !command.get_arguments().any(is_unlisted)
         } else if let Some(inner) = command.find_subcommand(word) {
             command = inner;
             inner.get_name() == word && !inner.is_hide_set()

@@ -32,7 +32,7 @@ pub struct KeptDemo {
 impl KeptDemo {
     pub fn start(dir: &Path) -> Self {
         let mut demo = Command::new(binary())
-            .args(["demo", "--keep", "--seconds", "0", "--image-size", "320MiB", "--dir"])
+            .args(["demo", "--keep", "--duration", "0s", "--image-size", "320MiB", "--dir"])
             .arg(dir)
             .env_remove(support_os::overrides::LEASE_VARIABLE)
             .stdin(Stdio::null())

@@ -61,7 +61,7 @@ pub fn create_exposed(cluster: &TestCluster, kind: &str, name: &str) {
 pub fn with_a_file(cluster: TestCluster) -> Rig {
     let mut rig = Rig::on(cluster, None, 1);
     User::keyless(&rig, "home").put("a", &pattern(1, BLOCK)).unwrap();
-    rig.cluster.run("fs snap create home@before");
+    rig.cluster.run("snap create fs/home@before");
     rig.stop(0);
     rig
 }

@@ -25,7 +25,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "IMAGE[@SNAPSHOT]", group = "cut", conflicts_with = "source")]
     pub resume_point: Option<String>,
     /// Only give up a stream into this image that was cut off: the image is as it was before
-    #[arg(long = "cancel", alias = "abort", value_name = "IMAGE", group = "cut", conflicts_with = "source")]
+    #[arg(long = "cancel", value_name = "IMAGE", group = "cut", conflicts_with = "source")]
     pub abort: Option<String>,
     /// With --cancel: also while the import is still connected, as when its sender has died
     #[arg(long, requires = "abort", conflicts_with_all = ["source", "resume_point"])]

@@ -10,17 +10,10 @@ use meta::date::date;
 use placement::layers::{Lineage, Snapshot};
 use wire::ImageId;
 
-/// Of one image, or of all whose name is `wanted`.
-pub(super) fn run(
-    global: &Global,
-    cluster: &mut Cluster,
-    name: Option<&str>,
-    wanted: impl Fn(&str) -> bool,
-) -> Result<(), Error> {
+/// Of one image, or of all.
+pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), Error> {
     if global.json {
-        let mut all = admin::listings::images::snapshots(cluster, name)?;
-        all.retain(|shown| wanted(&shown.image));
-        return output::json(&all);
+        return output::json(&admin::listings::images::snapshots(cluster, name)?);
     }
 
     let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);
@@ -28,11 +21,8 @@ pub(super) fn run(
         Some(image) => CloneGraph::read_family(cluster, image)?,
         None => CloneGraph::read(cluster)?,
     };
-    let with_snapshots = family
-        .layers
-        .values()
-        .filter(|record| record.snapshots > 0 && wanted(&family.name(record.image)))
-        .map(|record| record.image);
+    let with_snapshots =
+        family.layers.values().filter(|record| record.snapshots > 0).map(|record| record.image);
     let roots = only.map_or_else(|| with_snapshots.collect(), |image| vec![image]);
 
     let table = Table::new(&["NAME", ">SIZE", "CREATED", "NOTES"]);

@@ -117,7 +117,7 @@ impl Cluster {
     }
 
     pub async fn check_address(&self) -> Result<()> {
-        let shown: serde_json::Value = self.drystone.ask(&["fs", "address"]).await?;
+        let shown: serde_json::Value = self.drystone.ask(&["cluster", "service-address"]).await?;
         if shown["address"].is_null() { Err(no_address()) } else { Ok(()) }
     }
 

@@ -148,7 +148,7 @@ impl Round<'_> {
                 ));
             }
             _ => {
-                self.drystone.run(&["fs", "address", "--yes", "--", wanted]).await?;
+                self.drystone.run(&["cluster", "service-address", "--yes", "--", wanted]).await?;
                 return waiting(format!("the service address {wanted} is being taken"));
             }
         }

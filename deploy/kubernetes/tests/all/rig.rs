@@ -384,7 +384,7 @@ impl Rig {
 
     /// Gives the cluster a service address, without which it makes no shares. It returns where workers would mount them.
     pub fn set_address(&self, last: u8) -> String {
-        self.net.drystone(&format!("fs address --yes {}.{last}/24", self.net.0));
+        self.net.drystone(&format!("cluster service-address --yes {}.{last}/24", self.net.0));
         format!("{}.{last}:2049", self.net.0)
     }
 

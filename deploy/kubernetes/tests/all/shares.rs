@@ -121,7 +121,7 @@ fn what_a_file_system_cannot_be_is_refused_in_words() {
     ok!(rig, NodeUnpublishVolumeRequest { volume_id: id, target_path: path });
     ok!(rig, NodeUnstageVolumeRequest { volume_id: id, staging_target_path: path });
 
-    rig.net.drystone("fs address --yes none");
+    rig.net.drystone("cluster service-address --yes none");
     says(
         refused!(rig, FailedPrecondition, ControllerPublishVolumeRequest { ..on(id, "node:a") }),
         "service address",

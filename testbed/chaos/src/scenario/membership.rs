@@ -176,7 +176,7 @@ fn read_zeroes(stage: &mut Stage) -> Result<(), ChaosError> {
     stage.rig.command(&["image", "create", DOOMED, "--pool", POOL, "--size", &size])?;
     let path = stage.rig.dir().join("doomed");
     let file = path.display().to_string();
-    stage.rig.command(&["image", "export", DOOMED, &file, "--force"])?;
+    stage.rig.command(&["image", "export", DOOMED, &file, "--overwrite"])?;
     let bytes = std::fs::read(&path).map_err(ChaosError::io(format!("read {file}")))?;
     if bytes.len() as u64 != DOOMED_BYTES || bytes.iter().any(|byte| *byte != 0) {
         return Err(ChaosError::Demand("a new image shows a removed one's contents".into()));

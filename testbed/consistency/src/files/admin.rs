@@ -27,28 +27,37 @@ impl Admin {
     }
 
     fn run(&self, arguments: &[&str]) -> Checked<String> {
-        shell(&format!("{} fs \"$@\"", self.command), arguments)
+        shell(&format!("{} \"$@\"", self.command), arguments)
     }
 
     /// `tree` is relative to the file system's root, as is each path here.
     pub fn set_quota(&self, tree: &Path, bytes: u64) -> Checked {
         let tree = format!("/{}", tree.display());
-        self.run(&["quota", "set", &self.file_system, "--tree", &tree, "--bytes", &format!("{bytes}B")])?;
+        self.run(&[
+            "fs",
+            "quota",
+            "set",
+            &self.file_system,
+            "--directory",
+            &tree,
+            "--quota",
+            &format!("{bytes}B"),
+        ])?;
         Ok(())
     }
 
     pub fn create_snapshot(&self, name: &str) -> Checked {
-        self.run(&["snap", "create", &format!("{}@{name}", self.file_system)]).map(drop)
+        self.run(&["snap", "create", &format!("fs/{}@{name}", self.file_system)]).map(drop)
     }
 
     pub fn remove_snapshot(&self, name: &str) -> Checked {
-        self.run(&["snap", "rm", &format!("{}@{name}", self.file_system), "--yes"]).map(drop)
+        self.run(&["snap", "rm", &format!("fs/{}@{name}", self.file_system), "--yes"]).map(drop)
     }
 
     /// Evicts the client that has locked a file, unless its lock has ended already.
     pub fn break_locks_on(&self, file: &Path) -> Checked {
         let Some(client) = self.lock_holder(file)? else { return Ok(()) };
-        let broken = self.run(&["locks", &self.file_system, "--break", &client, "--yes"]);
+        let broken = self.run(&["fs", "locks", &self.file_system, "--break", &client, "--yes"]);
 
         // The lock can also end between the two commands.
         if broken.is_err() && self.lock_holder(file)?.is_none() {
@@ -58,7 +67,7 @@ impl Admin {
     }
 
     fn lock_holder(&self, file: &Path) -> Checked<Option<String>> {
-        let listed = self.run(&["locks", &self.file_system])?;
+        let listed = self.run(&["fs", "locks", &self.file_system])?;
         let line = listed.lines().find(|line| line.starts_with(&format!("/{} ", file.display())));
         Ok(line.and_then(|line| line.split_whitespace().nth(CLIENT_COLUMN)).map(str::to_owned))
     }

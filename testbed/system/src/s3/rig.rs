@@ -80,7 +80,7 @@ impl S3Rig {
         for (service, address) in all.rig.services.iter_mut().zip(&all.addresses) {
             service.flags = ["--s3", &address.to_string(), "--s3-threads", "2"].map(str::to_owned).to_vec();
             for (flag, file) in
-                all.tls.iter().flat_map(|(cert, key)| [("--s3-cert", cert), ("--s3-key", key)])
+                all.tls.iter().flat_map(|(cert, key)| [("--s3-cert", cert), ("--s3-cert-key", key)])
             {
                 service.flags.extend([flag.to_owned(), file.display().to_string()]);
             }

@@ -215,7 +215,7 @@ fn a_dry_run_changes_nothing_and_a_terminal_is_asked() {
     let before = state();
     for (line, part) in [
         ("node drain 1", "its vote goes to node 4"),
-        ("node drain 1 --primaries-only --for 2h", "below their minimum"),
+        ("node drain 1 --primaries-only --downtime 2h", "below their minimum"),
         ("node undrain 1", "no data moves"),
         ("pool set p --copies 4", "at least 3"),
         ("pool rm empty", "no images"),

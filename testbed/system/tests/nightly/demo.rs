@@ -12,7 +12,7 @@ fn the_program_alone_shows_everything_through_nbd() {
     let alone = dir.path().join("drystone");
     std::fs::hard_link(binary(), &alone).unwrap();
     let output =
-        Command::new(alone).args(["demo", "--seconds", "0", "--image-size", "320MiB"]).output().unwrap();
+        Command::new(alone).args(["demo", "--duration", "0s", "--image-size", "320MiB"]).output().unwrap();
     assert!(output.status.success(), "{}", said(&output));
     assert_says(&String::from_utf8_lossy(&output.stdout), "goes through NBD");
 }

@@ -64,7 +64,7 @@ fn what_real_tools_make_is_known_and_nothing_of_it_is_left_to_them() {
         let flags = ["prepare", "--slices", "2", "--cluster-id", CLUSTER];
         let refusal = failure(disk(&flags, &target));
         assert!(refusal.contains(&format!("{name} at byte")), "{program}: {refusal}");
-        ok(disk(&[&flags[..], &["--force"]].concat(), &target));
+        ok(disk(&[&flags[..], &["--overwrite"]].concat(), &target));
         let left = tool("wipefs", &["--no-act", "--noheadings", target.to_str().unwrap()]);
         assert_eq!(left, "", "{program}");
         tried += 1;

@@ -201,7 +201,7 @@ fn an_export_has_its_name_when_it_is_whole() {
     let dir = temp_dir();
     let target = dir.path().join("i.raw");
     std::fs::write(&target, "last week's").unwrap();
-    let export = ["image", "export", "i", target.to_str().unwrap(), "--force"];
+    let export = ["image", "export", "i", target.to_str().unwrap(), "--overwrite"];
     for with in [Signal::KILL, Signal::TERM] {
         let mut cut_off = cluster.command(&export).spawn().unwrap();
         let partial = || {

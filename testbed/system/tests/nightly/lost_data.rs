@@ -121,7 +121,7 @@ fn assert_ledger_is_saved(give_up: impl FnOnce(&TestCluster)) {
     expose_next(&cluster, "p", &[VICTIM], &[LEDGER_AT]);
     cluster.run("fs create home --pool p");
     let rig = Rig::on(cluster, None, 1);
-    rig.cluster.run("fs snap create home@empty");
+    rig.cluster.run("snap create fs/home@empty");
     let user = User::keyless(&rig, "home");
     user.put("zeroes", &[0; BLOCK]).unwrap();
 

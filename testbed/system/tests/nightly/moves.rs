@@ -23,7 +23,7 @@ fn a_move_is_killed_at_any_moment() {
             if resumes {
                 assert_eq!(cluster.data(&format!("image move i --pool {other}"))["pool_name"], other);
             } else {
-                cluster.run("image move i --abort");
+                cluster.run("image move i --cancel");
             }
 
             assert_eq!(Belongings::of(cluster), before, "killed at change {nth}");

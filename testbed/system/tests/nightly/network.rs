@@ -81,7 +81,7 @@ impl Network {
             "pool create p --copies 3 --pgs 8",
             "status --wait-clean 60",
             "fs create home",
-            "fs address --yes 192.0.2.50/24",
+            "cluster service-address --yes 192.0.2.50/24",
             "fs export home --to 192.0.2.0/24 --any-port --no-root-squash",
         ] {
             network.hosts[0].ok(line);
@@ -103,7 +103,7 @@ impl Network {
         command.stdout(Stdio::null()).stderr(log);
         self.services[index] = Some(in_network(index, || command.spawn().unwrap()));
         let listed = format!("{}:2049", host.address);
-        wait_until("the service", || host.ok("fs address --json").contains(&listed));
+        wait_until("the service", || host.ok("cluster service-address --json").contains(&listed));
     }
 
     pub fn end_service(&mut self, index: usize, signal: Signal) {

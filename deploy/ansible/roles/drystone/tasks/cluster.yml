@@ -48,7 +48,7 @@
   when: drystone_service_address | length > 0
   block:
     - name: Ask for the service address
-      ansible.builtin.command: "{{ drystone_cli }} fs address"
+      ansible.builtin.command: "{{ drystone_cli }} cluster service-address"
       delegate_to: "{{ drystone_speaker }}"
       register: drystone_services
       changed_when: false
@@ -56,5 +56,5 @@
     - name: Set the service address
       ansible.builtin.include_tasks: change.yml
       vars:
-        drystone_change: fs address {{ drystone_service_address | quote }}
+        drystone_change: cluster service-address {{ drystone_service_address | quote }}
       when: (drystone_services.stdout | from_json).address | default('none', true) != drystone_service_address

@@ -46,7 +46,7 @@
         msg: The other hosts belong to cluster {{ drystone_found.cluster }}, but drystone_cluster_id is {{ drystone_cluster_id }}
       when: drystone_cluster_id | string not in ['', drystone_found.cluster]
     - name: Get a token
-      ansible.builtin.command: "{{ drystone_ask }} --cluster {{ drystone_contact | quote }} cluster token --uses 1 --ttl 1h"
+      ansible.builtin.command: "{{ drystone_ask }} --cluster {{ drystone_contact | quote }} cluster token --uses 1 --expires 1h"
       delegate_to: "{{ drystone_asker }}"
       no_log: true
       register: drystone_token

@@ -5,7 +5,7 @@
       {{ drystone_program }} cluster create --json --yes --no-wait --fast {{ drystone_ssd.key | quote }}
       {% for disk in drystone_ssd.value %} --disk {{ disk | quote }}{% endfor %}
       {% if drystone_fast_size %} --fast-size {{ drystone_fast_size | quote }}{% endif %}
-      {% if drystone_wipe_disks | bool and not drystone_state.member %} --force{% endif %}
+      {% if drystone_wipe_disks | bool and not drystone_state.member %} --overwrite{% endif %}
   block:
     - name: Compare these disks with the inventory
       ansible.builtin.command: "{{ drystone_pairing }} --dry-run"

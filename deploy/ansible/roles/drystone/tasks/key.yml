@@ -34,7 +34,7 @@
       block:
         - name: Set the rights
           ansible.builtin.command: >-
-            {{ drystone_cli }} key set {{ drystone_name | quote }} {{ drystone_rights }}
+            {{ drystone_cli }} key replace-rights {{ drystone_name | quote }} {{ drystone_rights }}
             {{ '' if '--role' in drystone_rights else '--role user' }}
           delegate_to: "{{ drystone_speaker }}"
           changed_when: true
@@ -58,7 +58,7 @@
                 drystone_secret_file: client.key
                 drystone_secret_text: "{{ drystone_comment }}\n{{ (drystone_drawn.stdout | from_json).key }}"
         - name: Drop the former one
-          ansible.builtin.command: "{{ drystone_cli }} key change {{ drystone_name | quote }} --finish"
+          ansible.builtin.command: "{{ drystone_cli }} key rotate {{ drystone_name | quote }} --finish"
           delegate_to: "{{ drystone_speaker }}"
           register: drystone_now
           until: drystone_now.rc == 0

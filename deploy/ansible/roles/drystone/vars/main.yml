@@ -49,7 +49,7 @@ drystone_flags: >-
   {% if drystone_address %} --address {{ drystone_address | replace('[', '') | replace(']', '') | quote }}{% endif %}
   {% if drystone_cluster_network %} --cluster-network {{ drystone_cluster_network | quote }}{% endif %}
   {% if drystone_slices %} --slices {{ drystone_slices }}{% endif %}
-  {% if drystone_wipe_disks | bool and not drystone_state.member %} --force{% endif %}
+  {% if drystone_wipe_disks | bool and not drystone_state.member %} --overwrite{% endif %}
   --set={{ drystone_node_extra | quote }}
   {% if drystone_metrics_token %} --set='metrics_token_file = "{{ drystone_token_file | default('/etc/drystone/metrics.token') }}"'{% endif %}
 drystone_create: >-

@@ -114,8 +114,10 @@ fn beyond_loopback_it_needs_tls() {
         assert!(Command::new("openssl").args(line.split(' ')).output().unwrap().status.success());
     };
     make_certificate();
-    let service =
-        Service::start(serve(&rig.cluster, &format!("--api 127.0.0.1:0 --api-cert {cert} --api-key {key}")));
+    let service = Service::start(serve(
+        &rig.cluster,
+        &format!("--api 127.0.0.1:0 --api-cert {cert} --api-cert-key {key}"),
+    ));
     let url = format!("https://{}/api/v1/status", service.address);
     let is_answered = || {
         Command::new("curl")
@@ -148,7 +150,9 @@ fn the_default_port_is_taken_if_it_is_free() {
         let _taken = TcpListener::bind("127.0.0.1:7790").unwrap();
         let mut third =
             serve(&cluster, "--host third").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        wait_until("it to run without the API", || cluster.ok(&["fs", "address"]).contains("third"));
+        wait_until("it to run without the API", || {
+            cluster.ok(&["cluster", "service-address"]).contains("third")
+        });
         third.kill().unwrap();
         assert!(said(&third.wait_with_output().unwrap()).contains("no API: cannot listen at 127.0.0.1:7790"));
     });

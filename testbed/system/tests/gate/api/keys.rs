@@ -59,8 +59,8 @@ fn a_session_ends_at_logout_and_with_its_key() {
             rig.client("").post("session/login", json!({"key": key})).ok()["session"].as_str().unwrap(),
         )
     };
-    let newer = paste(&rig.ok("key change anna"));
-    rig.ok("key change anna --finish --force");
+    let newer = paste(&rig.ok("key rotate anna"));
+    rig.ok("key rotate anna --finish --force");
     wait_until("the older secret's session to end", || linked.get("status").status == 401);
     linked.get("status").refuses(401, "denied", "session has ended");
     newer.get("status").ok();
@@ -159,7 +159,7 @@ fn a_key_that_loses_its_rights_loses_the_secrets_that_it_has_drawn() {
     };
     assert!(create().ok()["key"].is_string());
     assert_eq!(api.listed("tasks/own", "operation"), ["key/create"]);
-    rig.ok("key set anna --role monitor");
+    rig.ok("key replace-rights anna --role monitor");
     wait_until("the new role", || api.get("session").json()["role"] == "monitor");
     assert!(api.listed("tasks/own", "operation").is_empty());
     create().refuses(403, "denied", "other rights");

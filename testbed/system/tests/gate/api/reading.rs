@@ -46,7 +46,7 @@ fn reads_answer_the_json_of_the_commands() {
         "s3 create main --port none",
         "s3 key create anna",
         "s3 bucket create photos --owner anna",
-        "fs quota set home --user 7 --files 9",
+        "fs quota set home --user 7 --max-files 9",
     ] {
         rig.ok(line);
     }
@@ -76,7 +76,7 @@ fn reads_answer_the_json_of_the_commands() {
         ("access-keys", "s3 key ls"),
         ("keys", "key ls"),
         ("settings", "set"),
-        ("services", "fs address"),
+        ("services", "cluster service-address"),
     ] {
         let mut last = Default::default();
         let same = std::panic::AssertUnwindSafe(|| {
@@ -124,7 +124,7 @@ fn a_listing_comes_in_pages_and_shows_a_change_at_once() {
     assert_eq!(api.get("images?search=m3&limit=1").ok()["total"], 1);
     rig.ok("image rename vm1 other");
     wait_until("the user to lose the image", || user.listed("images", "name").len() == 6);
-    rig.ok("key set user --image other");
+    rig.ok("key replace-rights user --image other");
     wait_until("the user's new rights", || user.get("images").json()["items"][0]["name"] == "other");
     assert_eq!(user.listed("images", "name"), ["other"]);
 }

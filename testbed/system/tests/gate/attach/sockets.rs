@@ -325,9 +325,9 @@ fn show_prints_the_best_way_that_works_and_says_why() {
     let mut guest = machine(flags.split(',').find_map(|part| part.strip_prefix("path=")).unwrap());
     assert!(transfer(&mut guest, Some(1)).is_some());
 
-    // A service of an older release has no control socket.
+    // A service also runs without its control socket.
     std::fs::remove_file(served.socket.with_extension("sock.ctl")).unwrap();
-    assert_nbd(show(&cluster, &served, "i --qemu-version 10.0"), "older than this command");
+    assert_nbd(show(&cluster, &served, "i --qemu-version 10.0"), "ask the attach service");
 
     served.end();
     assert_nbd(show(&cluster, &served, "i --qemu-version 10.0"), "no attach service listens");

@@ -75,7 +75,7 @@ fn neither_site_has_a_key_that_could_harm_the_other() {
 
     first.run("image create b -p p -s 1M");
     sites.run();
-    first.run("key set offsite --role monitor --yes");
+    first.run("key replace-rights offsite --role monitor --yes");
     second.fails(&["backup", "run", "j"]);
     assert_eq!(points(second, "b").len(), 1);
 

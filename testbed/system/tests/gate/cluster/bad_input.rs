@@ -352,7 +352,7 @@ fn disks_that_are_not_the_nodes_own_are_told_apart() {
     open_rw(&disk).set_len(testbed_system::DISK_BYTES).unwrap();
 
     let other = cluster
-        .command(&["disk", "prepare", disk.to_str().unwrap(), "--force"])
+        .command(&["disk", "prepare", disk.to_str().unwrap(), "--overwrite"])
         .args(["--slices", "2", "--cluster-id", "00000000000000000000000000000abc"])
         .output()
         .unwrap();
@@ -400,7 +400,7 @@ fn a_disk_in_use_is_left_alone(cluster: &mut TestCluster) {
     let disk = disk.to_str().unwrap();
     for args in [
         vec!["disk", "check", disk],
-        vec!["disk", "prepare", disk, "--force", "--cluster-id", "00000000000000000000000000000abc"],
+        vec!["disk", "prepare", disk, "--overwrite", "--cluster-id", "00000000000000000000000000000abc"],
     ] {
         assert!(cluster.fails(&args).contains("in use by another process"), "{args:?}");
     }

@@ -74,10 +74,10 @@ fn a_refused_join_names_the_cause_and_leaves_nothing() {
         let ([first], token) = Host::cluster([512]);
         let made =
             |flags: &str| first.json(&format!("cluster token {flags}"))["token"].as_str().unwrap().to_owned();
-        let (short, once, stranger) = (made("--ttl 1s"), made("--uses 1"), Host::new(9));
+        let (short, once, stranger) = (made("--expires 1s"), made("--uses 1"), Host::new(9));
         let (second, mut third) = (Host::new(2), Host::new(3));
         let foreign = stranger.create("--disk a");
-        stranger.refuses(&stranger.join(&token, "--disk a --force"), "node 1 of another cluster");
+        stranger.refuses(&stranger.join(&token, "--disk a --overwrite"), "node 1 of another cluster");
         stranger.refuses(&stranger.setup("join 127.0.0.1"), "node 1 of another cluster");
         // Cut off before its file was written: the same host gets the same number, and needs no second token.
         for _ in 0..2 {
@@ -117,10 +117,10 @@ fn a_refused_join_names_the_cause_and_leaves_nothing() {
             third.refuses(&third.join(&token, "--disk a"), &format!("`drystone node rm {number}`"));
         }
         first.ok("node rm 2");
-        assert_says(&third.ok(&third.join(&token, "--disk a b --force --dry-run")), "DESTROYED");
+        assert_says(&third.ok(&third.join(&token, "--disk a b --overwrite --dry-run")), "DESTROYED");
         third.refuses("disk info a", "blank");
         assert!(!third.path("node.toml").exists());
-        assert_eq!(third.json(&third.join(&token, "--disk a b --force"))["node"], 3);
+        assert_eq!(third.json(&third.join(&token, "--disk a b --overwrite"))["node"], 3);
     });
 }
 
@@ -144,7 +144,7 @@ fn a_repeated_command_adds_disks_and_neither_drops_nor_wipes_one() {
     isolated(|| {
         let ([mut host], _) = Host::cluster([512]);
         let disk = host.json("disk info a");
-        assert_eq!(host.json(&host.setup("create --disk a --force"))["changed"], false);
+        assert_eq!(host.json(&host.setup("create --disk a --overwrite"))["changed"], false);
         assert_says(&host.ok("disk add c --create 64M"), "node.toml names it now");
         let again = host.json(&host.setup("create --disk b"));
         assert!(again["changed"] == true && again["restart_needed"] == false, "{again}");
@@ -215,12 +215,12 @@ fn a_host_that_was_reinstalled_founds_nothing_and_comes_back_with_its_data() {
         let id = first.config().cluster.id.unwrap();
         first.kill();
         std::fs::remove_file(first.path("node.toml")).unwrap();
-        first.refuses(&first.setup("create --disk a --force"), "metadata of an earlier node");
+        first.refuses(&first.setup("create --disk a --overwrite"), "metadata of an earlier node");
         std::fs::remove_dir_all(first.path("var")).unwrap();
         first.refuses(&first.setup("create --disk a"), "`drystone cluster join`");
         first.refuses(&first.setup(&format!("create --disk a --cluster-id {id}")), "`drystone cluster join`");
         second.wait_for_status("node 1 (h1) is down");
-        let join = first.setup(&format!("join 127.0.0.2 --token {token} --disk a --force"));
+        let join = first.setup(&format!("join 127.0.0.2 --token {token} --disk a --overwrite"));
         first.refuses(&join.replace("127.0.0.1", "127.0.0.7"), "look for at 127.0.0.1:7700");
         assert_eq!(first.json(&join)["node"], 1);
         first.start();

@@ -152,8 +152,8 @@ fn a_pool_gets_more_copies_and_fewer_while_clients_work() {
     assert!(cluster.fails(&["pool", "set", "q", "--copies", "2"]).contains("there is no pool \"q\""));
     assert_eq!(cluster.command(&["pool", "set", "p"]).output().unwrap().status.code(), Some(2));
     cluster.ok(&["pool", "create", "other", "--copies", "1"]);
-    assert!(cluster.fails(&["pool", "set", "p", "--name", "other"]).contains("exists already"));
-    cluster.ok(&["pool", "set", "p", "--name", "fast"]);
+    assert!(cluster.fails(&["pool", "rename", "p", "other"]).contains("exists already"));
+    cluster.ok(&["pool", "rename", "p", "fast"]);
     cluster.ok(&["image", "create", "j", "--pool", "fast", "--size", "1MiB"]);
     assert!(cluster.fails(&["pool", "set", "p", "--copies", "3"]).contains("there is no pool \"p\""));
 }

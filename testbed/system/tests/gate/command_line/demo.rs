@@ -16,7 +16,7 @@ use testbed_system::{LIMIT, binary, temp_dir, wait_until};
 fn interrupted_at(at: &str, signal: Signal) -> String {
     let dir = temp_dir();
     let mut demo = Command::new(binary())
-        .args(["demo", "--seconds", "1", "--dir"])
+        .args(["demo", "--duration", "1s", "--dir"])
         .arg(dir.path())
         .env_remove(support_os::overrides::LEASE_VARIABLE)
         .stdin(Stdio::null())

@@ -9,9 +9,9 @@ use testbed_system::api::ApiRig;
 /// Commands that only read. Some write what they have read to a file, and `attach show` asks for the socket that it names.
 const READS: &str = "attach show, attach socket ls, attach top, backup get, backup ls, cluster metrics-token, completion, disk info, disk ls, disk rescue, doctor, explain full, \
     explain image, explain node, explain pg, explain pool, explain slow, fs exports, fs info, fs ls, fs quota ls, \
-    fs snap diff, fs snap ls, image children, image du, image info, image ls, image verify, key info, key ls, log, man, map ls, \
+    image children, image du, image info, image ls, image verify, key info, key ls, log, man, map ls, \
     meta backup, meta get, meta voters ls, meta watch, node ls, node tree, pg ls, pool info, pool ls, report, s3 bucket info, \
-    s3 bucket ls, s3 endpoint show, s3 info, s3 key ls, s3 ls, s3 object ls, s3 snap diff, s3 snap ls, snap diff, snap ls, status, tasks, top, trash ls, usage";
+    s3 bucket ls, s3 endpoint show, s3 info, s3 key ls, s3 ls, s3 object ls, snap diff, snap ls, status, tasks, top, trash ls, usage";
 
 /// Services and their login, helpers that the program starts itself, and measurements on scratch data.
 const SERVICES: &str =
@@ -51,13 +51,13 @@ const SETUP: &str = "image create a -p p -s 1M
     fs create idle
     fs stop idle
     fs create home
-    fs snap create home@s
+    snap create fs/home@s
     s3 create main --port none
     s3 key create anna
     s3 key create bob
     s3 bucket create photos --owner anna
     s3 allow photos --to bob
-    s3 snap create main@s";
+    snap create s3/main@s";
 
 /// Changes that ask no question, so that only a dry run shows their plan.
 const CHANGES: &str = "image create b -p p -s 1M
@@ -83,7 +83,7 @@ const CHANGES: &str = "image create b -p p -s 1M
     cluster token
     cluster rename east
     key create other --all-images --output NEW_FILE
-    key change k
+    key rotate k
     disk prepare NEW_FILE --create 1G --cluster-id 9f1c0a3e5b7d42689f1c0a3e5b7d4268
     fs create other
     fs set home --quota 1G
@@ -91,9 +91,9 @@ const CHANGES: &str = "image create b -p p -s 1M
     fs clone home@s other
     fs start idle
     fs export home --to 127.0.0.1
-    fs schedule home --daily 7
-    fs snap create home@t
-    fs quota set home --user 7 --files 9
+    snap schedule fs/home --daily 7
+    snap create fs/home@t
+    fs quota set home --user 7 --max-files 9
     s3 create other --port none
     s3 set main --quota 1G
     s3 endpoint set --port 8000 --domain s3.example
@@ -158,7 +158,7 @@ fn a_dry_run_refuses_the_local_files_that_a_real_run_refuses() {
     let dir = cluster.dir.path().to_str().unwrap();
     std::fs::write(format!("{dir}/disk"), [7; 8192]).unwrap();
     cluster.run(&format!("image import {dir}/disk j --pool p --dry-run"));
-    cluster.run(&format!("image export i {dir}/disk --force --dry-run"));
+    cluster.run(&format!("image export i {dir}/disk --overwrite --dry-run"));
     assert_eq!(std::fs::read(format!("{dir}/disk")).unwrap(), [7; 8192]);
 
     for line in [

@@ -50,7 +50,7 @@ fn the_six_commands_of_the_manual_lead_to_a_disk_a_share_a_bucket_and_the_consol
         // The first one needs systemd, with which deploy/test runs it.
         let ([host], _) = Host::cluster([512]);
         let _service = Service::start(host.command("serve --s3-threads 1"));
-        assert_eq!(host.json("s3 address")["services"].as_array().unwrap().len(), 1);
+        assert_eq!(host.json("cluster service-address")["services"].as_array().unwrap().len(), 1);
         let printed: String =
             lines[1..].iter().map(|line| host.ok(&line.replace("10.0.0.0", "127.0.0.0"))).collect();
 

@@ -1,4 +1,4 @@
-//! What holds for the whole tree of commands: values are read alike, examples can be typed, and earlier spellings are not shown.
+//! What holds for the whole tree of commands: values are read alike, examples can be typed, and aliases are not shown.
 
 use admin::audit::Since;
 use admin::operations::fields::OrNone;
@@ -177,25 +177,15 @@ fn the_help_shows_one_spelling_of_each_command_and_flag() {
     }
 }
 
-/// Earlier spellings, and the listed ones that give the same request.
+/// Lines with a number that has no unit, with `never` or with an alias, and the listed ones that give the same request.
 const SAME_REQUESTS: &str = "
-    key change k --finish --force = key rotate k --finish --force
-    key set k --pool p --read-only = key replace-rights k --pool p --read-only
-    serve --s3-cert c --s3-key k --api-cert d --api-key l = serve --s3-cert c --s3-cert-key k --api-cert d --api-cert-key l
-    start d --disk a --force = start d --disk a --overwrite
-    cluster create --disk a --force = cluster create --disk a --overwrite
-    cluster join h --disk a --force = cluster join h --disk a --overwrite
-    disk prepare a --force = disk prepare a --overwrite
     image export i f --force = image export i f --overwrite
-    fs quota set f --tree /a --bytes 1G --files 9 = fs quota set f --directory /a --quota 1G --max-files 9
-    image move i --abort = image move i --cancel
-    image import --abort i = image import --cancel i
-    cluster token --ttl 600 = cluster token --expires 10m
-    cluster token --ttl never = cluster token --expires none
-    node drain 1 --for 4h --wait 604800 = node drain 1 --downtime 4h --wait
+    cluster token --expires 600 = cluster token --expires 10m
+    cluster token --expires never = cluster token --expires none
+    node drain 1 --downtime 4h --wait 604800 = node drain 1 --downtime 4h --wait
     disk drain a --wait 99999999 = disk drain a --wait 99999999s
-    bench --seconds 120 = bench --duration 2m
-    demo --seconds 0 = demo --duration 0s
+    bench --duration 120 = bench --duration 2m
+    demo --duration 0 = demo --duration 0s
     pool set p --deep-scrub 168 --light-scrub 87600 = pool set p --deep-scrub 7d --light-scrub 3650d
     status --wait-clean 60 = status --wait-clean 1m
     cluster secure --wait 0 = cluster secure --wait 0s
@@ -204,12 +194,12 @@ const SAME_REQUESTS: &str = "
     node --disk-timeout 60 --disk-probe 120 --defrag-after 3600 = node --disk-timeout 1m --disk-probe 2m --defrag-after 1h";
 
 #[test]
-fn earlier_spellings_give_the_same_requests() {
+fn other_spellings_give_the_same_requests() {
     let request = |line: &str| {
         format!("{:?}", Cli::try_parse_from(format!("drystone {line}").split_whitespace()).unwrap())
     };
-    for (earlier, listed) in SAME_REQUESTS.trim().lines().map(|line| line.split_once(" = ").unwrap()) {
-        assert_eq!(request(earlier), request(listed));
+    for (other, listed) in SAME_REQUESTS.trim().lines().map(|line| line.split_once(" = ").unwrap()) {
+        assert_eq!(request(other), request(listed));
         assert_eq!(unlisted_in(&Vec::from_iter(listed.split(' ').map(str::to_owned))), None);
     }
 }

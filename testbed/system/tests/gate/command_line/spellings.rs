@@ -1,4 +1,4 @@
-//! Earlier spellings that are commands of their own do what the listed ones do, and slips lead to the right command.
+//! Other spellings do what the listed ones do, and slips lead to the right command.
 
 use serde_json::json;
 use std::process::Command;
@@ -6,26 +6,18 @@ use testbed_system::api::ApiRig;
 use testbed_system::{TestCluster, binary, failure, said};
 
 #[test]
-fn earlier_commands_plan_and_print_what_the_listed_ones_do() {
+fn other_spellings_plan_and_print_what_the_listed_ones_do() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     for line in ["fs create home", "s3 create main --port none", "snap create fs/home@a s3/main@a"] {
         cluster.run(line);
     }
 
-    for (earlier, listed) in [
-        ("fs snap ls home", "snap ls fs/home"),
-        ("s3 snap diff main@a", "snap diff s3/main@a"),
-        ("fs snap rm home@a --dry-run", "snap rm fs/home@a --dry-run"),
-        ("s3 snapshot create main@b --dry-run", "snap create s3/main@b --dry-run"),
-        ("fs schedule home --daily 7 --dry-run", "snap schedule fs/home --daily 7 --dry-run"),
-        ("s3 schedule main --daily 7 --dry-run", "snap schedule s3/main --daily 7 --dry-run"),
-        ("s3 address", "cluster service-address"),
-        ("fs address 192.0.2.9/24 --dry-run", "cluster service-address 192.0.2.9/24 --dry-run"),
+    for (other, listed) in [
         ("pool set p --name q --dry-run", "pool rename p q --dry-run"),
         ("pool set p --deep-scrub 0 --dry-run", "pool set p --deep-scrub none --dry-run"),
-        ("attach admit i --minutes 90 --dry-run", "attach admit i --expires 1h30m --dry-run"),
+        ("attach admit i --expires 90m --dry-run", "attach admit i --expires 1h30m --dry-run"),
     ] {
-        assert_eq!(cluster.data(earlier), cluster.data(listed), "{earlier}");
+        assert_eq!(cluster.data(other), cluster.data(listed), "{other}");
     }
 
     for no_limit in ["0", "none"] {

@@ -197,7 +197,7 @@ fn a_node_starts_without_the_disk_that_is_no_longer_its_own_and_says_so() {
     let disk = cluster.fleet.nodes[1].more_disks[0].clone();
     let other = "00000000000000000000000000000abc";
     let path = disk.to_str().unwrap();
-    cluster.ok(&["disk", "prepare", path, "--force", "--slices", "2", "--cluster-id", other]);
+    cluster.ok(&["disk", "prepare", path, "--overwrite", "--slices", "2", "--cluster-id", other]);
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
     wait_for_problem(&cluster, &["node 2", "belongs to cluster 00000000000000000000000000000abc"]);

@@ -86,7 +86,7 @@ fn what_cannot_be_a_pair_is_refused_and_nothing_is_written() {
     host.refuses(&prepare("d --fast c"), "it is Drystone disk");
 
     // A disk that is prepared again gives its share back, and leaves the other one alone.
-    host.ok(&prepare(&format!("a {FAST} --force")));
+    host.ok(&prepare(&format!("a {FAST} --overwrite")));
     assert_eq!(shares(&host, "ssd"), ["a", "b"].map(|disk| identity(&host, disk)));
     let ssd = std::fs::OpenOptions::new().write(true).open(host.path("ssd")).unwrap();
     ssd.write_all_at(b"x", 200).unwrap();

@@ -147,7 +147,7 @@ fn random_acls_are_enforced_on_every_path(hosts: &Hosts) {
         script += &format!("echo > {file}; setfacl -m u::rw{} {file}\n", String::from_iter(entries));
     }
     let local = hosts.compare("random", &(script + "chown 9:10 *"));
-    hosts.rig.cluster.run("fs snap create home@random");
+    hosts.rig.cluster.run("snap create fs/home@random");
 
     let mut nfs = hosts.nfs();
     let root = nfs.mount("/home").unwrap();
@@ -247,7 +247,7 @@ fn bad_acls_are_refused(hosts: &Hosts) {
 }
 
 fn fallocate_respects_quotas(hosts: &Hosts) {
-    hosts.rig.cluster.run("fs quota set home --user 7 --bytes 64KiB");
+    hosts.rig.cluster.run("fs quota set home --user 7 --quota 64KiB");
     let script =
         "by 7 7 'head -c 48K /dev/zero > limited; fallocate -l 64K limited; ! fallocate -l 65K limited'";
     assert!(run(&hosts.mounts[0].path, script).contains("quota exceeded"));

@@ -93,10 +93,13 @@ fn a_file_system_is_made_limited_exported_and_removed() {
     run(cluster, "fs stop home");
     assert_eq!(problems(cluster), ["fs_stopped"]);
 
-    refused(cluster, "fs address 127.0.0.1/8", "invalid", "free address");
-    refused(cluster, "fs address fe80::1/64", "invalid", "link-local");
-    refused(cluster, "fs address 192.0.2.255/24", "invalid", "free address");
-    let said = run(cluster, "fs start home; fs address 192.0.2.1/24; fs rename home it's; fs exports it's");
+    refused(cluster, "cluster service-address 127.0.0.1/8", "invalid", "free address");
+    refused(cluster, "cluster service-address fe80::1/64", "invalid", "link-local");
+    refused(cluster, "cluster service-address 192.0.2.255/24", "invalid", "free address");
+    let said = run(
+        cluster,
+        "fs start home; cluster service-address 192.0.2.1/24; fs rename home it's; fs exports it's",
+    );
     assert!(
         said.contains(r"mount -t nfs -o vers=4.1,timeo=20,retrans=5 '192.0.2.1:/it'\''s' /mnt"),
         "{said}"
@@ -105,7 +108,7 @@ fn a_file_system_is_made_limited_exported_and_removed() {
     refused(cluster, "fs unexport it's --to 10.0.0.0/8", "not_found", "drystone fs exports");
     run(cluster, "fs unexport it's --all --dry-run; fs unexport it's --to 10.0.0.0/24");
     assert_eq!(column(&json(cluster, "fs exports"), "to"), ["10.0.1.7/32"]);
-    run(cluster, "fs unexport it's --all; fs rm it's --dry-run; fs address none; fs rm it's");
+    run(cluster, "fs unexport it's --all; fs rm it's --dry-run; cluster service-address none; fs rm it's");
     assert_eq!(json(cluster, "fs ls"), json!([]));
 
     let log = run(cluster, "log");
@@ -125,7 +128,7 @@ fn a_file_system_is_made_limited_exported_and_removed() {
 #[test]
 fn no_file_system_is_made_while_a_node_is_old() {
     let cluster = &with_home();
-    run(cluster, "fs snap create home@s");
+    run(cluster, "snap create fs/home@s");
     let mut admin = cluster.admin();
     let own = admin.list::<placement::Node>(placement::key::NODES).unwrap().remove(0);
     let old = placement::Node { id: wire::NodeId(9), version: "0.4.0".into(), disks: Vec::new(), ..own };
@@ -147,7 +150,7 @@ fn a_file_system_never_becomes_a_disk_nor_a_disk_one() {
     let file = |name: &str| cluster.dir.path().join(name).display().to_string();
     let (of_fs, of_disk, raw) = (file("of-fs"), file("of-disk"), file("raw"));
     write(cluster, "fs/home", 1, DATA_AT);
-    run(cluster, &format!("fs snap create home@s; snap create i@s; image export i {raw}"));
+    run(cluster, &format!("snap create fs/home@s; snap create i@s; image export i {raw}"));
     run(cluster, &format!("image export fs/home@s {of_fs} --stream; image export i@s {of_disk} --stream"));
     let to_itself = format!("--to {}", cluster.fleet.cluster_flag());
     for (line, says) in [
@@ -169,13 +172,13 @@ fn a_file_system_never_becomes_a_disk_nor_a_disk_one() {
     ] {
         refused(cluster, &line, "invalid", says);
     }
-    refused(cluster, "fs snap create i@t", "not_found", "no file system named 'i'");
+    refused(cluster, "fs clone i@s other", "not_found", "no file system named 'i'");
 
     run(
         cluster,
         "fs set home --quota 1G; fs export home --to 10.0.0.1; fs clone home@s twin; image copy fs/home fs/copy",
     );
-    run(cluster, "fs snap rollback home@s; trash move fs/twin");
+    run(cluster, "snap rollback fs/home@s; trash move fs/twin");
     refused(cluster, "fs info twin", "not_found", "in the trash");
     refused(cluster, "trash restore fs/twin d", "invalid", "cannot become the disk");
     let all = run(cluster, "trash restore fs/twin; --json fs ls");
@@ -185,7 +188,8 @@ fn a_file_system_never_becomes_a_disk_nor_a_disk_one() {
     assert_eq!(column(&all, "quota_bytes"), [Value::Null, json!(1 << 30), Value::Null]);
     assert_eq!(column(&json(cluster, "fs exports"), "name"), ["home"]);
     assert!(has(cluster, "fs/copy", 1, DATA_AT) && all[0]["parent"].is_null());
-    assert!(column(&json(cluster, "fs snap ls"), "image").iter().all(|image| image == "fs/home"));
+    let with_snapshots = column(&json(cluster, "snap ls"), "image");
+    assert!(with_snapshots.iter().all(|image| image != "fs/copy" && image != "fs/twin"));
 
     // A pool may have that name, and its disks are found as before.
     run(cluster, "pool create fs --copies 1 --pgs 2; image create fs/d --size 1M");
@@ -232,7 +236,7 @@ fn a_rebuild_brings_file_systems_back_with_their_options() {
     write(&cluster, "fs/home", 1, DATA_AT);
     run(
         &cluster,
-        "fs address 192.0.2.1/24; fs set home --quota 1G; fs export home --to 10.0.0.0/8; fs snap create home@s",
+        "cluster service-address 192.0.2.1/24; fs set home --quota 1G; fs export home --to 10.0.0.0/8; snap create fs/home@s",
     );
     let before = json(&cluster, "fs ls");
     wait_for_catalogues_of(&cluster, 0..1);
@@ -269,7 +273,7 @@ fn the_addresses_of_a_volume_are_nowhere_shown_as_its_size() {
     let stream = cluster.dir.path().join("stream").display().to_string();
     let mut lines = Vec::new();
     for kind in ["fs", "s3"] {
-        run(&cluster, &format!("{kind} create a; {kind} snap create a@s; {kind} clone a@s b"));
+        run(&cluster, &format!("{kind} create a; snap create {kind}/a@s; {kind} clone a@s b"));
         run(&cluster, &format!("image export {kind}/a@s {stream}-{kind} --stream"));
         lines.extend(["a", "a@s", "b"].map(|name| format!("image info {kind}/{name} --no-space --no-users")));
         lines.push(format!("image verify {stream}-{kind}"));

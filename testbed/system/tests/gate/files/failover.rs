@@ -95,16 +95,16 @@ fn files_are_removed_in_a_full_pool_with_a_snapshot_and_their_space_comes_back()
     let export = cluster.command(&["image", "export", "fs/home", "-", "--stream"]).output().unwrap();
     let notes = String::from_utf8_lossy(&export.stderr);
     assert!(export.status.success() && !notes.contains("without a snapshot"), "{notes}");
-    cluster.ok(&["fs", "snap", "create", "home@full"]);
+    cluster.ok(&["snap", "create", "fs/home@full"]);
     (0..count).for_each(|number| drop(user.remove(&number.to_string()).unwrap()));
     assert_eq!(user.get(".snapshots/full/0").unwrap(), bytes);
     // As backups do it: there is always a snapshot, and each takes the place of the one before.
-    let (mut last, mut night) = ("home@full".to_owned(), 0);
+    let (mut last, mut night) = ("fs/home@full".to_owned(), 0);
     wait_until("the space", || {
         night += 1;
-        let before = std::mem::replace(&mut last, format!("home@night{night}"));
-        cluster.ok(&["fs", "snap", "create", &last]);
-        cluster.ok(&["fs", "snap", "rm", &before, "--yes"]);
+        let before = std::mem::replace(&mut last, format!("fs/home@night{night}"));
+        cluster.ok(&["snap", "create", &last]);
+        cluster.ok(&["snap", "rm", &before, "--yes"]);
         cluster.admin().pause(Duration::from_secs(2)).unwrap();
         used_bytes(cluster) < 12 << 20
     });
@@ -122,7 +122,7 @@ fn a_coded_file_system_is_cloned_and_rolled_back() {
     let rig = Rig::on(cluster, None, 1);
     let (user, old) = (User::keyless(&rig, "home"), contents(8));
     let file = user.put("file", &old).unwrap();
-    rig.cluster.ok(&["fs", "snap", "create", "home@one"]);
+    rig.cluster.ok(&["snap", "create", "fs/home@one"]);
     user.write(file, 4090, b"changed here").unwrap();
     rig.cluster.ok(&["fs", "clone", "home@one", "twin"]);
     let twin = User::keyless(&rig, "twin");
@@ -133,7 +133,7 @@ fn a_coded_file_system_is_cloned_and_rolled_back() {
     assert!(User::keyless(&rig, "home@one").get("file").unwrap() == old);
     drop(user);
     rig.cluster.ok(&["fs", "stop", "home"]);
-    rig.cluster.ok(&["fs", "snap", "rollback", "home@one", "--yes"]);
+    rig.cluster.ok(&["snap", "rollback", "fs/home@one", "--yes"]);
     rig.cluster.ok(&["fs", "start", "home"]);
     let user = User::keyless(&rig, "home");
     user.put("new", &contents(16)).unwrap();
@@ -284,7 +284,7 @@ fn the_service_address_follows_the_living_and_ends_with_the_last() {
             run(&format!("ip {line}"));
         }
         let mut rig = Rig::start(1);
-        rig.cluster.ok(&["fs", "address", "10.9.0.50/24"]);
+        rig.cluster.ok(&["cluster", "service-address", "10.9.0.50/24"]);
         let is_there = || run("ip -o addr show dev a").contains("10.9.0.50/32");
         let sent = || run("ip -j -s link show dev a");
         wait_until("the address", is_there);

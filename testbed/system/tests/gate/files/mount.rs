@@ -408,7 +408,7 @@ fn rm_works_over_quota_and_snapshots_can_be_browsed_and_mounted() {
     let bytes = pattern(4, MIB);
     fs::create_dir(a.at("dir")).unwrap();
     fs::write(a.at("dir/file"), &bytes).unwrap();
-    rig.cluster.ok(&["fs", "snap", "create", "home@monday"]);
+    rig.cluster.ok(&["snap", "create", "fs/home@monday"]);
     rig.cluster.ok(&["fs", "set", "home", "--quota", "1MiB"]);
     wait_until("the quota", || rustix::fs::statvfs(&a.path).unwrap().f_bavail == 0);
     assert_eq!(errno(fs::write(a.at("more"), &bytes)), Errno::NOSPC);

@@ -73,7 +73,7 @@ fn both_kinds_are_served_with_coded_data_and_replicated_names() {
     let mut rig = S3Rig::on(cluster, 2, false);
     let user = User::keyless(&rig, "home");
     user.put("large", &pattern(1, 1 << 20)).unwrap();
-    run(&rig.cluster, "s3 bucket create photos --owner owner; fs snap create home@s; fs clone home@s twin");
+    run(&rig.cluster, "s3 bucket create photos --owner owner; snap create fs/home@s; fs clone home@s twin");
 
     // The leaders follow a split of the names pool, and their successors find all that they wrote.
     run(&rig.cluster, "pool set ssd --pgs 6 --yes");
@@ -99,10 +99,10 @@ fn snapshots_clones_and_the_trash_cover_both_pools_and_leave_nothing() {
     assert!(run(cluster, "explain image fs/home").contains("of its names, in 3 PGs of pool ssd"));
     refused(cluster, "pool rm ssd --yes", "in_use", "fs/home");
 
-    run(cluster, "fs snap create home@s");
+    run(cluster, "snap create fs/home@s");
     write(cluster, "fs/home", 2);
     await_stored(cluster, [2 * DATA, 2 * NAMES]);
-    run(cluster, "fs snap rollback home@s; trash move fs/home; trash restore fs/home");
+    run(cluster, "snap rollback fs/home@s; trash move fs/home; trash restore fs/home");
     await_stored(cluster, [DATA, NAMES]);
 
     run(cluster, "fs clone home@s twin; fs clone home@s joined --names-pool p; fs rm home");
@@ -168,7 +168,7 @@ fn names_move_with_their_snapshots_and_backups_continue() {
     run(cluster, "fs create home --pool p; image create i --pool p --size 1M");
     refused(cluster, "image move i --names-pool ssd", "invalid", "a disk has no names");
     write(cluster, "fs/home", 1);
-    run(cluster, "fs snap create home@s");
+    run(cluster, "snap create fs/home@s");
     write(cluster, "fs/home", 2);
 
     run(cluster, "fs stop home; image move fs/home --names-pool ssd");
@@ -194,7 +194,7 @@ fn names_move_with_their_snapshots_and_backups_continue() {
 fn a_scan_lists_the_blocks_of_every_group_of_both_pools() {
     const PLACES: u64 = 64;
     let cluster = &with_home();
-    run(cluster, "fs snap create home@before");
+    run(cluster, "snap create fs/home@before");
     let image = cluster.client().open("fs/home", OpenMode::ReadWrite).unwrap();
     for offset in (0..PLACES).flat_map(|place| [place << 22, DATA_AT + (place << 22)]) {
         image.write_at(offset, &[1; 4096]).unwrap();
@@ -239,7 +239,7 @@ fn a_key_reaches_the_names_of_its_volumes_and_nothing_else_in_their_pool() {
     assert!(
         owner.open("i", OpenMode::ReadOnly).is_err() && stranger.open("fs/home", OpenMode::ReadOnly).is_err()
     );
-    run(&cluster, &by("owner", "fs snap create home@s"));
+    run(&cluster, &by("owner", "snap create fs/home@s"));
     run(&cluster, &by("owner", "fs clone home@s twin"));
 
     for line in [by("owner", "fs create new --pool p --names-pool ssd"), by("reader", "fs clone home@s own")]
@@ -256,7 +256,7 @@ fn a_key_reaches_the_names_of_its_volumes_and_nothing_else_in_their_pool() {
 fn a_rebuild_finds_both_pools_and_a_loss_of_names_is_reported() {
     use_short_leases();
     let mut cluster = with_home();
-    run(&cluster, "fs snap create home@s; fs clone home@s twin --names-pool p");
+    run(&cluster, "snap create fs/home@s; fs clone home@s twin --names-pool p");
     write(&cluster, "fs/home", 2);
     let before = json(&cluster, "fs ls");
     wait_for_catalogues(&cluster);

@@ -51,7 +51,7 @@ fn an_idle_file_system_is_led_on_first_use_and_let_go_again() {
     assert!(rig.cluster.run("fs ls").contains("(idle)"));
 
     // Nothing can be buffered, so a snapshot neither waits nor warns.
-    let snapshot = rig.cluster.command(&["fs", "snap", "create", "claim@s"]).output().unwrap();
+    let snapshot = rig.cluster.command(&["snap", "create", "fs/claim@s"]).output().unwrap();
     assert!(snapshot.status.success() && snapshot.stderr.is_empty(), "{snapshot:?}");
     assert_eq!(User::keyless(&rig, "claim").get("file").unwrap(), b"text");
     assert!(rig.cluster.data("fs info home")["leader"].is_string());

@@ -175,7 +175,7 @@ fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
         let admin = &mut Cluster::at(&["198.51.100.254:7700".parse().unwrap()]).unwrap();
         let serve = |host, flags: &str| serve_on(&node, host, flags);
 
-        node.ok("fs address --yes 192.0.2.50/24");
+        node.ok("cluster service-address --yes 192.0.2.50/24");
         let without_s3 = serve(1, " --s3 none");
         wait_for_problem(admin, "192.0.2.50 is on s1, which does not answer S3 there");
         let _second = serve(2, "");
@@ -187,18 +187,18 @@ fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
         fail_over(admin, "192.0.2.50");
 
         for (taken, bits) in [("192.0.2.254", 24), ("2001:db8::254", 64)] {
-            node.ok("fs address --yes none");
+            node.ok("cluster service-address --yes none");
             wait_until("the failures to be forgotten", || {
                 admin.list::<Value>(SERVICES).unwrap().iter().all(|it| it["address_failure"].is_null())
             });
-            node.ok(&format!("fs address --yes {taken}/{bits}"));
+            node.ok(&format!("cluster service-address --yes {taken}/{bits}"));
             wait_for_problems(admin, "two conflicts", |problems| {
                 problems.matches(NEIGHBOUR_MAC).count() == 2
             });
             assert!(!holds(1, taken) && !holds(2, taken));
         }
 
-        node.ok("fs address --yes 2001:db8::50/64");
+        node.ok("cluster service-address --yes 2001:db8::50/64");
         assert_eq!(node.json("s3 info main")["endpoint"], "http://[2001:db8::50]:9000");
         fail_over(admin, "2001:db8::50");
         for host in [1, 2] {
@@ -216,7 +216,7 @@ fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
         make_certificate(&cert, &key);
         node.ok("fs create home");
         node.ok("fs export home --to 2001:db8::/64");
-        let _odd = serve(1, &format!(" --nfs [::]:2050 --s3-cert {cert} --s3-key {key}"));
+        let _odd = serve(1, &format!(" --nfs [::]:2050 --s3-cert {cert} --s3-cert-key {key}"));
         wait_for_problem(admin, "answer NFS at different ports");
         wait_for_problem(admin, "only some services answer S3 with TLS");
     });
@@ -236,8 +236,8 @@ fn parts_start_when_they_can(cluster: &TestCluster) -> Service {
     let [cert, key] = ["crt", "key"].map(|name| cluster.dir.path().join(name).display().to_string());
     let squatters = [2049, 9100].map(|port| TcpListener::bind(("127.0.0.1", port)).unwrap());
     let line = format!(
-        "serve --host s --nfs 127.0.0.1:2049 --metrics 127.0.0.1:9100 --s3 127.0.0.9 --s3-cert {cert} --s3-key {key} \
-         --api-cert {cert} --api-key {key}"
+        "serve --host s --nfs 127.0.0.1:2049 --metrics 127.0.0.1:9100 --s3 127.0.0.9 --s3-cert {cert} --s3-cert-key {key} \
+         --api-cert {cert} --api-cert-key {key}"
     );
     let service = Service::start(cluster.command(&words(&line)), cluster.dir.path().join("serve.log"));
     for part in ["NFS", "S3", "API", "metrics"] {

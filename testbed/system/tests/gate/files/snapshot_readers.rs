@@ -15,7 +15,7 @@ fn all_snapshots_get_a_reader_although_none_falls_idle() {
     let user = User::keyless(&rig, "home");
     user.put("file", b"text").unwrap();
     for number in 0..COUNT {
-        rig.cluster.run(&format!("fs snap create home@h{number}"));
+        rig.cluster.run(&format!("snap create fs/home@h{number}"));
     }
     let directory = user.call(user.root, Op::Lookup { name: SNAPSHOTS.into() }).unwrap().child.unwrap();
     let listing = user.call(directory.handle, Op::List { cookie: 0, limit: 100 }).unwrap();

@@ -207,14 +207,14 @@ fn a_block_device_is_written_only_if_it_is_free_large_enough_and_given_up() {
     run("mkfs.ext4", &["-q", path]);
     refused(&large, "", "--overwrite replaces");
     refused(&large, " --dry-run", "--overwrite replaces");
-    refused(&small, " --force --dry-run", "nothing was written");
-    refused(&small, " --force", "nothing was written");
-    refused(&small, " --force --stream", "nothing was written");
+    refused(&small, " --overwrite --dry-run", "nothing was written");
+    refused(&small, " --overwrite", "nothing was written");
+    refused(&small, " --overwrite --stream", "nothing was written");
     let exclusive = rustix::fs::OFlags::EXCL.bits() as i32;
     let holder = std::fs::OpenOptions::new().read(true).custom_flags(exclusive).open(path).unwrap();
-    refused(&large, " --force", "in use");
+    refused(&large, " --overwrite", "in use");
     drop(holder);
-    cluster.ok(&["image", "export", "i", path, "--force"]);
+    cluster.ok(&["image", "export", "i", path, "--overwrite"]);
     assert!(std::fs::read(&large.file).unwrap()[..8 << 20] == pattern(1, 8 << 20));
 }
 

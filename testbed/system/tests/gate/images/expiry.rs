@@ -193,7 +193,7 @@ fn a_caller_with_a_wrong_clock_destroys_nothing_and_locks_nobody_out() {
     assert_eq!(clocks.trash_after_a_look(), ["kept"]);
     let joined = clocks.join(&token);
     assert!(joined.status.success(), "{}", said(&joined));
-    let brief = clocks.json("cluster token --ttl 1s");
+    let brief = clocks.json("cluster token --expires 1s");
     wait_until("a token of one second to expire", || said(&clocks.join(&brief)).contains("has expired"));
     clocks.wait_for_log("ended a join token");
 }
@@ -246,9 +246,9 @@ fn times_mean_what_they_say_or_are_refused() {
         ("trash move i --expires 2131-04-05T18:00", 2, "with its zone"),
         ("trash move i --expires 2021-04-05", 1, "in the past"),
         ("image resize i --size 1,5G", 2, "has a comma"),
-        ("cluster token --ttl 2131-04-05", 0, "valid until 2131-04-05 23:59:59 UTC"),
-        ("cluster token --ttl never", 0, "never expires"),
-        ("cluster token --ttl 600", 0, "valid until"),
+        ("cluster token --expires 2131-04-05", 0, "valid until 2131-04-05 23:59:59 UTC"),
+        ("cluster token --expires none", 0, "never expires"),
+        ("cluster token --expires 600", 0, "valid until"),
     ] {
         let output = clocks.output(line);
         assert!(

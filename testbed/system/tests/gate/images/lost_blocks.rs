@@ -136,12 +136,12 @@ fn an_export_skips_exactly_the_lost_blocks_and_lists_them() {
 
     // What a stream has saved does not pass for the snapshot.
     assert_eq!(
-        cluster.data(&format!("image export i@s {file} --stream --skip-lost --force"))["lost"],
+        cluster.data(&format!("image export i@s {file} --stream --skip-lost --overwrite"))["lost"],
         ranges(&lost)
     );
     script(
         cluster,
-        &format!("image import {file} saved --pool p; image export i@t {file} --since s --force"),
+        &format!("image import {file} saved --pool p; image export i@t {file} --since s --overwrite"),
     );
     assert!(cluster.export("saved") == data);
     cluster.refuses(&format!("image import {file} saved"), "invalid", "another chain");

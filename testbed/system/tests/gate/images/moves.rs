@@ -90,7 +90,7 @@ fn a_move_follows_what_others_do_meanwhile() {
     let moved = move_with(cluster, |cluster, stream| {
         // That of the image itself.
         if stream == 2 {
-            cluster.refuses("image move i --abort", "in_use", "process");
+            cluster.refuses("image move i --cancel", "in_use", "process");
             script(cluster, "snap rm i@t --force; snap rename i@s t; snap create i@s; image label i k=v");
             cluster.write("i", 0, &pattern(3, BLOCK));
         }
@@ -113,7 +113,7 @@ fn a_move_that_is_killed_is_resumed_or_undone() {
     let before = Belongings::of(cluster);
     cluster.settle();
     kill_move(cluster, "cold", 7);
-    script(cluster, "image move i --abort");
+    script(cluster, "image move i --cancel");
     assert_eq!(Belongings::of(cluster), before);
 
     for nth in [1, 4, 9] {
@@ -172,7 +172,7 @@ fn the_source_stays_if_its_copy_has_decayed() {
     assert_eq!(moved, Err(Kind::Failed));
     assert_eq!(pool_name(cluster), "p");
 
-    script(cluster, &format!("image move --abort i; {MOVE}"));
+    script(cluster, &format!("image move --cancel i; {MOVE}"));
     assert_eq!(Belongings::of(cluster), before);
 }
 

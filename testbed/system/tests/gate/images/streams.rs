@@ -230,7 +230,7 @@ fn a_transfer_that_is_cut_or_killed_is_never_seen_and_goes_on_where_it_was() {
     same(cluster, "b", "i@1");
 
     kill_in(next);
-    script(cluster, "image import --abort b");
+    script(cluster, "image import --cancel b");
     same(cluster, "b", "i@1");
     assert_eq!((resume_point(cluster), snapshots(cluster, "b")), (0, vec!["1".to_owned()]));
 
@@ -255,7 +255,7 @@ fn an_import_that_has_lost_its_claim_writes_nothing() {
     let mut hung = feed(cluster, "b", early);
     wait_until("a checkpoint", || resume_point(cluster) == 2 * MIB);
 
-    // These are the steps of `--abort`, once no node knows of the import's connection.
+    // These are the steps of `--cancel`, once no node knows of the import's connection.
     let mut admin = cluster.admin();
     let image = admin.image("b").unwrap().id;
     let mut claim: ClaimedImage = admin.edit(Edit::Claim { image, name: "b".into(), owner: 7 }).unwrap();
@@ -286,6 +286,6 @@ fn what_is_parked_of_one_stream_does_not_enter_another() {
 
     script(cluster, "snap rollback b@1 --yes");
     refused(cluster, "b", &next[..next.len() - 1], "truncated");
-    script(cluster, "snap purge b --yes; image import --abort b");
+    script(cluster, "snap purge b --yes; image import --cancel b");
     same(cluster, "b", "i@1");
 }

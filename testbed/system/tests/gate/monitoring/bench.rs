@@ -32,7 +32,7 @@ fn it_measures_and_leaves_nothing_behind_after_ctrl_c_or_a_kill() {
     }
     wait_until("the killed run's lease to end", || holders(&cluster) == 0);
 
-    let report = cluster.ok(&["--json", "bench", "--pool=p", "--seconds=1", "--size=16MiB"]);
+    let report = cluster.ok(&["--json", "bench", "--pool=p", "--duration=1s", "--size=16MiB"]);
     let report: Value = serde_json::from_str(&report).unwrap();
     assert_eq!(images(&cluster), ["drystone-bench-mine"]);
     let workloads = report["workloads"].as_array().unwrap();
@@ -51,7 +51,7 @@ fn a_pool_with_little_room_is_refused() {
     for threshold in ["nearfull", "backfillfull", "full"] {
         cluster.ok(&["set", threshold, "6%"]);
     }
-    let refusal = cluster.fails(&["bench", "--seconds=1"]);
+    let refusal = cluster.fails(&["bench", "--duration=1s"]);
     assert!(refusal.contains("needs 160MiB"), "{refusal}");
     assert_eq!(images(&cluster), ["i"]);
 }

@@ -92,7 +92,7 @@ fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
             ("node drain --room east", "pool p would stop"),
         ],
     );
-    assert_eq!(run(&cluster, "node drain --rack r3 --for 1h --wait 60")["changed"], true);
+    assert_eq!(run(&cluster, "node drain --rack r3 --downtime 1h --wait 60")["changed"], true);
     assert_eq!(column(&cluster, "node ls", "primaries")[2..], [0, 0]);
     assert_eq!(run(&cluster, "node drain --rack r3")["changed"], false);
     refuses(&cluster, &[("node drain --rack null", "pool p would stop")]);

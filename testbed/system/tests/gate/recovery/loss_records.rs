@@ -69,7 +69,7 @@ fn removed_clones_leave_the_records_and_other_losses_outdate_no_check() {
         cluster.run(&format!("fs create {name} --pool p"));
         admin.image(&format!("fs/{name}")).unwrap().id
     });
-    cluster.run("fs snap create home@before");
+    cluster.run("snap create fs/home@before");
 
     admin.txn(Vec::new(), vec![index_of(&[home])]).unwrap();
     let seen = volume_losses(&mut admin).unwrap();
@@ -106,7 +106,7 @@ fn the_service_of_a_closed_cluster_ends_a_warning_and_leaves_no_snapshot() {
     // The volume's user can check and clone it, too.
     let file = rig.cluster.dir.path().join("user").display().to_string();
     rig.ok(&format!("key create user --image fs/* --output {file}"));
-    for line in ["fs check home", "fs snap create home@s", "fs clone home@s copy", "fs check copy"] {
+    for line in ["fs check home", "snap create fs/home@s", "fs clone home@s copy", "fs check copy"] {
         rig.cluster.run(&format!("--key-file {file} {line}"));
     }
     assert_eq!(volume_losses(&mut admin).unwrap().volumes().len(), 2);

@@ -37,14 +37,14 @@ fn files_in_given_up_groups_fail_until_they_are_written_again() {
     create_exposed(&cluster, "fs", "home");
     let mut rig = Rig::on(cluster, None, 1);
     // After a snapshot, written zeroes take no space, just as lost data takes none.
-    rig.cluster.run("fs snap create home@empty");
+    rig.cluster.run("snap create fs/home@empty");
 
     let user = User::keyless(&rig, "home");
     let [a, b, ..] = ["a", "b", "c", "d"].map(|name| user.put(name, &pattern(1, MIB)).unwrap());
     let zeroes = vec![0; MIB];
     user.put("zeroes", &zeroes).unwrap();
     assert!(user.get("zeroes").unwrap() == zeroes);
-    rig.cluster.run("fs snap create home@before");
+    rig.cluster.run("snap create fs/home@before");
 
     // This write waits for the dead disk, and then lands in a block of which the rest is gone.
     rig.cluster.fleet.kill(VICTIM).unwrap();
@@ -112,7 +112,7 @@ fn objects_fail_although_no_leader_saw_the_loss() {
     let cluster = with_one_copy(3);
     create_exposed(&cluster, "s3", "main");
     let mut rig = S3Rig::on(cluster, 1, false);
-    rig.cluster.run("s3 snap create main@empty");
+    rig.cluster.run("snap create s3/main@empty");
 
     let client = rig.client();
     let id = client.block_on(async |store| {
@@ -203,7 +203,7 @@ fn a_damaged_backup_warns_and_spares_the_whole_one_until_a_clean_one_comes() {
     for at in places {
         file.write_all_at(&[!data[0]], at).unwrap();
     }
-    cluster.run(&format!("fs snap rm {} --yes", whole.replace("copy@", "home@")));
+    cluster.run(&format!("snap rm fs/{} --yes", whole.replace("copy@", "home@")));
 
     for _ in 0..2 {
         backup_keeping_one(cluster);

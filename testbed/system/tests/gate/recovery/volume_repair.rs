@@ -128,7 +128,7 @@ fn repair(cluster: &TestCluster, kind: &str, volume: &str, damaged: &str) -> Val
     wait_until("the bad block of data", || cluster.run("status").contains(&format!("drystone {kind} check")));
     assert_eq!(failing_check(cluster, kind, volume)["damaged_names"], true);
 
-    let snapshots = || cluster.run(&format!("{kind} snap ls {volume}")).matches("repair-").count();
+    let snapshots = || cluster.run(&format!("snap ls {kind}/{volume}")).matches("repair-").count();
     refuse_without_room(cluster, &format!("{kind} repair {volume} --yes"));
     cluster.run(&format!("{kind} repair {volume} --dry-run"));
     assert_eq!(snapshots(), 0);
@@ -180,11 +180,11 @@ fn finish(cluster: &TestCluster, kind: &str, volume: &str) {
 
     // A person's snapshot is left alone, whatever its name.
     let own = format!("{volume}@repair-20200101-000000");
-    cluster.run(&format!("{kind} snap create {own}"));
+    cluster.run(&format!("snap create {kind}/{own}"));
     cluster.run(&format!("{kind} repair {volume} --finish --yes"));
     cluster.run(&format!("{kind} check {volume} --free"));
     assert_scans_agree(cluster, &format!("{kind}/{own}"));
-    cluster.run(&format!("{kind} snap rm {own} --yes"));
+    cluster.run(&format!("snap rm {kind}/{own} --yes"));
     damage::await_problems(cluster, &[]);
 }
 
@@ -284,7 +284,7 @@ fn a_slow_clock_of_the_caller_ends_no_lost_retention() {
     rig.cluster.start_node(0);
     rig.cluster.run("s3 repair main --yes");
 
-    let mut slow = rig.cluster.command(&["s3", "repair", "main", "--retain-days", "20", "--yes"]);
+    let mut slow = rig.cluster.command(&["s3", "repair", "main", "--retain", "20d", "--yes"]);
     slow.env("LD_PRELOAD", libfaketime()).envs([("FAKETIME", "-30d"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
     let output = slow.output().unwrap();
     assert!(output.status.success(), "{}", said(&output));
@@ -335,7 +335,7 @@ fn a_store_goes_from_the_warning_to_the_restored_objects() {
         assert_eq!(rescued.read(format!("box/{}", name(index))), index.to_string().as_bytes());
     }
 
-    assert_eq!(rig.cluster.data("s3 repair main --retain-days 30 --yes")["repaired"], true);
+    assert_eq!(rig.cluster.data("s3 repair main --retain 30d --yes")["repaired"], true);
 
     gone.into_iter().for_each(put);
     s3.put("/box/film").body(film()).ok();

@@ -152,7 +152,7 @@ fn a_file_system_its_snapshot_and_its_clone_come_back_from_two_of_three_shards()
     fs::create_dir_all(mount.at(&deep)).unwrap();
     fs::write(mount.at(&deep).join("file"), "deep").unwrap();
 
-    rig.cluster.run("fs snap create home@then");
+    rig.cluster.run("snap create fs/home@then");
     rig.cluster.run("fs clone home@then copy");
     fs::write(mount.at("program"), "new").unwrap();
     fs::write(mount.at("zeroes"), vec![0; MIB]).unwrap();

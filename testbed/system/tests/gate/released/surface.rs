@@ -1,6 +1,6 @@
 //! What scripts and monitoring may rely on, as `surface.txt` lists it: a test fails when a line stops being true.
 //!
-//! `make surface` adds what is new. No line is ever taken out.
+//! `make surface` adds what is new. A line is taken out only by hand, with an upgrade step in the manual.
 
 use clap::CommandFactory;
 use collections::SortedSet;
@@ -144,7 +144,7 @@ const SCENE: &str = "
     pool info: p
     image create: m --pool q --size 1M
     image move: m --pool p
-    image move --abort: m
+    image move --cancel: m
     image rm: m
     pool rm: coded
     pool rm: q --dry-run

@@ -10,7 +10,7 @@ use std::process::Command;
 use testbed_system::TestCluster;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const FIRST_LISTED: Release = Release(0, 8);
+const FIRST_LISTED: Release = Release(0, 14);
 /// Folders that do not ship, or whose constants are those of other people's protocols.
 const FOREIGN: &[&str] = &[
     "attach/devices",

@@ -88,7 +88,7 @@ fn no_two_stores_share_a_port() {
     cluster.refuses("s3 set a --keep-deleted 2d", "invalid", "a day at most");
     script(
         cluster,
-        "s3 set a --domain S3.example --quota 1G; s3 snap create a@s; s3 clone a@s b; image copy s3/a s3/c",
+        "s3 set a --domain S3.example --quota 1G; snap create s3/a@s; s3 clone a@s b; image copy s3/a s3/c",
     );
     assert_eq!(ports(), json!([9000, null, null]));
     assert_eq!(column(&cluster.data("s3 ls"), "domains"), json!([["s3.example"], [], []]));
@@ -110,7 +110,7 @@ fn a_store_never_becomes_a_disk_or_a_file_system_and_outlives_a_rebuild() {
     let dir = cluster.dir.path().display().to_string();
     script(
         &cluster,
-        "s3 create a --domain s3.example --max-objects 7; fs create a; s3 snap create a@s; fs snap create a@f",
+        "s3 create a --domain s3.example --max-objects 7; fs create a; snap create s3/a@s; snap create fs/a@f",
     );
     script(
         &cluster,
@@ -136,7 +136,7 @@ fn a_store_never_becomes_a_disk_or_a_file_system_and_outlives_a_rebuild() {
     cluster.refuses("image create s3/b --size 1M", "not_found", "drystone s3 create");
     cluster.refuses("s3 info i", "not_found", "drystone s3 ls");
     assert_eq!(
-        [cluster.names("image ls"), cluster.names("fs ls"), cluster.names("s3 snap ls")],
+        [cluster.names("image ls"), cluster.names("fs ls"), cluster.names("snap ls s3/a")],
         [["i"], ["a"], ["s"]]
     );
 
@@ -267,7 +267,7 @@ fn a_coded_store_is_cloned_sent_and_rolled_back() {
         })
     };
     write("early");
-    cluster.run("s3 snap create main@s");
+    cluster.run("snap create s3/main@s");
     write("late");
     script(
         cluster,
@@ -279,11 +279,11 @@ fn a_coded_store_is_cloned_sent_and_rolled_back() {
         [2, 1]
     );
 
-    cluster.refuses("s3 snap rollback main@s", "in_use", "drystone s3 stop main");
+    cluster.refuses("snap rollback s3/main@s", "in_use", "drystone s3 stop main");
     cluster.run("s3 stop main");
     assert_eq!(problems(cluster), json!(["s3_stopped"]));
     cluster.refuses("s3 bucket ls --store main", "unreachable", "drystone s3 start main");
-    script(cluster, "s3 snap rollback main@s; s3 start main");
+    script(cluster, "snap rollback s3/main@s; s3 start main");
     assert_eq!(has(&rig, "main"), [true, false]);
     script(cluster, "s3 rename old older; s3 rm older");
     assert_eq!(cluster.names("s3 ls"), ["main"]);
@@ -365,7 +365,7 @@ fn in_a_closed_cluster_a_user_administers_its_own_stores() {
     ] {
         ok("root", &format!("key create {name} --output {} {flags}", file(name).display()));
     }
-    wait_until("the service", || ok("root", "fs address").contains("127.0.0.1"));
+    wait_until("the service", || ok("root", "cluster service-address").contains("127.0.0.1"));
     ok("own", &format!("s3 create main --port {port}"));
     let anna = &ok("own", "s3 key create anna");
     ok("own", "s3 bucket create one --owner anna");

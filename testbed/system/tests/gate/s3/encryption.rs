@@ -134,7 +134,7 @@ fn no_disk_and_no_stream_has_the_contents_or_a_key_and_a_rescue_needs_the_keys()
     );
 
     let stream = dir.join("stream");
-    rig.cluster.ok(&["s3", "snap", "create", "main@now"]);
+    rig.cluster.ok(&["snap", "create", "s3/main@now"]);
     rig.cluster.ok(&["image", "export", "s3/main@now", stream.to_str().unwrap(), "--stream"]);
     rig.cluster.ok(&["s3", "check", "main"]);
     rig.stop(0);
@@ -320,15 +320,15 @@ fn rotations_and_rollbacks_check_the_keys_of_the_gateways() {
     fs::write(ahead, &first_key).unwrap();
     (0..2).for_each(|index| rig.restart_with(index, "--s3-master-key", &files[index]));
     let cluster = &rig.cluster;
-    cluster.run("s3 snap create main@plain");
+    cluster.run("snap create s3/main@plain");
     s3.put("/box/k").with_all(&SERVER).body("secret").ok();
-    cluster.run("s3 snap create main@monday");
+    cluster.run("snap create s3/main@monday");
 
     let rotate = format!("s3 master-key rotate --master-key {ahead}");
     fs::write(ahead, format!("{first_key}{second_key}")).unwrap();
     cluster.refuses(&rotate, "invalid", &format!("lack master key {second}"));
     cluster.run(&format!("{rotate} --force"));
-    cluster.run("s3 snap create main@tuesday");
+    cluster.run("snap create s3/main@tuesday");
 
     let health = || [0, 1].map(|index| S3::new(&rig, index, None).get("/_health").send().status);
     wait_until("the gateway without the key to fail its probe", || health() == [200, 503]);
@@ -356,7 +356,7 @@ fn rotations_and_rollbacks_check_the_keys_of_the_gateways() {
     cluster.run("s3 stop main");
     cluster.refuses("snap rollback s3/main@monday --yes", "invalid", &format!("need master key {first}"));
     fs::write(ahead, format!("{first_key}{second_key}")).unwrap();
-    cluster.run("s3 snap rollback main@monday --yes");
+    cluster.run("snap rollback s3/main@monday --yes");
     cluster.run("s3 start main");
     needs(&first, &second, "tuesday");
     assert_eq!(s3.get("/box/k").ok().body, b"secret");

@@ -167,7 +167,7 @@ fn a_download_with_zeroes_outlasts_an_overwrite_and_a_takeover_until_it_is_freed
 fn roll_back(rig: &S3Rig, client: &BlockingClient) {
     rig.cluster.ok(&["s3", "stop", "main"]);
     wait_until("the rollback", || {
-        let mut command = rig.cluster.command(&["s3", "snap", "rollback", "main@empty", "--yes"]);
+        let mut command = rig.cluster.command(&["snap", "rollback", "s3/main@empty", "--yes"]);
         let run = move || command.output().unwrap().status.success();
         client.block_on(async |_| tokio::task::spawn_blocking(run).await.unwrap())
     });
@@ -179,7 +179,7 @@ fn after_a_rollback_readers_and_writers_of_before_fail_though_addresses_are_used
     let rig = S3Rig::start(1);
     let client = rig.client();
     let bucket = client.block_on(async |store| bucket(&store, "all").await);
-    rig.cluster.ok(&["s3", "snap", "create", "main@empty"]);
+    rig.cluster.ok(&["snap", "create", "s3/main@empty"]);
     let (found, mut writer) = client.block_on(async |store| {
         put(&store, bucket, "old", &pattern(1, 5000)).await.unwrap();
         (begin(&store, "all", "old").await.unwrap(), store.writer(5000).await.unwrap())
@@ -203,7 +203,7 @@ fn a_gateway_goes_on_when_an_earlier_generation_comes_back() {
     let mut rig = S3Rig::on(TestCluster::with_image(1, 1 << 20), 1, false);
     let client = rig.client();
     let bucket = client.block_on(async |store| bucket(&store, "all").await);
-    rig.cluster.ok(&["s3", "snap", "create", "main@empty"]);
+    rig.cluster.ok(&["snap", "create", "s3/main@empty"]);
     roll_back(&rig, &client);
     let before = client.block_on(async |store| {
         put(&store, bucket, "old", &pattern(1, 5000)).await.unwrap();

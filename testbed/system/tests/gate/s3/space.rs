@@ -94,7 +94,7 @@ fn a_clone_keeps_no_record_of_its_own_deleted_objects_and_hides_those_of_its_par
     original.put("/box/deleted").body(&data[..1 << 20]).ok();
 
     let port = support_os::ports::free_ports(1).unwrap()[0].port();
-    rig.cluster.run("s3 snap create main@a");
+    rig.cluster.run("snap create s3/main@a");
     rig.cluster.run("s3 clone main@a copy");
     rig.cluster.run(&format!("s3 set copy --port {port} --keep-deleted 1s"));
     let clone = S3 { address: SocketAddr::new(original.address.ip(), port), key: original.key.clone() };

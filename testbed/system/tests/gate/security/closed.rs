@@ -439,7 +439,7 @@ fn keys_follow_a_renamed_pool_and_not_its_old_name() {
     let file = closed.key("vm", &["--pool", "p", "--image", "i*", "--also-read", "p/other"]);
     let image = closed.open(&controls, &file, "i").unwrap();
     image.write_at(0, &[1; 4096]).unwrap();
-    closed.root(&["pool", "set", "p", "--name", "q"]);
+    closed.root(&["pool", "rename", "p", "q"]);
     assert!(closed.root(&["key", "ls"]).contains("i* in pool q; reads q/other"));
     image.write_at(0, &[2; 16 << 20]).unwrap();
     closed.cluster.fleet.kill(1).unwrap();
@@ -472,9 +472,9 @@ fn a_key_that_loses_a_right_is_warned_of_and_its_service_says_why_writes_fail() 
     // Its prompt: the image is open.
     guest.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
 
-    let said = closed.root(&["key", "set", "vm", "--image", "i", "--read-only", "--dry-run"]);
+    let said = closed.root(&["key", "replace-rights", "vm", "--image", "i", "--read-only", "--dry-run"]);
     assert!(said.contains(&format!("process {} on", service.child.id())), "{said}");
-    closed.root(&["key", "set", "vm", "--image", "i", "--read-only"]);
+    closed.root(&["key", "replace-rights", "vm", "--image", "i", "--read-only"]);
     let lines = || std::fs::read_to_string(&log).unwrap().matches("permission denied").count();
     wait_until("a line of the log", || {
         writeln!(guest.stdin.as_mut().unwrap(), "write 0 4k").unwrap();
@@ -498,8 +498,8 @@ fn keys_and_the_secret_change_every_second_under_verified_writes_while_nodes_are
         let fio = scope.spawn(|| testbed_system::fio::fio(&flag, &job.split(' ').collect::<Vec<_>>()));
         for round in (0..).take_while(|round| *round < 4 || !fio.is_finished()) {
             let second = Deadline::after(Duration::from_secs(1));
-            closed.root(&["key", "change", "fio", "--output", file]);
-            closed.root(&["key", "change", "fio", "--finish", "--force"]);
+            closed.root(&["key", "rotate", "fio", "--output", file]);
+            closed.root(&["key", "rotate", "fio", "--finish", "--force"]);
             // The node dies while the cluster's secret is being changed.
             let mut change = closed.cluster.command(&["cluster", "secure", "--new-secret"]);
             let change = change.env("DRYSTONE_KEY_FILE", &closed.secret);

@@ -147,7 +147,7 @@ fn an_edit_changes_only_what_it_names_and_growth_is_warned_of_and_recorded() {
     }
     assert_eq!(listed(&rig, "key ls", "k"), expected);
 
-    assert!(root(&rig, "--json key set k --all-images --read-only").contains("WARNING"));
+    assert!(root(&rig, "--json key replace-rights k --all-images --read-only").contains("WARNING"));
     let replaced = listed(&rig, "key ls", "k");
     assert_eq!(
         json!([replaced["images"], replaced["suspended"], replaced["limits"]["iops"]]),

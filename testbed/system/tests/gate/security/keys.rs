@@ -139,7 +139,7 @@ fn keys_are_made_changed_and_removed() {
             host.refuses(&format!("key {line}"), why);
         }
         assert_eq!(names(&host), ["all", "k"]);
-        assert_eq!(host.command("key set k").output().unwrap().status.code(), Some(2));
+        assert_eq!(host.command("key replace-rights k").output().unwrap().status.code(), Some(2));
         client.comes_in("k");
         client.0.refuses(&Client::line("k", "key ls --json"), r#""kind":"denied""#);
         client.0.refuses(&Client::line("k", "key create n --json"), r#""kind":"denied""#);
@@ -160,18 +160,18 @@ fn keys_are_made_changed_and_removed() {
         std::fs::set_permissions(&file, PermissionsExt::from_mode(0o640)).unwrap();
         let (mut follower, lagger) = (client.stays("k"), client.stays("old"));
         for _ in 0..5 {
-            host.ok(&format!("key change k --output {file}"));
+            host.ok(&format!("key rotate k --output {file}"));
         }
         let listed = &host.json("key ls")[1];
         assert_eq!((listed["secrets"].as_array().unwrap().len(), mode(&client.0, "k")), (4, 0o640));
         assert!(client.is_let_in("old"), "a secret in use was dropped");
-        host.refuses("key change k --finish", &lagger.name());
+        host.refuses("key rotate k --finish", &lagger.name());
         drop(lagger);
-        host.ok("key change k --finish");
+        host.ok("key rotate k --finish");
         client.stays_out("old");
         wait_until("the last use", || host.json("key ls")[1]["last_use"]["at_ms"].is_u64());
 
-        assert_says(&host.ok("key set k --pool p --read-only"), "reads all images in pool p");
+        assert_says(&host.ok("key replace-rights k --pool p --read-only"), "reads all images in pool p");
         assert_says(&host.ok("meta get /keys/k"), r#""verifier":"hidden""#);
         assert_shows_none(&host, &[&invitation, &all, &client.0.text("k")]);
         assert_says(&host.ok("key rm k --dry-run"), &follower.name());
@@ -183,9 +183,9 @@ fn keys_are_made_changed_and_removed() {
         // An administrator neither locks itself out by mistake, nor fails when it does so on purpose.
         host.ok(&format!("key create boss --role admin --output {}", client.file("boss")));
         client.comes_in("boss");
-        client.0.ok(&Client::line("boss", "key change boss --output next"));
-        client.0.refuses(&Client::line("boss", "key change boss --finish"), "still used by");
-        client.0.ok(&Client::line("next", "key change boss --finish"));
+        client.0.ok(&Client::line("boss", "key rotate boss --output next"));
+        client.0.refuses(&Client::line("boss", "key rotate boss --finish"), "still used by");
+        client.0.ok(&Client::line("next", "key rotate boss --finish"));
         client.0.ok(&Client::line("next", "key rm boss"));
 
         host.ok("meta put /keys/all 7");

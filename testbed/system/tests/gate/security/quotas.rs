@@ -281,7 +281,7 @@ fn quotas_are_read_as_people_type_them_and_a_tenant_sees_only_its_own() {
     tenants.refuses("anna", "--json key edit anna --quota none", "denied");
     tenants.ok(
         "root",
-        "key edit anna --quota 1M --dry-run; key edit anna --max-images 5; key set anna --image anna*",
+        "key edit anna --quota 1M --dry-run; key edit anna --max-images 5; key replace-rights anna --image anna*",
     );
 
     let report: UsageReport = serde_json::from_str(&tenants.ok("anna", "usage --json")).unwrap();

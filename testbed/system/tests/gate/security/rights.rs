@@ -434,7 +434,7 @@ fn patterns_name_file_systems() {
     let cluster = closed();
     let root = Holder::root(&cluster);
     root.ok(
-        "fs create home --pool p; fs create other --pool p; fs snap create other@s; fs address 192.0.2.1/24",
+        "fs create home --pool p; fs create other --pool p; snap create fs/other@s; cluster service-address 192.0.2.1/24",
     );
     let with = |name: &str, flags: &str| {
         let holder = Holder { cluster: &cluster, file: cluster.dir.path().join(name) };
@@ -450,7 +450,7 @@ fn patterns_name_file_systems() {
     assert_eq!(one.json("fs export home --to 10.0.0.0/8")["mount"]["host"], "192.0.2.1");
     one.fails("fs stop other", "not_found");
     one.fails("fs rename home mine", "denied");
-    one.fails("fs address none", "denied");
+    one.fails("cluster service-address none", "denied");
     one.ok("fs unexport home --all; fs rm home");
 
     let all = with("all", "--image fs/*");

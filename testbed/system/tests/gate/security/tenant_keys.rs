@@ -106,7 +106,7 @@ fn tenants_names_never_overlap_and_other_overlaps_are_named() {
     for flags in ["--image x*", "--all-images", "--role admin"] {
         rig.refuses("root", &format!("key edit acme {flags}"), "is a tenant's");
     }
-    rig.ok("root", "key set acme --pool p; key change acme");
+    rig.ok("root", "key replace-rights acme --pool p; key rotate acme");
     let key = rig.listed_key("acme");
     assert_eq!(json!([key["tenant"], key["images"]]), json!([true, ["acme.*", "fs/acme.*", "s3/acme.*"]]));
 
@@ -145,7 +145,7 @@ fn a_suspension_or_removal_closes_s3_nfs_mounts_and_disks_whichever_key_they_use
     let root = nfs.mount("/acme.home").unwrap();
     let file = nfs.make(&v3::create(&root, b"file", 0o644)).unwrap();
     nfs.write(&file, 0, b"text").unwrap();
-    rig.ok("acme", "fs snap create acme.home@s");
+    rig.ok("acme", "snap create fs/acme.home@s");
     let path = [&b".snapshots"[..], b"s", b"file"];
     let old_file = path.iter().fold(root.clone(), |at, name| nfs.lookup(&at, name).unwrap());
     assert_eq!(nfs.contents(&old_file).unwrap(), b"text");
@@ -176,7 +176,7 @@ fn a_suspension_or_removal_closes_s3_nfs_mounts_and_disks_whichever_key_they_use
         rig.ok(
             "root",
             &format!(
-                "s3 bucket create new{round} --owner app --store acme.s3; fs snap create acme.home@{round}"
+                "s3 bucket create new{round} --owner app --store acme.s3; snap create fs/acme.home@{round}"
             ),
         );
 

@@ -65,5 +65,5 @@ fn a_named_disk_is_used_only_if_it_is_blank() {
     assert!(!user.path("data/disk").exists());
 
     user.refused("other --disk blank $FLAGS", "Nothing was changed");
-    user.compare(&user.start("data --disk blank --force"));
+    user.compare(&user.start("data --disk blank --overwrite"));
 }

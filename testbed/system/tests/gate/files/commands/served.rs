@@ -34,7 +34,7 @@ fn a_served_file_system_is_stopped_rolled_back_and_removed() {
     let cluster = &rig.cluster;
     let (gateway, root) = rig.gateway();
     file(&gateway, &Credentials::default(), root, "kept");
-    run(cluster, "fs snap create home@s");
+    run(cluster, "snap create fs/home@s");
     file(&gateway, &Credentials::default(), root, "later");
     wait_for(cluster, "used_bytes", json!(16384));
     let said = run(cluster, "fs set home --quota 17K; fs export home --to 127.0.0.1");
@@ -50,10 +50,10 @@ fn a_served_file_system_is_stopped_rolled_back_and_removed() {
     refused(cluster, "fs rm home", "in_use", &format!("process {}", std::process::id()));
     drop(gateway);
     assert_eq!(json(cluster, "fs info home")["state"], "served");
-    refused(cluster, "fs snap rollback home@s", "in_use", "drystone fs stop home");
+    refused(cluster, "snap rollback fs/home@s", "in_use", "drystone fs stop home");
     assert_eq!(json(cluster, "fs stop home")["leader"], Value::Null);
     refused(cluster, "fs quota ls home", "unreachable", "drystone fs start home");
-    run(cluster, "fs snap rollback home@s; fs start home");
+    run(cluster, "snap rollback fs/home@s; fs start home");
     wait_for(cluster, "used_bytes", json!(8192));
 
     run(cluster, "trash move fs/home; trash restore fs/home");
@@ -73,7 +73,7 @@ fn a_quota_that_lifts_another_says_so() {
     mkdir(root, "dept2");
 
     let warnings = |tree: &str, files: &str| {
-        let args = ["fs", "quota", "set", "home", "--tree", tree, "--files", files];
+        let args = ["fs", "quota", "set", "home", "--directory", tree, "--max-files", files];
         let output = rig.cluster.command(&args).output().unwrap();
         assert!(output.status.success());
         String::from_utf8(output.stderr).unwrap()
@@ -92,16 +92,19 @@ fn quotas_and_locks_are_listed_and_changed_and_a_check_counts_files() {
     let user = &Credentials { uid: 1000, gid: 100, ..Credentials::default() };
     let locked = file(&gateway, user, make(&gateway, user, root, "d", FileKind::Directory), "f");
 
-    let set = json(cluster, "fs quota set home --tree /d --bytes 1M");
+    let set = json(cluster, "fs quota set home --directory /d --quota 1M");
     assert_eq!((&set["path"], &set["used_bytes"]), (&json!("/d"), &json!(8192)));
-    run(cluster, "fs quota set home --user 1000 --bytes 2M; fs quota set home --user 1000 --files 5");
-    run(cluster, "fs quota set home --group root --files 9; fs quota set home --tree d --bytes none");
+    run(cluster, "fs quota set home --user 1000 --quota 2M; fs quota set home --user 1000 --max-files 5");
+    run(
+        cluster,
+        "fs quota set home --group root --max-files 9; fs quota set home --directory d --quota none",
+    );
     let all = json(cluster, "fs quota ls home");
     assert_eq!(column(&all, "kind"), ["user", "user", "group", "group"]);
     assert_eq!(json!(column(&all, "quota_files")), json!([null, 5, 9, null]));
     assert_eq!(all[1]["quota_bytes"], 2 << 20);
-    refused(cluster, "fs quota set home --tree /d/f --bytes 1M", "not_found", "no directory");
-    refused(cluster, "fs quota set home --user no-such-user --bytes 1M", "not_found", "no user");
+    refused(cluster, "fs quota set home --directory /d/f --quota 1M", "not_found", "no directory");
+    refused(cluster, "fs quota set home --user no-such-user --quota 1M", "not_found", "no user");
 
     let client = &Credentials { client: Some(ClientId(7)), ..user.clone() };
     call(&gateway, client, root, Op::Join { verifier: 1, label: "a\u{1b}test".into() });
@@ -120,7 +123,7 @@ fn quotas_and_locks_are_listed_and_changed_and_a_check_counts_files() {
 
     let checked = json(cluster, "fs check home --free");
     assert_eq!((&checked["used_bytes"], &checked["problems"]), (&json!(8192), &json!([])));
-    assert!(column(&json(cluster, "fs snap ls home"), "hidden").iter().all(|hidden| hidden == true));
+    assert!(column(&json(cluster, "snap ls fs/home"), "hidden").iter().all(|hidden| hidden == true));
     let log = run(cluster, "log");
     let entries = [
         "set a quota in file system home (files 5, quota 2MiB, user 1000)",

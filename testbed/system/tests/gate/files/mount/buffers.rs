@@ -20,8 +20,8 @@ fn every_quota_fails_the_write_itself_and_keeps_all_that_was_answered() {
     fs::create_dir(mount.at("dir")).unwrap();
 
     // Each limit is lower than those before it.
-    for (account, limit) in [("--tree /dir", 3 * QUOTA), ("--group 0", 2 * QUOTA), ("--user 0", QUOTA)] {
-        rig.cluster.run(&format!("fs quota set home {account} --bytes {limit}"));
+    for (account, limit) in [("--directory /dir", 3 * QUOTA), ("--group 0", 2 * QUOTA), ("--user 0", QUOTA)] {
+        rig.cluster.run(&format!("fs quota set home {account} --quota {limit}"));
         let mut filler = open(mount.at("dir/filler"));
         for _ in 0..limit / BLOCK.len() {
             filler.write_all(&BLOCK).unwrap();
@@ -60,7 +60,8 @@ fn a_stop_recalls_the_buffers_and_a_snapshot_without_a_leader_warns() {
     let mut rig = Rig::small(1);
     let mount = Mounted::new(&rig.cluster, "home", "a", WRITE_BACK);
     let snapshot = |rig: &Rig, name: &str| {
-        let output = rig.cluster.command(&["--json", "fs", "snap", "create", name]).output().unwrap();
+        let spec = format!("fs/{name}");
+        let output = rig.cluster.command(&["--json", "snap", "create", &spec]).output().unwrap();
         assert!(output.status.success(), "{}", said(&output));
         String::from_utf8(output.stderr).unwrap()
     };

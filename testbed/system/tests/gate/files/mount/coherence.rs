@@ -353,7 +353,7 @@ fn long_asynchronous_writes_land_in_order(Hosts { a, b, .. }: &Hosts<'_>) {
 }
 
 fn an_append_over_quota_stores_only_its_beginning(Hosts { rig, name, a, b }: &Hosts<'_>) {
-    rig.cluster.ok(&["fs", "quota", "set", "home", "--tree", &format!("/{name}"), "--bytes", "1280KiB"]);
+    rig.cluster.ok(&["fs", "quota", "set", "home", "--directory", &format!("/{name}"), "--quota", "1280KiB"]);
     // Its first part fits, and so would its short last one.
     let bytes = pattern(2, 2 * MIB + 4096);
 

@@ -56,7 +56,7 @@ fn mount_takes_options_and_directories_and_explains_what_it_refuses() {
         mkdir -p a/x/y/z
         echo old >a/x/y/file
         ln -s x a/link
-        $DRYSTONE fs snap create home@one
+        $DRYSTONE snap create fs/home@one
         fails 32 "not a directory" mount -t drystone home:/link b
 
         fails 32 "open for writing" mount -o remount,ro a 3>>a/x/y/file

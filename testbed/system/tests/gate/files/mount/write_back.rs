@@ -228,7 +228,7 @@ fn quotas_stay_hard_and_their_errors_are_reported() {
 
     for way in ["fsync", "close", "recall"] {
         fs::create_dir(a.at(way)).unwrap();
-        rig.cluster.run(&format!("fs quota set home --tree /{way} --bytes {QUOTA}"));
+        rig.cluster.run(&format!("fs quota set home --directory /{way} --quota {QUOTA}"));
         let name = format!("{way}/file");
         let mut file = open(a.at(&name));
         let (synced, rest) = bytes.split_at(QUOTA / 2);

@@ -81,7 +81,7 @@ fn older_programs_do_not_drop_the_exports_that_they_do_not_know() {
 #[test]
 fn older_programs_neither_read_nor_change_such_a_volume() {
     let cluster = &with_home();
-    run(cluster, "image create i --pool p --size 1M; fs snap create home@s");
+    run(cluster, "image create i --pool p --size 1M; snap create fs/home@s");
     let mut admin = cluster.admin();
     let [home, disk] = ["fs/home", "i"].map(|name| admin.image(name).unwrap());
     let ssd = admin.pool("ssd").unwrap();

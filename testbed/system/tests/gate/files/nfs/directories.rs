@@ -49,7 +49,7 @@ fn a_nested_export_is_listed_once_its_directory_exists() {
 #[test]
 fn the_hosts_of_a_directory_reach_nothing_outside_it() {
     let (rig, mut owner, root) = exported(1);
-    rig.cluster.run("fs snap create home@one");
+    rig.cluster.run("snap create fs/home@one");
     let mut client = connect(&rig, 0, 2);
     for path in ["/home", "/home/p", "/home/p/.."] {
         assert_eq!(client.mount(path), refused(Status::ACCESS), "{path}");

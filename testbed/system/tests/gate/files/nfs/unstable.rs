@@ -121,7 +121,7 @@ fn other_gateways_and_snapshots_see_what_is_not_committed() {
     overwrite("read");
     assert_eq!(user.get("read").unwrap(), [LAST_BYTE]);
     overwrite("saved");
-    rig.cluster.run("fs snap create home@now");
+    rig.cluster.run("snap create fs/home@now");
     assert_eq!(user.get(".snapshots/now/saved").unwrap(), [LAST_BYTE]);
 }
 
