@@ -13,7 +13,7 @@
 
 mod addresses;
 mod cluster_id_check;
-mod compat;
+mod floor_check;
 mod log;
 mod membership;
 mod quorum_probe;
@@ -24,9 +24,10 @@ use crate::identity::{ClientIdentity, Plane};
 use addresses::{AddressSource, ControlAddresses};
 use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
 use collections::{SortedMap, SortedSet};
+use floor_check::FloorCheck;
 use log::{CloseCause, ConnectionLog};
 use membership::Membership;
-use placement::{Feature, Handle, Introduction, Program, key};
+use placement::{Handle, Introduction, Program, key};
 use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe};
 use reactor::invariant::OrBug;
 use reactor::session::{
@@ -147,6 +148,7 @@ pub(crate) struct Control {
     next_ticket: CallId,
     quorum_probe: QuorumProbe,
     id_check: ClusterIdCheck,
+    floor_check: FloorCheck,
     membership: Membership,
     /// A snapshot or an answer of the store has been passed on.
     has_metadata: bool,
@@ -178,6 +180,7 @@ impl Control {
             next_ticket: 1,
             quorum_probe: QuorumProbe::default(),
             id_check: ClusterIdCheck::default(),
+            floor_check: FloorCheck::default(),
             membership: Membership::default(),
             has_metadata: false,
             refusal: None,
@@ -349,12 +352,15 @@ impl Control {
             Some(Ok(greeting)) => greeting,
         };
 
+        if self.floor_check.on_greeting(&greeting) {
+            return self.leave_older_node(env);
+        }
+
         let group = greeting.header.group();
         identity.bind(greeting.hello.cluster, group);
         self.is_restricted = greeting.is_restricted();
-        if greeting.header.flags & Feature::Differences.hello_bit() != 0 {
-            self.meta.accept_differences();
-        }
+        self.meta.accept_differences();
+
         // Without a quorum the client goes from node to node, and none of them is news until the store answers.
         if !self.is_store_silent() {
             self.log.on_served(addr, env.now());
@@ -377,6 +383,12 @@ impl Control {
         self.resume(env);
     }
 
+    fn leave_older_node(&mut self, env: &mut dyn Env) {
+        let Some(by) = self.at.or_bug() else { return };
+        self.refusal = Some(NodeRefusal { by, error: AdminError::NodeTooOld { at: by.to_string() } });
+        self.close(env, CloseCause::TooOld);
+    }
+
     fn on_refused(&mut self, now: Mono, by: SocketAddr, refusal: Refusal, identity: &mut ClientIdentity) {
         let refused = |status| AdminError::Refused { at: by.to_string(), status };
         let error = match refusal {
@@ -393,8 +405,9 @@ impl Control {
                 }
                 AdminError::denied(by, denial)
             }
+            Refusal::TooOld => AdminError::NodeTooOld { at: by.to_string() },
             // Such a node counts as one that is not there.
-            Refusal::Malformed | Refusal::TooOld | Refusal::OtherNode(_) => return,
+            Refusal::Malformed | Refusal::OtherNode(_) => return,
         };
 
         match refusal {
@@ -431,6 +444,13 @@ impl Control {
 
     /// Sends what has waited for the connection to become usable.
     fn resume(&mut self, env: &mut dyn Env) {
+        if let Some(conn) = self.usable()
+            && let Some(request) = self.floor_check.take_request()
+            && !self.meta.ask(env, conn, floor_check::TICKET, request)
+        {
+            return self.close(env, CloseCause::SendFailed);
+        }
+
         self.subscribe(env);
         self.send_calls(env);
     }
@@ -477,9 +497,9 @@ impl Control {
         }
     }
 
-    /// The wanted prefixes, or whole tables if they are more than this node takes.
+    /// The wanted prefixes, or whole tables if they are more than a node takes.
     fn within_bounds(&self) -> Vec<String> {
-        if !self.exceeds_bound_of_old_node() && !exceeds_bounds(&self.wanted) {
+        if !exceeds_bounds(&self.wanted) {
             return self.wanted.clone();
         }
 
@@ -489,7 +509,7 @@ impl Control {
         minimal_cover(self.wanted.iter().cloned().chain(tables.map(str::to_owned)).collect())
     }
 
-    /// Says which program this is and which images it has open, if that is news; older nodes pass over it.
+    /// Says which program this is and which images it has open, if that is news.
     fn introduce(&mut self, env: &mut dyn Env, conn: ConnId) -> bool {
         if std::mem::replace(&mut self.is_introduced, true) {
             return true;
@@ -614,6 +634,12 @@ impl Control {
 
         let msg = frames::bytes_of(frame).and_then(|bytes| ControlMsg::decode(bytes).ok());
         match msg.map_or(MetaEvent::Broken, |msg| self.meta.take(msg)) {
+            MetaEvent::Reply(floor_check::TICKET, reply) => {
+                let is_too_old = self.floor_check.on_reply(&reply);
+                if is_too_old {
+                    self.leave_older_node(env);
+                }
+            }
             MetaEvent::Reply(ticket, reply) => return self.on_reply(env, ticket, reply),
             MetaEvent::Changes(revision, changes) => {
                 return Some(ControlEvent::Changes { revision, changes });

@@ -4,9 +4,10 @@
 use placement::compat;
 use reactor::CloseReason;
 use thiserror::Error;
-use wire::Status;
 use wire::access::Denial;
 use wire::frame::PROTOCOL_VERSION;
+use wire::release::NODE_UPGRADE_STEP;
+use wire::{Release, Status};
 
 /// Why an operation was not accepted. Nothing has happened; the operation comes back to the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -145,6 +146,12 @@ pub enum AdminError {
         at: String,
         /// Its version.
         theirs: u8,
+    },
+    /// The node runs a release that this program does not work with.
+    #[error("the node at {at} runs a release older than {}: {}", Release::FLOOR, NODE_UPGRADE_STEP)]
+    NodeTooOld {
+        /// The node's address.
+        at: String,
     },
     /// No image or snapshot of that name.
     #[error("no such image")]

@@ -1,10 +1,10 @@
 //! Who this client is, on every connection that it makes.
 
-use placement::Feature;
 use reactor::session::{Identity, Link};
 use reactor::{Env, Mono};
 use wire::access::{Key, SessionClaim};
 use wire::control::Role;
+use wire::frame::HELLO_FLAGS;
 use wire::{ClusterId, GroupId, SessionId};
 
 /// The least time between two reloads of the key while no connection is made, in milliseconds.
@@ -37,11 +37,7 @@ pub(crate) struct ClientIdentity {
 impl ClientIdentity {
     pub(crate) fn new() -> Self {
         let plain = Identity::new(None, Role::Client, SessionId(0));
-        let identity = Identity {
-            predecessors: Some(&[]),
-            features: Feature::hello_bits([Feature::ErasureCodes, Feature::Splits, Feature::NamesPools]),
-            ..plain
-        };
+        let identity = Identity { predecessors: Some(&[]), ..plain };
         Self {
             identity,
             key_source: Box::new(|_| None),
@@ -78,7 +74,10 @@ impl ClientIdentity {
     }
 
     pub(crate) fn on(&self, plane: Plane) -> Identity<'static> {
-        Identity { encrypts: plane == Plane::Control, ..self.identity }
+        match plane {
+            Plane::Control => Identity { encrypts: true, required: HELLO_FLAGS, ..self.identity },
+            Plane::Data => self.identity,
+        }
     }
 
     /// Probers have a session of their own, since a peer keeps only the newest connection of each.

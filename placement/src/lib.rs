@@ -34,7 +34,7 @@ pub use positions::{PgTarget, Positions};
 pub use records::cluster_network::ClusterNetwork;
 pub use records::decoding::FromJson;
 pub use records::failure::{DiskFailure, FailureReason};
-pub use records::features::{Announcement, Feature, Lack, Release, Unsupported};
+pub use records::features::{Announcement, Feature, Lack, Unsupported};
 pub use records::hold::{Hold, Successor};
 pub use records::image_pools::{FIRST_DATA_OBJECT, ImagePools};
 pub use records::limits::LimitMet;
@@ -50,6 +50,7 @@ pub use records::{
 pub use rule::{COPIES_MAX, PlacementError, Rule};
 pub use scheme::Scheme;
 pub use topology::{Spot, Topology};
+pub use wire::Release;
 
 /// How long changes wait for a full slice to evict copies, in milliseconds: some rounds of reports, and the erasing. It ends before a client
 /// reports its request as stalled.

@@ -2,7 +2,6 @@
 
 use crate::lead::{CallOf, CallOrigin, Lead};
 use collections::SortedMap;
-use placement::Feature;
 use reactor::session::{Accepted, Gate, HandshakeEvent, Identity};
 use reactor::{CloseReason, ConnId, Env, Event, Frame, frames};
 use std::net::SocketAddr;
@@ -25,7 +24,6 @@ pub(crate) struct Admission {
     pub keyring: Arc<Keyring>,
     pub pool: String,
     pub image: String,
-    /// Older gateways are refused, as the nodes give them none of the data.
     pub has_names_pool: bool,
     /// The volume's tenant is suspended or removed, so only administrators are served.
     pub is_suspended: bool,
@@ -243,12 +241,7 @@ impl<L: Lead> Frontend<L> {
             matches!(connection.accepted.caller(), Caller::Key(key) if key.rights.role == KeyRole::Client);
         let session = connection.accepted.session();
         let reply_to = ReplyTo { connection: conn.0, request: frame.header.request };
-        let is_too_old =
-            self.admission.has_names_pool && !connection.accepted.knows(Feature::NamesPools.hello_bit());
         match self.check_call(bytes, right) {
-            CallVerdict::Accept(_) if is_too_old => {
-                self.answer(env, reply_to, &Err(L::Protocol::UNSUPPORTED))
-            }
             CallVerdict::Accept(call) if is_client && L::is_administrative(&call) => {
                 self.answer(env, reply_to, &Err(L::Protocol::DENIED))
             }

@@ -104,6 +104,12 @@ pub const FLAG_SPLITS: u8 = 8;
 pub const FLAG_NAMES_POOLS: u8 = 16;
 /// A node's `Hello`: it takes long subscriptions, and answers `subscription::ASK_DIFFERENCE`.
 pub const FLAG_DIFFERENCES: u8 = 2;
+/// The flags of every `Hello`. Without them, 0.14.0 locks a node out, refuses a client's requests, or falls back to slower ways.
+/// Its own control cores set all of them, and those before 0.12.0 do not.
+///
+/// Drop in 0.16.0, where the stated release takes their place.
+pub const HELLO_FLAGS: u8 =
+    FLAG_CODES | FLAG_DIFFERENCES | FLAG_LAYOUT | FLAG_SPLITS | FLAG_NAMES_POOLS | FLAG_LAYERS;
 /// `Control`: the payload is the message's length (4 bytes) and an LZ4 block. Only who has asked for that gets it.
 pub const FLAG_COMPRESSED: u8 = 1;
 /// A client's `Read`: the node may send the blocks with their stored checksums, and leave it to the client to compare them.

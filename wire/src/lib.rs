@@ -7,6 +7,7 @@
 //! | `entry`, `layers`, `shard` | lists in payloads, snapshots and clones, and the shards of coded objects |
 //! | `crc` | block checksums |
 //! | `control`, `subscription`, `query`, `pages` | the control plane |
+//! | `release` | this release, and the oldest one that may run beside it |
 //! | `access` | keys and rights |
 //! | `layout`, `fields` | helpers for little-endian and big-endian layouts |
 //!
@@ -31,6 +32,7 @@ pub mod layout;
 pub mod pages;
 pub mod prelude;
 pub mod query;
+pub mod release;
 pub mod resend;
 pub mod shard;
 pub mod status;
@@ -42,4 +44,5 @@ pub use entry::{Holds, ListEntry, LookupEntry, OriginEntry, StableEntry, VerifyE
 pub use frame::{FrameKind, HEADER_BYTES, Header, HeaderError, ListOrder};
 pub use id::*;
 pub use in_flight::InFlightBound;
+pub use release::Release;
 pub use status::Status;

@@ -36,7 +36,7 @@ pub(crate) fn of_admin(error: &AdminError) -> i32 {
     match error {
         AdminError::Unreachable { .. } => libc::EHOSTUNREACH,
         AdminError::NoAnswer { .. } => libc::ETIMEDOUT,
-        AdminError::OtherVersion { .. } => libc::EPROTONOSUPPORT,
+        AdminError::OtherVersion { .. } | AdminError::NodeTooOld { .. } => libc::EPROTONOSUPPORT,
         AdminError::Refused { .. } if error.denial().is_some() => libc::EACCES,
         AdminError::Refused { .. } => libc::ECONNREFUSED,
         AdminError::TwoClusters { .. } => libc::ENOTUNIQ,

@@ -22,6 +22,8 @@ pub(super) enum CloseCause {
     NewKey,
     #[error("it may belong to another cluster")]
     Foreign,
+    #[error("its release is too old")]
+    TooOld,
     #[error("a message could not be sent to it")]
     SendFailed,
 }

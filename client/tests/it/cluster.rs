@@ -438,7 +438,7 @@ impl FakeCluster {
         };
 
         let mut answer = Packet::message(FrameKind::Hello, answer.encode());
-        answer.header = answer.header.with_group(group);
+        answer.header = Header::hello(0).with_group(group);
         if self.wants_keys {
             answer.header.blocks = wire::access::Denial::NoKey as u16;
         } else {

@@ -1,11 +1,11 @@
 //! Who this node is.
 
 use consensus::Group;
-use placement::Feature;
 use reactor::session::Identity;
 use std::rc::Rc;
 use wire::access::Key;
 use wire::control::Role;
+use wire::frame::HELLO_FLAGS;
 use wire::{ClusterId, GroupId, NodeId, SessionId};
 
 /// Who this node is, in its hellos.
@@ -25,24 +25,18 @@ pub struct NodeIdentity {
     pub key: Option<Key>,
     /// It has had no metadata for a while, or its map is stale: clients are better served by others.
     pub lacks_metadata: bool,
-    /// The features in use, which other nodes must have.
-    pub required_hello_bits: u8,
+    /// See `Identity::barred`.
+    pub barred: Rc<[NodeId]>,
 }
 
 impl NodeIdentity {
-    /// Whether the cluster uses a feature that has a hello bit.
-    pub fn requires(&self, feature: Feature) -> bool {
-        self.required_hello_bits & feature.hello_bit() != 0
-    }
-
-    /// What it says in hellos, and requires of peers. A node that lacks a feature in use stays out: it would serve the
-    /// base layer as if it were the image, or a shard as if it were a copy, or move data back.
+    /// What it says in hellos, and requires of peers.
     pub fn identity(&self) -> Identity<'_> {
         Identity {
             group: self.group_id,
             predecessors: self.group.as_ref().map(|group| group.succeeds.as_slice()),
-            features: Feature::hello_bits(Feature::ALL.iter().copied()),
-            required: self.required_hello_bits,
+            required: HELLO_FLAGS,
+            barred: &self.barred,
             key: self.key,
             encrypts: true,
             ..Identity::new(Some(self.cluster), Role::Node(self.node), self.session)

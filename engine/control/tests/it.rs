@@ -4,11 +4,11 @@
 
 mod audit;
 mod clocks;
-mod codes;
 mod core;
 mod director;
 mod disks;
 mod fence;
+mod floor;
 mod folders;
 mod half_faults;
 mod layout;

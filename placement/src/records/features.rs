@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use wire::NodeId;
 use wire::frame::{FLAG_CODES, FLAG_DIFFERENCES, FLAG_LAYERS, FLAG_LAYOUT, FLAG_NAMES_POOLS, FLAG_SPLITS};
+use wire::{NodeId, Release};
 
 /// Declares [`Feature`] together with its rows, so that `ALL` cannot miss one.
 macro_rules! features {
@@ -88,20 +88,6 @@ features! {
     StripeQueries = Row::announced("stripe_queries", "queries for empty stripes", Release(0, 13), WhenDown::Ignored),
     /// An older node refuses the role `backup`, and takes a standby for an unfinished import.
     BackupJobs = Row::announced("backup_jobs", "backup jobs", Release(0, 14), WhenDown::Ignored),
-}
-
-/// The major and minor number of a version.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Release(pub u32, pub u32);
-
-impl Release {
-    /// Reads a version such as `0.8.1`.
-    pub fn parse(version: &str) -> Option<Self> {
-        let mut numbers = version.split('.');
-        let major = numbers.next()?.parse().ok()?;
-        let minor = numbers.next()?.parse().ok()?;
-        Some(Self(major, minor))
-    }
 }
 
 /// What a node that is down means for a feature.
@@ -190,7 +176,7 @@ impl Feature {
 }
 
 /// The features that a running node announces, as far as this release knows them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "PublishedAnnouncement", into = "PublishedAnnouncement")]
 pub struct Announcement {
     /// One bit for each row of the table.
@@ -198,6 +184,12 @@ pub struct Announcement {
 }
 
 const _: () = assert!(Feature::ALL.len() <= u64::BITS as usize);
+
+impl Default for Announcement {
+    fn default() -> Self {
+        Self::of_this_build()
+    }
+}
 
 impl Announcement {
     pub fn of_this_build() -> Self {
@@ -332,7 +324,7 @@ mod tests {
             (Feature::Tenants, None, Some(Lack::NotAnnounced)),
         ] {
             assert_eq!(feature.obstacle("0.3.0", None), down);
-            assert_eq!(feature.obstacle("0.3.0", Some(&Announcement::default())), up);
+            assert_eq!(feature.obstacle("0.3.0", Some(&announced(json!({})))), up);
         }
     }
 

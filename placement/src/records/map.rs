@@ -488,6 +488,11 @@ impl Live {
         self.first_session.unwrap_or(self.session)
     }
 
+    /// Whether the process runs a release older than `Release::FLOOR`.
+    pub fn is_below_floor(&self) -> bool {
+        !self.announcement.has(Feature::BackupJobs)
+    }
+
     /// Whether the process has a feature of those that nodes announce.
     pub fn supports(&self, feature: Feature) -> bool {
         self.announcement.has(feature)

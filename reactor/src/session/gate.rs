@@ -3,17 +3,21 @@
 use super::proof::{self, SealedHello};
 use super::{Accepted, Greeting, Identity};
 use crate::invariant::{OrBug, holds};
-use crate::{CloseReason, ConnId, Env, Frame, Protection};
+use crate::{CloseReason, ConnId, Env, Frame, Mono, Protection};
 use collections::SortedMap;
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use wire::access::{Caller, Clients, Denial, Keyring, SessionClaim};
 use wire::control::Role;
-use wire::{FrameKind, Status};
+use wire::release::NODE_UPGRADE_STEP;
+use wire::{FrameKind, Release, Status};
 
 /// Connections of one core that have not been let in yet. Honest peers leave that state within two round trips.
 pub const WAITING_MAX: usize = 512;
+
+/// The least time between two lines about callers below the floor, in milliseconds. They try again many times a second.
+const TOO_OLD_LOG_MS: u64 = 10_000;
 
 /// Refusals since they were last taken.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -62,6 +66,8 @@ pub struct Gate {
     pub denials: Denials,
     /// The connections that are not let in yet, the oldest first.
     waiting: VecDeque<(ConnId, IpAddr)>,
+    /// When a caller below the floor may be logged next.
+    log_too_old_at: Mono,
 }
 
 impl Gate {
@@ -216,6 +222,10 @@ impl Gate {
         }
 
         let role = greeting.hello.role;
+        if status == Status::WrongVersion {
+            self.log_too_old(env.now(), role, peer.from);
+        }
+
         let mut caller = self.caller(peer, role);
         // A restricted key must not speak as another client's session.
         if caller.as_ref().is_ok_and(Caller::is_restricted) && claim.session() != greeting.hello.session {
@@ -232,11 +242,29 @@ impl Gate {
             Err(denial) => {
                 self.denials.add(denial, peer.from);
                 peer.denial = Some(denial);
-                // Programs that know no keys then say that they are too old.
+                // The caller reads the denial. Any status but `Ok` would do.
                 Status::WrongVersion
             }
         };
         HandshakeEvent::Hello(greeting, status)
+    }
+
+    /// The caller itself can only report an unsupported version, so the step to take is named here.
+    fn log_too_old(&mut self, now: Mono, role: Role, from: SocketAddr) {
+        if now < self.log_too_old_at {
+            return;
+        }
+        self.log_too_old_at = now.plus_ms(TOO_OLD_LOG_MS);
+
+        let floor = Release::FLOOR;
+        match role {
+            Role::Client => {
+                tracing::warn!(%from, "refused a client older than {floor}: install this release on its host, and restart it");
+            }
+            Role::Node(node) => {
+                tracing::error!(%from, "refused node {node}, which runs a release older than {floor}: {NODE_UPGRADE_STEP}");
+            }
+        }
     }
 
     /// Who a peer is by today's keyring, if it may have this role.

@@ -5,7 +5,8 @@ use crate::frames::{attach, bytes_of};
 use thiserror::Error;
 use wire::access::{Denial, Key, SessionClaim};
 use wire::control::{Hello, Role};
-use wire::{ClusterId, FrameKind, GroupId, Header, NodeId, SessionId, Status};
+use wire::frame::FLAG_NAMES_POOLS;
+use wire::{ClusterId, FrameKind, GroupId, Header, NodeId, Release, SessionId, Status};
 
 /// Who this side is, and what it requires of the other.
 #[derive(Clone, Copy, Debug)]
@@ -20,10 +21,14 @@ pub struct Identity<'a> {
     pub group: Option<GroupId>,
     /// The groups that `group` succeeds; peers of all others are refused. With `None`, no group is refused.
     pub predecessors: Option<&'a [GroupId]>,
-    /// The features that it knows, as flags of the header.
-    pub features: u8,
-    /// The features that another node must know.
+    /// The flags that a node's hello must have. Only control cores of 0.14.0 set any: its data cores and probers set none.
+    ///
+    /// Drop in 0.16.0, where every node states its release.
     pub required: u8,
+    /// Nodes that have registered with a release below the floor. They are refused unless they state a release.
+    ///
+    /// Drop in 0.16.0.
+    pub barred: &'a [NodeId],
     /// What it proves when it calls. With a key it talks to nobody who does not know that key.
     pub key: Option<Key>,
     /// What a client's session is derived from.
@@ -37,7 +42,7 @@ pub struct Identity<'a> {
 pub struct Greeting {
     /// The message.
     pub hello: Hello,
-    /// Its header, with the sender's metadata group and features.
+    /// Its header, with the sender's metadata group and release.
     pub header: Header,
 }
 
@@ -69,17 +74,17 @@ pub enum Refusal {
     /// The peer wants another key than this side has, or has not proved that it knows this one. It may name its cluster.
     #[error("{0}")]
     Denied(Denial, Option<ClusterId>),
-    /// The peer does not know a required feature.
-    #[error("its version is too old")]
+    /// The peer's release is below the floor.
+    #[error("it runs a release older than {}", Release::FLOOR)]
     TooOld,
     /// The peer is not the node that was expected at this address.
     #[error("it is {0:?}")]
     OtherNode(Role),
 }
 
-/// A hello as a frame that names neither group nor features; `None` when memory is short.
+/// A hello as a frame that names no group; `None` when memory is short.
 pub fn hello_frame(hello: &Hello, request: u64) -> Option<Frame> {
-    attach(Header::new(FrameKind::Hello, request), &hello.encode())
+    attach(Header::hello(request), &hello.encode())
 }
 
 /// The hello in a frame; `None` when it is another kind of frame, or damaged.
@@ -88,7 +93,7 @@ pub fn parse_hello(frame: &Frame) -> Option<Hello> {
 }
 
 impl Identity<'_> {
-    /// An identity that names no group and no features, and requires none.
+    /// An identity that names no group, and requires nothing of nodes.
     pub fn new(cluster: Option<ClusterId>, role: Role, session: SessionId) -> Self {
         Self {
             cluster,
@@ -96,8 +101,8 @@ impl Identity<'_> {
             session,
             group: None,
             predecessors: None,
-            features: 0,
             required: 0,
+            barred: &[],
             key: None,
             claim: SessionClaim::default(),
             encrypts: false,
@@ -108,18 +113,27 @@ impl Identity<'_> {
         let Self { cluster, role, session, .. } = *self;
         let hello = Hello { cluster, role, session, incarnation, refused: status as u8 };
         let mut frame = hello_frame(&hello, request)?;
-        frame.header = Header { flags: self.features, ..frame.header.with_group(self.group) };
+        frame.header = frame.header.with_group(self.group);
         Some(frame)
     }
 
-    /// Programs that know no groups name none, and are let in.
+    /// A peer that has not learned its group yet names none, and is let in.
     fn is_other_group(&self, header: &Header) -> bool {
         let (Some(own), Some(predecessors)) = (self.group, self.predecessors) else { return false };
         header.group().is_some_and(|theirs| theirs != own && !predecessors.contains(&theirs))
     }
 
-    fn is_too_old(&self, header: &Header) -> bool {
-        header.flags & self.required != self.required
+    /// Whether the sender of a hello is known to be below the floor.
+    fn is_too_old(&self, role: Role, header: &Header) -> bool {
+        if let Some(release) = header.release() {
+            return release < Release::FLOOR;
+        }
+
+        // Drop in 0.16.0: a hello without a release is then too old. Clients from 0.8.0 to 0.14.0 look alike.
+        match role {
+            Role::Client => header.flags & FLAG_NAMES_POOLS == 0,
+            Role::Node(node) => header.flags & self.required != self.required || self.barred.contains(&node),
+        }
     }
 
     /// Who calls, and `Status::Ok` or why it is refused. `None` when the frame is no hello.
@@ -134,7 +148,7 @@ impl Identity<'_> {
             Status::WrongCluster
         } else if self.is_other_group(&header) {
             Status::OtherGroup
-        } else if is_node && self.is_too_old(&header) {
+        } else if self.is_too_old(hello.role, &header) {
             Status::WrongVersion
         } else {
             Status::Ok
@@ -179,7 +193,8 @@ impl Identity<'_> {
         if status != Status::Ok {
             return Err(Refusal::Refused(status));
         }
-        if self.is_too_old(&header) {
+        // A volume's service answers as a client, and that of 0.14.0 sets no flag.
+        if hello.role != Role::Client && self.is_too_old(hello.role, &header) {
             return Err(Refusal::TooOld);
         }
         if node.is_some_and(|node| hello.role != Role::Node(node)) {
@@ -192,16 +207,16 @@ impl Identity<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use wire::frame::FLAG_CODES;
+    use wire::frame::{FLAG_CODES, FLAG_DIFFERENCES, FLAG_SPLITS, HELLO_FLAGS};
 
     fn node(number: u64) -> Identity<'static> {
         let plain = Identity::new(Some(ClusterId(7)), Role::Node(NodeId(number)), SessionId(1));
         let (group, predecessors) = (Some(GroupId(2)), Some(&[GroupId(1)][..]));
-        Identity { group, predecessors, features: FLAG_CODES, required: FLAG_CODES, ..plain }
+        Identity { group, predecessors, required: HELLO_FLAGS, ..plain }
     }
 
     #[test]
-    fn callers_are_checked_for_cluster_group_and_features() {
+    fn callers_are_checked_for_cluster_and_group() {
         let client = Identity::new(None, Role::Client, SessionId(2));
         for (caller, expected) in [
             (node(2), Status::Ok),
@@ -211,7 +226,6 @@ mod tests {
             (Identity { group: None, ..node(2) }, Status::Ok),
             (Identity { group: Some(GroupId(1)), ..node(2) }, Status::Ok),
             (Identity { group: Some(GroupId(3)), ..node(2) }, Status::OtherGroup),
-            (Identity { features: 0, ..node(2) }, Status::WrongVersion),
         ] {
             let hello = caller.hello(0, 1, Status::Ok).unwrap();
             assert_eq!(node(1).check_caller(&hello).unwrap().1, expected, "{caller:?}");
@@ -229,12 +243,66 @@ mod tests {
             (other_cluster, Status::WrongCluster, Some(Refusal::OtherCluster(ClusterId(8)))),
             (other_group, Status::Ok, Some(Refusal::OtherGroup(Some(GroupId(3))))),
             (other_group, Status::Invalid, Some(Refusal::Refused(Status::Invalid))),
-            (Identity { features: 0, ..node(2) }, Status::Ok, Some(Refusal::TooOld)),
             (node(3), Status::Ok, Some(Refusal::OtherNode(Role::Node(NodeId(3))))),
         ] {
             let answer = peer.hello(0, 1, status).unwrap();
             assert_eq!(node(1).check_answer(&answer, Some(NodeId(2))).err(), expected, "{peer:?}");
         }
+    }
+
+    /// A hello as releases up to 0.14.0 send it.
+    fn without_release(sender: Identity, flags: u8) -> Frame {
+        let mut frame = sender.hello(0, 1, Status::Ok).unwrap();
+        frame.header = Header { flags, argument: 0, ..frame.header };
+        frame
+    }
+
+    #[test]
+    fn every_caller_of_0_14_is_let_in_and_those_that_look_older_are_not() {
+        let client = Identity::new(None, Role::Client, SessionId(2));
+        let control_core = node(1);
+        let data_core = Identity { required: 0, ..node(1) };
+
+        for (listener, caller, flags, expected) in [
+            (control_core, node(2), HELLO_FLAGS, Status::Ok),
+            (data_core, node(2), 0, Status::Ok),
+            (control_core, client, FLAG_CODES | FLAG_SPLITS | FLAG_NAMES_POOLS, Status::Ok),
+            (client, client, FLAG_NAMES_POOLS, Status::Ok),
+            (control_core, node(2), HELLO_FLAGS & !FLAG_DIFFERENCES, Status::WrongVersion),
+            (control_core, client, FLAG_CODES | FLAG_SPLITS, Status::WrongVersion),
+            (data_core, client, FLAG_CODES | FLAG_SPLITS, Status::WrongVersion),
+            (client, client, 0, Status::WrongVersion),
+        ] {
+            let hello = without_release(caller, flags);
+            assert_eq!(listener.check_caller(&hello).unwrap().1, expected, "{caller:?} with {flags}");
+        }
+    }
+
+    #[test]
+    fn every_answer_of_0_14_is_accepted_and_those_that_look_older_are_not() {
+        let client = Identity::new(None, Role::Client, SessionId(2));
+        let of_control_core = Identity { required: HELLO_FLAGS, ..client };
+
+        for (caller, listener, flags, expected) in [
+            (of_control_core, node(2), HELLO_FLAGS, None),
+            (client, node(2), 0, None),
+            (client, client, 0, None),
+            (of_control_core, node(2), HELLO_FLAGS & !FLAG_DIFFERENCES, Some(Refusal::TooOld)),
+        ] {
+            assert_eq!(caller.check_answer(&without_release(listener, flags), None).err(), expected);
+        }
+    }
+
+    #[test]
+    fn a_barred_node_is_let_in_once_it_states_a_release() {
+        let me = Identity { barred: &[NodeId(2)], ..node(1) };
+        let old = without_release(node(2), HELLO_FLAGS);
+        assert_eq!(me.check_caller(&old).unwrap().1, Status::WrongVersion);
+        assert_eq!(me.check_answer(&old, None).err(), Some(Refusal::TooOld));
+
+        let upgraded = node(2).hello(0, 1, Status::Ok).unwrap();
+        assert_eq!(me.check_caller(&upgraded).unwrap().1, Status::Ok);
+        assert_eq!(me.check_caller(&without_release(node(3), HELLO_FLAGS)).unwrap().1, Status::Ok);
     }
 
     #[test]

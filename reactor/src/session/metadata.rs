@@ -68,7 +68,7 @@ pub struct MetaClient {
     partial_snapshot: Option<PartialSnapshot>,
     /// This connection has brought a whole snapshot.
     has_snapshot: bool,
-    /// The node of this connection can send differences.
+    /// The owner takes differences on this connection.
     accepts_differences: bool,
     /// The next subscription is to bring a whole snapshot, also of the same prefixes.
     is_renewed: bool,
@@ -163,10 +163,6 @@ impl MetaClient {
     /// Has further subscriptions on this connection ask for differences.
     pub fn accept_differences(&mut self) {
         self.accepts_differences = true;
-    }
-
-    pub fn accepts_differences(&self) -> bool {
-        self.accepts_differences
     }
 
     /// Makes the next `subscribe` ask for a whole snapshot, also of the same prefixes.

@@ -9,7 +9,6 @@ use crate::{
 };
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, LeaderNote};
 use collections::SortedMap;
-use placement::Feature;
 use placement::losses::Ledger;
 use reactor::session::Identity;
 use reactor::{Env, Event, IoBuf, Mono};
@@ -271,13 +270,7 @@ impl<P: Protocol> Hub<P> {
         let cluster = self.event_loop.client().cluster();
         let key = if route.is_connected() { None } else { self.setup.key.now(cluster) };
         let keyless = Identity::new(cluster, Role::Client, self.claim.session());
-        let identity = Identity {
-            key,
-            claim: self.claim,
-            encrypts: true,
-            features: Feature::NamesPools.hello_bit(),
-            ..keyless
-        };
+        let identity = Identity { key, claim: self.claim, encrypts: true, ..keyless };
 
         route.on_event(&mut self.event_loop, &identity, event, now);
     }

@@ -229,6 +229,9 @@ pub enum ControlError {
         /// The other's address.
         control: SocketAddr,
     },
+    /// Another node runs a release below the floor.
+    #[error("node {0} runs a release older than {floor}: {step}", floor = wire::Release::FLOOR, step = wire::release::NODE_UPGRADE_STEP)]
+    OlderNode(NodeId),
     /// The node was drained and removed.
     #[error(
         "node {0} was removed from its cluster. Disable its service, or make it a member again: run `drystone cluster token` on \

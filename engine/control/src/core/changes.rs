@@ -109,6 +109,9 @@ impl ControlCore {
             ViewChange::Pg(pg) => self.on_pg_change(pg),
             ViewChange::Pool(pool) => self.on_pool_change(pool),
             ViewChange::Live { node, .. } => {
+                if node != self.node.config.node {
+                    self.node.older_nodes.on_live_change(&self.node.view, node, env.now());
+                }
                 self.node.feed.set_full(&self.node.view);
                 self.node.feed.mark_all_dirty(self.node.view.pgs_of_node(node));
             }

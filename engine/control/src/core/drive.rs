@@ -12,6 +12,8 @@ use consensus::MetaNode;
 use reactor::invariant::holds;
 use reactor::{Env, Mono};
 use std::sync::Arc;
+use wire::Release;
+use wire::release::NODE_UPGRADE_STEP;
 
 /// Changes parsed in one step: some five microseconds each with what follows from them.
 const CHANGES_PER_STEP: usize = 256;
@@ -54,6 +56,7 @@ impl ControlCore {
             self.apply_incoming(env, &mut budget);
             if self.incoming.is_empty() {
                 self.follow_group(env);
+                self.bar_older_nodes(env);
                 self.follow_leadership(env.now());
                 self.follow_pg_reports();
                 self.plan(env, round == 0);
@@ -78,8 +81,34 @@ impl ControlCore {
         }
     }
 
+    /// Cuts off the nodes below the floor: see `decide::floor`. Drop in 0.16.0.
+    fn bar_older_nodes(&mut self, env: &mut dyn Env) {
+        let now = env.now();
+        let mut has_changed = self.node.older_nodes.expire_bars(now);
+
+        // Without a lease the view may be stale, or this node may be the newcomer.
+        while self.node.has_lease(now)
+            && let Some(older) = self.node.older_nodes.bar_next(now)
+        {
+            tracing::error!(
+                "refused node {older}, which runs a release older than {}: {NODE_UPGRADE_STEP}",
+                Release::FLOOR
+            );
+            self.node.server.evict_node(env, older);
+            self.route.drop_links_to(env, older);
+            has_changed = true;
+        }
+
+        if has_changed {
+            self.route.barred = self.node.older_nodes.barred().collect();
+        }
+    }
+
     fn follow_leadership(&mut self, now: Mono) {
-        let is_leading = self.route.voter().is_some_and(MetaNode::is_serving) && self.node.mirror.is_ready();
+        let is_registered = self.node.registrar.is_registered();
+        let is_leading = self.route.voter().is_some_and(MetaNode::is_serving)
+            && self.node.mirror.is_ready()
+            && !self.node.older_nodes.suspends_direction(&self.node.config, is_registered, now);
         if is_leading == self.node.is_leading {
             return;
         }

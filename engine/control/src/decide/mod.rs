@@ -10,6 +10,7 @@ pub mod claims;
 pub mod director;
 pub mod expiry;
 pub(crate) mod fence;
+pub(crate) mod floor;
 pub(crate) mod laggards;
 pub(crate) mod layout;
 pub(crate) mod leaps;

@@ -9,6 +9,7 @@
 
 use crate::config::{ControlConfig, ControlError};
 use crate::decide::claims::{self, DiskRefusal, Generations, OldCopies};
+use crate::decide::floor::FloorCheck;
 use crate::decide::layout::traits_of;
 use crate::observe::mirror::Mirror;
 use crate::planted::Bug;
@@ -85,6 +86,8 @@ pub enum Readiness {
     Read(Vec<RegistrationKey>),
     /// The data cores do not all listen yet, or are opening their slices.
     AwaitsCores,
+    /// The view is behind the store's last answer. The next step may change that.
+    AwaitsView,
     /// A predecessor's lease has to end, or the view has to catch up with what was read.
     AwaitsMetadata,
     /// It needs only a lease.
@@ -133,10 +136,15 @@ pub struct Registration {
     /// The store's revision when it last answered about a disk. Plans from an older view are not used.
     disks_read_at: Revision,
 
+    floor: FloorCheck,
+    /// The store's revision when it last answered about this node's liveness.
+    live_read_at: Revision,
+
     old_copies: OldCopies,
     /// For each disk whose traits the node has found out, the write of them if one is needed.
     traits: SortedMap<DiskUuid, Option<GuardedWrite>>,
-    traits_planned_at: Revision,
+    /// The revision of the view that `traits` and `floor` follow from.
+    view_revision: Revision,
 
     /// The slices of the disks that are left to the module `opening` to judge and claim.
     opening: Vec<SliceId>,
@@ -197,8 +205,10 @@ impl Registration {
     pub fn follow_view(&mut self, config: &ControlConfig, view: &View, mirror: &Mirror) {
         self.old_copies = OldCopies::find(view, mirror.revision(), self.old_slices(config));
 
+        self.floor.follow_view(view, config.node);
+
         self.traits.clear();
-        self.traits_planned_at = mirror.revision();
+        self.view_revision = mirror.revision();
         for disk in &config.disks {
             if let Some(found) = config.status.traits(disk.uuid) {
                 self.traits.insert(disk.uuid, traits_of(view, mirror, disk.uuid, &found));
@@ -215,7 +225,10 @@ impl Registration {
                 self.stored_group = Some(Fetched::find_with(items, &name, Group::parse))
             }
             RegistrationKey::Node => self.stored_node = Some(Fetched::find(items, &name)),
-            RegistrationKey::Live => self.stored_live = Some(Fetched::find(items, &name)),
+            RegistrationKey::Live => {
+                self.live_read_at = revision;
+                self.stored_live = Some(Fetched::find(items, &name));
+            }
             RegistrationKey::Removed => self.is_removed = Some(items.iter().any(|item| item.key == name)),
             RegistrationKey::Disk(disk) => {
                 self.disks_read_at = self.disks_read_at.max(revision);
@@ -274,6 +287,18 @@ impl Registration {
             self.forget_records();
             return Ok(Readiness::Read(self.unread_node_keys()));
         }
+
+        // A process that has lost a lease was here before any older node.
+        if session == self.process {
+            if self.view_revision < self.live_read_at {
+                return Ok(Readiness::AwaitsView);
+            }
+            if !self.floor.attempt(config)? {
+                self.forget_node_records();
+                return Ok(Readiness::AwaitsMetadata);
+            }
+        }
+
         if self.record.is_none() {
             return Ok(Readiness::AwaitsCores);
         }
@@ -297,7 +322,7 @@ impl Registration {
 
         let old = self.old_slices(config);
         let old_copies_are_stale = !old.is_empty() && !self.old_copies.covers(&old, self.disks_read_at);
-        let traits_are_stale = !self.traits.is_empty() && self.traits_planned_at < self.disks_read_at;
+        let traits_are_stale = !self.traits.is_empty() && self.view_revision < self.disks_read_at;
         if old_copies_are_stale || traits_are_stale {
             return Ok(Readiness::AwaitsMetadata);
         }

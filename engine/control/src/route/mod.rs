@@ -31,6 +31,7 @@ use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Frame, LoopStep, Mono};
 use resignation::Resignation;
 use staleness::Staleness;
+use std::rc::Rc;
 use std::sync::Arc;
 use wire::access::{Denial, Key};
 use wire::control::{ControlMsg, MetaReply, MetaRequest};
@@ -75,6 +76,8 @@ pub(crate) struct MetaRoute {
     is_saving_diverged: bool,
     /// When a refusal by a voter may be logged next.
     log_denial_at: Mono,
+    /// See `Identity::barred`.
+    pub(crate) barred: Rc<[NodeId]>,
 }
 
 impl MetaRoute {
@@ -150,7 +153,7 @@ impl MetaRoute {
             group_id: self.own_group.id(facts.config),
             key,
             lacks_metadata: self.own_group.has_waited_long(now) || self.is_stale(),
-            required_hello_bits: facts.view.required_hello_bits(),
+            barred: Rc::clone(&self.barred),
         }
     }
 
@@ -220,6 +223,16 @@ impl MetaRoute {
             }
             Source::Remote(uplink) => uplink.report_unreachable(env, node),
             Source::None => {}
+        }
+    }
+
+    /// Ends the connections that this node has opened to another.
+    pub(crate) fn drop_links_to(&mut self, env: &mut dyn Env, node: NodeId) {
+        for link in self.links.iter_mut().filter(|link| link.peer() == node) {
+            link.drop_connection(env);
+        }
+        if let Some(uplink) = self.uplink_mut().filter(|uplink| uplink.peer() == node) {
+            uplink.try_next_voter(env);
         }
     }
 

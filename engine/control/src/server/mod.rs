@@ -29,11 +29,9 @@ use crate::frames::{self, ControlFrame};
 use crate::identity::NodeIdentity;
 use crate::observe::mirror::Mirror;
 use crate::periods::KEY_USES_MS;
-use crate::txn::codes;
 use crate::view::View;
 use collections::SortedMap;
 use key_uses::KeyUses;
-use placement::Feature;
 use rates::LoadReaders;
 use reactor::invariant::{OrBug, holds};
 use reactor::session::{Accepted, Denials, Gate, HandshakeEvent};
@@ -47,7 +45,7 @@ use std::sync::Arc;
 use users::ImageUses;
 use visibility::SentKeys;
 use wire::access::Keyring;
-use wire::control::{ControlMsg, MetaReply, MetaRequest, Role, Write};
+use wire::control::{ControlMsg, MetaRequest, Role, Write};
 use wire::subscription::Position;
 use wire::{GroupId, NodeId, Status};
 
@@ -312,19 +310,7 @@ impl Server {
             self.on_hello(env, me, conn, frame);
             return None;
         };
-        let misreads =
-            me.requires(Feature::ErasureCodes) && !session.accepted.knows(Feature::ErasureCodes.hello_bit());
         match frames::decode(frame) {
-            Ok(ControlFrame::Control(ControlMsg::Meta { ticket, request }))
-                if misreads && codes::needs_code_support(&request, mirror) =>
-            {
-                tracing::warn!(
-                    "refused: a program that knows no erasure-coded pools may not change them or give up disks"
-                );
-                let reply = MetaReply::failed(Status::WrongVersion);
-                self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
-                None
-            }
             Ok(ControlFrame::Control(msg)) => self.on_control(env, mirror, view, conn, role, msg),
             Ok(ControlFrame::Ping(header)) => {
                 self.send(conn, frames::pong(&header));
@@ -490,6 +476,16 @@ impl Server {
         }
 
         for conn in evicted {
+            self.abort(env, conn);
+        }
+    }
+
+    /// Ends the connections that another node has opened.
+    pub fn evict_node(&mut self, env: &mut dyn Env, node: NodeId) {
+        let is_of_node =
+            |session: &Session| !session.closing && session.accepted.role() == Some(Role::Node(node));
+        let sessions = self.sessions.iter().filter(|(_, session)| is_of_node(session));
+        for conn in Vec::from_iter(sessions.map(|(conn, _)| *conn)) {
             self.abort(env, conn);
         }
     }

@@ -25,7 +25,7 @@ use crate::periods::RETRY_MS;
 use crate::planted::Bug;
 use crate::records::{put, put_leased, while_live};
 use crate::route::Hedging;
-use placement::{Announcement, Cluster, Live, key};
+use placement::{Cluster, Live, key};
 use reactor::invariant::holds;
 use reactor::session::{LeaseGrant, LeaseHolder, LeaseTerms, Renewal, RenewalTicket};
 use reactor::{Mono, WallMs};
@@ -229,7 +229,7 @@ impl Registrar {
                     |key| RegistrarAction::Submit(RegistrarRequest::Read(key), read(key.name(config.node)));
                 keys.into_iter().map(submit).collect()
             }
-            Ok(Readiness::AwaitsCores) => self.wait_until(now),
+            Ok(Readiness::AwaitsCores | Readiness::AwaitsView) => self.wait_until(now),
             Ok(Readiness::AwaitsMetadata) => self.retry_later(now),
             Ok(Readiness::Ready { refused }) if self.fitness != Fitness::Current => {
                 self.retry_later(now);
@@ -293,7 +293,6 @@ impl Registrar {
         let mut live = Live {
             session: self.session,
             first_session: Some(self.process()).filter(|first| *first != self.session),
-            announcement: Announcement::of_this_build(),
             opening: self.registration.opening().to_vec(),
             ..self.live.clone()
         };

@@ -4,6 +4,7 @@ use super::feed::Feed;
 use super::lease::Registrar;
 use crate::config::{ControlConfig, ControlError, Phase};
 use crate::decide::NodeFacts;
+use crate::decide::floor::OlderNodes;
 use crate::observe::mirror::Mirror;
 use crate::observe::probes::Probes;
 use crate::observe::slices::OwnSlices;
@@ -76,6 +77,7 @@ pub(crate) struct NodeState {
     pub slices: OwnSlices,
     pub stats: Stats,
     pub probes: Probes,
+    pub older_nodes: OlderNodes,
 
     pub feed: Feed,
     pub server: Server,
@@ -95,6 +97,7 @@ impl NodeState {
             slices: OwnSlices::default(),
             stats: Stats::new(config.thresholds, config.lacks_io_uring),
             probes: Probes::default(),
+            older_nodes: OlderNodes::default(),
             feed: Feed::new(config.node, config.data_cores),
             server: Server::default(),
             config,

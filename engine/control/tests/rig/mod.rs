@@ -503,7 +503,8 @@ pub struct Client {
 }
 
 pub fn frame(kind: FrameKind, bytes: &[u8]) -> Frame {
-    let header = Header { payload_len: bytes.len() as u32, ..Header::new(kind, 0) };
+    let bare = if kind == FrameKind::Hello { Header::hello(0) } else { Header::new(kind, 0) };
+    let header = Header { payload_len: bytes.len() as u32, ..bare };
     Frame { header, crcs: BlockCrcs::one(block_crc(bytes)), payload: Some(IoBuf::copy_of(bytes).unwrap()) }
 }
 

@@ -29,7 +29,8 @@ struct Clients {
 
 impl Clients {
     fn send(&mut self, env: &mut dyn Env, conn: ConnId, kind: FrameKind, payload: &IoBuf) {
-        let header = Header { payload_len: payload.len() as u32, ..Header::new(kind, 1) };
+        let bare = if kind == FrameKind::Hello { Header::hello(1) } else { Header::new(kind, 1) };
+        let header = Header { payload_len: payload.len() as u32, ..bare };
         let frame = Frame { header, crcs: BlockCrcs::of(payload.as_slice()), payload: Some(payload.clone()) };
         if env.send(conn, frame).is_err() {
             self.failure = Some("its queue is full".into());

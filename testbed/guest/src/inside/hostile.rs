@@ -99,7 +99,7 @@ impl Attack {
     /// What a client says first, over RDMA.
     fn say_hello(&mut self, session: SessionId) -> Result<(), GuestError> {
         let hello = hello(session);
-        let (mut message, _) = encoded(Header::new(FrameKind::Hello, 1), &hello);
+        let (mut message, _) = encoded(Header::hello(1), &hello);
         message.resize(HEAD_BYTES, 0);
         message.extend_from_slice(&hello);
         self.say(FRAME, 0, &message)
@@ -179,7 +179,7 @@ fn small_packets_only(core: SocketAddr) -> Result<(), GuestError> {
     demand(!attack.peer.news().iter().any(|news| is_message(news, PROBE_REPLY)), || {
         "a small answer came".into()
     })?;
-    attack.tcp.send(Header::new(FrameKind::Hello, 1), &hello(SessionId(0x0bad_0002)))?;
+    attack.tcp.send(Header::hello(1), &hello(SessionId(0x0bad_0002)))?;
     let answer = attack.tcp.next()?.is_some_and(|answer| answer.header.kind == FrameKind::Hello);
     demand(answer, || "the connection does not go on over TCP".into())
 }

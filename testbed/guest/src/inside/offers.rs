@@ -158,7 +158,7 @@ pub fn served_beside_one_from_nowhere(core: SocketAddr) -> Result<u64, GuestErro
     let mut served = 0;
     while !unknown_peer.has_news()? {
         let mut other = UnknownPeer::connect(core)?;
-        other.send(Header::new(FrameKind::Hello, 1), &hello(SessionId(0x0bad_1000 + served)))?;
+        other.send(Header::hello(1), &hello(SessionId(0x0bad_1000 + served)))?;
         let answer = other.next()?.is_some_and(|answer| answer.header.kind == FrameKind::Hello);
         demand(answer, || "a client is not answered".into())?;
         served += 1;

@@ -9,7 +9,8 @@ use reactor::session::{self, LinkStage, Refusal};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use wire::access::Key;
 use wire::control::ControlMsg;
-use wire::{GroupId, NodeId};
+use wire::release::NODE_UPGRADE_STEP;
+use wire::{GroupId, NodeId, Release};
 
 mod hedges;
 mod loss;
@@ -168,7 +169,10 @@ impl Link {
 
         match refusal {
             Refusal::TooOld => {
-                tracing::error!(voter = %node, "this voter's version knows no snapshots or no erasure-coded pools: it stays out until it is upgraded");
+                tracing::error!(
+                    "node {node} runs a release older than {}: {NODE_UPGRADE_STEP}",
+                    Release::FLOOR
+                );
             }
             Refusal::OtherNode(found) => {
                 tracing::error!(%addr, expected = %node, ?found, "another node answers at a voter's address");
