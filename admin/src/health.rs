@@ -18,9 +18,7 @@ use client::AdminError;
 use collections::{SortedMap, SortedSet};
 use meta::healing::SafeLevel;
 use meta::pg_tally::PgTally;
-use meta::problems::{
-    Abridged, Assessment, ClusterProblem, Evaluation, ImageProblem, Problem, ProblemKind, Severity, abridge,
-};
+use meta::problems::{Abridged, Assessment, Evaluation, Problem, ProblemKind, Severity, abridge};
 use meta::space::PoolSpace;
 use meta::view::ImageTotals;
 use placement::{DrainScope, Memory, Node, PgWord, Pool, SliceStat};
@@ -250,12 +248,8 @@ pub struct ClusterStatus {
     pub probe_findings: Vec<String>,
     /// Why the health is not `ok`, one sentence for each problem. A long list is cut off, and ends with a count of the rest.
     pub problems: Vec<String>,
-    /// All problems of images, in structured form.
-    pub image_problems: Vec<ImageProblem>,
     /// Remarks that do not affect the health.
     pub notes: Vec<String>,
-    /// Some problems and notes about pools, disks and the metadata. `problem_list` has all.
-    pub cluster_problems: Vec<ClusterProblem>,
     /// The state of access control.
     pub access: AccessStatus,
     /// All nodes.
@@ -386,9 +380,7 @@ impl ClusterStatus {
             name: None,
             health: Health::of(&problems),
             problems: abridged_sentences(&problems),
-            image_problems: ImageProblem::select(&problems),
             notes: notes.map(Problem::to_string).collect(),
-            cluster_problems: ClusterProblem::select(&problems),
             problem_list: problems,
             probe_findings: Vec::new(),
             access: AccessStatus::of(&state.keys, &state.view),

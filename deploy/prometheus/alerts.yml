@@ -166,26 +166,30 @@ groups:
           runbook: "docs/operate/troubleshooting.md#pgs_unfound"
       # Every node shows the same problems of images, so the alerts about them go on through the restart of any of them.
       - alert: DrystoneImageDamaged
-        expr: max by (image, kind) (drystone_image_problem{health="error", kind!~"(fs|s3)_unserved|fs_address_unheld"})
+        expr: |
+          max by (kind, subject) (drystone_problem{
+            severity="error",
+            kind=~"unreadable|lost_blocks|damaged_names|lost_data|writes_in_conflict"
+          })
         labels: {severity: critical}
         annotations:
-          summary: "Drystone image {{ $labels.image }} is damaged: {{ $labels.kind }}"
+          summary: "Drystone image {{ $labels.subject }} is damaged: {{ $labels.kind }}"
           description: "A part of it, or of its snapshots or clones, cannot be read or lacks writes. `drystone status` says where, and what to do."
           runbook: "docs/operate/troubleshooting.md#{{ $labels.kind }}"
       - alert: DrystoneScheduleOverdue
-        expr: max by (image) (drystone_image_problem{kind="schedule_overdue"})
+        expr: max by (subject) (drystone_problem{kind="schedule_overdue"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The snapshot schedule of Drystone image {{ $labels.image }} is overdue"
+          summary: "The snapshot schedule of Drystone image {{ $labels.subject }} is overdue"
           description: "It has missed two snapshots. `drystone status` says what is in the way."
           runbook: "docs/operate/troubleshooting.md#schedule_overdue"
       - alert: DrystoneBackupFailing
-        expr: max by (image) (drystone_image_problem{kind="backup_failing"})
+        expr: max by (subject) (drystone_problem{kind="backup_failing"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The backups of Drystone image {{ $labels.image }} keep failing"
+          summary: "The backups of Drystone image {{ $labels.subject }} keep failing"
           description: "Two or more runs in a row have failed. `drystone status` names the target and the last error."
           runbook: "docs/operate/troubleshooting.md#backup_failing"
       - alert: DrystoneBackupLate
@@ -205,23 +209,23 @@ groups:
           description: "The writes of one site will have to be given up. `drystone status` names the images."
           runbook: "docs/operate/troubleshooting.md#backup_split"
       - alert: DrystoneWorkStalled
-        expr: max by (image, kind) (drystone_image_problem{kind=~".*_stalled"})
+        expr: max by (kind, subject) (drystone_problem{kind=~"(flatten|shrink|import|removal)_stalled"})
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Work on Drystone image {{ $labels.image }} stands still: {{ $labels.kind }}"
+          summary: "Work on Drystone image {{ $labels.subject }} stands still: {{ $labels.kind }}"
           description: "`drystone status` says what it waits for."
           runbook: "docs/operate/troubleshooting.md#{{ $labels.kind }}"
       - alert: DrystoneParentUnavailable
-        expr: max by (image) (drystone_image_problem{kind="parent_unavailable"})
+        expr: max by (subject) (drystone_problem{kind="parent_unavailable"})
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Drystone clone {{ $labels.image }} cannot read what it inherits"
+          summary: "Drystone clone {{ $labels.subject }} cannot read what it inherits"
           description: "A part of an ancestor in another pool does not serve. `drystone explain image` says what it waits for."
           runbook: "docs/operate/troubleshooting.md#parent_unavailable"
       - alert: DrystoneVotersMissing
-        expr: max by (subject) (drystone_cluster_problem{kind="voters_missing"})
+        expr: max by (subject) (drystone_problem{kind="voters_missing"})
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -229,7 +233,7 @@ groups:
           description: "`drystone status` names the nodes that could vote."
           runbook: "docs/operate/troubleshooting.md#voters_missing"
       - alert: DrystoneScrubOverdue
-        expr: max by (subject) (drystone_cluster_problem{kind="scrub_overdue"})
+        expr: max by (subject) (drystone_problem{kind="scrub_overdue"})
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -237,7 +241,7 @@ groups:
           description: "Decayed blocks stay unnoticed. `drystone status` says what to do."
           runbook: "docs/operate/troubleshooting.md#scrub_overdue"
       - alert: DrystoneSsdShareFull
-        expr: max by (subject) (drystone_cluster_problem{kind="ssd_share_full"})
+        expr: max by (subject) (drystone_problem{kind="ssd_share_full"})
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -245,7 +249,7 @@ groups:
           description: "Its writes run at the hard disk's speed. `drystone status` says what to do."
           runbook: "docs/operate/troubleshooting.md#ssd_share_full"
       - alert: DrystoneSingleVoter
-        expr: max by (subject) (drystone_cluster_problem{kind="single_voter"})
+        expr: max by (subject) (drystone_problem{kind="single_voter"})
         for: 1h
         labels: {severity: info}
         annotations:
@@ -253,7 +257,7 @@ groups:
           description: "Nothing serves without it. Add voters, or silence this if it is intended."
           runbook: "docs/operate/troubleshooting.md#single_voter"
       - alert: DrystoneNoRedundancy
-        expr: max by (subject) (drystone_cluster_problem{kind="no_redundancy"})
+        expr: max by (subject) (drystone_problem{kind="no_redundancy"})
         for: 1h
         labels: {severity: info}
         annotations:
@@ -261,7 +265,7 @@ groups:
           description: "`drystone explain pool` says what to do. Silence this if it is intended."
           runbook: "docs/operate/troubleshooting.md#no_redundancy"
       - alert: DrystoneScrubDisabled
-        expr: max by (subject) (drystone_cluster_problem{kind="scrub_disabled"})
+        expr: max by (subject) (drystone_problem{kind="scrub_disabled"})
         for: 1h
         labels: {severity: info}
         annotations:
@@ -269,23 +273,23 @@ groups:
           description: "Decayed blocks stay unnoticed. Silence this if it is intended."
           runbook: "docs/operate/troubleshooting.md#scrub_disabled"
       - alert: DrystoneFileSystemUnserved
-        expr: max by (image) (drystone_image_problem{kind="fs_unserved"})
+        expr: max by (subject) (drystone_problem{kind="fs_unserved"})
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Drystone file system {{ $labels.image }} has no leader"
+          summary: "Drystone file system {{ $labels.subject }} has no leader"
           description: "Its clients wait. `drystone status` says why no service leads it."
           runbook: "docs/operate/troubleshooting.md#fs_unserved"
       - alert: DrystoneFileSystemStopped
-        expr: max by (image) (drystone_image_problem{kind="fs_stopped"})
+        expr: max by (subject) (drystone_problem{kind="fs_stopped"})
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Drystone file system {{ $labels.image }} is exported and stopped"
+          summary: "Drystone file system {{ $labels.subject }} is exported and stopped"
           description: "Its clients wait until it is started. `drystone status` has the command."
           runbook: "docs/operate/troubleshooting.md#fs_stopped"
       - alert: DrystoneServiceAddressUnheld
-        expr: max(drystone_image_problem{kind="fs_address_unheld"})
+        expr: max(drystone_problem{kind="fs_address_unheld"})
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -293,43 +297,43 @@ groups:
           description: "NFS clients wait. `drystone cluster service-address` says what each service has met."
           runbook: "docs/operate/troubleshooting.md#fs_address_unheld"
       - alert: DrystoneFileSystemNearQuota
-        expr: max by (image) (drystone_image_problem{kind="fs_near_quota"})
+        expr: max by (subject) (drystone_problem{kind="fs_near_quota"})
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Drystone file system {{ $labels.image }} is near its quota"
+          summary: "Drystone file system {{ $labels.subject }} is near its quota"
           description: "It has 90 % of the bytes or files that it may have. Remove files, or raise the quota."
           runbook: "docs/operate/troubleshooting.md#fs_near_quota"
       - alert: DrystoneStoreUnserved
-        expr: max by (image) (drystone_image_problem{kind="s3_unserved"})
+        expr: max by (subject) (drystone_problem{kind="s3_unserved"})
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Drystone store {{ $labels.image }} has no leader"
+          summary: "Drystone store {{ $labels.subject }} has no leader"
           description: "Its clients get errors. `drystone status` says why no service leads it."
           runbook: "docs/operate/troubleshooting.md#s3_unserved"
       - alert: DrystoneStoreUnanswered
-        expr: max by (image) (drystone_image_problem{kind="s3_unanswered"})
+        expr: max by (subject) (drystone_problem{kind="s3_unanswered"})
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Drystone store {{ $labels.image }} is not answered by all services"
+          summary: "Drystone store {{ $labels.subject }} is not answered by all services"
           description: "`drystone status` says which do not listen at its port, and why."
           runbook: "docs/operate/troubleshooting.md#s3_unanswered"
       - alert: DrystoneStoreStopped
-        expr: max by (image) (drystone_image_problem{kind="s3_stopped"})
+        expr: max by (subject) (drystone_problem{kind="s3_stopped"})
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Drystone store {{ $labels.image }} is stopped"
+          summary: "Drystone store {{ $labels.subject }} is stopped"
           description: "Its clients get errors until it is started. `drystone status` has the command."
           runbook: "docs/operate/troubleshooting.md#s3_stopped"
       - alert: DrystoneStoreNearQuota
-        expr: max by (image) (drystone_image_problem{kind="s3_near_quota"})
+        expr: max by (subject) (drystone_problem{kind="s3_near_quota"})
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Drystone store {{ $labels.image }} is near its quota"
+          summary: "Drystone store {{ $labels.subject }} is near its quota"
           description: "It has 90 % of the bytes or objects that it may have. Remove objects, or raise the quota."
           runbook: "docs/operate/troubleshooting.md#s3_near_quota"
       - alert: DrystoneS3Errors
@@ -428,7 +432,7 @@ groups:
           summary: "Disk {{ $labels.path }} on {{ $labels.instance }} has failed: {{ $labels.reason }}"
           description: "Its data is being re-replicated on other disks. `drystone disk replace` on that host puts another disk in its place."
           runbook: "docs/operate/troubleshooting.md#disk_failed"
-      # Nodes before 0.6.0 name no classes.
+      # The second operand covers the slices whose disks have no class yet.
       - record: slice:drystone:operation_seconds
         expr: |
           rate(drystone_slice_device_busy_seconds_total[10m]) / rate(drystone_slice_device_operations_total[10m])

@@ -249,27 +249,27 @@ tests:
   # Problems of images: one alert for each, which lasts while any node shows it. Node a is restarted in the middle.
   - interval: 1m
     input_series:
-      - series: 'drystone_image_problem{instance="a", image="vm1", kind="lost_blocks", health="error"}'
+      - series: 'drystone_problem{instance="a", subject="vm1", kind="lost_blocks", severity="error"}'
         values: '1x9 stale _x4 1x14 stale'
-      - series: 'drystone_image_problem{instance="b", image="vm1", kind="lost_blocks", health="error"}'
+      - series: 'drystone_problem{instance="b", subject="vm1", kind="lost_blocks", severity="error"}'
         values: '1x29 stale'
-      - series: 'drystone_image_problem{instance="b", image="vm2", kind="schedule_overdue", health="warning"}'
+      - series: 'drystone_problem{instance="b", subject="vm2", kind="schedule_overdue", severity="warning"}'
         values: '1x29 stale'
-      - series: 'drystone_image_problem{instance="b", image="vm2", kind="backup_failing", health="warning"}'
+      - series: 'drystone_problem{instance="b", subject="vm2", kind="backup_failing", severity="warning"}'
         values: '1x29 stale'
       - series: 'drystone_problem{instance="b", subject="main", kind="backup_late", severity="warning"}'
         values: '1x29 stale'
       - series: 'drystone_problem{instance="b", subject="main", kind="backup_split", severity="error"}'
         values: '1x29 stale'
-      - series: 'drystone_image_problem{instance="b", image="vm3", kind="flatten_stalled", health="warning"}'
+      - series: 'drystone_problem{instance="b", subject="vm3", kind="flatten_stalled", severity="warning"}'
         values: '1x29 stale'
-      - series: 'drystone_image_problem{instance="b", image="vm4", kind="shrink_stalled", health="warning"}'
+      - series: 'drystone_problem{instance="b", subject="vm4", kind="shrink_stalled", severity="warning"}'
         values: '1x9 stale'
     alert_rule_test:
       - alertname: DrystoneImageDamaged
         eval_time: 12m
         exp_alerts:
-          - exp_labels: {severity: critical, image: vm1, kind: lost_blocks}
+          - exp_labels: {severity: critical, subject: vm1, kind: lost_blocks}
             exp_annotations:
               summary: "Drystone image vm1 is damaged: lost_blocks"
               description: "A part of it, or of its snapshots or clones, cannot be read or lacks writes. `drystone status` says where, and what to do."
@@ -277,7 +277,7 @@ tests:
       - alertname: DrystoneScheduleOverdue
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {severity: warning, image: vm2}
+          - exp_labels: {severity: warning, subject: vm2}
             exp_annotations:
               summary: "The snapshot schedule of Drystone image vm2 is overdue"
               description: "It has missed two snapshots. `drystone status` says what is in the way."
@@ -285,7 +285,7 @@ tests:
       - alertname: DrystoneBackupFailing
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {severity: warning, image: vm2}
+          - exp_labels: {severity: warning, subject: vm2}
             exp_annotations:
               summary: "The backups of Drystone image vm2 keep failing"
               description: "Two or more runs in a row have failed. `drystone status` names the target and the last error."
@@ -311,7 +311,7 @@ tests:
       - alertname: DrystoneWorkStalled
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: warning, image: vm3, kind: flatten_stalled}
+          - exp_labels: {severity: warning, subject: vm3, kind: flatten_stalled}
             exp_annotations:
               summary: "Work on Drystone image vm3 stands still: flatten_stalled"
               description: "`drystone status` says what it waits for."
@@ -342,25 +342,25 @@ tests:
   # Problems of pools, disks and the metadata, and a clone that waits for its parent.
   - interval: 1m
     input_series:
-      - series: 'drystone_image_problem{instance="a", image="vm1", kind="parent_unavailable", health="warning"}'
+      - series: 'drystone_problem{instance="a", subject="vm1", kind="parent_unavailable", severity="warning"}'
         values: '1x69 stale'
-      - series: 'drystone_cluster_problem{instance="a", subject="metadata", kind="voters_missing", health="warning"}'
+      - series: 'drystone_problem{instance="a", subject="metadata", kind="voters_missing", severity="warning"}'
         values: '1x69 stale'
-      - series: 'drystone_cluster_problem{instance="a", subject="p", kind="scrub_overdue", health="warning"}'
+      - series: 'drystone_problem{instance="a", subject="p", kind="scrub_overdue", severity="warning"}'
         values: '1x69 stale'
-      - series: 'drystone_cluster_problem{instance="a", subject="h1:/dev/sdb", kind="ssd_share_full", health="warning"}'
+      - series: 'drystone_problem{instance="a", subject="h1:/dev/sdb", kind="ssd_share_full", severity="warning"}'
         values: '1x69 stale'
-      - series: 'drystone_cluster_problem{instance="a", subject="metadata", kind="single_voter", health="ok"}'
+      - series: 'drystone_problem{instance="a", subject="metadata", kind="single_voter", severity="note"}'
         values: '1x69 stale'
-      - series: 'drystone_cluster_problem{instance="a", subject="p", kind="no_redundancy", health="ok"}'
+      - series: 'drystone_problem{instance="a", subject="p", kind="no_redundancy", severity="note"}'
         values: '1x69 stale'
-      - series: 'drystone_cluster_problem{instance="a", subject="p", kind="scrub_disabled", health="ok"}'
+      - series: 'drystone_problem{instance="a", subject="p", kind="scrub_disabled", severity="note"}'
         values: '1x69 stale'
     alert_rule_test:
       - alertname: DrystoneParentUnavailable
         eval_time: 65m
         exp_alerts:
-          - exp_labels: {severity: critical, image: "vm1"}
+          - exp_labels: {severity: critical, subject: "vm1"}
             exp_annotations:
               summary: "Drystone clone vm1 cannot read what it inherits"
               description: "A part of an ancestor in another pool does not serve. `drystone explain image` says what it waits for."
@@ -423,21 +423,21 @@ tests:
   # Problems of file systems, which two nodes show; one of those goes away. The service address is one alert for all.
   - interval: 1m
     input_series:
-      - series: 'drystone_image_problem{instance="a", image="fs/f0", kind="fs_unserved", health="error"}'
+      - series: 'drystone_problem{instance="a", subject="fs/f0", kind="fs_unserved", severity="error"}'
         values: '1x9 stale'
-      - series: 'drystone_image_problem{instance="b", image="fs/f0", kind="fs_unserved", health="error"}'
+      - series: 'drystone_problem{instance="b", subject="fs/f0", kind="fs_unserved", severity="error"}'
         values: '1x19 stale'
-      - series: 'drystone_image_problem{instance="a", image="fs/f1", kind="fs_stopped", health="warning"}'
+      - series: 'drystone_problem{instance="a", subject="fs/f1", kind="fs_stopped", severity="warning"}'
         values: '1x9 stale'
-      - series: 'drystone_image_problem{instance="b", image="fs/f1", kind="fs_stopped", health="warning"}'
+      - series: 'drystone_problem{instance="b", subject="fs/f1", kind="fs_stopped", severity="warning"}'
         values: '1x19 stale'
-      - series: 'drystone_image_problem{instance="a", image="fs/f2", kind="fs_address_unheld", health="error"}'
+      - series: 'drystone_problem{instance="a", subject="fs/f2", kind="fs_address_unheld", severity="error"}'
         values: '1x9 stale'
-      - series: 'drystone_image_problem{instance="b", image="fs/other", kind="fs_address_unheld", health="error"}'
+      - series: 'drystone_problem{instance="b", subject="fs/other", kind="fs_address_unheld", severity="error"}'
         values: '1x19 stale'
-      - series: 'drystone_image_problem{instance="a", image="fs/f3", kind="fs_near_quota", health="warning"}'
+      - series: 'drystone_problem{instance="a", subject="fs/f3", kind="fs_near_quota", severity="warning"}'
         values: '1x9 stale'
-      - series: 'drystone_image_problem{instance="b", image="fs/f3", kind="fs_near_quota", health="warning"}'
+      - series: 'drystone_problem{instance="b", subject="fs/f3", kind="fs_near_quota", severity="warning"}'
         values: '1x19 stale'
     alert_rule_test:
       - {alertname: DrystoneImageDamaged, eval_time: 2m, exp_alerts: []}
@@ -445,7 +445,7 @@ tests:
       - alertname: DrystoneFileSystemUnserved
         eval_time: 2m
         exp_alerts:
-          - exp_labels: {severity: critical, image: fs/f0}
+          - exp_labels: {severity: critical, subject: fs/f0}
             exp_annotations:
               summary: "Drystone file system fs/f0 has no leader"
               description: "Its clients wait. `drystone status` says why no service leads it."
@@ -455,7 +455,7 @@ tests:
       - alertname: DrystoneFileSystemStopped
         eval_time: 16m
         exp_alerts:
-          - exp_labels: {severity: warning, image: fs/f1}
+          - exp_labels: {severity: warning, subject: fs/f1}
             exp_annotations:
               summary: "Drystone file system fs/f1 is exported and stopped"
               description: "Its clients wait until it is started. `drystone status` has the command."
@@ -475,7 +475,7 @@ tests:
       - alertname: DrystoneFileSystemNearQuota
         eval_time: 16m
         exp_alerts:
-          - exp_labels: {severity: warning, image: fs/f3}
+          - exp_labels: {severity: warning, subject: fs/f3}
             exp_annotations:
               summary: "Drystone file system fs/f3 is near its quota"
               description: "It has 90 % of the bytes or files that it may have. Remove files, or raise the quota."
@@ -484,13 +484,13 @@ tests:
   # Stores. What is not implemented is no failure.
   - interval: 1m
     input_series:
-      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_unserved", health="error"}'
+      - series: 'drystone_problem{instance="a", subject="s3/main", kind="s3_unserved", severity="error"}'
         values: '1x19 stale'
-      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_unanswered", health="warning"}'
+      - series: 'drystone_problem{instance="a", subject="s3/main", kind="s3_unanswered", severity="warning"}'
         values: '1x19 stale'
-      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_stopped", health="warning"}'
+      - series: 'drystone_problem{instance="a", subject="s3/main", kind="s3_stopped", severity="warning"}'
         values: '1x19 stale'
-      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_near_quota", health="warning"}'
+      - series: 'drystone_problem{instance="a", subject="s3/main", kind="s3_near_quota", severity="warning"}'
         values: '1x19 stale'
       - series: 'drystone_s3_requests_total{instance="a", store="main", operation="PutObject", status="200"}'
         values: '0+100x60'
@@ -505,7 +505,7 @@ tests:
       - alertname: DrystoneStoreUnserved
         eval_time: 2m
         exp_alerts:
-          - exp_labels: {severity: critical, image: s3/main}
+          - exp_labels: {severity: critical, subject: s3/main}
             exp_annotations:
               summary: "Drystone store s3/main has no leader"
               description: "Its clients get errors. `drystone status` says why no service leads it."
@@ -515,7 +515,7 @@ tests:
       - alertname: DrystoneStoreUnanswered
         eval_time: 2m
         exp_alerts:
-          - exp_labels: {severity: critical, image: s3/main}
+          - exp_labels: {severity: critical, subject: s3/main}
             exp_annotations:
               summary: "Drystone store s3/main is not answered by all services"
               description: "`drystone status` says which do not listen at its port, and why."
@@ -525,7 +525,7 @@ tests:
       - alertname: DrystoneStoreStopped
         eval_time: 16m
         exp_alerts:
-          - exp_labels: {severity: warning, image: s3/main}
+          - exp_labels: {severity: warning, subject: s3/main}
             exp_annotations:
               summary: "Drystone store s3/main is stopped"
               description: "Its clients get errors until it is started. `drystone status` has the command."
@@ -535,7 +535,7 @@ tests:
       - alertname: DrystoneStoreNearQuota
         eval_time: 16m
         exp_alerts:
-          - exp_labels: {severity: warning, image: s3/main}
+          - exp_labels: {severity: warning, subject: s3/main}
             exp_annotations:
               summary: "Drystone store s3/main is near its quota"
               description: "It has 90 % of the bytes or objects that it may have. Remove objects, or raise the quota."

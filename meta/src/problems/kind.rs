@@ -291,6 +291,44 @@ impl ProblemKind {
     }
 }
 
+impl ProblemKind {
+    /// Whether a node that has lost the quorum still reports it. These are damage, stalled work and lasting conditions, which a stale
+    /// copy of the metadata is unlikely to get wrong.
+    pub fn outlasts_quorum(self) -> bool {
+        matches!(
+            self,
+            Self::Unreadable
+                | Self::LostBlocks
+                | Self::DamagedNames
+                | Self::LostData
+                | Self::WritesInConflict
+                | Self::WritesRestored
+                | Self::ParentUnavailable
+                | Self::ScheduleOverdue
+                | Self::BackupFailing
+                | Self::FlattenStalled
+                | Self::ShrinkStalled
+                | Self::ImportStalled
+                | Self::RemovalStalled
+                | Self::FsUnserved
+                | Self::FsStopped
+                | Self::FsAddressUnheld
+                | Self::FsNearQuota
+                | Self::S3Unserved
+                | Self::S3Stopped
+                | Self::S3Unanswered
+                | Self::S3NearQuota
+                | Self::MetadataFull
+                | Self::VotersMissing
+                | Self::ScrubOverdue
+                | Self::SsdShareFull
+                | Self::SingleVoter
+                | Self::NoRedundancy
+                | Self::ScrubDisabled
+        )
+    }
+}
+
 impl Serialize for ProblemKind {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.name())

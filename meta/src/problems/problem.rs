@@ -120,17 +120,17 @@ pub struct Problem {
     /// The problems that would explain this one, the likeliest first.
     #[serde(skip)]
     pub(super) possible_causes: Vec<(ProblemKind, Scope)>,
-    /// The names of the image's snapshots that are affected.
-    #[serde(skip)]
+    /// The names of the image's snapshots that are affected. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<String>,
-    /// The names of the image's clones that may be affected.
-    #[serde(skip)]
+    /// The names of the image's clones that may be affected. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clones: Vec<String>,
     /// The images to which a client has stalled requests.
     #[serde(skip)]
     pub(super) stalled_images: Vec<ImageId>,
-    /// The image's lost blocks.
-    #[serde(skip)]
+    /// The image's lost blocks that are on record. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranges: Vec<LostRange>,
 }
 

@@ -2,6 +2,7 @@
 
 use crate::TestCluster;
 use crate::trees::{BLOCK, becomes};
+use meta::problems::ProblemKind;
 use serde_json::{Value, json};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -57,12 +58,21 @@ pub fn spoil(cluster: &TestCluster, contents: &[u8]) {
     flip(holder.expect("a disk with the block"), contents);
 }
 
+/// The entries of `status` that are about images, in the order of their kinds.
+pub fn problems_of_images(cluster: &TestCluster) -> Value {
+    let mut problems = cluster.data("status")["problem_list"].as_array().unwrap().clone();
+    problems.retain(|problem| problem["subject"]["scope"] == "image");
+    problems.sort_by_key(|problem| ProblemKind::ALL.iter().position(|kind| problem["kind"] == kind.name()));
+    Value::Array(problems)
+}
+
 /// Waits until `status` lists just these kinds of problems of these images; returns the problems.
 pub fn await_problems(cluster: &TestCluster, wanted: &[(&str, &str)]) -> Value {
     let mut all = Value::Null;
     becomes("the problems", &json!(wanted), || {
-        all = cluster.data("status")["image_problems"].take();
-        all.as_array().unwrap().iter().map(|problem| json!([problem["kind"], problem["image"]])).collect()
+        all = problems_of_images(cluster);
+        let problems = all.as_array().unwrap().iter();
+        problems.map(|problem| json!([problem["kind"], problem["subject"]["name"]])).collect()
     });
     all
 }

@@ -4,27 +4,18 @@ use meta::txn::votes::Roster;
 use meta::view::View;
 use placement::Settings;
 use prometheus::core::Collector;
-use prometheus::proto::{Counter, Metric, MetricFamily, MetricType};
-use prometheus::{Gauge, GaugeVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
+use prometheus::proto::MetricFamily;
+use prometheus::{
+    Gauge, GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
+};
 
-/// Gauges that only rise. Each is also shown as a counter with `_total`; the gauge stays for dashboards that use it.
-const TOTALS: [&str; 3] =
-    ["drystone_control_closed_connections", "drystone_director_records", "drystone_director_conflicts"];
-
-fn as_counters(gauges: &MetricFamily) -> MetricFamily {
-    let mut family = gauges.clone();
-    family.set_name(format!("{}_total", gauges.name()));
-    family.set_field_type(MetricType::COUNTER);
-    for metric in family.mut_metric() {
-        let mut counter = Counter::default();
-        counter.set_value(metric.get_gauge().get_value());
-        *metric = Metric::from_label(metric.take_label());
-        metric.set_counter(counter);
-    }
-    family
+/// Shows a total that the core has counted itself.
+pub(crate) fn set_total(counter: &IntCounter, total: u64) {
+    counter.reset();
+    counter.inc_by(total);
 }
 
-/// The gauges. They are set from the core's state when `/metrics` is asked for.
+/// The metrics. They are set from the core's state when `/metrics` is asked for.
 pub struct ControlMetrics {
     pub(crate) term: IntGauge,
     pub(crate) leader: IntGauge,
@@ -39,12 +30,12 @@ pub struct ControlMetrics {
     pub(crate) registered: IntGauge,
     pub(crate) connections: IntGauge,
     pub(crate) subscribers: IntGauge,
-    pub(crate) closed: IntGaugeVec,
-    pub(crate) denied: prometheus::IntCounterVec,
+    pub(crate) closed: IntCounterVec,
+    pub(crate) denied: IntCounterVec,
     pub(crate) loop_lag: Gauge,
     pub(crate) nodes: IntGaugeVec,
-    pub(crate) director_records: IntGauge,
-    pub(crate) director_conflicts: IntGauge,
+    pub(crate) director_records: IntCounter,
+    pub(crate) director_conflicts: IntCounter,
     pub(crate) unplaced_pools: IntGauge,
     pub(crate) drained: IntGauge,
     pub(crate) out: IntGauge,
@@ -65,6 +56,7 @@ impl ControlMetrics {
     pub fn new(registry: &Registry, version: &str) -> Result<Self, prometheus::Error> {
         let int = |name: &str, help: &str| registered(registry, IntGauge::with_opts(Opts::new(name, help))?);
         let float = |name: &str, help: &str| registered(registry, Gauge::with_opts(Opts::new(name, help))?);
+        let total = |name: &str, help: &str| registered(registry, IntCounter::new(name, help)?);
         let labelled = |name: &str, help: &str, label: &str| {
             registered(registry, IntGaugeVec::new(Opts::new(name, help), &[label])?)
         };
@@ -92,14 +84,14 @@ impl ControlMetrics {
             registered: int("drystone_registered", "Whether this node takes part in the cluster.")?,
             connections: int("drystone_control_connections", "Accepted control connections.")?,
             subscribers: int("drystone_control_subscribers", "Connections that watch the metadata.")?,
-            closed: labelled(
-                "drystone_control_closed_connections",
-                "Control connections closed by this node since start, by reason.",
-                "reason",
-            )?,
+            closed: {
+                let help = "Control connections closed by this node since start, by reason.";
+                let opts = Opts::new("drystone_control_closed_connections_total", help);
+                registered(registry, IntCounterVec::new(opts, &["reason"])?)?
+            },
             denied: {
                 let help = "Connections and requests that were refused for their key, by reason.";
-                let all = prometheus::IntCounterVec::new(Opts::new("drystone_denied_total", help), &["why"])?;
+                let all = IntCounterVec::new(Opts::new("drystone_denied_total", help), &["why"])?;
                 for why in &wire::access::Denial::ALL {
                     all.with_label_values(&[why.label()]).reset();
                 }
@@ -110,12 +102,12 @@ impl ControlMetrics {
                 "Greatest lateness of the control core's tick since the last scrape.",
             )?,
             nodes: labelled("drystone_nodes", "Nodes known to this node, by state.", "state")?,
-            director_records: int(
-                "drystone_director_records",
+            director_records: total(
+                "drystone_director_records_total",
                 "Placement group records written by this node's director since start.",
             )?,
-            director_conflicts: int(
-                "drystone_director_conflicts",
+            director_conflicts: total(
+                "drystone_director_conflicts_total",
                 "Transactions of this node's director refused because of a concurrent change.",
             )?,
             unplaced_pools: int(
@@ -199,8 +191,6 @@ impl ControlMetrics {
             }
         }
 
-        let totals = families.iter().filter(|family| TOTALS.contains(&family.name()));
-        families.extend(totals.map(as_counters).collect::<Vec<_>>());
         if is_summed {
             families.iter_mut().for_each(support_metrics::summed::sum_cores);
         }
@@ -244,14 +234,19 @@ mod tests {
     }
 
     #[test]
-    fn totals_are_counters_and_keep_their_names_as_gauges() {
+    fn totals_are_counters_with_the_value_that_was_set_last() {
         let metrics = ControlMetrics::new(&Registry::new(), "test").unwrap();
-        metrics.closed.with_label_values(&["slow"]).set(3);
-        metrics.director_records.set(7);
+        set_total(&metrics.closed.with_label_values(&["slow"]), 3);
+        set_total(&metrics.director_records, 5);
+        set_total(&metrics.director_records, 7);
+
         let text = metrics.text(Vec::new(), false).unwrap();
-        for (name, sample) in TOTALS.into_iter().zip(["{reason=\"slow\"} 3", " 7", " 0"]) {
-            assert!(text.contains(&format!("# TYPE {name} gauge\n{name}{sample}\n")), "{text}");
-            assert!(text.contains(&format!("# TYPE {name}_total counter\n{name}_total{sample}\n")), "{text}");
+        for (name, sample) in [
+            ("drystone_control_closed_connections_total", "{reason=\"slow\"} 3"),
+            ("drystone_director_records_total", " 7"),
+            ("drystone_director_conflicts_total", " 0"),
+        ] {
+            assert!(text.contains(&format!("# TYPE {name} counter\n{name}{sample}\n")), "{text}");
         }
     }
 }

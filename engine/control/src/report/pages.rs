@@ -4,7 +4,7 @@ use super::denials::DenialLog;
 use super::{nvme_metrics, problem_metrics};
 use crate::config::{ControlConfig, LinksPage};
 use crate::periods::SCRAPE_WAIT_MS;
-use crate::report::metrics::ControlMetrics;
+use crate::report::metrics::{ControlMetrics, set_total};
 use crate::route::MetaRoute;
 use crate::units::{MS_PER_S, NS_PER_S};
 use crate::write::{NodeState, Parts};
@@ -195,7 +195,7 @@ fn set_node_gauges(metrics: &ControlMetrics, node: &NodeState, now: Mono, wall: 
     for (reason, count) in
         [("garbage", counters.garbage), ("slow", counters.slow), ("refused", counters.refused)]
     {
-        metrics.closed.with_label_values(&[reason]).set(int(count));
+        set_total(&metrics.closed.with_label_values(&[reason]), count);
     }
     metrics.links.set(&node.probes);
 }
@@ -208,8 +208,8 @@ fn set_cluster_gauges(metrics: &ControlMetrics, sources: PageSources<'_>) {
     metrics.nodes.with_label_values(&["up"]).set(int(live));
     let down = (node.view.nodes().len() as u64).saturating_sub(live);
     metrics.nodes.with_label_values(&["down"]).set(int(down));
-    metrics.director_records.set(int(director.counters().records));
-    metrics.director_conflicts.set(int(director.counters().conflicts));
+    set_total(&metrics.director_records, director.counters().records);
+    set_total(&metrics.director_conflicts, director.counters().conflicts);
     metrics.set_map(&node.view, &route.roster(&node.mirror));
 
     let assessment = parts.sums.health.latest();

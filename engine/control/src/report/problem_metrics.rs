@@ -2,54 +2,12 @@
 
 use collections::{SortedMap, SortedSet};
 use meta::coverage::BackupSummary;
-use meta::problems::{Assessment, ClusterProblem, ImageProblem, Problem, ProblemKind, Scope, Severity};
+use meta::problems::{Assessment, Problem, ProblemKind, Scope, Severity};
 use prometheus::proto::{Metric, MetricFamily, MetricType};
 use support_metrics::family::{family, gauge, label};
 
 /// The subjects that are named for each kind. The count has all.
 const NAMED_MAX: usize = 100;
-
-/// Two gauges that show some kinds: one counts their problems, and the other names the subjects.
-struct GaugePair {
-    /// The name of the second. That of the first is its plural.
-    name: &'static str,
-    count_help: &'static str,
-    subject_help: &'static str,
-    kinds: &'static [ProblemKind],
-    subject_label: &'static str,
-    severity_label: &'static str,
-    note_value: &'static str,
-}
-
-const PAIRS: [GaugePair; 3] = [
-    GaugePair {
-        name: "problem",
-        count_help: "Problems of this kind. The same on all nodes.",
-        subject_help: "Something that has a problem; always 1. `severity` is error, warning or note.",
-        kinds: ProblemKind::ALL,
-        subject_label: "subject",
-        severity_label: "severity",
-        note_value: "note",
-    },
-    GaugePair {
-        name: "image_problem",
-        count_help: "Images that have a problem of this kind. The same on all nodes.",
-        subject_help: "An image that has a problem; always 1. `health` is what it makes of the cluster: error or warning.",
-        kinds: ImageProblem::KINDS,
-        subject_label: "image",
-        severity_label: "health",
-        note_value: "ok",
-    },
-    GaugePair {
-        name: "cluster_problem",
-        count_help: "Problems of this kind that pools, disks or the metadata have. The same on all nodes.",
-        subject_help: "A problem of a pool, a disk or the metadata; always 1. `health` is warning, or ok for a note.",
-        kinds: ClusterProblem::KINDS,
-        subject_label: "subject",
-        severity_label: "health",
-        note_value: "ok",
-    },
-];
 
 #[derive(Default)]
 struct KindSummary<'a> {
@@ -57,31 +15,30 @@ struct KindSummary<'a> {
     subjects: SortedSet<(&'a str, Severity)>,
 }
 
-impl GaugePair {
-    fn families(&self, summaries: &SortedMap<ProblemKind, KindSummary>) -> [MetricFamily; 2] {
-        let mut counts = Vec::new();
-        let mut subjects = Vec::new();
-        for kind in self.kinds {
-            let summary = summaries.get(kind);
-            let count = summary.map_or(0, |summary| summary.count);
-            counts.push(gauge(vec![label("kind", kind.name())], count as f64));
+/// Two gauges: one counts the problems of each kind, and the other names their subjects.
+fn counts_and_subjects(summaries: &SortedMap<ProblemKind, KindSummary>) -> [MetricFamily; 2] {
+    let mut counts = Vec::new();
+    let mut subjects = Vec::new();
+    for kind in ProblemKind::ALL {
+        let summary = summaries.get(kind);
+        let count = summary.map_or(0, |summary| summary.count);
+        counts.push(gauge(vec![label("kind", kind.name())], count as f64));
 
-            for (subject, severity) in summary.iter().flat_map(|summary| &summary.subjects) {
-                let severity = if *severity == Severity::Note { self.note_value } else { severity.name() };
-                let mut labels = vec![
-                    label("kind", kind.name()),
-                    label(self.severity_label, severity),
-                    label(self.subject_label, subject),
-                ];
-                labels.sort();
-                subjects.push(gauge(labels, 1.0));
-            }
+        for (subject, severity) in summary.iter().flat_map(|summary| &summary.subjects) {
+            let labels = vec![
+                label("kind", kind.name()),
+                label("severity", severity.name()),
+                label("subject", subject),
+            ];
+            subjects.push(gauge(labels, 1.0));
         }
-        [
-            gauges(&format!("{}s", self.name), self.count_help, counts),
-            gauges(self.name, self.subject_help, subjects),
-        ]
     }
+
+    let subject_help = "Something that has a problem; always 1. `severity` is error, warning or note.";
+    [
+        gauges("problems", "Problems of this kind. The same on all nodes.", counts),
+        gauges("problem", subject_help, subjects),
+    ]
 }
 
 fn gauges(name: &str, help: &str, metrics: Vec<Metric>) -> MetricFamily {
@@ -108,7 +65,7 @@ pub(crate) fn families(assessment: &Assessment, is_leader: bool) -> Vec<MetricFa
     let help = "The cluster's health as this node sees it: 0 is ok, 1 warning, 2 error.";
     let mut families = vec![gauges("health", help, vec![gauge(Vec::new(), health)])];
 
-    families.extend(PAIRS.iter().flat_map(|pair| pair.families(&summaries)));
+    families.extend(counts_and_subjects(&summaries));
     families.extend(backup_jobs(&assessment.backups));
     if is_leader {
         families.extend(unseen_by_primaries(assessment));

@@ -12,7 +12,7 @@ use collections::SortedMap;
 use consensus::bounds::RANGE_BYTES_MAX;
 use meta::clock::date_at_node;
 use meta::pg_tally::INACTIVE_GRACE;
-use meta::problems::{Assessment, ClusterProblem, Evaluation, Facts, ImageProblem, is_down, no_quorum};
+use meta::problems::{Assessment, Evaluation, Facts, is_down, no_quorum};
 use meta::sums::{self, PageBounds, SumsQuery};
 use meta::txn::forecast::NodeReports;
 use meta::txn::votes::Roster;
@@ -164,11 +164,9 @@ impl HealthMonitor {
     fn finish(&mut self, mut assessment: Assessment, inputs: &HealthInputs) {
         if !inputs.has_lease {
             // An old view must not raise alerts about what has long recovered. But the alerts about damage and stalled work
-            // have always outlasted a loss of the quorum.
+            // have to outlast a loss of the quorum.
             assessment.pgs.clear();
-            assessment.problems.retain(|problem| {
-                ImageProblem::KINDS.contains(&problem.kind) || ClusterProblem::KINDS.contains(&problem.kind)
-            });
+            assessment.problems.retain(|problem| problem.kind.outlasts_quorum());
 
             assessment.problems.insert(0, no_quorum());
             for problem in &mut assessment.problems {

@@ -109,8 +109,7 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
         .map(|w| w.trim_end_matches("_bucket"))
         .collect();
     // There only where a disk has failed, or something has a problem.
-    assert!(wanted.remove("drystone_slice_failed") && wanted.remove("drystone_image_problem"));
-    assert!(wanted.remove("drystone_cluster_problem") && wanted.remove("drystone_problem"));
+    assert!(wanted.remove("drystone_slice_failed") && wanted.remove("drystone_problem"));
     // A pool with one copy has no safe level.
     assert!(wanted.remove("drystone_pool_safe_bytes"));
     // These need a backup job. A test in `backups::jobs` demands the same names.

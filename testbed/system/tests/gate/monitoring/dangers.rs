@@ -2,7 +2,7 @@
 
 use admin::health::{ClusterStatus, Health};
 use drystone::{OpenMode, Write};
-use meta::problems::{ClusterProblem, ProblemKind, Severity};
+use meta::problems::{Problem, ProblemKind, Scope, Severity};
 use placement::{ScrubRecord, key};
 use testbed_system::hints::{commands_in, mistake_in};
 use testbed_system::hosts::assert_says;
@@ -14,26 +14,46 @@ fn status_when(cluster: &TestCluster, what: &str, holds: impl Fn(&ClusterStatus)
     ClusterStatus::wait_for(&mut cluster.admin(), what, LIMIT, holds).unwrap()
 }
 
-fn find(status: &ClusterStatus, kind: ProblemKind) -> Option<&ClusterProblem> {
-    status.cluster_problems.iter().find(|problem| problem.kind == kind)
+fn find(status: &ClusterStatus, kind: ProblemKind) -> Option<&Problem> {
+    status.problem_list.iter().find(|problem| problem.kind == kind)
+}
+
+/// The kind and the name of each problem of an image.
+fn of_images(status: &ClusterStatus) -> Vec<(ProblemKind, &str)> {
+    let problems =
+        status.problem_list.iter().filter(|problem| matches!(problem.subject.scope, Scope::Image(_)));
+    problems.map(|problem| (problem.kind, problem.subject.name.as_str())).collect()
+}
+
+/// Demands that the cluster settles without any of the dangers that these tests provoke.
+fn assert_no_danger(cluster: &TestCluster) {
+    use ProblemKind::*;
+
+    let status = cluster.settle();
+    for kind in
+        [MetadataFull, VotersMissing, ScrubOverdue, SsdShareFull, SingleVoter, NoRedundancy, ScrubDisabled]
+    {
+        assert_eq!(find(&status, kind), None);
+    }
 }
 
 /// Waits for a problem, and demands that `explain` of this subject and the first node's metrics show it, too.
-fn reported(cluster: &TestCluster, kind: ProblemKind, subject: &str) -> ClusterProblem {
+fn reported(cluster: &TestCluster, kind: ProblemKind, subject: &str) -> Problem {
     let is_note = kind.severity() == Severity::Note;
-    let (health, label) = if is_note { (Health::Ok, "ok") } else { (Health::Warning, "warning") };
+    let health = if is_note { Health::Ok } else { Health::Warning };
     let status =
         status_when(cluster, kind.name(), |status| status.health == health && find(status, kind).is_some());
     let problem = find(&status, kind).unwrap().clone();
     let lines = if is_note { &status.notes } else { &status.problems };
     assert!(lines.contains(&problem.to_string()), "{lines:?}");
 
-    assert_says(&run(cluster, &format!("explain {subject}")), &problem.advice);
-    assert_eq!(commands_in(&problem.advice).iter().find_map(|words| mistake_in(words)), None);
+    assert_says(&run(cluster, &format!("explain {subject}")), &problem.remedy);
+    assert_eq!(commands_in(&problem.remedy).iter().find_map(|words| mistake_in(words)), None);
     let sample = format!(
-        r#"drystone_cluster_problem{{health="{label}",kind="{}",subject="{}"}} 1"#,
+        r#"drystone_problem{{kind="{}",severity="{}",subject="{}"}} 1"#,
         kind.name(),
-        problem.subject
+        kind.severity().name(),
+        problem.subject.name
     );
     wait_until(&sample, || cluster.metrics(0).contains(&sample));
     problem
@@ -46,8 +66,8 @@ fn wait_until_over(cluster: &TestCluster, kind: ProblemKind) {
 }
 
 /// Types the advice as it is printed, which has to end the problem.
-fn follow_advice(cluster: &TestCluster, problem: &ClusterProblem) {
-    run(cluster, &commands_in(&problem.advice)[0].join(" "));
+fn follow_advice(cluster: &TestCluster, problem: &Problem) {
+    run(cluster, &commands_in(&problem.remedy)[0].join(" "));
     wait_until_over(cluster, problem.kind);
 }
 
@@ -56,7 +76,7 @@ fn overdue_scrubs_are_a_warning_through_a_restart_and_disabled_ones_a_note() {
     const QUARTER_MS: u64 = 90 * 86_400_000;
     use_short_leases();
     let mut cluster = TestCluster::with_image(1, 1 << 20);
-    assert_eq!(cluster.settle().cluster_problems, []);
+    assert_no_danger(&cluster);
 
     run(&cluster, "set noscrub");
     let record =
@@ -103,7 +123,7 @@ fn a_pool_that_would_not_survive_a_host_is_a_note() {
 
     run(&cluster, "pool create two --copies 2 --failure-domain disk --pgs 32");
     let problem = reported(&cluster, ProblemKind::NoRedundancy, "pool");
-    assert_eq!(problem.subject, "two");
+    assert_eq!(problem.subject.name, "two");
     follow_advice(&cluster, &problem);
 }
 
@@ -165,18 +185,18 @@ fn a_clone_is_named_while_an_ancestor_in_another_pool_does_not_serve() {
     run(&cluster, "pool set templates --copies 1");
     cluster.settle();
     cluster.fleet.stop(2).unwrap();
-    let status = status_when(&cluster, "both clones", |status| status.image_problems.len() == 2);
-    let named =
-        Vec::from_iter(status.image_problems.iter().map(|problem| (problem.kind, problem.image.as_str())));
+    let status = status_when(&cluster, "both clones", |status| of_images(status).len() == 2);
+    let named = of_images(&status);
     assert_eq!(named, [(ProblemKind::ParentUnavailable, "base"), (ProblemKind::ParentUnavailable, "vm")]);
     let explained = run(&cluster, "explain image vm");
     for words in ["gold", "pool templates", "NOT SERVING", "start node 3"] {
         assert_says(&explained, words);
     }
-    wait_until("the metric", || cluster.metrics(0).contains(r#"image="vm",kind="parent_unavailable"} 1"#));
+    let sample = r#"drystone_problem{kind="parent_unavailable",severity="warning",subject="vm"} 1"#;
+    wait_until("the metric", || cluster.metrics(0).contains(sample));
 
     cluster.start_node(2);
-    assert_eq!(cluster.settle().image_problems, []);
+    assert_eq!(of_images(&cluster.settle()), []);
 }
 
 #[test]
@@ -198,7 +218,7 @@ fn a_full_ssd_share_is_a_warning_and_stops_nothing() {
     cluster.start_node(0);
     run(&cluster, "pool create p --copies 1 --pgs 8");
     run(&cluster, "image create i --pool p --size 8G");
-    assert_eq!(cluster.settle().cluster_problems, []);
+    assert_no_danger(&cluster);
 
     let client = cluster.client();
     let image = client.open("i", OpenMode::ReadWrite).unwrap();

@@ -98,7 +98,7 @@ fn a_lost_block_ends_the_wait_after_the_rest_is_flattened_and_never_reads_as_zer
     cluster.write("c", MIB, &data[MIB..][..BLOCK]);
     becomes("the ancestors", &json!(0), || cluster.data("image info c --no-space")["ancestors"].take());
     assert!(cluster.export("c") == data);
-    assert_eq!(await_problems(&cluster, &[("lost_blocks", "i")])[0]["clones"], json!([]));
+    assert_eq!(await_problems(&cluster, &[("lost_blocks", "i")])[0].get("clones"), None);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use drystone::{IoError, OpenMode};
 use serde_json::json;
 use std::io::Write;
 use std::process::Stdio;
-pub use testbed_system::damage::{await_problems, flip};
+pub use testbed_system::damage::{await_problems, flip, problems_of_images};
 use testbed_system::trees::{BLOCK, MIB, becomes};
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
@@ -50,10 +50,7 @@ fn a_block_that_a_read_found_lost_is_named_with_its_readers_until_the_last_is_go
     for words in ["health ERROR", "at byte 1048576", "in the image", "i@s", "clone c", "+unfound"] {
         assert_has(&status, words);
     }
-    assert_has(
-        &cluster.metrics(0),
-        r#"drystone_image_problem{health="error",image="i",kind="lost_blocks"} 1"#,
-    );
+    assert_has(&cluster.metrics(0), r#"drystone_problem{kind="lost_blocks",severity="error",subject="i"} 1"#);
     assert_has(&cluster.run("explain image c"), "no copy is good");
     assert_has(&cluster.run("explain pg"), "`drystone image clone i@s NEW`");
 
@@ -65,7 +62,7 @@ fn a_block_that_a_read_found_lost_is_named_with_its_readers_until_the_last_is_go
     cluster.run("snap rm i@s");
     await_health(&cluster, "ok");
     wait_until("the record to go", || cluster.admin().range(placement::trouble::LOST).unwrap().is_empty());
-    await_metric(&cluster, 0, r#"drystone_image_problems{kind="lost_blocks"} 0"#);
+    await_metric(&cluster, 0, r#"drystone_problems{kind="lost_blocks"} 0"#);
 }
 
 #[test]
@@ -86,7 +83,7 @@ fn blocks_that_a_scrub_found_lost_outlast_their_primary_and_go_one_by_one() {
     await_count(&cluster, 3);
     assert_has(&cluster.run("status"), "at byte 0 to 8191, 524288");
     let ranges = json!([{"offset": 0, "length": 2 * BLOCK}, {"offset": MIB / 2, "length": BLOCK}]);
-    assert_eq!(cluster.data("status")["image_problems"][0]["ranges"], ranges);
+    assert_eq!(problems_of_images(&cluster)[0]["ranges"], ranges);
     await_problems(&cluster, &[("lost_blocks", "i"), ("lost_blocks", "j")]);
 
     // Each node hands its primaries over once.
@@ -166,7 +163,7 @@ fn an_import_that_was_cut_off_and_the_schedule_that_it_stops_are_named_through_a
     cluster.start_node(0);
     await_problems(&cluster, &[("schedule_overdue", "cut"), ("import_stalled", "cut")]);
     await_health(&cluster, "warning");
-    await_metric(&cluster, 0, r#"drystone_image_problems{kind="schedule_overdue"} 1"#);
+    await_metric(&cluster, 0, r#"drystone_problems{kind="schedule_overdue"} 1"#);
     cluster.run("image rm cut");
     await_health(&cluster, "ok");
     wait_until("the record to go", || cluster.admin().range(placement::trouble::STALLED).unwrap().is_empty());

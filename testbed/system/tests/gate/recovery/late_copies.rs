@@ -21,7 +21,7 @@ fn await_object_in(cluster: &TestCluster, kind: &str, offset: usize) {
     becomes(kind, &json!([{"offset": offset, "length": OBJECT_BYTES}]), || {
         let status = cluster.data("status");
         let problem =
-            status["image_problems"].as_array().unwrap().iter().find(|problem| problem["kind"] == kind);
+            status["problem_list"].as_array().unwrap().iter().find(|problem| problem["kind"] == kind);
         problem.map_or(Value::Null, |problem| problem["ranges"].clone())
     });
 }

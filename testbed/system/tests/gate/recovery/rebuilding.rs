@@ -121,7 +121,7 @@ fn what_was_erased_since_the_backup_is_damaged_until_it_is_removed() {
         assert!(status.contains(name), "{name}: {status}");
     }
     assert!(!status.contains("health ok") && !status.contains("put it back"), "{status}");
-    assert!(cluster.metrics(0).contains(r#"drystone_image_problems{kind="unreadable"} 3"#));
+    assert!(cluster.metrics(0).contains(r#"drystone_problems{kind="unreadable"} 3"#));
     for command in [
         "image export a -",
         "image export a@mon -",
