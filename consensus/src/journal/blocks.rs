@@ -4,6 +4,62 @@
 //! The last block of area A is the anchor.
 //! Everything is little-endian. Each block carries a CRC-32 of all that follows it, so a block is either what was written or invalid.
 //! A decoder cannot tell a blank block from a torn or damaged one, and returns `None` for all three: `recover` tells them apart.
+//!
+//! Superblock, written once when a blank region is formatted:
+//!
+//! | at | bytes | field |
+//! |---|---|---|
+//! | 0 | 4 | `DRMS` |
+//! | 4 | 4 | CRC-32 of bytes 8..4096 |
+//! | 8 | 4 | format version |
+//! | 12 | 4 | number of voters |
+//! | 16 | 16 | cluster |
+//! | 32 | 8 | node |
+//! | 40 | 8 | log identifier, random; in every other block, so that blocks from before a reformat do not count |
+//! | 48 | 8 | blocks of a snapshot area |
+//! | 56 | 8 | blocks of the ring |
+//! | 64 | 8 each | the founders, sorted, where an earlier build has founded the group; else none |
+//! | next | 8 | the last entry that the leader had when it began to fill this region, 0 = none |
+//!
+//! Log block:
+//!
+//! | at | bytes | field |
+//! |---|---|---|
+//! | 0 | 4 | `DRML` |
+//! | 4 | 4 | CRC-32 of bytes 8..4096 |
+//! | 8 | 8 | log identifier |
+//! | 16 | 8 | number of the block |
+//! | 24 | 8 | number of the batch, rising |
+//! | 32 | 2 | position in the batch |
+//! | 34 | 2 | blocks of the batch |
+//! | 36 | 2 | payload bytes used |
+//! | 38 | 2 | zero |
+//! | 40 | 8 | index of the snapshot that was durable then; 0 before release 0.9.0 |
+//! | 48 | 4048 | payload |
+//!
+//! The payloads of a batch, joined together, are records. Each has its kind (1 byte), the length of its body (4), and the body:
+//!
+//! | kind | body |
+//! |---|---|
+//! | 1, hard state | term (8), vote (8, 0 = none), commit (8) |
+//! | 2, entry | index (8), term (8), and the command without its ephemeral writes. Its first byte is 1, or 2 if it changes the members |
+//! | 3, seal | commit (8) |
+//!
+//! Snapshot header, the first block of an area:
+//!
+//! | at | bytes | field |
+//! |---|---|---|
+//! | 0 | 4 | `DRMH` |
+//! | 4 | 4 | CRC-32 of bytes 8..4096 |
+//! | 8 | 4 | format version |
+//! | 12 | 4 | CRC-32 of the data |
+//! | 16 | 8 | log identifier |
+//! | 24 | 8 | index of the last entry in the snapshot |
+//! | 32 | 8 | its term |
+//! | 40 | 8 | number of the log block at which the log continues |
+//! | 48 | 8 | the batch before that block |
+//! | 56 | 8 | bytes of data |
+//! | 64 | 24 | hard state: term, vote, commit |
 
 use crate::bounds::{IMAGE_RESERVE_BYTES, IO_BYTES_MAX, VOTERS_MAX};
 use crate::error::MetaError;
