@@ -62,7 +62,7 @@ fn a_move_stops_at_a_lost_block_and_at_backfillfull_and_says_so() {
     spoil(&cluster, last_block);
     cluster.start_node(0);
     let problems = await_problems(&cluster, &[("import_stalled", "i-moving-1")]);
-    assert!(problems[0]["advice"].as_str().unwrap().contains("`drystone image move --pool=cold i`"));
+    assert!(problems[0]["remedy"].as_str().unwrap().contains("`drystone image move --pool=cold i`"));
 
     cluster.import("ballast", &pattern(4, 16 * MIB));
     script(&cluster, "set nearfull 1%; set backfillfull 1%");

@@ -5,6 +5,7 @@ mod served;
 use drystone::OpenMode;
 use placement::files::DATA_AT;
 use serde_json::{Value, json};
+use testbed_system::damage::problems_of_images;
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
@@ -34,7 +35,7 @@ pub(super) fn column(list: &Value, field: &str) -> Vec<Value> {
 }
 
 pub(super) fn problems(cluster: &TestCluster) -> Vec<Value> {
-    column(&json(cluster, "status")["image_problems"], "kind")
+    column(&problems_of_images(cluster), "kind")
 }
 
 /// One node, with the disk `i` and the file system `home` in pool `p`.
@@ -87,9 +88,7 @@ fn a_file_system_is_made_limited_exported_and_removed() {
     refused(cluster, &format!("fs export home --to {many}"), "invalid", "at most 64");
     assert_eq!(problems(cluster), ["fs_unserved"]);
     assert!(run(cluster, "explain image fs/home").contains("start `drystone serve`"));
-    wait_until("the metric", || {
-        cluster.metrics(0).contains("drystone_image_problems{kind=\"fs_unserved\"} 1")
-    });
+    wait_until("the metric", || cluster.metrics(0).contains("drystone_problems{kind=\"fs_unserved\"} 1"));
     run(cluster, "fs stop home");
     assert_eq!(problems(cluster), ["fs_stopped"]);
 

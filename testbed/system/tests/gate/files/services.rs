@@ -296,7 +296,9 @@ fn status_names_what_does_not_work_and_the_rest_is_served() {
         let mount = Mounted::new(cluster, "home", "mnt", &[]);
         drop(service);
         wait_for_problem(admin, "file system home is mounted by");
-        wait_until("its metric", || cluster.metrics(0).contains(r#"image="fs/home",kind="fs_unserved"} 1"#));
+        wait_until("its metric", || {
+            cluster.metrics(0).contains(r#"kind="fs_unserved",severity="error",subject="fs/home"} 1"#)
+        });
 
         let foreign =
             cluster.command(&words("serve --listen 192.0.2.9:7800 --nfs none --s3 none --api none"));

@@ -1,6 +1,6 @@
 //! An export is one instant, and a nightly copy heals itself.
 
-use crate::recovery::damage::{await_health, await_problems};
+use crate::recovery::damage::{await_health, await_problems, problems_of_images};
 use drystone::OpenMode;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
@@ -290,7 +290,7 @@ fn the_source_shows_backups_that_keep_failing_until_one_succeeds() {
     assert!(night(&pair, "cat"));
     pair.work(0, MIB);
     assert!(!night(&pair, "stdbuf -o0 head -c 9000"));
-    assert_eq!(pair.here.data("status")["image_problems"], json!([]));
+    assert_eq!(problems_of_images(&pair.here), json!([]));
     assert!(!night(&pair, "stdbuf -o0 head -c 9000; kill -KILL $sender"));
     await_problems(&pair.here, &[("backup_failing", "i")]);
 
@@ -299,7 +299,7 @@ fn the_source_shows_backups_that_keep_failing_until_one_succeeds() {
     await_problems(&pair.here, &[("backup_failing", "i")]);
     await_health(&pair.here, "warning");
     assert_says(&pair.here.run("explain image i"), "2 runs have failed since");
-    let sample = r#"drystone_image_problem{health="warning",image="i",kind="backup_failing"} 1"#;
+    let sample = r#"drystone_problem{kind="backup_failing",severity="warning",subject="i"} 1"#;
     wait_until("the metric", || pair.here.metrics(0).contains(sample));
     assert!(!pair.here.run("meta get /").contains("hush"));
     pair.heal("");

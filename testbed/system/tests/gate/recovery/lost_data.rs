@@ -6,7 +6,7 @@ use placement::files::DATA_AT;
 use placement::losses::{LEDGER_AT, Ledger, VOLUME_LOSSES};
 use serde_json::{Value, json};
 use std::os::unix::fs::FileExt;
-use testbed_system::damage::{await_problems, places_of, spoil, spoil_page_of_names};
+use testbed_system::damage::{await_problems, places_of, problems_of_images, spoil, spoil_page_of_names};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::losing::*;
@@ -55,7 +55,7 @@ fn files_in_given_up_groups_fail_until_they_are_written_again() {
     give_up(&rig.cluster);
     assert_eq!(user.get("b").err(), Some(Error::Io));
     let problems = await_problems(&rig.cluster, &[("lost_data", "fs/home")]);
-    assert!(problems[0]["advice"].as_str().unwrap().contains("drystone fs check home"));
+    assert!(problems[0]["remedy"].as_str().unwrap().contains("drystone fs check home"));
 
     rig.cluster.run(&format!("node rm {} --yes", rig.cluster.fleet.nodes[VICTIM].id));
     rig.cluster.settle();
@@ -158,7 +158,7 @@ fn backups_go_on_past_a_bad_block_and_get_it_when_it_is_back() {
     spoil(cluster, &data[BLOCK..]);
     assert_eq!(user.get("dir/a").err(), Some(Error::Io));
     let problems = await_problems(cluster, &[("lost_blocks", "fs/home")]);
-    assert!(problems[0]["advice"].as_str().unwrap().contains("drystone fs check home"));
+    assert!(problems[0]["remedy"].as_str().unwrap().contains("drystone fs check home"));
     assert_eq!(damaged(cluster, "fs", "home"), json!([["/dir/a", BLOCK]]));
 
     for name in ["in the full stream", "in the next"] {
@@ -180,8 +180,8 @@ fn backups_go_on_past_a_bad_block_and_get_it_when_it_is_back() {
 
 /// The kinds of the problems that `status` shows for an image.
 fn problems_of(cluster: &TestCluster, image: &str) -> Value {
-    let all = cluster.data("status")["image_problems"].take();
-    let own = all.as_array().unwrap().iter().filter(|problem| problem["image"] == image);
+    let all = problems_of_images(cluster);
+    let own = all.as_array().unwrap().iter().filter(|problem| problem["subject"]["name"] == image);
     own.map(|problem| problem["kind"].clone()).collect()
 }
 

@@ -4,6 +4,7 @@ use s3_protocol::{Details, Error, ObjectName, Op};
 use serde_json::{Value, json};
 use std::net::TcpListener;
 use std::process::Command;
+use testbed_system::damage::problems_of_images;
 use testbed_system::files::rig::Rig;
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
 use testbed_system::s3::rig::{S3Rig, bucket, delete, get, put};
@@ -29,7 +30,7 @@ fn column(list: &Value, field: &str) -> Value {
 }
 
 fn problems(cluster: &TestCluster) -> Value {
-    column(&cluster.data("status")["image_problems"], "kind")
+    column(&problems_of_images(cluster), "kind")
 }
 
 /// Both outputs of a command that succeeds.

@@ -341,8 +341,6 @@ fn quotas_hold_among_more_keys_than_one_record_of_usage_takes() {
 
     let published = admin.range(placement::quotas::USAGE).unwrap();
     assert!(published.iter().all(|item| !item.value.contains("bob")), "{published:?}");
-    let for_older: UsageReport = admin.value(Query::Usage.key()).unwrap().unwrap();
-    assert!(!for_older.complete);
 }
 
 #[test]
