@@ -320,11 +320,6 @@ impl Control {
                 let error = AdminError::OtherVersion { at: by.to_string(), theirs };
                 self.refusal = Some(NodeRefusal { by, error });
             }
-            // A node that knows no keys closes without a word.
-            CloseReason::Peer if self.link.awaits_handshake() => {
-                let error = AdminError::denied(by, Denial::OpenCluster);
-                self.refusal.get_or_insert(NodeRefusal { by, error });
-            }
             // We close after a refusal, and so does the node. Either may have been first.
             _ if matches!(self.link.stage(), LinkStage::Closing(_)) => {}
             CloseReason::Local => {}

@@ -21,7 +21,7 @@ use placement::key::Key;
 use placement::layers::{self, Snapshot};
 use placement::layout::LAYOUT;
 use placement::tenants::{SUSPENDED, TenantSet};
-use placement::{Feature, FromJson, Hold, Image, Live, Node, PgRecord, Pool, Successor, key};
+use placement::{FromJson, Hold, Image, Live, Node, PgRecord, Pool, Successor, key};
 use reactor::invariant::OrBug;
 use records::update;
 use std::net::SocketAddr;
@@ -198,10 +198,6 @@ impl ClusterMap {
     pub(crate) fn is_kept_alive_by_holder(&self, id: ImageId) -> bool {
         self.hold(id)
             .is_some_and(|(hold, _)| !hold.free && self.alive.get(&id) == Some(&hold.session.to_string()))
-    }
-
-    pub(crate) fn announces(&self, node: NodeId, feature: Feature) -> bool {
-        self.live.get(&node).is_some_and(|live| live.supports(feature))
     }
 
     /// How often an image's contents were replaced.

@@ -11,7 +11,6 @@ use crate::map::{ClusterMap, Endpoint};
 use crate::part::Part;
 use crate::slab::Slab;
 use crate::stall_timer::NS_PER_MS;
-use placement::Feature;
 use reactor::invariant::{OrBug, holds};
 use reactor::session::{Keepalive, Link, LinkStage};
 use reactor::{Backoff, ConnId, Env, Mono};
@@ -45,10 +44,6 @@ pub(crate) struct Peer {
     node: NodeId,
     /// The node's process when the connection was made: another one knows nothing of what we sent.
     session: Option<SessionId>,
-    /// That process takes changes that name their generation.
-    checks_generations: bool,
-    /// That process answers stripe queries.
-    answers_probes: bool,
     /// The node is on the client's own host.
     is_local: bool,
     /// Until then it is asked to verify all reads (`io::verification`).
@@ -80,8 +75,6 @@ impl Peer {
             addr,
             node,
             session: None,
-            checks_generations: false,
-            answers_probes: false,
             is_local: false,
             verifies_until: Mono(0),
             link: Link::default(),
@@ -106,25 +99,14 @@ impl Peer {
     }
 
     #[inline]
-    pub(crate) fn checks_generations(&self) -> bool {
-        self.checks_generations
-    }
-
-    #[inline]
     pub(crate) fn is_local(&self) -> bool {
         self.is_local
-    }
-
-    pub(crate) fn answers_probes(&self) -> bool {
-        self.answers_probes
     }
 
     /// Starts a connection to the node's process that the map shows.
     pub(crate) fn connect(&mut self, env: &mut dyn Env, map: &ClusterMap) {
         holds(self.link.conn().is_none());
         self.session = map.session_of(self.node);
-        self.checks_generations = map.announces(self.node, Feature::GenerationFences);
-        self.answers_probes = map.announces(self.node, Feature::StripeQueries);
         self.is_local = map.is_local(self.node);
         self.last_used = env.now();
         self.link.connect(env, self.addr);

@@ -31,7 +31,7 @@ pub struct ScanResult {
     next_object: Option<u64>,
 }
 
-/// The part of a list of blocks that one scan returns. Nodes before 0.13.0 answer in no order, so each window costs them a whole scan.
+/// The part of a list of blocks that one scan returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ScanWindow {

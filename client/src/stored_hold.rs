@@ -1,4 +1,4 @@
-//! A hold's record, with the fields that only clients read. Older clients and nodes drop those when they rewrite it.
+//! A hold's record, with the fields that only clients read. A node drops those when it rewrites the record.
 
 use placement::{FromJson, Hold};
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use crate::{FrameKind, Header};
 
-/// The position of a bound's class in the flags of a primary's change. Members before 0.9.0 ignore these bits.
+/// The position of a bound's class in the flags of a primary's change.
 const CLASS_SHIFT: u32 = 5;
 /// The bound that each class stands for.
 const CLASSES: [u16; 8] = [u16::MAX, 1, 2, 4, 16, 64, 256, 2048];
@@ -39,7 +39,7 @@ impl InFlightBound {
         self != Self::UNKNOWN && changes > u64::from(self.0)
     }
 
-    /// Its stored form. Zero, which older programs leave there, means unknown.
+    /// Its stored form. Zero means unknown, as in logs from before 0.9.0.
     #[inline]
     pub fn encode(self) -> u16 {
         self.0.wrapping_add(1)

@@ -18,7 +18,7 @@ pub enum Query {
     ImageRights,
     /// The bytes that a voter has left for the records of PGs. Without an answer the caller goes on unchecked.
     Room,
-    /// The node's load since the caller last asked. A node before 0.7.0 gives none.
+    /// The node's load since the caller last asked.
     Rates,
     /// The usage of keys and pools. A page is asked for by `/` and its description; without an answer the caller asks for all.
     Usage,

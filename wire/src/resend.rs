@@ -1,4 +1,4 @@
-//! The fields by which the changes of a client without a hold take effect at most once. Older nodes ignore them.
+//! The fields by which the changes of a client without a hold take effect at most once.
 
 use crate::{Epoch, Header, Status, Version};
 

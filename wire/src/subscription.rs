@@ -10,7 +10,7 @@ pub const ALL_KEYS: &str = "/";
 /// As the last prefix of a subscription, this asks for only what differs from the one before. A snapshot that is such a difference
 /// begins with this key, and has a [`tombstone`] for each key that is no longer covered.
 pub const ASK_DIFFERENCE: &str = "/ask/difference";
-/// Among the prefixes of a subscription, this leaves out the keys of the images that are disks. Older nodes send them all the same.
+/// Among the prefixes of a subscription, this leaves out the keys of the images that are disks.
 pub const ASK_NO_DISKS: &str = "/ask/no-disks";
 /// Among the prefixes of a node's subscription to all keys, this leaves out the further parts of the statistics.
 pub const ASK_NO_PG_REPORTS: &str = "/ask/no-pg-reports";

@@ -7,12 +7,12 @@ use wire::{HoldNumber, ImageId};
 const PREVIOUS_HOLDERS_MAX: usize = 32;
 
 /// The hosts from which an image has passed to another, each with the last number that it had; the latest first. A service that
-/// restarts learns from this that its device was fenced. It has a key of its own, as older clients rewrite the hold's record.
+/// restarts learns from this that its device was fenced. It has a key of its own.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(super) struct PreviousHolders(Vec<(String, HoldNumber)>);
 
 impl PreviousHolders {
-    /// The key of the list. It sorts behind the three keys that older clients read.
+    /// The key of the list. It sorts behind the other keys of the hold.
     pub(super) fn key(id: ImageId) -> String {
         format!("{}/was", key::hold(id))
     }

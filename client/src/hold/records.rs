@@ -227,7 +227,7 @@ impl HoldChange {
         let mut writes = vec![put(key::hold(id), &stored), alive];
         writes.extend_from_slice(&self.writes);
 
-        // Nodes of 0.14.0 deny a restricted key the second comparison, which would fail the machine's writes.
+        // Nodes of 0.14.0 deny a restricted key the second comparison, which would fail the machine's writes. Drop in 0.16.0.
         let mut compares = vec![Compare::ModRevision { key: key::hold(id), revision: self.revision }];
         if let Some(revision) = self.admission_revision.filter(|_| !cx.control.is_restricted()) {
             compares.push(Compare::ModRevision { key: key::successor(id), revision });

@@ -2,7 +2,7 @@
 //!
 //! The parts of one operation that lie in one stripe wait for a *probe*: a further part, which sends a `wire::stripe_query`. A part
 //! whose object is vacant, in the image and in every ancestor that reaches it, is then done without a request. All others are sent as
-//! usual, and so are all parts after a refusal, or if the node is too old.
+//! usual, and so are all parts after a refusal.
 //!
 //! # Invariants
 //!
@@ -115,13 +115,6 @@ impl Io {
             }
         }
         self.probes.insert(probe, waiters);
-    }
-
-    /// Ends a probe that is in no queue, without an answer.
-    #[cold]
-    pub(super) fn give_up_probe(&mut self, probe: PartIndex) {
-        release_waiters(&mut self.probes, probe, &mut self.parts, &mut self.ready);
-        self.finish(probe, Ok(()));
     }
 
     /// Ends or releases a probe's waiters. Those that an ancestor has to decide stay, and the probe goes on to it.

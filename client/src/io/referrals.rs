@@ -71,7 +71,7 @@ fn keep_blocks(
 ) -> Result<(), KeepError> {
     let whole = usize::from(part.blocks) * BLOCK_BYTES;
     let payload = frame.payload.as_ref().filter(|payload| !payload.is_empty());
-    // Nodes before 0.12.0 send the whole range, and later ones only the answered blocks.
+    // `FLAG_PART` allows the node to leave out the blocks that it does not answer, and does not oblige it to.
     let sent = if payload.is_some_and(|payload| payload.len() == whole) { part.mask } else { answered };
     let is_intact = match payload {
         Some(payload) => {

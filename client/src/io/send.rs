@@ -13,7 +13,6 @@ use crate::index::{ImageIndex, NIL, PartIndex};
 use crate::map::ClusterMap;
 use crate::op::Ticket;
 use crate::part::{IoKind, OpState, Part, PartState};
-use crate::peer::Peer;
 use crate::planted::Bug;
 use reactor::invariant::OrBug;
 use reactor::session::{Identity, LinkStage};
@@ -173,9 +172,7 @@ impl Io {
         if let Some(slice) = part.copy.filter(|_| part.parent_read.is_none()) {
             header = image.proxy_for.unwrap_or(self.own_changes).read_from_copy(header, slice);
         }
-        if is_fenced_by_generation(&header, image)
-            && self.peers.get(part.peer).is_some_and(|peer| peer.checks_generations())
-        {
+        if is_fenced_by_generation(&header, image) {
             header = header.with_generation(image.generation);
         }
 
@@ -196,10 +193,7 @@ impl Io {
             match self.scans.get_mut(&Ticket(self.ops.key(part.op))) {
                 Some(scan) => frame.header = scan.prepare_request(frame.header),
                 None if !part.kind.is_probe() => reframe(&mut frame, part, parent_read),
-                None if self.peers.get(part.peer).is_some_and(Peer::answers_probes) => {
-                    reframe_probe(&mut frame, part, parent_read);
-                }
-                None => return self.give_up_probe(index),
+                None => reframe_probe(&mut frame, part, parent_read),
             }
         }
 

@@ -41,7 +41,7 @@ impl DiskClasses {
         let preferred = self.layout.pools.get(&pool).and_then(|spread| spread.primary_class.as_deref());
         let of_copy = self.class_of(copy);
         match self.class_of(primary) {
-            // Older nodes show a user's key the pool's preference, and not the classes of disks.
+            // The primary's disk has no class, so only the pool's preference decides.
             None => preferred.is_none() || of_copy == preferred,
             of_primary if of_primary == of_copy => true,
             // A seek takes far longer than a round trip.

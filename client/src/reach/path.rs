@@ -172,12 +172,6 @@ impl ProbedPath {
                 }
                 self.prober.on_frame(env, me, frame);
             }
-            // A leader before 0.11.0 closes the connection when it has received a whole probe.
-            Event::Closed { reason: CloseReason::Peer, .. } if self.session.is_none() => {
-                self.note_answer(now_ms);
-                self.answer_due_ms += NEXT_ANSWER_MS;
-                self.prober.on_closed(env.now(), CloseReason::Refused);
-            }
             Event::Closed { reason, .. } => {
                 if *reason == CloseReason::Refused {
                     self.refused_since_ms.get_or_insert(now_ms);

@@ -1,7 +1,7 @@
 //! A cluster as its clients see it: what it answers to which frame. No time, no network.
 
 use collections::{SortedMap, SortedSet};
-use placement::{Announcement, Image, Live, Node, PgRecord, Pool, Slice, key, pg_of};
+use placement::{Image, Live, Node, PgRecord, Pool, Slice, key, pg_of};
 use std::net::SocketAddr;
 use wire::control::{Change, Compare, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::layers::Referral;
@@ -118,8 +118,8 @@ pub struct FakeCluster {
     pub versions: SortedMap<u64, u64>,
     /// What `disk` has not written, it inherits from this image's snapshot.
     pub parent: Option<ImageId>,
-    /// The nodes announce the features of this build. Otherwise they announce none.
-    is_upgraded: bool,
+    /// Stripe queries are answered with `Invalid`.
+    pub refuses_probes: bool,
 }
 
 pub const POOL: PoolId = PoolId(1);
@@ -193,7 +193,7 @@ impl FakeCluster {
             code: None,
             versions: SortedMap::new(),
             parent: None,
-            is_upgraded: false,
+            refuses_probes: false,
         };
         cluster.put(&key::pool(POOL), &pool);
         cluster.put(&key::image(IMAGE), &image);
@@ -308,11 +308,6 @@ impl FakeCluster {
             failed: Vec::new(),
             failing: Vec::new(),
             full: Vec::new(),
-            announcement: if self.is_upgraded {
-                Announcement::of_this_build()
-            } else {
-                Announcement::default()
-            },
             ..Live::default()
         };
         let id = node.id;
@@ -353,11 +348,6 @@ impl FakeCluster {
         self.nodes[i].up = true;
         self.nodes[i].session.0 += 100;
         self.register(i);
-    }
-
-    pub fn upgrade(&mut self) {
-        self.is_upgraded = true;
-        (0..self.nodes.len()).for_each(|i| self.register(i));
     }
 
     pub fn resize(&mut self, size_bytes: u64) {
@@ -588,7 +578,10 @@ impl FakeCluster {
         }
         let mut reply = refuse(Status::Ok);
         if header.is_stripe_query() {
-            assert!(self.is_upgraded && header.blocks == 0, "{header:?}");
+            assert_eq!(header.blocks, 0, "{header:?}");
+            if self.refuses_probes {
+                return refuse(Status::Invalid);
+            }
             reply.header.version = encode_vacant(self.vacant_in_stripe(header.object));
             return reply;
         }

@@ -12,10 +12,8 @@ const OBJECTS: u64 = MAX_IO_BYTES / OBJECT;
 const STRIPES: u64 = OBJECTS / placement::PG_STRIPE_OBJECTS;
 const DISCARD: Op = Op::Discard { offset: 0, len: MAX_IO_BYTES };
 
-fn upgraded(seed: u64, options: Options) -> (World, ImageHandle) {
+fn warmed_up(seed: u64, options: Options) -> (World, ImageHandle) {
     let (mut world, image) = World::opened(seed, options, 1 << 30);
-    world.cluster.upgrade();
-    run_for(&mut world, 1_000);
     world.warm_up(image);
     (world, image)
 }
@@ -38,7 +36,7 @@ fn requests_of(world: &mut World, image: ImageHandle, op: Op) -> (u64, Option<Io
 
 #[test]
 fn a_range_costs_a_request_for_each_stripe_and_for_each_object_with_data() {
-    let (mut world, image) = upgraded(1, Options::default());
+    let (mut world, image) = warmed_up(1, Options::default());
     for index in [0, 77] {
         world.perform(image, write(index, 7));
     }
@@ -55,18 +53,15 @@ fn a_range_costs_a_request_for_each_stripe_and_for_each_object_with_data() {
 }
 
 #[test]
-fn older_nodes_and_refused_probes_get_a_request_for_each_object() {
-    let (mut world, image) = World::opened(1, Options::default(), 1 << 30);
-    assert_eq!(requests_of(&mut world, image, DISCARD).0, OBJECTS);
-
-    let (mut world, image) = upgraded(1, Options::default());
+fn a_refused_probe_costs_a_request_for_each_object() {
+    let (mut world, image) = warmed_up(1, Options::default());
     world.cluster.misdeeds.push(Misdeed::Refuse(Status::Invalid));
     assert_eq!(requests_of(&mut world, image, DISCARD).0, STRIPES + placement::PG_STRIPE_OBJECTS);
 }
 
 #[test]
 fn a_discard_follows_an_earlier_write_to_an_empty_object_and_precedes_a_later_one() {
-    let (mut world, image) = upgraded(1, Options::default());
+    let (mut world, image) = warmed_up(1, Options::default());
 
     // The first write has to be repeated, so the probe finds its object empty.
     world.cluster.misdeeds.push(Misdeed::Refuse(Status::Busy));
@@ -82,7 +77,7 @@ fn a_discard_follows_an_earlier_write_to_an_empty_object_and_precedes_a_later_on
 
 #[test]
 fn an_operation_ends_once_when_it_times_out_while_its_parts_wait_for_probes() {
-    let (mut world, image) = upgraded(1, Options { io_timeout_ms: Some(500), ..Options::default() });
+    let (mut world, image) = warmed_up(1, Options { io_timeout_ms: Some(500), ..Options::default() });
     world.answering = false;
 
     assert_eq!(

@@ -33,11 +33,7 @@ struct Run {
 
 impl Run {
     fn new(seed: u64, options: Options) -> Self {
-        let (mut world, image) = World::opened(seed, options, BLOCKS * BLOCK_BYTES as u64);
-        // Half of the runs have nodes that answer probes.
-        if seed % 2 == 1 {
-            world.cluster.upgrade();
-        }
+        let (world, image) = World::opened(seed, options, BLOCKS * BLOCK_BYTES as u64);
         Self {
             world,
             image,
@@ -265,7 +261,13 @@ fn reads_of_shards_see_the_same() {
         if let Err(why) = run.run() {
             panic!("seed {seed}: {why}");
         }
-        direct += run.world.cluster.performed.iter().filter(|header| header.slice.0 != 0).count();
+        direct += run
+            .world
+            .cluster
+            .performed
+            .iter()
+            .filter(|header| header.slice.0 != 0 && header.generation().is_none())
+            .count();
     }
     assert!(direct > 1000, "only {direct} reads were answered by members");
 }

@@ -239,6 +239,7 @@ fn bounds_push_back_and_everything_accepted_completes() {
     };
     assert_eq!(refused, SubmitError::Busy);
     assert_eq!(accepted as usize, PARTS_MAX / 32);
+    world.refuse_probes();
     assert_eq!(world.pending_data(), IN_FLIGHT_MAX);
     world.answering = true;
     for _ in 0..accepted {

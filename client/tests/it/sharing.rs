@@ -79,6 +79,7 @@ fn no_kind_of_flood_keeps_a_neighbours_read_from_being_sent() {
     for kind in kinds {
         let (mut world, disk, neighbour) = shared();
         let accepted = flood(&mut world, disk, kind);
+        world.refuse_probes();
         let sent = world.pending_data();
         assert!((IN_FLIGHT_MAX..2 * IN_FLIGHT_MAX).contains(&sent), "an image that is alone has sent {sent}");
 

@@ -268,6 +268,15 @@ impl World {
         while self.step_network() {}
     }
 
+    /// Has the cluster refuse the probes that it has been sent, and answer no other request for data. The parts behind them are sent.
+    pub fn refuse_probes(&mut self) {
+        let was_answering = std::mem::replace(&mut self.answering, false);
+        self.cluster.refuses_probes = true;
+        self.settle();
+        self.cluster.refuses_probes = false;
+        self.answering = was_answering;
+    }
+
     /// Makes one thing happen on a connection; false if nothing can.
     fn step_network(&mut self) -> bool {
         self.take_calls();
@@ -286,7 +295,11 @@ impl World {
         let mut acts = Vec::new();
         for (conn, pipe) in &self.pipes {
             let control = (100..200).contains(&pipe.to.port());
-            let answers = if control { self.control_answering } else { self.answering };
+            let is_refused_probe = self.cluster.refuses_probes
+                && !control
+                && !pipe.inbox.is_empty()
+                && Packet::decode(&pipe.inbox[0]).header.is_stripe_query();
+            let answers = if control { self.control_answering } else { self.answering || is_refused_probe };
             if pipe.closing.is_some() {
                 acts.push(Act::Close(*conn));
             } else if pipe.open && pipe.fresh && !self.unreachable.contains(&pipe.to) {

@@ -126,11 +126,6 @@ impl Link {
         }
     }
 
-    /// Whether the first step of the proof is unanswered. Nodes that know no keys close the connection then.
-    pub fn awaits_handshake(&self) -> bool {
-        matches!((self.stage, &self.proving), (LinkStage::Greeting(_), Some(ProofStage::Handshake(..))))
-    }
-
     /// The connection, if it was made with another key than this one. The owner replaces it before nodes drop the old key.
     pub fn outdated(&self, key: Option<Key>) -> Option<ConnId> {
         let (LinkStage::Greeting(conn) | LinkStage::Up(conn)) = self.stage else { return None };

@@ -167,7 +167,7 @@ pub enum Denial {
     #[error("this key does not allow that")]
     NoRight = 3,
     /// It has a key, and the node has no secret.
-    #[error("the cluster has no keys: it is open, or of an older version")]
+    #[error("the cluster has no keys: it is open")]
     OpenCluster = 4,
     /// A proof was wrong: recorded and sent again, altered on the way, or made without the secret.
     #[error("the proof of the key has failed")]
