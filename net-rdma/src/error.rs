@@ -39,9 +39,6 @@ pub enum RdmaError {
         /// The port, from 1.
         port: u8,
     },
-    /// Large payloads have no way to this peer.
-    #[error("the RDMA device gives no memory windows, which peers before release 0.8.0 need")]
-    NoWindows,
     /// A setting cannot be read.
     #[error(transparent)]
     Setting(#[from] crate::settings::SettingError),

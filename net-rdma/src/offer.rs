@@ -1,6 +1,6 @@
 //! What two sides tell each other over TCP before they use RDMA: the payload of `Link` and `LinkReply`.
 //!
-//! Numbers are little-endian. Releases before 0.8.0 send zero as flags and class, and ignore both.
+//! Numbers are little-endian.
 
 use crate::Gid;
 use crate::link::CREDITS_MAX;
@@ -24,7 +24,8 @@ const GID: Field<[u8; 16]> = Field::at(16);
 
 /// Version 2 has messages with several headers.
 const OFFER_VERSION: u8 = 2;
-/// Bits of the flags.
+/// Every offer has both flags, and nobody here reads them. Without them, 0.14.0 takes this side for one that needs memory windows
+/// and gives up on a receiver that is not ready. Drop in 0.16.0.
 const FLAG_SEGMENTS: u8 = 1;
 const FLAG_RETRIES_RNR: u8 = 2;
 /// Verbs number MTUs from 256 bytes (1) to 4096 (5).
@@ -49,10 +50,6 @@ pub struct Offer {
     pub psn: u32,
     /// Where it is.
     pub gid: Gid,
-    /// It takes large payloads in segments, so its peer needs no memory windows.
-    pub takes_segments: bool,
-    /// It tries again for as long as the receiver is not ready, and not just once.
-    pub retries_rnr: bool,
     /// The traffic class of its packets.
     pub traffic_class: u8,
 }
@@ -82,19 +79,11 @@ pub enum OfferError {
 impl Offer {
     /// Its bytes.
     pub fn encode(&self) -> [u8; OFFER_BYTES] {
-        let mut flags = 0;
-        if self.takes_segments {
-            flags |= FLAG_SEGMENTS;
-        }
-        if self.retries_rnr {
-            flags |= FLAG_RETRIES_RNR;
-        }
-
         let mut bytes = [0; OFFER_BYTES];
         VERSION.put(&mut bytes, OFFER_VERSION);
         MTU.put(&mut bytes, self.mtu);
         READS.put(&mut bytes, self.reads);
-        FLAGS.put(&mut bytes, flags);
+        FLAGS.put(&mut bytes, FLAG_SEGMENTS | FLAG_RETRIES_RNR);
         RECEIVES.put(&mut bytes, self.receives);
         TRAFFIC_CLASS.put(&mut bytes, self.traffic_class);
         QPN.put(&mut bytes, self.qpn);
@@ -113,7 +102,6 @@ impl Offer {
             return Err(OfferError::Version(version));
         }
 
-        let flags = FLAGS.get(bytes);
         let offer = Self {
             mtu: MTU.get(bytes),
             reads: READS.get(bytes),
@@ -121,8 +109,6 @@ impl Offer {
             qpn: QPN.get(bytes),
             psn: PSN.get(bytes),
             gid: Gid(GID.get(bytes)),
-            takes_segments: flags & FLAG_SEGMENTS != 0,
-            retries_rnr: flags & FLAG_RETRIES_RNR != 0,
             traffic_class: TRAFFIC_CLASS.get(bytes),
         };
         offer.validate()?;
@@ -166,8 +152,6 @@ mod tests {
             qpn: 17,
             psn: 0x0012_3456,
             gid: Gid([7; 16]),
-            takes_segments: true,
-            retries_rnr: true,
             traffic_class: 106,
         }
     }
@@ -179,10 +163,9 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_of_an_earlier_release_has_no_flags() {
-        let bytes = [[2, 3, 16, 0, 64, 0, 0, 0, 17, 0, 0, 0, 0x56, 0x34, 0x12, 0], [7; 16]].concat();
-        let earlier = Offer { takes_segments: false, retries_rnr: false, traffic_class: 0, ..offer() };
-        assert_eq!(Offer::decode(&bytes, &crcs(&bytes)), Ok(earlier));
+    fn an_offer_has_the_bytes_that_0_14_sends() {
+        let bytes = [[2, 3, 16, 3, 64, 0, 106, 0, 17, 0, 0, 0, 0x56, 0x34, 0x12, 0], [7; 16]].concat();
+        assert_eq!(offer().encode()[..], bytes);
     }
 
     #[test]

@@ -19,8 +19,6 @@ const ACK_RETRIES: u8 = 6;
 const NOT_READY_RETRIES: u8 = 7;
 /// 0.64 ms, as verbs count it: what a receiver that is not ready asks us to wait.
 const NOT_READY_TIMER: u8 = 12;
-/// 246 ms: the same for peers that try only once more.
-const NOT_READY_TIMER_LONG: u8 = 29;
 /// Hops a packet may take, for routed RoCE v2.
 const HOP_LIMIT: u8 = 64;
 /// The top three bits of a traffic class are the service level, which becomes the priority of a VLAN tag.
@@ -151,8 +149,6 @@ impl QueuePair {
             qpn: self.number(),
             psn,
             gid: gid.gid,
-            takes_segments: true,
-            retries_rnr: true,
             traffic_class: traffic_class.unwrap_or(0),
         }
     }
@@ -171,7 +167,7 @@ impl QueuePair {
         if self.attributes.limits.has_windows {
             self.allocate_windows();
         }
-        if self.windows.is_empty() && !peer.takes_segments { Err(RdmaError::NoWindows) } else { Ok(()) }
+        Ok(())
     }
 
     /// Takes as many as the device gives: a link works with any number.
@@ -202,7 +198,7 @@ impl QueuePair {
         attr.dest_qp_num = peer.qpn;
         attr.rq_psn = peer.psn;
         attr.max_dest_rd_atomic = limits.reads;
-        attr.min_rnr_timer = if peer.retries_rnr { NOT_READY_TIMER } else { NOT_READY_TIMER_LONG };
+        attr.min_rnr_timer = NOT_READY_TIMER;
         attr.ah_attr.is_global = 1;
         attr.ah_attr.port_num = port;
         attr.ah_attr.grh.dgid = sys::ibv_gid { raw: peer.gid.0 };

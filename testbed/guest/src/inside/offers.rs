@@ -14,17 +14,7 @@ use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header, SessionId, Status, block_
 fn offer() -> Offer {
     let nobody =
         "198.18.0.99".parse().map_or(Ipv6Addr::UNSPECIFIED, |v4: std::net::Ipv4Addr| v4.to_ipv6_mapped());
-    Offer {
-        mtu: 3,
-        reads: 16,
-        receives: 64,
-        qpn: 4711,
-        psn: 1,
-        gid: Gid(nobody.octets()),
-        takes_segments: false,
-        retries_rnr: false,
-        traffic_class: 0,
-    }
+    Offer { mtu: 3, reads: 16, receives: 64, qpn: 4711, psn: 1, gid: Gid(nobody.octets()), traffic_class: 0 }
 }
 
 pub fn from_nowhere() -> Vec<u8> {
