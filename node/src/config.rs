@@ -227,17 +227,11 @@ section! {
         #[example = "50"]
         #[default = "50"]
         spin_us: u32,
-        /// Whether data cores also poll the receive queues of the network cards (NAPI), for TCP. It needs Linux 6.9. A core then polls
-        /// for `spin_us` before every sleep, even where that finds nothing, so it should have a CPU to itself
-        /// ([tuning TCP](../operate/tcp.md)).
-        #[example = "true"]
-        #[default = "false"]
-        busy_poll: bool,
         /// Whether data cores send large payloads over TCP without copying them. `auto` does so where the kernel, the route and the
         /// memlock limit allow it, and `never` nowhere. `always` goes on where the kernel copies after all, which is slower, and is for tests
         /// ([tuning TCP](../operate/tcp.md)).
-        #[example = "\"never\""]
-        #[default = "auto"]
+        #[example = "\"auto\""]
+        #[default = "never"]
         zero_copy: ZeroCopy,
         /// Memory for I/O buffers of each data core. Registered with the kernel where the memlock limit
         /// allows it; a log line says where it does not.
@@ -320,7 +314,7 @@ section! {
         #[default = "10"]
         defrag_percent: u32,
     }
-    retired: nvme
+    retired: nvme, busy_poll
 }
 
 /// Whether drives are polled.
@@ -339,9 +333,9 @@ pub enum Poll {
 #[serde(rename_all = "lowercase")]
 pub enum ZeroCopy {
     /// Where it saves the copy.
-    #[default]
     Auto,
     /// Nowhere.
+    #[default]
     Never,
     /// Wherever the kernel accepts it.
     Always,
@@ -417,8 +411,6 @@ pub struct NodeConfig {
     pub cpus: Option<Vec<u16>>,
     /// Polling window.
     pub spin_us: u32,
-    /// Whether data cores poll the network cards.
-    pub busy_poll: bool,
     /// Where large payloads are sent without a copy.
     pub zero_copy: ZeroCopy,
     /// Buffers per core.
@@ -555,7 +547,6 @@ impl ConfigFile {
             cores: node.cores,
             cpus: node.cpus,
             spin_us: node.spin_us.unwrap_or(DEFAULT_SPIN_US),
-            busy_poll: node.busy_poll.unwrap_or(false),
             zero_copy: node.zero_copy.unwrap_or_default(),
             buffer_bytes: node.buffer_bytes.unwrap_or(DEFAULT_BUFFER_BYTES).0,
             memory: node.memory.map(|size| size.0),
@@ -776,8 +767,8 @@ mod tests {
     #[test]
     fn a_retired_key_is_accepted_and_changes_nothing() {
         let without = resolve(GOOD).unwrap();
-        for value in ["block", "passthrough"] {
-            assert_eq!(resolve(&format!("{GOOD}nvme = \"{value}\"")).unwrap(), without);
+        for line in ["nvme = \"block\"", "nvme = \"passthrough\"", "busy_poll = true"] {
+            assert_eq!(resolve(&format!("{GOOD}{line}")).unwrap(), without);
         }
     }
 

@@ -65,9 +65,6 @@ pub struct NodeArgs {
     /// Microseconds a core polls before it sleeps [node.spin_us]
     #[arg(long, value_name = "US")]
     pub spin_us: Option<u32>,
-    /// Whether data cores poll the network cards, too [node.busy_poll]
-    #[arg(long, value_name = "BOOL")]
-    pub busy_poll: Option<bool>,
     /// Where large payloads are sent without a copy [node.zero_copy]
     #[arg(long, value_name = "WHEN")]
     #[arg(value_parser = one_of::<ZeroCopy, 3>([("auto", "Where it saves the copy"), ("never", "Nowhere"), ("always", "Wherever the kernel accepts it")]))]
@@ -163,7 +160,6 @@ impl NodeArgs {
                 cores: self.cores,
                 cpus: self.cpus.clone().map(|cpus| cpus.0),
                 spin_us: self.spin_us,
-                busy_poll: self.busy_poll,
                 zero_copy: self.zero_copy,
                 buffer_bytes: self.buffer_bytes,
                 memory: self.memory,

@@ -148,7 +148,6 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
             registered_bytes_max: registered,
             polling,
             spin: Duration::from_micros(u64::from(config.spin_us)),
-            busy_poll: config.busy_poll,
             backend: Some(backend),
             stats,
             ..CoreOptions::default()

@@ -100,13 +100,6 @@ const FAMILIES: &[Family] = &[
     gauge("drystone_tcp_zero_copy_pinned_bytes", "Buffers that zero-copy sends hold.", |s| {
         &s.zero_copy_pinned_bytes
     }),
-    Family {
-        name: "drystone_tcp_busy_poll_seconds",
-        help: "For how long the kernel polls the network cards before each sleep.",
-        value: |s| &s.busy_poll_us,
-        scale: 1e-6,
-        grows: false,
-    },
     gauge("drystone_rdma_connections", "Connections that use RDMA, or are about to.", |s| {
         &s.rdma_connections
     }),

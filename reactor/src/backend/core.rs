@@ -81,22 +81,8 @@ pub(crate) struct CoreEnv {
     arena: Arena,
     now: Mono,
     spin: SpinPolicy,
-    /// For how long the kernel polls before each sleep, if it does so in place of `spin`.
-    busy_poll: Option<Duration>,
     busy: BusyClock,
     stats: Arc<CoreStats>,
-}
-
-/// Returns the window if the kernel polls from now on.
-fn start_busy_poll(ring: &mut Ring, window: Duration) -> Option<Duration> {
-    if window.is_zero() {
-        return None;
-    }
-    if let Err(error) = ring.register_busy_poll(window) {
-        tracing::warn!(%error, "kernel refuses to poll network cards (it takes io_uring and Linux 6.9); their interrupts are used");
-        return None;
-    }
-    Some(window)
 }
 
 impl CoreEnv {
@@ -114,10 +100,6 @@ impl CoreEnv {
             ring.register_arena(&arena, options.registered_bytes_max);
         }
 
-        let busy_poll = if options.busy_poll { start_busy_poll(&mut ring, options.spin) } else { None };
-        stats.busy_poll_us.set(busy_poll.map_or(0, |window| window.as_micros() as u64));
-        let spin = if busy_poll.is_some() { Duration::ZERO } else { options.spin };
-
         let disks = Disks::new(options.disks, options.late_disks, polled, &mut ring, stats.clone())
             .with_timeout(options.disk_timeout);
         let mut env = Self {
@@ -134,8 +116,7 @@ impl CoreEnv {
             random: RandomStream::seeded().map_err(CoreError::Seed)?,
             arena,
             now: clock::mono(),
-            spin: SpinPolicy::new(spin.as_nanos() as u64),
-            busy_poll,
+            spin: SpinPolicy::new(options.spin.as_nanos() as u64),
             busy: BusyClock::default(),
             stats,
         };
@@ -289,24 +270,8 @@ impl CoreEnv {
             return self.ring.submit();
         }
 
-        let entered = match self.busy_poll {
-            None => self.ring.enter(1, Some(wait)),
-            Some(window) => self.wait_with_busy_poll(window, wait),
-        };
-        self.mesh.waker().unpark();
-        entered
-    }
-
-    /// Submits and waits in separate calls, so that the polling does not count as work.
-    fn wait_with_busy_poll(&mut self, window: Duration, wait: Duration) -> Result<(), CoreError> {
-        self.submit_if_needed()?;
-        if self.ring.has_completions() {
-            return Ok(());
-        }
-
-        let before_ns = clock::thread_cpu_ns();
         let entered = self.ring.enter(1, Some(wait));
-        self.busy.spun_ns += (clock::thread_cpu_ns() - before_ns).min(window.as_nanos() as u64);
+        self.mesh.waker().unpark();
         entered
     }
 

@@ -28,9 +28,6 @@ pub struct CoreOptions {
     pub polling: Polling,
     /// How long it polls for a request before it sleeps; for a reply, eight times as long. Zero never polls.
     pub spin: Duration,
-    /// The kernel does that polling, and includes the receive queues of the network cards (NAPI). It polls before every sleep, and
-    /// no longer for a reply than for a request.
-    pub busy_poll: bool,
     /// Entries of the submission queue.
     pub ring_entries: u32,
     /// The core may be polled from different threads (one after the other). Costs a little speed.
@@ -51,7 +48,6 @@ impl Default for CoreOptions {
             registered_bytes_max: 4 << 20,
             polling: Polling::Never,
             spin: Duration::from_micros(20),
-            busy_poll: false,
             ring_entries: 512,
             movable: false,
             backend: None,

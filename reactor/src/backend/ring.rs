@@ -17,7 +17,7 @@ use super::epoll::EpollRing;
 use super::error::CoreError;
 use super::stats::CoreStats;
 use crate::buf::Arena;
-use io_uring::types::{Napi, SubmitArgs, Timespec};
+use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, cqueue, squeue};
 use std::collections::VecDeque;
 use std::io;
@@ -231,13 +231,6 @@ impl Ring {
                 tracing::warn!(%error, "kernel refuses registered files; using plain descriptors");
             }
         }
-    }
-
-    /// Has each wait begin by polling, for at most `window`, the receive queues of the network cards that its sockets use.
-    pub(crate) fn register_busy_poll(&mut self, window: Duration) -> io::Result<()> {
-        let micros = u32::try_from(window.as_micros()).unwrap_or(u32::MAX);
-        let mut napi = Napi::new().set_busy_poll_timeout(micros).set_prefer_busy_poll(true);
-        self.io_uring().ok_or(io::ErrorKind::Unsupported)?.submitter().register_napi(&mut napi)
     }
 
     /// Whether files are named by their index in what was registered.

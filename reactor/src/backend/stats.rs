@@ -82,8 +82,6 @@ pub struct CoreStats {
     pub zero_copy_refusals: Counter,
     /// Bytes that zero-copy sends keep from being reused (gauge).
     pub zero_copy_pinned_bytes: Counter,
-    /// For how long the kernel polls the network cards before each sleep, in microseconds (gauge).
-    pub busy_poll_us: Counter,
     /// Connections that use RDMA (gauge).
     pub rdma_connections: Counter,
     /// Connections that have switched to RDMA.
