@@ -12,7 +12,6 @@
 mod addresses;
 pub mod blocking;
 pub mod capi;
-mod compat;
 mod errno;
 mod key;
 mod nonblocking;
@@ -24,7 +23,6 @@ pub use client::{
     ImageScan, ImageUsage, IoDone, IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options,
     Question, ScanResult, ScanWindow, Space, SubmitError, Ticket, Usage, Work,
 };
-pub use compat::{Findings, Survey, Tenure};
 pub use key::{KeySource, KeySourceError};
 pub use net_rdma::{Choice as TransportChoice, ChoiceError as TransportChoiceError};
 pub use nonblocking::{Client, Hosting, this_host, this_program};

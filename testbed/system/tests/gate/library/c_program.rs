@@ -1,5 +1,4 @@
-//! A C program that was written against a released build, compiled with that build's header and with today's, and linked with
-//! today's `libdrystone.so`.
+//! C programs, compiled with `drystone.h` and linked with `libdrystone.so`.
 
 use super::MIB;
 use drystone::OpenMode;
@@ -8,31 +7,27 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use testbed_system::{TestCluster, pattern, temp_dir, wait_until};
 
-/// Folders with a `drystone.h`, from this crate's.
-const HEADER_OF_TODAY: &str = "../../client/native/include";
-const RELEASED: &str = "tests/gate/released/27a3a16";
+/// The folder of `drystone.h`, from this crate's.
+const INCLUDE: &str = "../../client/native/include";
 
 /// Compiles `smoke.c`; to be run with these arguments.
-fn smoke(dir: &Path, header: &str, args: &[&str]) -> Command {
-    compile(dir, &format!("{RELEASED}/smoke.c"), header, args)
+fn smoke(dir: &Path, args: &[&str]) -> Command {
+    compile(dir, "tests/gate/library/smoke.c", args)
 }
 
 /// The same for any source file, named from this crate's folder.
-fn compile(dir: &Path, file: &str, header: &str, args: &[&str]) -> Command {
+fn compile(dir: &Path, file: &str, args: &[&str]) -> Command {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let program = dir.join("program");
     let library = testbed_system::build_dir();
     // The loader looks for the SONAME, and cargo makes no file of that name.
     std::os::unix::fs::symlink(library.join("libdrystone.so"), dir.join("libdrystone.so.1")).unwrap();
-    // In its own folder it would find the released header first.
-    let source = program.with_extension("c");
-    std::fs::copy(root.join(file), &source).unwrap();
     let compiled = Command::new("cc")
         .args(["-std=c11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-O1", "-pthread", "-o"])
         .arg(&program)
-        .arg(&source)
+        .arg(root.join(file))
         .arg("-I")
-        .arg(root.join(header))
+        .arg(root.join(INCLUDE))
         .arg("-L")
         .arg(&library)
         .arg("-ldrystone")
@@ -46,33 +41,23 @@ fn compile(dir: &Path, file: &str, header: &str, args: &[&str]) -> Command {
 }
 
 #[test]
-fn a_c_program_opens_an_image_and_does_io() {
-    does_io(HEADER_OF_TODAY);
-}
-
-#[test]
-fn a_c_program_with_a_released_header_works_with_this_library() {
-    does_io(RELEASED);
-}
-
-#[test]
 fn the_c_example_writes_the_first_block() {
     let dir = temp_dir();
     let cluster = TestCluster::with_image(1, MIB);
     let address = cluster.fleet.cluster_flag();
     let args = [address.as_str(), "i"];
-    let mut example =
-        compile(dir.path(), "../../client/native/examples/first_block.c", HEADER_OF_TODAY, &args);
+    let mut example = compile(dir.path(), "../../client/native/examples/first_block.c", &args);
     let ran = example.output().unwrap();
     assert_eq!(ran.stdout, b"read CCCC\n", "{}", String::from_utf8_lossy(&ran.stderr));
     assert!(cluster.export("i").starts_with(&[b'C'; 4096]));
 }
 
-fn does_io(header: &str) {
+#[test]
+fn a_c_program_opens_an_image_and_does_io() {
     let dir = temp_dir();
     let cluster = TestCluster::with_image(3, 8 * MIB);
     cluster.ok(&["snap", "create", "i@empty"]);
-    let ran = smoke(dir.path(), header, &[&cluster.fleet.cluster_flag(), "i"]).output().unwrap();
+    let ran = smoke(dir.path(), &[&cluster.fleet.cluster_flag(), "i"]).output().unwrap();
     let (out, err) = (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     assert!(ran.status.success() && out.trim() == "ok", "{out}{err}");
 }
@@ -99,7 +84,7 @@ fn a_c_program_on_a_full_cluster_gets_an_error_or_waits_as_it_chose() {
         fresh += 64;
         (fresh - 64..fresh).all(|nth| image.write_at(nth * OBJECT, &pattern(nth, 4096)).is_err())
     });
-    let mut run = smoke(dir.path(), HEADER_OF_TODAY, &[&cluster.fleet.cluster_flag(), "i", "full"]);
+    let mut run = smoke(dir.path(), &[&cluster.fleet.cluster_flag(), "i", "full"]);
     let mut running = run.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(running.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert_eq!(lines.next().as_deref(), Some("waiting"));

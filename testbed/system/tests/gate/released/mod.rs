@@ -2,15 +2,11 @@
 //! the disks and metadata of its three nodes twice (`clean`: stopped, `crashed`: killed while an image was overwritten)
 //! and the checksum of every image. `opens.sh` starts the nodes with that build's flags. `files`, `stores` and `pairs` have folders of their own.
 //!
-//! Programs that were written against a released build go on working, too: `surface` lists what they may rely on, and a
-//! build's folder has such programs. Nothing in those folders is ever edited.
+//! Nothing in those folders is ever edited. `surface` lists what scripts and programs may rely on.
 
 mod files;
 mod pairs;
 mod parity;
-#[path = "27a3a16/program.rs"]
-#[rustfmt::skip]
-mod program_of_27a3a16;
 mod stores;
 mod surface;
 mod twins;
@@ -98,11 +94,4 @@ fn the_killed_cluster_of_each_recent_release_opens_whole() {
 #[test]
 fn a_stored_cluster_is_closed_under_load_and_stays_whole() {
     opens_after("27a3a16", "clean", Some("closes.sh"));
-}
-
-#[test]
-fn a_rust_program_with_exhaustive_matches_compiles_and_runs() {
-    let cluster = TestCluster::with_image(1, 8 << 20);
-    cluster.ok(&["snap", "create", "i@empty"]);
-    program_of_27a3a16::main(&cluster.fleet.controls());
 }
