@@ -8,7 +8,7 @@ use admin::health::ClusterStatus;
 use admin::scrape::{DataCoreCounters, data_core_sum, scrape};
 use demo::fio::{FioJob, FioResult, FioRun, Target};
 use demo::fleet::fleet_counters;
-use demo::fleet::{Fleet, FleetNode, FleetPlan};
+use demo::fleet::{Fleet, FleetPlan};
 use drystone::KeySource;
 use engine_control::txn::clones::{self, NewClone};
 use engine_control::txn::spread::SpreadChange;
@@ -368,7 +368,7 @@ impl Setting {
             let file = File::options().write(true).open(path)?;
             Ok(fallocate(&file, FallocateFlags::empty(), 0, file.metadata()?.len())?)
         };
-        let mut disks = self.fleet.nodes.iter().flat_map(FleetNode::disks);
+        let mut disks = self.fleet.nodes.iter().flat_map(|node| &node.disks);
         disks.try_for_each(allocate).map_err(io("allocate a disk's file"))
     }
 

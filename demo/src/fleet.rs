@@ -1,6 +1,6 @@
 //! Nodes as child processes on this machine: for the demonstration, the benchmark and the process tests.
 //!
-//! Every node gets a directory with its disk file, its metadata region and its log. Control ports are
+//! Every node gets a directory with its disk files, its metadata region and its log. Control ports are
 //! reserved by binding port 0 first, all others are the kernel's choice. A node counts as started when it
 //! has printed its `ready` line. Dropping a `Fleet` kills what still runs; a node also ends when the
 //! process that started it does.
@@ -84,10 +84,8 @@ pub struct FleetNode {
     pub host: String,
     /// Its directory.
     pub dir: PathBuf,
-    /// Its disk.
-    pub disk: PathBuf,
-    /// Further disks, if it has any.
-    pub more_disks: Vec<PathBuf>,
+    /// Its disks.
+    pub disks: Vec<PathBuf>,
     /// Its control address.
     pub control: SocketAddr,
     /// Whether it keeps metadata.
@@ -97,13 +95,6 @@ pub struct FleetNode {
     /// The backend that it has to use. Otherwise it chooses, as any process does.
     pub backend: Option<Backend>,
     child: Option<Child>,
-}
-
-impl FleetNode {
-    /// All its disks.
-    pub fn disks(&self) -> impl Iterator<Item = &PathBuf> {
-        std::iter::once(&self.disk).chain(&self.more_disks)
-    }
 }
 
 /// Nodes on this machine.
@@ -156,22 +147,11 @@ impl Fleet {
         std::fs::create_dir_all(&dir).map_err(at("make", &dir))?;
         let id = NodeId(index as u64 + 1);
         let host = format!("host{id}");
-        let more_disks = (2..=self.plan.disks)
-            .map(|number| PathBuf::from(format!("{}-{number}", disk.display())))
-            .collect();
+        let further =
+            (2..=self.plan.disks).map(|number| PathBuf::from(format!("{}-{number}", disk.display())));
+        let disks = std::iter::once(disk.clone()).chain(further).collect();
         let backend = (overrides::mixes_backends() && index.is_multiple_of(2)).then_some(Backend::Epoll);
-        let node = FleetNode {
-            id,
-            host,
-            dir,
-            disk,
-            more_disks,
-            control,
-            voter,
-            addresses: None,
-            backend,
-            child: None,
-        };
+        let node = FleetNode { id, host, dir, disks, control, voter, addresses: None, backend, child: None };
         self.nodes.push(node);
         self.prepare_disk(index)?;
         Ok(index)
@@ -180,14 +160,14 @@ impl Fleet {
     /// Gives a node that does not run one more disk, and prepares it.
     pub fn add_disk(&mut self, index: usize, disk: PathBuf) -> Result<(), Error> {
         self.prepare_at(&disk)?;
-        self.node(index)?.more_disks.push(disk);
+        self.node(index)?.disks.push(disk);
         Ok(())
     }
 
     /// Prepares the disks that the plan gives a node. A file is made if it does not exist.
     pub fn prepare_disk(&self, index: usize) -> Result<(), Error> {
         let node = self.nodes.get(index).ok_or(Error::NoCluster)?;
-        node.disks().take(self.plan.disks as usize).try_for_each(|disk| self.prepare_at(disk))
+        node.disks.iter().take(self.plan.disks as usize).try_for_each(|disk| self.prepare_at(disk))
     }
 
     fn prepare_at(&self, disk: &Path) -> Result<(), Error> {
@@ -243,7 +223,7 @@ impl Fleet {
             .args(["--http", &SocketAddr::new(node.control.ip(), 0).to_string()])
             .arg("--data-dir")
             .arg(&node.dir)
-            .args(node.disks().flat_map(|disk| [Path::new("--disk"), disk.as_path()]))
+            .args(node.disks.iter().flat_map(|disk| [Path::new("--disk"), disk.as_path()]))
             .arg("--die-with-parent")
             .args(&self.plan.flags)
             .env_remove("RUST_LOG")

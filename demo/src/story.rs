@@ -381,7 +381,7 @@ impl<'a> Demo<'a> {
         let node = self.fleet.nodes.get(VICTIM).ok_or(Error::NoCluster)?;
         let deadline = Deadline::after(STEP_LIMIT);
 
-        for path in [&node.disk, &node.dir.join("meta")] {
+        for path in node.disks.iter().chain([&node.dir.join("meta")]) {
             // Each attempt waits a moment by itself.
             while matches!(DiskFile::open(path), Err(DiskOpenError::InUse(_))) {
                 self.stop.check()?;

@@ -11,8 +11,8 @@ mod cases;
 pub mod chance;
 pub mod clients;
 pub mod damage;
-mod disk_count;
 pub mod disk_rig;
+mod disks;
 pub mod files;
 pub mod fio;
 pub mod hints;
@@ -37,6 +37,7 @@ mod test_dir;
 pub mod trees;
 
 pub use chance::use_short_leases;
+pub use disks::use_one_disk;
 pub use test_dir::{TestDir, temp_dir};
 
 use admin::cluster::Cluster;
@@ -122,7 +123,7 @@ impl TestCluster {
     /// The plan of `prepared_with`.
     pub fn usual_plan(dir: &TestDir, nodes: u64, flags: &[&str]) -> FleetPlan {
         let usual = ["--cores", "2", "--cpus", "none", "--meta-bytes", "16MiB"];
-        let disks = disk_count::of_this_test();
+        let disks = disks::per_node();
         FleetPlan {
             binary: binary(),
             dir: dir.path().to_path_buf(),
@@ -144,14 +145,6 @@ impl TestCluster {
 
         fleet.add_planned_nodes().unwrap();
         Self { fleet, dir }
-    }
-
-    /// Prepares a disk of this cluster, made with its full size if it is not there.
-    pub fn prepare_disk(&self, path: &Path) {
-        let (path, id) = (path.to_str().unwrap(), self.fleet.cluster.to_string());
-        let bytes = DISK_BYTES.to_string();
-        let slices = SLICES.to_string();
-        self.ok(&["disk", "prepare", path, "--create", &bytes, "--slices", &slices, "--cluster-id", &id]);
     }
 
     /// A pool `p` of three copies with an image `i`, all of it clean.

@@ -73,8 +73,9 @@ pub fn assert_file_is_lost(rig: &Rig, name: &str) {
     assert_eq!(damaged(&rig.cluster, "fs", name), json!([["/a", BLOCK]]), "{name}");
 }
 
+/// Retires the only disk of the victim, and accepts the loss.
 pub fn give_up(cluster: &TestCluster) {
-    let disk = cluster.fleet.nodes[VICTIM].disk.display();
+    let disk = cluster.only_disk(VICTIM).display();
     cluster.run(&format!("disk retire {disk} --force --accept-data-loss"));
 }
 

@@ -11,47 +11,51 @@ const PIECE: u64 = 64 << 10;
 /// What of a machine is kept and put back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
+    /// Its only disk.
     Disk,
+    /// Its region of the metadata.
     Metadata,
-    Both,
+    /// Its directory, with the metadata and all disks.
+    Machine,
 }
 
-/// Copies of a machine's files.
+/// A copy of a machine's file or directory.
 pub struct Copied {
     node: usize,
-    files: Vec<(PathBuf, PathBuf)>,
+    original: PathBuf,
+    copy: PathBuf,
 }
 
 /// A backup of a running machine.
 pub fn back_up(cluster: &TestCluster, node: usize, part: Part) -> Copied {
-    let of = &cluster.fleet.nodes[node];
-    let (disk, dir) = (of.disk.clone(), of.dir.clone());
-    let files = match part {
-        Part::Disk => vec![disk],
-        Part::Metadata => vec![dir],
-        Part::Both => vec![disk, dir],
+    let dir = &cluster.fleet.nodes[node].dir;
+    let original = match part {
+        Part::Disk => cluster.only_disk(node).to_owned(),
+        Part::Machine => {
+            let disks = &cluster.fleet.nodes[node].disks;
+            assert!(
+                disks.iter().all(|disk| disk.starts_with(dir)),
+                "a disk lies outside its node's directory"
+            );
+            dir.clone()
+        }
+        Part::Metadata => dir.join("meta"),
     };
-    // A disk that lies in its node's directory is a part of it.
-    let inside = files
-        .iter()
-        .any(|file| file.is_dir() && files.iter().any(|one| one != file && one.starts_with(file)));
-    let files: Vec<PathBuf> = files.into_iter().filter(|file| !inside || file.is_dir()).collect();
+
     let number = std::fs::read_dir(cluster.dir.path()).unwrap().count();
-    let kept = |file: PathBuf| {
-        let to = cluster.dir.path().join(format!("backup-{number}-{}", file.file_name().unwrap().display()));
-        sparse_copy(&file, &to);
-        (file, to)
-    };
-    Copied { node, files: files.into_iter().map(kept).collect() }
+    let copy =
+        cluster.dir.path().join(format!("backup-{number}-{}", original.file_name().unwrap().display()));
+    sparse_copy(&original, &copy);
+    Copied { node, original, copy }
 }
 
 /// Puts a backup of a machine that is off in the place of its files.
 pub fn put_back(cluster: &TestCluster, copied: &Copied) {
     assert!(cluster.fleet.pid(copied.node).is_none(), "the machine is off");
-    for (file, kept) in &copied.files {
-        let _ = if file.is_dir() { std::fs::remove_dir_all(file) } else { std::fs::remove_file(file) };
-        sparse_copy(kept, file);
-    }
+    let Copied { original, copy, .. } = copied;
+    let _ =
+        if original.is_dir() { std::fs::remove_dir_all(original) } else { std::fs::remove_file(original) };
+    sparse_copy(copy, original);
 }
 
 /// Writes the whole image with one byte.

@@ -2,6 +2,7 @@
 
 use crate::{LIMIT, TestCluster, failure, pattern, said, wait_until};
 use collections::{SortedMap, SortedSet};
+use demo::fleet::FleetNode;
 use drystone::OpenMode;
 use engine_control::Thresholds;
 use engine_store::superblock::FIRST_SLICE_BYTES;
@@ -43,7 +44,7 @@ pub fn compare(cluster: &TestCluster, contents: &Contents) {
     }
 }
 
-/// What was in a node's directory is gone, but for the disk that the fleet keeps there.
+/// What was in a node's directory is gone, but for the disks that the fleet keeps there.
 pub fn lose_metadata(cluster: &TestCluster, index: usize) {
     let dir = &cluster.fleet.nodes[index].dir;
     std::fs::remove_file(dir.join("meta")).unwrap();
@@ -64,7 +65,10 @@ pub fn offline(cluster: &TestCluster, index: usize, command: &[&str]) -> Command
     for voter in cluster.fleet.nodes.iter().filter(|node| node.voter) {
         all.args(["--voter", &format!("{}@{}", voter.id, voter.control)]);
     }
-    all.arg("--data-dir").arg(&node.dir).arg("--disk").arg(&node.disk);
+    all.arg("--data-dir").arg(&node.dir);
+    for disk in &node.disks {
+        all.arg("--disk").arg(disk);
+    }
     all.args(["--meta-bytes", cluster.fleet.flag("--meta-bytes").unwrap_or("16MiB")]);
     all
 }
@@ -107,9 +111,9 @@ pub fn wait_for_catalogues_of(cluster: &TestCluster, nodes: Range<usize>) {
         let knows = |backup: Backup| state(backup) == now;
         // The journal is written first. A catalogue that follows every change has to have the state too.
         let is_settled = |catalogue: Backup| knows(catalogue.clone()) || may_lag(&catalogue);
-        cluster.fleet.nodes[nodes.clone()].iter().all(|node| {
-            read_disk(&node.disk).unwrap().is_some_and(knows)
-                && read_catalogue(&node.disk).unwrap().is_some_and(is_settled)
+        cluster.fleet.nodes[nodes.clone()].iter().flat_map(|node| &node.disks).all(|disk| {
+            read_disk(disk).unwrap().is_some_and(knows)
+                && read_catalogue(disk).unwrap().is_some_and(is_settled)
         })
     });
 }
@@ -204,8 +208,15 @@ pub fn lose_journal(disk: &std::path::Path) {
     }
 }
 
-/// Destroys every copy of the metadata on a stopped node's disk: the journal, both catalogues, and their spare.
-pub fn lose_catalogues(disk: &std::path::Path) {
+/// Destroys every copy of the metadata on the disks of a stopped node.
+pub fn lose_catalogues(node: &FleetNode) {
+    for disk in &node.disks {
+        lose_catalogues_of(disk);
+    }
+}
+
+/// A disk has the journal, two catalogues, and their spare.
+fn lose_catalogues_of(disk: &std::path::Path) {
     lose_journal(disk);
 
     let file = std::fs::File::options().read(true).write(true).open(disk).unwrap();

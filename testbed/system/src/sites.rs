@@ -152,8 +152,8 @@ impl Sites {
 
         let data = pattern(seed, 4 * MIB as usize);
         wait_until("some of the stream to arrive", || {
-            let disk = &self.second.fleet.nodes[0].disk;
-            data.chunks(MIB as usize).any(|part| !crate::damage::find_places(disk, &part[8192..]).is_empty())
+            let node = &self.second.fleet.nodes[0];
+            data.chunks(MIB as usize).any(|part| !crate::damage::find_places(node, &part[8192..]).is_empty())
         });
         child
     }

@@ -76,7 +76,7 @@ impl TestCluster {
         self.fleet.stop_all().unwrap();
         for node in &self.fleet.nodes {
             let check = |disk: &std::path::PathBuf| self.data(&format!("disk check {}", disk.display()));
-            let reports = Vec::from_iter(node.disks().map(check));
+            let reports = Vec::from_iter(node.disks.iter().map(check));
             let sum = |field: &str| -> usize {
                 let slices = reports.iter().flat_map(|report| report["slices"].as_array().unwrap());
                 slices.map(|slice| slice[field].as_u64().unwrap() as usize).sum()

@@ -63,7 +63,7 @@ impl Rig {
     /// Where a node's disks are.
     pub fn disks(&self, index: usize) -> Result<Vec<PathBuf>, ChaosError> {
         let node = self.fleet.nodes.get(index).ok_or(Error::NoCluster)?;
-        Ok(node.disks().cloned().collect())
+        Ok(node.disks.clone())
     }
 
     /// Replaces a stopped node's disks by new, empty ones.

@@ -328,8 +328,7 @@ impl Nodes {
             let log = std::fs::read_to_string(node.dir.join("log")).unwrap_or_default();
             let panicked = log.lines().find(|line| line.contains("panicked at"));
             demand(panicked.is_none(), || format!("node {}: {}", node.id, panicked.unwrap_or("")))?;
-            let disks = std::iter::once(&node.disk).chain(&node.more_disks);
-            for disk in disks.filter(|disk| !gone.contains(disk)) {
+            for disk in node.disks.iter().filter(|disk| !gone.contains(disk)) {
                 check(&self.drystone, disk, true)?;
             }
         }

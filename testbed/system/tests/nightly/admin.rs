@@ -4,7 +4,7 @@ use admin::health::{ClusterStatus, Health};
 use drystone::OpenMode;
 use std::process::{Command, Stdio};
 use testbed_system::disk_rig::wait_for_problem;
-use testbed_system::{TestCluster, binary, pattern, said, wait_until};
+use testbed_system::{TestCluster, binary, pattern, said, use_one_disk, wait_until};
 use wire::NodeId;
 
 const IMAGE_BYTES: usize = 40 << 20;
@@ -111,7 +111,7 @@ fn the_successor_of_a_forgotten_voter_takes_its_vote() {
 }
 
 #[test]
-fn a_node_remembers_the_last_voters_also_without_its_disk() {
+fn a_node_remembers_the_last_voters_also_without_its_disks() {
     let mut cluster = cluster(3, 1, 2);
     run(&cluster, "meta voters replace 1 2");
     kill(&mut cluster, 1);
@@ -121,7 +121,7 @@ fn a_node_remembers_the_last_voters_also_without_its_disk() {
     cluster.fleet.stop(2).unwrap();
     cluster.start_node(2);
     cluster.fleet.stop(2).unwrap();
-    std::fs::remove_file(&cluster.fleet.nodes[2].disk).unwrap();
+    cluster.remove_disks(2);
     cluster.start_node(2);
     wait_for_problem(&cluster, &["node 3", "is not there"]);
     cluster.fleet.stop(2).unwrap();
@@ -134,8 +134,8 @@ fn a_refused_disk_of_another_cluster_is_not_written_on() {
     let (mut own, mut other) = (cluster(1, 1, 1), cluster(1, 1, 1));
     own.fleet.stop_all().unwrap();
     other.fleet.stop_all().unwrap();
-    own.fleet.nodes[0].more_disks.push(other.fleet.nodes[0].disk.clone());
-    let belongs = || node::disks::peek(&other.fleet.nodes[0].disk).unwrap().belongs;
+    own.fleet.nodes[0].disks.push(other.fleet.nodes[0].disks[0].clone());
+    let belongs = || node::disks::peek(&other.fleet.nodes[0].disks[0]).unwrap().belongs;
     let before = belongs();
     own.start_node(0);
     own.settle();
@@ -145,8 +145,9 @@ fn a_refused_disk_of_another_cluster_is_not_written_on() {
 
 #[test]
 fn a_deleted_disk_file_is_evacuated_and_its_node_votes_without_it() {
+    use_one_disk("the deleted file must be all that its node has");
     let mut cluster = cluster(3, 3, 1);
-    let disk = cluster.fleet.nodes[2].disk.clone();
+    let disk = cluster.only_disk(2).to_owned();
     std::fs::remove_file(&disk).unwrap();
     wait_for_problem(&cluster, &["its file was deleted"]);
     wait_until("its copies to leave", || run(&cluster, "explain node 3").contains("a member of 0 PGs"));
@@ -207,7 +208,7 @@ fn behind_a_former_end_is_zero_also_under_a_holder_and_after_a_shrink_that_was_c
 fn a_dry_run_changes_nothing_and_a_terminal_is_asked() {
     let cluster = cluster(4, 3, 2);
     run(&cluster, "pool create empty");
-    let (disk, new) = (cluster.fleet.nodes[0].disk.display(), cluster.dir.path().join("new"));
+    let (disk, new) = (cluster.fleet.nodes[0].disks[0].display(), cluster.dir.path().join("new"));
     let state = || {
         ["/guard", "/drain/", "/images/", "/pools/", "/nodes/", "/meta/"]
             .map(|prefix| cluster.admin().range(prefix).unwrap())

@@ -103,7 +103,7 @@ fn a_running_node_is_given_no_disk_of_others() {
     let path = cluster.dir.path().join("theirs");
     sparse(&path);
     OpenOptions::new().write(true).open(&path).unwrap().write_all_at(b"_BHRfS_M", 65_600).unwrap();
-    let (theirs, own) = (path.to_str().unwrap(), cluster.fleet.nodes[0].disk.to_str().unwrap());
+    let (theirs, own) = (path.to_str().unwrap(), cluster.fleet.nodes[0].disks[0].to_str().unwrap());
     for args in [
         &["disk", "add", theirs, "--node", "1"][..],
         &["disk", "replace", own, theirs, "--node", "1", "--force"],

@@ -90,9 +90,11 @@ fn the_first_voter_of_a_grown_cluster_waits_for_the_others() {
     cluster.ok(&["meta", "voters", "add", "2", "3"]);
     cluster.ok(&["meta", "put", "/notes/a", "1"]);
     let before = group(&cluster);
-    let disk = cluster.fleet.nodes[0].disk.clone();
-    let remembers = || node::disks::peek(&disk).unwrap().belongs.is_some_and(|known| known.voters.len() == 3);
-    wait_until("the disk to know three voters", remembers);
+    for disk in &cluster.fleet.nodes[0].disks {
+        let remembers =
+            || node::disks::peek(disk).unwrap().belongs.is_some_and(|known| known.voters.len() == 3);
+        wait_until("the disk to know three voters", remembers);
+    }
     kill(&mut cluster, &[0, 1, 2]);
     std::fs::remove_file(region(&cluster, 0)).unwrap();
     start(&mut cluster, &[0]);
@@ -132,7 +134,7 @@ fn a_majority_that_knows_nothing_waits_for_who_knows() {
     cluster.ok(&["image", "create", "y", "--pool", "p", "--size", "1MiB"]);
     kill(&mut cluster, &[1, 2]);
     std::fs::remove_file(region(&cluster, 2)).unwrap();
-    std::fs::remove_file(&cluster.fleet.nodes[2].disk).unwrap();
+    cluster.remove_disks(2);
     cluster.fleet.prepare_disk(2).unwrap();
     start(&mut cluster, &[0, 2]);
     // Longer than voters wait for each other.
@@ -211,7 +213,9 @@ fn a_person_founds_a_cluster_without_a_voter_that_will_not_come() {
     }
     args.extend(["--id".into(), "1".into(), "--meta-bytes".into(), "16MiB".into()]);
     args.extend(["--data-dir".into(), node.dir.display().to_string()]);
-    args.extend(["--disk".into(), node.disk.display().to_string()]);
+    for disk in &node.disks {
+        args.extend(["--disk".into(), disk.display().to_string()]);
+    }
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     assert!(cluster.fails(&args).contains("nothing was changed"));
     cluster.ok(&[args.as_slice(), &["--yes"]].concat());

@@ -11,7 +11,7 @@ use testbed_system::losing::*;
 use testbed_system::put_back::{Part, back_up, put_back};
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
 use testbed_system::trees::BLOCK;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_one_disk, wait_until};
 
 fn exposed() -> TestCluster {
     let cluster = with_one_copy(3);
@@ -34,6 +34,7 @@ fn assert_loss_is_known(mut rig: Rig) {
 
 #[test]
 fn a_loss_outlasts_a_rebuild_and_the_restore_of_an_older_file() {
+    use_one_disk("it gives up all that a node has by retiring one disk");
     let mut rig = with_a_file(exposed());
     let file = rig.cluster.dir.path().join("meta.json");
     let file = file.to_str().unwrap();
@@ -52,6 +53,7 @@ fn a_loss_outlasts_a_rebuild_and_the_restore_of_an_older_file() {
 
 #[test]
 fn a_loss_outlasts_a_rebuild_without_its_record() {
+    use_one_disk("it gives up all that a node has by retiring one disk");
     let mut rig = with_a_file(exposed());
     give_up(&rig.cluster);
     rig.cluster.run(&format!("meta put {} 7", placement::losses::VOLUME_LOSSES));
@@ -100,12 +102,14 @@ fn freeze_control_core(cluster: &TestCluster, index: usize) {
 
 #[test]
 fn a_running_leader_saves_its_ledger_from_a_loss() {
+    use_one_disk("it gives up all that a node has by retiring one disk");
     assert_ledger_is_saved(give_up);
 }
 
 /// The leader writes its ledger to the disk that has just been given up.
 #[test]
 fn a_running_leader_saves_its_ledger_although_the_disk_hears_late_of_its_retirement() {
+    use_one_disk("it gives up all that a node has by retiring one disk");
     assert_ledger_is_saved(|cluster| {
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -133,6 +137,7 @@ fn assert_ledger_is_saved(give_up: impl FnOnce(&TestCluster)) {
 
 #[test]
 fn an_accepted_older_disk_has_lost_and_stale_files() {
+    use_one_disk("it puts a node's data back by copying one file");
     let mut rig = Rig::on(exposed(), None, 1);
     let user = User::keyless(&rig, "home");
     let changed = user.put("changed", &pattern(2, BLOCK)).unwrap();
@@ -151,7 +156,7 @@ fn an_accepted_older_disk_has_lost_and_stale_files() {
 
     wait_until("the advice", || cluster.run("status").contains("drystone disk accept"));
     wait_for_catalogues_of(cluster, 0..VICTIM);
-    cluster.run(&format!("disk accept {}", cluster.fleet.nodes[VICTIM].disk.display()));
+    cluster.run(&format!("disk accept {}", cluster.only_disk(VICTIM).display()));
     wait_for_catalogues_of(cluster, 0..VICTIM);
     cluster.fleet.stop(VICTIM).unwrap();
     cluster.start_node(VICTIM);
@@ -171,6 +176,7 @@ fn an_accepted_older_disk_has_lost_and_stale_files() {
 fn a_file_with_too_few_shards_is_lost() {
     const VICTIMS: [usize; 2] = [3, 4];
 
+    use_one_disk("it gives up all that a node has by retiring one disk");
     let cluster = TestCluster::start(5);
     cluster.run(&format!("pool create p --ec 2+1 --pgs {PGS}"));
     cluster.run(&format!("pool create ssd --copies 3 --pgs {PGS}"));
@@ -186,7 +192,7 @@ fn a_file_with_too_few_shards_is_lost() {
 
     VICTIMS.iter().for_each(|victim| rig.cluster.fleet.kill(*victim).unwrap());
     for victim in VICTIMS {
-        let disk = rig.cluster.fleet.nodes[victim].disk.display();
+        let disk = rig.cluster.only_disk(victim).display();
         rig.cluster.run(&format!("disk retire {disk} --force --accept-data-loss"));
     }
     assert_eq!(user.get("a").err(), Some(files_protocol::Error::Io));

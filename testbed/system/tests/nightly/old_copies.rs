@@ -1,7 +1,7 @@
 //! Disks and machines that are put back to an earlier state.
 
 use testbed_system::put_back::{Copied, IMAGE_BYTES, Part, back_up, cut_power, fill, others, put_back};
-use testbed_system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, use_one_disk, wait_until};
 
 /// A cluster that was written with 1, then 2, then 3. Backups are made before the last two.
 fn written(first: &[(usize, Part)], second: &[(usize, Part)]) -> (TestCluster, Vec<Copied>) {
@@ -26,11 +26,13 @@ fn put_back_in_a_power_cut(first: &[(usize, Part)], second: &[(usize, Part)]) {
 
 #[test]
 fn two_disks_put_back_to_different_times_bring_no_old_data() {
+    use_one_disk("it puts a node's data back by copying one file");
     put_back_in_a_power_cut(&[(0, Part::Disk)], &[(1, Part::Disk)]);
 }
 
 #[test]
 fn a_disk_put_back_without_its_metadata_brings_no_old_data() {
+    use_one_disk("it puts a node's data back by copying one file");
     put_back_in_a_power_cut(&[(2, Part::Disk)], &[]);
 }
 
@@ -41,6 +43,7 @@ fn metadata_put_back_without_its_disk_brings_no_old_data() {
 
 #[test]
 fn a_disk_put_back_while_the_others_work_is_recovered() {
+    use_one_disk("it puts a node's data back by copying one file");
     let (mut cluster, backups) = written(&[(1, Part::Disk)], &[]);
     cluster.fleet.kill(1).unwrap();
     put_back(&cluster, &backups[0]);
@@ -55,6 +58,7 @@ fn a_disk_put_back_while_the_others_work_is_recovered() {
 
 #[test]
 fn when_all_disks_are_put_back_a_person_accepts_the_last() {
+    use_one_disk("it puts a node's data back by copying one file");
     let (mut cluster, backups) = written(&[(0, Part::Disk), (1, Part::Disk), (2, Part::Disk)], &[]);
     // How far disks have come is recorded once a minute, and when a node stops.
     cluster.fleet.stop_all().unwrap();

@@ -33,9 +33,9 @@ fn lose_everything(cluster: &mut TestCluster) {
 
 /// A disk remembers no names, as one that an older version has written.
 fn forget_names(cluster: &TestCluster) {
-    for node in &cluster.fleet.nodes {
-        lose_journal(&node.disk);
-        let disk = OpenOptions::new().write(true).open(&node.disk).unwrap();
+    for path in cluster.fleet.nodes.iter().flat_map(|node| &node.disks) {
+        lose_journal(path);
+        let disk = OpenOptions::new().write(true).open(path).unwrap();
         CATALOG_OFFSETS.iter().for_each(|at| disk.write_all_at(&vec![0; CATALOG_GAP_BYTES], *at).unwrap());
     }
 }
@@ -52,10 +52,11 @@ fn go_on(cluster: &TestCluster, contents: &mut Contents) {
     wait_until("the copies of pool two to leave node 3", || {
         let slices = cluster.ok(&["--json", "meta", "get", "/nodes/0000000003"]);
         let ids: Vec<serde_json::Value> = serde_json::from_str(&slices).unwrap();
-        let own: Vec<String> = ids[0]["value"]["disks"][0]["slices"]
+        let own: Vec<String> = ids[0]["value"]["disks"]
             .as_array()
             .unwrap()
             .iter()
+            .flat_map(|disk| disk["slices"].as_array().unwrap())
             .map(|slice| slice["id"].to_string())
             .collect();
         let records = cluster.ok(&["meta", "get", "/pg/0000000002/"]);
@@ -142,18 +143,17 @@ fn a_missing_host_is_waited_for_until_a_person_gives_it_up() {
 }
 
 #[test]
-fn an_emptied_disk_is_filled_from_the_others() {
+fn emptied_disks_are_filled_from_the_others() {
     let (mut cluster, contents) = filled();
     wait_for_catalogues(&cluster);
     lose_everything(&mut cluster);
-    let disk = cluster.fleet.nodes[1].disk.clone();
-    std::fs::remove_file(&disk).unwrap();
-    cluster.prepare_disk(&disk);
+    cluster.remove_disks(1);
+    cluster.fleet.prepare_disk(1).unwrap();
     let nothing = failure(offline(&cluster, 1, &["rebuild"]));
     assert!(nothing.contains("no disk of this node has a copy of it"), "{nothing}");
     revive(&cluster, 0, &["rebuild"]);
     cluster.fleet.start_all().unwrap();
-    wait_until("only the old disk to be awaited", || {
+    wait_until("only the old disks to be awaited", || {
         cluster.ok(&["status"]).contains("until nodes 2 (host2)")
     });
     cluster.ok(&["meta", "confirm", "--without-missing"]);

@@ -3,13 +3,14 @@
 use admin::health::ClusterStatus;
 use std::path::Path;
 use testbed_system::disk_rig::{Load, Mount, need_mounts, wait_for_problem};
-use testbed_system::{DISK_BYTES, TestCluster, temp_dir, wait_until};
+use testbed_system::{DISK_BYTES, TestCluster, temp_dir, use_one_disk, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 
 /// A cluster whose disks lie on file systems of their own that can be frozen, as a machine's backup does it. They are
 /// bridged after two seconds.
 fn on_frozen_ground(dir: &Path, nodes: u64, copies: u64) -> (TestCluster, Vec<Mount>) {
+    use_one_disk("all that a node has must lie on the file system that is frozen");
     let mut cluster = TestCluster::prepared_with(nodes, &["--disk-timeout", "2"]);
     let mut grounds = Vec::new();
     for index in 0..nodes as usize {
@@ -17,7 +18,7 @@ fn on_frozen_ground(dir: &Path, nodes: u64, copies: u64) -> (TestCluster, Vec<Mo
         let ground = Mount::ext4(&at, &file, 2 * DISK_BYTES);
         let disk = ground.at.join("disk");
         cluster.prepare_disk(&disk);
-        cluster.fleet.nodes[index].disk = disk;
+        cluster.swap_only_disk(index, disk);
         grounds.push(ground);
     }
     cluster.fleet.start_all().unwrap();
@@ -77,7 +78,7 @@ fn the_only_copy_is_waited_for_and_named() {
     let load = Load::start(&cluster);
     load.more(100);
     grounds[0].freeze();
-    let disk = cluster.fleet.nodes[0].disk.to_str().unwrap();
+    let disk = cluster.only_disk(0).to_str().unwrap();
     wait_for_problem(&cluster, &[disk, "disk hangs", "nobody else has all that it holds"]);
     grounds[0].thaw();
     load.more(100);

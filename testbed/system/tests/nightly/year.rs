@@ -147,9 +147,7 @@ impl Year {
                 self.cluster.ok(&line.split(' ').collect::<Vec<_>>());
                 state = self.state();
             }
-            let host = &mut self.cluster.fleet.nodes[index(node)];
-            host.more_disks = paths(&state);
-            host.disk = host.more_disks.remove(0);
+            self.cluster.fleet.nodes[index(node)].disks = paths(&state);
         }
     }
 

@@ -37,6 +37,7 @@ fn prepare(nodes: usize, disk_bytes: u64, meta_bytes: &str) -> TestCluster {
         binary: binary(),
         dir: dir.path().to_path_buf(),
         nodes: voters as u64,
+        // Many nodes share this machine, so each has one core with one slice.
         disks: 1,
         disk_bytes,
         slices: 1,

@@ -22,9 +22,9 @@ fn label(cluster: &TestCluster, image: ImageId, text: &str, nodes: Range<usize>)
     };
 
     let mut bytes = 0;
-    for node in &cluster.fleet.nodes[nodes] {
+    for disk in cluster.fleet.nodes[nodes].iter().flat_map(|node| &node.disks) {
         wait_until("the journal to have the label", || {
-            let Some(journal) = FoundJournal::read(&node.disk).unwrap().journal else { return false };
+            let Some(journal) = FoundJournal::read(disk).unwrap().journal else { return false };
             bytes = journal.bytes();
             journal.state.revision >= revision
         });

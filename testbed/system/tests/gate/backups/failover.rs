@@ -192,7 +192,7 @@ fn restored_metadata_that_has_forgotten_a_promotion_loses_no_write() {
     sites.second.fleet.stop_all().unwrap();
     lose_metadata(&sites.second, 0);
     // A restore takes what is newest, and the disk may have heard of the promotion by now.
-    lose_catalogues(&sites.second.fleet.nodes[0].disk);
+    lose_catalogues(&sites.second.fleet.nodes[0]);
     revive(&sites.second, 0, &["restore", &backup]);
     sites.second.start_node(0);
     sites.second.settle();

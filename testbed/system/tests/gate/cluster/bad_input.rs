@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 use support_os::ports::free_ports;
-use testbed_system::{TestCluster, failure, pattern, temp_dir, use_short_leases, wait_until};
+use testbed_system::{TestCluster, failure, pattern, temp_dir, use_one_disk, use_short_leases, wait_until};
 use wire::{BlockCrcs, FrameKind, Header, Status};
 
 /// Every address where the nodes expect frames.
@@ -326,8 +326,9 @@ fn open_rw(path: &Path) -> std::fs::File {
 
 #[test]
 fn disks_that_are_not_the_nodes_own_are_told_apart() {
+    use_one_disk("a node with a sound disk would start");
     let mut cluster = TestCluster::prepared(1);
-    let disk = cluster.fleet.nodes[0].disk.clone();
+    let disk = cluster.only_disk(0).to_owned();
     let whole = std::fs::read(&disk).map(|bytes| bytes[..2 << 20].to_vec()).unwrap();
     let restore = || open_rw(&disk).write_all_at(&whole, 0).unwrap();
 
@@ -366,8 +367,9 @@ fn disks_that_are_not_the_nodes_own_are_told_apart() {
 
 #[test]
 fn one_flipped_bit_in_one_superblock_copy_is_survived_and_repaired() {
+    use_one_disk("the start proves the repair only if the node has no other disk");
     let mut cluster = TestCluster::prepared(1);
-    let disk = cluster.fleet.nodes[0].disk.clone();
+    let disk = cluster.only_disk(0).to_owned();
     open_rw(&disk).write_all_at(&[0xee], 200).unwrap();
     let found = cluster.fails(&["disk", "check", disk.to_str().unwrap()]);
     assert!(found.contains("is damaged"), "{found}");
@@ -379,8 +381,9 @@ fn one_flipped_bit_in_one_superblock_copy_is_survived_and_repaired() {
 
 #[test]
 fn a_lost_first_mib_is_repaired_unless_the_disk_has_changed_hands() {
+    use_one_disk("the start proves the repair only if the node has no other disk");
     let mut cluster = TestCluster::prepared(1);
-    let disk = cluster.fleet.nodes[0].disk.clone();
+    let disk = cluster.only_disk(0).to_owned();
     let repair = ["disk", "check", disk.to_str().unwrap(), "--repair"];
     let mut first = vec![0; 1 << 20];
 
@@ -396,7 +399,7 @@ fn a_lost_first_mib_is_repaired_unless_the_disk_has_changed_hands() {
 }
 
 fn a_disk_in_use_is_left_alone(cluster: &mut TestCluster) {
-    let disk = cluster.fleet.nodes[0].disk.clone();
+    let disk = cluster.fleet.nodes[0].disks[0].clone();
     let disk = disk.to_str().unwrap();
     for args in [
         vec!["disk", "check", disk],
@@ -411,8 +414,8 @@ fn a_disk_in_use_is_left_alone(cluster: &mut TestCluster) {
 
 /// When no node runs.
 fn another_nodes_disk_is_refused(cluster: &mut TestCluster) {
-    let first = cluster.fleet.nodes[0].disk.clone();
-    cluster.fleet.nodes[1].disk = first;
+    let foreign = cluster.fleet.nodes[0].disks[0].clone();
+    cluster.fleet.nodes[1].disks = vec![foreign];
     // The two are a majority only with the vote of the node that has no disk.
     cluster.fleet.spawn(2).unwrap();
     cluster.start_node(1);

@@ -65,7 +65,7 @@ fn a_node_reinstalled_serves_again_under_its_old_number() {
     let content = import(&cluster, "i", 2);
     cluster.fleet.kill(1).unwrap();
     std::fs::remove_file(region(&cluster, 1)).unwrap();
-    std::fs::remove_file(&cluster.fleet.nodes[1].disk).unwrap();
+    cluster.remove_disks(1);
     cluster.fleet.prepare_disk(1).unwrap();
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
@@ -80,16 +80,7 @@ fn a_node_reinstalled_serves_again_under_its_old_number() {
 #[test]
 fn two_clusters_with_one_identity_are_told_apart_by_clients_and_disks() {
     let dir = temp_dir();
-    let plan = |name: &str| FleetPlan {
-        binary: testbed_system::binary(),
-        dir: dir.path().join(name),
-        nodes: 0,
-        disks: 1,
-        disk_bytes: testbed_system::DISK_BYTES,
-        slices: 2,
-        flags: ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"].map(str::to_owned).to_vec(),
-        log: "info".into(),
-    };
+    let plan = |name: &str| FleetPlan { dir: dir.path().join(name), ..TestCluster::usual_plan(&dir, 0, &[]) };
     let (mut one, mut other) = (Fleet::empty(plan("a")).unwrap(), Fleet::empty(plan("b")).unwrap());
     other.cluster = one.cluster;
     for fleet in [&mut one, &mut other] {
@@ -109,7 +100,7 @@ fn two_clusters_with_one_identity_are_told_apart_by_clients_and_disks() {
         let said = failure(ask(addresses));
         assert!(said.contains("founded apart") && said.contains(&a) && said.contains(&b), "{said}");
     }
-    let disk = other.nodes[0].disk.clone();
+    let disk = other.nodes[0].disks[0].clone();
     let is_stamped = || node::disks::peek(&disk).unwrap().belongs.is_some();
     wait_until("the disk to know its metadata", is_stamped);
     other.kill(0).unwrap();

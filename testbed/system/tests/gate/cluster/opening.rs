@@ -7,7 +7,7 @@ use admin::state::ClusterState;
 use placement::{Live, key};
 use testbed_system::disk_rig::{Loop, Mount, need_mounts};
 use testbed_system::restoring::{run, write};
-use testbed_system::{LIMIT, TestCluster, pattern, sparse_copy, use_short_leases};
+use testbed_system::{LIMIT, TestCluster, pattern, sparse_copy, use_one_disk, use_short_leases};
 use wire::{NodeId, SliceId};
 
 const IMAGE_BYTES: usize = 5 << 20;
@@ -23,13 +23,14 @@ struct Rig {
 
 impl Rig {
     fn stopped() -> Self {
+        use_one_disk("the rig adds two disks of the same size");
         need_mounts();
         let mut cluster = TestCluster::prepared_with(1, &["--disk-timeout", "600"]);
         let dir = cluster.dir.path().to_owned();
         let mount = Mount::ext4(&dir.join("mnt"), &dir.join("ext4"), 256 << 20);
         let slow = Loop::new(&mount.at.join("slow"), testbed_system::DISK_BYTES);
         cluster.prepare_disk(&slow.device);
-        cluster.fleet.nodes[0].more_disks.push(slow.device.clone());
+        cluster.fleet.nodes[0].disks.push(slow.device.clone());
         cluster.fleet.add_disk(0, dir.join("second")).unwrap();
 
         cluster.start_node(0);

@@ -195,9 +195,10 @@ fn a_node_stops_cleanly_and_finds_everything_again(cluster: &mut TestCluster) {
     let data = pattern(5, 1 << 20);
     cluster.client().open("i", OpenMode::ReadWrite).unwrap().write_at(1 << 20, &data).unwrap();
     cluster.fleet.stop(0).unwrap();
-    let disk = cluster.fleet.nodes[0].disk.clone();
-    let checked = cluster.ok(&["disk", "check", disk.to_str().unwrap(), "--data", "--json"]);
-    assert_eq!(json(&checked)["findings"], Value::Array(vec![]), "{checked}");
+    for disk in &cluster.fleet.nodes[0].disks {
+        let checked = cluster.ok(&["disk", "check", disk.to_str().unwrap(), "--data", "--json"]);
+        assert_eq!(json(&checked)["findings"], Value::Array(vec![]), "{checked}");
+    }
     cluster.fleet.spawn(0).unwrap();
     cluster.fleet.wait_ready(0).unwrap();
     cluster.settle();

@@ -42,7 +42,7 @@ fn systemd_hears_for_whom_a_node_waits_and_that_it_is_ready_when_it_serves() {
     command.env("NOTIFY_SOCKET", &socket).stdout(Stdio::null()).stderr(Stdio::null());
     let mut first = command.spawn().unwrap();
     let said = hear();
-    assert!(said.starts_with("EXTEND_TIMEOUT_USEC=") && said.ends_with("disks: 0 of 1 are open"), "{said}");
+    assert!(said.starts_with("EXTEND_TIMEOUT_USEC=") && said.ends_with("disks: 0 of 2 are open"), "{said}");
     // Alone it is no majority.
     let [second, third] = [1, 2].map(|index| cluster.fleet.nodes[index].control);
     wait_for(&format!(
@@ -62,8 +62,8 @@ fn a_disk_that_comes_late_is_taken_whichever_of_the_configured_names_it_has() {
     use_short_leases();
     let mut cluster = TestCluster::prepared(1);
     let dir = cluster.fleet.nodes[0].dir.clone();
-    let [first, second, third] = ["disk", "disk2", "disk3"].map(|name| dir.join(name));
-    cluster.fleet.add_disk(0, second.clone()).unwrap();
+    let [first, second] = [0, 1].map(|index| cluster.fleet.nodes[0].disks[index].clone());
+    let third = dir.join("disk3");
     cluster.fleet.start_all().unwrap();
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "8"]);
     cluster.settle();
@@ -75,7 +75,7 @@ fn a_disk_that_comes_late_is_taken_whichever_of_the_configured_names_it_has() {
     // The drive that the kernel finds first has the name of the other now.
     std::fs::rename(&first, dir.join("away")).unwrap();
     std::fs::rename(&second, &first).unwrap();
-    cluster.fleet.nodes[0].more_disks.push(third.clone());
+    cluster.fleet.nodes[0].disks.push(third.clone());
     cluster.fleet.spawn(0).unwrap();
     cluster.fleet.wait_ready(0).unwrap();
     wait_for_problem(&cluster, &[second.to_str().unwrap(), "does not exist"]);

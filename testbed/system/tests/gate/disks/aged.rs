@@ -36,8 +36,8 @@ fn a_scan_brings_order_back_without_the_other_copies_and_across_a_crash() {
     wait_until("a scan finds every object in one piece", || pieces_of_a_scan() == BLOCKS / 32);
 
     (0..3).for_each(|node| cluster.fleet.kill(node).unwrap());
-    let pieces = cluster.fleet.nodes.iter().flat_map(|node| {
-        let checked = cluster.ok(&["disk", "check", "--data", "--json", node.disk.to_str().unwrap()]);
+    let pieces = cluster.fleet.nodes.iter().flat_map(|node| &node.disks).flat_map(|disk| {
+        let checked = cluster.ok(&["disk", "check", "--data", "--json", disk.to_str().unwrap()]);
         let slices = serde_json::from_str::<Value>(&checked).unwrap()["slices"].as_array().unwrap().clone();
         slices.into_iter().filter_map(|slice| slice["pieces_per_mib"].as_u64())
     });

@@ -5,7 +5,7 @@ use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use testbed_system::disk_rig::*;
-use testbed_system::{DISK_BYTES, TestCluster, pattern, use_short_leases, wait_until};
+use testbed_system::{DISK_BYTES, TestCluster, pattern, use_one_disk, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 /// One of a disk's two slices may have nothing to do: then a probe finds what has become of it.
@@ -13,11 +13,12 @@ const PROBED: &[&str] = &["--disk-probe", "1"];
 
 /// Three nodes with two disks each; the second disk of node 2 is at `disk`. A client is at work.
 fn cluster_with(second: impl Fn(usize, &TestCluster) -> PathBuf, flags: &[&str]) -> TestCluster {
+    use_one_disk("each node gets a second disk here, which can be broken and has two slices");
     let mut cluster = TestCluster::prepared(3);
     for index in 0..3 {
         let path = second(index, &cluster);
         cluster.prepare_disk(&path);
-        cluster.fleet.nodes[index].more_disks.push(path);
+        cluster.fleet.nodes[index].disks.push(path);
     }
     cluster.fleet.add_flags(flags);
     cluster.fleet.start_all().unwrap();
@@ -55,7 +56,7 @@ fn a_disk_that_is_cut_short_goes_out_and_its_node_serves_from_the_other() {
     let cluster = cluster_with(ordinary, PROBED);
     let load = Load::start(&cluster);
     load.more(300);
-    let disk = cluster.fleet.nodes[1].more_disks[0].clone();
+    let disk = cluster.fleet.nodes[1].disks[1].clone();
 
     // A write past its end makes a file whole again, with holes that are repaired. Only a read past the end shows the cut, and
     // clients read from primaries. So the file is kept short while scrubs read it.
@@ -90,7 +91,7 @@ fn a_disk_that_vanishes_goes_out_and_its_node_serves_from_the_other() {
 #[test]
 fn an_idle_disk_that_is_cut_short_is_noticed_although_nobody_uses_it() {
     let cluster = cluster_with(ordinary, &["--disk-probe", "1"]);
-    let disk = cluster.fleet.nodes[1].more_disks[0].clone();
+    let disk = cluster.fleet.nodes[1].disks[1].clone();
     OpenOptions::new().write(true).open(&disk).unwrap().set_len(1 << 20).unwrap();
     let path = disk.to_str().unwrap();
     let status = wait_for_problem(&cluster, &[path, "node 2", "slices have failed"]);
@@ -101,7 +102,7 @@ fn an_idle_disk_that_is_cut_short_is_noticed_although_nobody_uses_it() {
 #[test]
 fn an_idle_disk_that_is_zeroed_is_noticed_although_nobody_uses_it() {
     let cluster = cluster_with(ordinary, PROBED);
-    let disk = cluster.fleet.nodes[1].more_disks[0].clone();
+    let disk = cluster.fleet.nodes[1].disks[1].clone();
     let path = disk.to_str().unwrap();
     tool("fallocate", &["--punch-hole", "--length", &DISK_BYTES.to_string(), path]);
 
@@ -138,12 +139,13 @@ fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other(
 #[test]
 fn a_node_that_restarts_on_a_full_file_system_serves_the_only_copies() {
     use_short_leases();
+    use_one_disk("all data must lie on the full file system");
     need_mounts();
     const SMALL_BYTES: usize = 160 << 20;
     let dir = testbed_system::temp_dir();
     let small = Mount::tmpfs(&dir.path().join("small"), SMALL_BYTES as u64);
     let mut cluster = TestCluster::prepared(1);
-    cluster.fleet.nodes[0].disk = small.at.join("disk");
+    cluster.swap_only_disk(0, small.at.join("disk"));
     cluster.prepare_disk(&small.at.join("disk"));
     cluster.fleet.start_all().unwrap();
     cluster.run("pool create p --copies 1 --pgs 8");
@@ -194,7 +196,7 @@ fn a_node_starts_without_the_disk_that_is_no_longer_its_own_and_says_so() {
     load.more(100);
     cluster.fleet.stop(1).unwrap();
     // Somebody has put a disk of another cluster into the slot.
-    let disk = cluster.fleet.nodes[1].more_disks[0].clone();
+    let disk = cluster.fleet.nodes[1].disks[1].clone();
     let other = "00000000000000000000000000000abc";
     let path = disk.to_str().unwrap();
     cluster.ok(&["disk", "prepare", path, "--overwrite", "--slices", "2", "--cluster-id", other]);
@@ -209,7 +211,7 @@ fn a_disk_that_is_still_locked_at_the_start_is_taken_when_it_is_released() {
     use_short_leases();
     let mut cluster = cluster_with(ordinary, &[]);
     cluster.fleet.stop(1).unwrap();
-    let lock = DiskFile::open(&cluster.fleet.nodes[1].disk).unwrap();
+    let lock = DiskFile::open(&cluster.fleet.nodes[1].disks[0]).unwrap();
     cluster.start_node(1);
     wait_for_problem(&cluster, &["node 2", "in use by another process"]);
 
@@ -222,6 +224,7 @@ fn a_disk_that_is_still_locked_at_the_start_is_taken_when_it_is_released() {
 #[test]
 fn a_node_starts_and_stops_beside_a_hung_drive_and_takes_it_when_it_answers() {
     use_short_leases();
+    use_one_disk("the drive that hangs is the node's second disk");
     need_mounts();
     let dir = testbed_system::temp_dir();
     let mut under = Mount::ext4(&dir.path().join("mnt"), &dir.path().join("ext4"), 256 << 20);

@@ -4,7 +4,7 @@ use drystone::OpenMode;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use testbed_system::disk_rig::{Loop, may_mount};
-use testbed_system::{DISK_BYTES, TestCluster, pattern, temp_dir, wait_until};
+use testbed_system::{DISK_BYTES, TestCluster, pattern, temp_dir, use_one_disk, wait_until};
 
 const IMAGE_BYTES: u64 = 192 << 20;
 
@@ -18,12 +18,13 @@ fn taken(file: &Path) -> u64 {
 
 /// One node whose disks are files: one by itself and, where that is allowed, one beneath a block device.
 fn cluster_on(dir: &Path, flags: &[&str]) -> (TestCluster, Vec<PathBuf>, Option<Loop>) {
+    use_one_disk("a block device of the same size joins it, and each must take its share of the image");
     let mut cluster = TestCluster::prepared(1);
-    let mut files = vec![cluster.fleet.nodes[0].disk.clone()];
+    let mut files = vec![cluster.only_disk(0).to_owned()];
     let device = may_mount().then(|| Loop::new(&dir.join("backing"), DISK_BYTES));
     if let Some(device) = &device {
         cluster.prepare_disk(&device.device);
-        cluster.fleet.nodes[0].more_disks.push(device.device.clone());
+        cluster.fleet.nodes[0].disks.push(device.device.clone());
         files.push(device.file.clone());
     }
     cluster.fleet.add_flags(flags);

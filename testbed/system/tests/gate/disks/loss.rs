@@ -2,7 +2,7 @@
 
 use drystone::{OpenMode, Options, blocking};
 use placement::{Node, PG_STRIPE_OBJECTS, PgRecord, key};
-use testbed_system::{LIMIT, TestCluster, pattern, use_short_leases, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, use_one_disk, use_short_leases, wait_until};
 
 /// So far apart that the blocks lie in different placement groups.
 const STRIPE_BYTES: u64 = PG_STRIPE_OBJECTS * wire::OBJECT_BYTES as u64;
@@ -28,6 +28,7 @@ fn only_on(cluster: &TestCluster, index: usize) -> Vec<String> {
 #[test]
 fn a_pool_of_one_copy_works_again_when_the_loss_of_a_disk_is_accepted() {
     use_short_leases();
+    use_one_disk("it gives up all that a node has by retiring one disk");
     let mut cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "alone", "--copies", "1", "--pgs", "16"]);
     cluster.settle();
@@ -42,7 +43,7 @@ fn a_pool_of_one_copy_works_again_when_the_loss_of_a_disk_is_accepted() {
         if dies {
             cluster.fleet.kill(index).unwrap();
         }
-        let path = cluster.fleet.nodes[index].disk.to_str().unwrap().to_owned();
+        let path = cluster.only_disk(index).to_str().unwrap().to_owned();
         assert!(cluster.fails(&["disk", "retire", &path, "--force"]).contains("no other complete copy"));
         let said = cluster.ok(&["disk", "retire", &path, "--force", "--accept-data-loss"]);
         assert!(!lost.is_empty() && lost.iter().all(|pg| said.contains(pg.as_str())), "{lost:?}: {said}");

@@ -6,11 +6,13 @@ use support_os::ports::free_ports;
 use testbed_system::disk_rig::*;
 use testbed_system::hosts::{Host, assert_says, in_network, isolated, run};
 use testbed_system::stepwise::Stepwise;
-use testbed_system::{DISK_BYTES, TestCluster, failure, sparse_copy, use_short_leases, wait_until};
+use testbed_system::{
+    DISK_BYTES, TestCluster, failure, sparse_copy, use_one_disk, use_short_leases, wait_until,
+};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 
-/// Three nodes with one disk each, an image of three copies on them.
+/// Three nodes with an image of three copies on them.
 fn cluster() -> TestCluster {
     let cluster = TestCluster::start(3);
     cluster.make_image(IMAGE_BYTES);
@@ -63,10 +65,11 @@ fn identity(cluster: &TestCluster, disk: &Path) -> String {
 #[test]
 fn a_failed_disk_is_replaced_while_the_cluster_serves_and_the_old_one_is_refused() {
     use_short_leases();
+    use_one_disk("it starts a node whose only disk has been retired");
     let mut cluster = cluster();
     let load = Load::start(&cluster);
     load.more(200);
-    let old = cluster.fleet.nodes[1].disk.clone();
+    let old = cluster.only_disk(1).to_owned();
     let old_text = old.to_str().unwrap().to_owned();
     let id = identity(&cluster, &old);
     let old_slices = slices_of(&cluster, &old);
@@ -100,7 +103,7 @@ fn a_failed_disk_is_replaced_while_the_cluster_serves_and_the_old_one_is_refused
     assert_eq!(cluster.fleet.pid(1), Some(pid), "the same process serves");
     nothing_speaks_of(&cluster, 1, &old_slices);
     cluster.fleet.stop(1).unwrap();
-    cluster.fleet.nodes[1].disk.clone_from(&new);
+    cluster.swap_only_disk(1, new.clone());
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
     let status = cluster.settle();
@@ -110,11 +113,10 @@ fn a_failed_disk_is_replaced_while_the_cluster_serves_and_the_old_one_is_refused
     // The old disk comes back, repaired and in sync once.
     cluster.fleet.stop(1).unwrap();
     sparse_copy(&whole, &old);
-    cluster.fleet.nodes[1].disk = old;
+    cluster.swap_only_disk(1, old.clone());
     lives_without_its_disk(&mut cluster, 1, &format!("disk {id} has been retired"));
     // Beside the good one it is left out, and said to be.
-    cluster.fleet.nodes[1].more_disks = vec![cluster.fleet.nodes[1].disk.clone()];
-    cluster.fleet.nodes[1].disk = new;
+    cluster.fleet.nodes[1].disks = vec![new, old];
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
     cluster.settle();
@@ -128,7 +130,7 @@ fn a_good_disk_can_be_retired_by_force_but_never_the_only_copy() {
     let cluster = cluster();
     let load = Load::start(&cluster);
     load.more(100);
-    let disk = cluster.fleet.nodes[0].disk.clone();
+    let disk = cluster.fleet.nodes[0].disks[0].clone();
     let path = disk.to_str().unwrap().to_owned();
     cluster.ok(&["pool", "create", "alone", "--copies", "1", "--pgs", "16"]);
     cluster.settle();
@@ -145,13 +147,13 @@ fn a_good_disk_can_be_retired_by_force_but_never_the_only_copy() {
     load.finish(&cluster);
 }
 
-/// A cluster whose third node has been stopped in order, with the copy of its disk that `copy` made, and
+/// A cluster whose third node has been stopped in order, with the copy of its first disk that `copy` made, and
 /// what has been written since.
 fn with_copy(copy_running: bool) -> (TestCluster, Load, std::path::PathBuf) {
     let mut cluster = cluster();
     let load = Load::start(&cluster);
     load.more(100);
-    let disk = cluster.fleet.nodes[2].disk.clone();
+    let disk = cluster.fleet.nodes[2].disks[0].clone();
     let copy = cluster.dir.path().join("copy");
     if copy_running {
         sparse_copy(&disk, &copy);
@@ -173,9 +175,9 @@ fn an_older_copy_of_a_disk_is_recovered_and_so_is_the_disk_itself_after_it() {
     use_short_leases();
     for copy_running in [false, true] {
         let (mut cluster, load, copy) = with_copy(copy_running);
-        let disk = cluster.fleet.nodes[2].disk.clone();
+        let disk = cluster.fleet.nodes[2].disks[0].clone();
         for path in [copy, disk] {
-            cluster.fleet.nodes[2].disk = path;
+            cluster.fleet.nodes[2].disks[0] = path;
             cluster.fleet.spawn(2).unwrap();
             cluster.fleet.wait_ready(2).unwrap();
             cluster.settle();
@@ -223,7 +225,7 @@ fn a_node_that_died_comes_back_at_once_with_another_disk_and_takes_its_copies_ag
     cluster.prepare_disk(&disk);
     // Its lease runs on for a moment.
     cluster.fleet.kill(2).unwrap();
-    cluster.fleet.nodes[2].disk = disk.clone();
+    cluster.fleet.nodes[2].disks = vec![disk.clone()];
     cluster.fleet.spawn(2).unwrap();
     cluster.fleet.wait_ready(2).unwrap();
     cluster.settle();
@@ -291,10 +293,10 @@ fn one_prepared_disk_copied_for_two_nodes_serves_the_first_only() {
 #[test]
 fn the_same_disk_twice_in_one_node_is_refused() {
     let mut cluster = TestCluster::prepared(1);
-    let disk = cluster.fleet.nodes[0].disk.clone();
+    let disk = cluster.fleet.nodes[0].disks[0].clone();
     let copy = cluster.dir.path().join("copy");
     sparse_copy(&disk, &copy);
-    cluster.fleet.nodes[0].more_disks.push(copy);
+    cluster.fleet.nodes[0].disks.push(copy);
     assert!(refused(&mut cluster, 0).contains("one of the two is a copy"));
 }
 
@@ -349,7 +351,7 @@ fn a_running_node_takes_a_further_disk_and_fills_it_and_has_it_after_a_restart()
         cluster.fleet.stop(1).unwrap();
     }
     // With it in the configuration all is well.
-    cluster.fleet.nodes[1].more_disks.push(new.clone());
+    cluster.fleet.nodes[1].disks.push(new.clone());
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
     let status = cluster.settle();
@@ -362,7 +364,7 @@ fn a_running_node_takes_a_further_disk_and_fills_it_and_has_it_after_a_restart()
 fn a_replacement_succeeds_if_the_node_finds_it_first_under_the_path_that_it_misses() {
     use_short_leases();
     let mut cluster = cluster();
-    let path = cluster.fleet.nodes[1].disk.clone();
+    let path = cluster.fleet.nodes[1].disks[0].clone();
     let old = identity(&cluster, &path);
     cluster.fleet.stop(1).unwrap();
     std::fs::remove_file(&path).unwrap();
@@ -392,7 +394,7 @@ fn disks_that_a_running_node_must_not_take_are_refused_with_the_reason() {
     let add = |path: &str, node: &str| cluster.fails(&["disk", "add", path, "--node", node]);
     let create = DISK_BYTES.to_string();
     // A copy of a disk that this node, or another one, has.
-    let own = cluster.fleet.nodes[1].disk.clone();
+    let own = cluster.fleet.nodes[1].disks[0].clone();
     sparse_copy(&own, at("copy"));
     assert!(add(&at("copy"), "2").contains("or a copy of it"));
     let refusal = add(&at("copy"), "3");

@@ -1,9 +1,9 @@
 //! Silent damage on a disk of a running cluster: found, repaired, never returned.
 
+use demo::fleet::FleetNode;
 use drystone::OpenMode;
 use serde_json::Value;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use testbed_system::damage::{flip, places_of};
 use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 const IMAGE_BYTES: u64 = 8 << 20;
@@ -13,20 +13,10 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-/// Flips a bit in the one block of a disk's file that holds exactly this.
-fn rot(disk: &Path, contents: &[u8]) {
-    let file = std::fs::OpenOptions::new().read(true).write(true).open(disk).unwrap();
-    let blocks = file.metadata().unwrap().len() / BLOCK as u64;
-    let mut block = vec![0; BLOCK];
-    let mut hits = Vec::new();
-    for at in 0..blocks {
-        file.read_exact_at(&mut block, at * BLOCK as u64).unwrap();
-        if block == contents {
-            hits.push(at * BLOCK as u64);
-        }
-    }
-    assert_eq!(hits.len(), 1, "the block lies on the disk once");
-    file.write_all_at(&[contents[99] ^ 0x10], hits[0] + 99).unwrap();
+/// Flips a bit in the one block of a node that holds this.
+fn rot(node: &FleetNode, contents: &[u8]) {
+    assert_eq!(places_of(node, contents).len(), 1, "the node has the block once");
+    flip(node, contents);
 }
 
 #[test]
@@ -43,10 +33,10 @@ fn rotten_blocks_on_two_disks_are_found_by_a_deep_scrub_and_repaired() {
     image.flush().unwrap();
     let block = |number: usize| &data[number * BLOCK..(number + 1) * BLOCK];
     // Of the first block two copies are bad, of the others one: on whichever disk the primary is.
-    rot(&cluster.fleet.nodes[0].disk, block(0));
-    rot(&cluster.fleet.nodes[1].disk, block(0));
-    rot(&cluster.fleet.nodes[1].disk, block(700));
-    rot(&cluster.fleet.nodes[2].disk, block(1500));
+    rot(&cluster.fleet.nodes[0], block(0));
+    rot(&cluster.fleet.nodes[1], block(0));
+    rot(&cluster.fleet.nodes[1], block(700));
+    rot(&cluster.fleet.nodes[2], block(1500));
 
     let light = json(&cluster.ok(&["pg", "scrub", "--pool", "p", "--json"]));
     let sum = |found: &Value, what: &str| -> u64 {

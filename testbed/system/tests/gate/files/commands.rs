@@ -287,7 +287,7 @@ fn the_addresses_of_a_volume_are_nowhere_shown_as_its_size() {
     let progress = Vec::from_iter(flattening.map(|task| task["progress"].clone()));
     said.extend(lines.iter().map(String::as_str).chain(["tasks", "snap ls"]).map(|line| run(&cluster, line)));
     cluster.fleet.stop_all().unwrap();
-    let listed = run(&cluster, &format!("disk rescue {}", cluster.fleet.nodes[0].disk.display()));
+    let listed = run(&cluster, &format!("disk rescue {}", cluster.disk_paths(0)));
     assert!(listed.contains("s3/b"), "{listed}");
     said.push(listed);
     said.retain(|text| text.contains("PiB"));

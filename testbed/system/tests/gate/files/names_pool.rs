@@ -12,7 +12,7 @@ use testbed_system::files::user::User;
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues};
 use testbed_system::s3::rig::S3Rig;
 use testbed_system::trees::becomes;
-use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_one_disk, use_short_leases, wait_until};
 
 /// What `write` puts below and above the border.
 const NAMES: usize = 8192;
@@ -124,6 +124,7 @@ fn snapshots_clones_and_the_trash_cover_both_pools_and_leave_nothing() {
 
 #[test]
 fn a_copy_or_move_whose_names_do_not_fit_is_refused_before_it_writes() {
+    use_one_disk("each class is a whole node's disk, and the thresholds are set for that size");
     let cluster = TestCluster::start(3);
     let disks = || json(&cluster, "disk ls").as_array().unwrap().clone();
     wait_until("the disks' classes", || disks().iter().filter(|disk| disk["class"].is_string()).count() == 3);
@@ -286,16 +287,9 @@ fn the_objects_tell_both_pools_where_no_record_is_left() {
     cluster.fleet.stop_all().unwrap();
 
     lose_metadata(&cluster, 0);
-    testbed_system::restoring::lose_catalogues(&cluster.fleet.nodes[0].disk);
+    testbed_system::restoring::lose_catalogues(&cluster.fleet.nodes[0]);
     let rescued = cluster.dir.path().join("rescued");
-    run(
-        &cluster,
-        &format!(
-            "disk rescue {} --image 1 --to {}",
-            cluster.fleet.nodes[0].disk.display(),
-            rescued.display()
-        ),
-    );
+    run(&cluster, &format!("disk rescue {} --image 1 --to {}", cluster.disk_paths(0), rescued.display()));
     let mut read = vec![0; NAMES + DATA];
     std::fs::OpenOptions::new().read(true).open(rescued).unwrap().read_exact_at(&mut read, START).unwrap();
     assert!(read == pattern(1, NAMES + DATA));

@@ -10,7 +10,9 @@ use std::process::{Child, Command, Output, Stdio};
 use testbed_system::disk_rig::{Loop, need_mounts};
 use testbed_system::nbd::{Attached, Raw, run};
 use testbed_system::sending::{Failure, MIB, Pair, resume_point, script, snapshots, words, write};
-use testbed_system::{TestCluster, binary, failure, pattern, said, use_short_leases, wait_until};
+use testbed_system::{
+    TestCluster, binary, failure, pattern, said, use_one_disk, use_short_leases, wait_until,
+};
 
 /// An export whose reader has taken the first byte, and no more.
 struct Slow(Child, Vec<u8>);
@@ -386,9 +388,10 @@ fn a_snapshot_is_sent_under_the_same_name_every_night() {
 #[test]
 fn no_backup_builds_on_one_whose_disk_went_back_and_was_accepted() {
     use_short_leases();
+    use_one_disk("it puts all of the target's data back by copying one file");
     let mut pair = Pair::new(4 * MIB);
     pair.heal("");
-    let disk = pair.there.fleet.nodes[0].disk.clone();
+    let disk = pair.there.only_disk(0).to_owned();
     let copy = |from: &Path, to: &Path| {
         run("cp", &["--sparse=always", from.to_str().unwrap(), to.to_str().unwrap()])
     };

@@ -138,7 +138,7 @@ fn a_loss_in_another_pool_leaves_backups_incremental_on_both_sides() {
     use_short_leases();
     let other = &TestCluster::with_image(1, MIB);
     let lossy = &TestCluster::start(3);
-    let doomed = lossy.fleet.nodes[1].disk.display().to_string();
+    let doomed = lossy.fleet.nodes[1].disks[0].display().to_string();
     for disk in lossy.data("disk ls").as_array().unwrap() {
         let class = if disk["path"] == doomed { "scratch" } else { "kept" };
         lossy.run(&format!("disk set {} --class {class}", disk["disk"].as_str().unwrap()));

@@ -10,8 +10,6 @@ use meta::txn::edit::Edit;
 use meta::txn::edit::claim::ClaimedImage;
 use serde_json::json;
 use std::cell::Cell;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use testbed_system::damage::places_of;
 use testbed_system::moving::{Belongings, kill_move, pool_name, two_pools};
@@ -130,7 +128,7 @@ fn a_move_that_has_lost_its_claim_writes_nothing() {
     let cluster = &Rc::new(two_pools());
     // The first stream ends with this object. Compaction would copy a part of one.
     let object = pattern(9, wire::OBJECT_BYTES);
-    let copies = || places_of(&cluster.fleet.nodes[0].disk, &object[..BLOCK]).len();
+    let copies = || places_of(&cluster.fleet.nodes[0], &object[..BLOCK]).len();
     cluster.write("i", 3 * MIB - object.len(), &object);
     script(cluster, "snap rm i@s");
     let before = Belongings::of(cluster);
@@ -161,12 +159,12 @@ fn a_move_that_has_lost_its_claim_writes_nothing() {
 fn the_source_stays_if_its_copy_has_decayed() {
     let cluster = &Rc::new(two_pools());
     let before = Belongings::of(cluster);
-    let disk = cluster.fleet.nodes[0].disk.clone();
-    let original = places_of(&disk, &pattern(1, BLOCK));
-    let moved = move_with(cluster, move |_, stream| {
+    let places = |cluster: &TestCluster| places_of(&cluster.fleet.nodes[0], &pattern(1, BLOCK));
+    let original = places(cluster);
+    let moved = move_with(cluster, move |cluster, stream| {
         if stream == 1 {
-            let copy = places_of(&disk, &pattern(1, BLOCK)).into_iter().find(|at| !original.contains(at));
-            File::options().write(true).open(&disk).unwrap().write_all_at(b"decayed", copy.unwrap()).unwrap();
+            let copy = places(cluster).into_iter().find(|place| !original.contains(place));
+            copy.unwrap().overwrite(b"decayed");
         }
     });
     assert_eq!(moved, Err(Kind::Failed));

@@ -202,7 +202,8 @@ fn a_trim_reaches_the_disk_file_when_the_last_snapshot_goes() {
     cluster.run("snap create i@s");
     cluster.client().open("i", OpenMode::ReadWrite).unwrap().discard(0, BYTES as u64).unwrap();
     assert_eq!(cluster.data("image info i@s")["snapshot"]["frees_bytes"], BYTES);
-    let taken = || cluster.fleet.nodes[0].disk.metadata().unwrap().blocks() as usize * 512;
+    let disks = cluster.fleet.nodes[0].disks.clone();
+    let taken = || disks.iter().map(|disk| disk.metadata().unwrap().blocks() as usize * 512).sum::<usize>();
     assert!(taken() >= BYTES);
     cluster.run("snap rm i@s");
     wait_until("the file to shrink", || taken() < BYTES / 2);

@@ -79,7 +79,8 @@ fn neither_images_nor_snapshots_are_read_from_a_local_copy_of_a_slower_class() {
     cluster.fleet.start_all().unwrap();
     let set_class = |index: usize, class: &str| {
         let node = &cluster.fleet.nodes[index];
-        run(&cluster, &format!("disk set {}:{} --class {class}", node.host, node.disk.display()));
+        let disks = Vec::from_iter(node.disks.iter().map(|disk| format!("{}:{}", node.host, disk.display())));
+        run(&cluster, &format!("disk set {} --class {class}", disks.join(" ")));
     };
     for (index, class) in ["hdd", "ssd", "hdd"].into_iter().enumerate() {
         set_class(index, class);

@@ -35,7 +35,7 @@ fn a_bad_block_is_counted_served_from_another_copy_and_repaired() {
 
     // The second round reads through the layers of an image with a snapshot.
     for round in 1..=2 {
-        flip(&cluster.fleet.nodes[primary].disk, &data[round * BLOCK_BYTES..]);
+        flip(&cluster.fleet.nodes[primary], &data[round * BLOCK_BYTES..]);
         let before = count(&cluster, primary, CORRUPT);
         read_right();
         let after = count(&cluster, primary, CORRUPT);

@@ -7,7 +7,7 @@ use placement::{ScrubRecord, key};
 use testbed_system::hints::{commands_in, mistake_in};
 use testbed_system::hosts::assert_says;
 use testbed_system::restoring::{confirm, lose_metadata, revive, run, wait_for_catalogues};
-use testbed_system::{LIMIT, TestCluster, pattern, sparse_file, use_short_leases, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, sparse_file, use_one_disk, use_short_leases, wait_until};
 use wire::{BLOCK_BYTES, OBJECT_BYTES, PgId, PoolId};
 
 fn status_when(cluster: &TestCluster, what: &str, holds: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
@@ -75,6 +75,7 @@ fn follow_advice(cluster: &TestCluster, problem: &Problem) {
 fn overdue_scrubs_are_a_warning_through_a_restart_and_disabled_ones_a_note() {
     const QUARTER_MS: u64 = 90 * 86_400_000;
     use_short_leases();
+    use_one_disk("on several disks a pool of one copy is a note, and this test begins without any");
     let mut cluster = TestCluster::with_image(1, 1 << 20);
     assert_no_danger(&cluster);
 
@@ -112,7 +113,8 @@ fn the_default_scrub_rate_reads_a_large_node_within_a_week_and_a_configured_one_
 #[test]
 fn a_pool_that_would_not_survive_a_host_is_a_note() {
     let mut cluster = TestCluster::prepared(3);
-    for name in ["b", "c", "d"] {
+    // The first host gets two thirds of all disks, so some PGs must have both copies there.
+    for name in ["c", "d", "e", "f", "g", "h"] {
         cluster.fleet.add_disk(0, cluster.dir.path().join(name)).unwrap();
     }
     cluster.fleet.start_all().unwrap();
@@ -208,13 +210,14 @@ fn a_full_ssd_share_is_a_warning_and_stops_nothing() {
     const SAMPLE_STEP: usize = 61;
 
     use_short_leases();
+    use_one_disk("it puts all data on one pair of a hard disk and an SSD");
     let mut cluster = TestCluster::prepared(1);
     let [disk, ssd] = ["hdd", "ssd"].map(|name| cluster.dir.path().join(name));
     sparse_file(&disk, 8 << 30);
     sparse_file(&ssd, 20 << 20);
     let pair = format!("{} --fast {} --fast-size 16MiB", disk.display(), ssd.display());
     run(&cluster, &format!("disk prepare {pair} --slices 1 --cluster-id {}", cluster.fleet.cluster));
-    cluster.fleet.nodes[0].disk = disk;
+    cluster.swap_only_disk(0, disk);
     cluster.start_node(0);
     run(&cluster, "pool create p --copies 1 --pgs 8");
     run(&cluster, "image create i --pool p --size 8G");

@@ -24,10 +24,9 @@ fn reported(cluster: &TestCluster) -> Counts {
 /// Of disks that no node has open.
 fn counted(cluster: &TestCluster) -> Counts {
     let mut all = Counts::new();
-    for node in &cluster.fleet.nodes {
+    for disk in cluster.fleet.nodes.iter().flat_map(|node| &node.disks) {
         let report: Value =
-            serde_json::from_str(&cluster.ok(&["disk", "check", node.disk.to_str().unwrap(), "--json"]))
-                .unwrap();
+            serde_json::from_str(&cluster.ok(&["disk", "check", disk.to_str().unwrap(), "--json"])).unwrap();
         for slice in report["slices"].as_array().unwrap() {
             let number = |name: &str| slice[name].as_u64().unwrap();
             let objects = number("objects") - number("tombstones");

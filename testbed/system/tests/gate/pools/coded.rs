@@ -6,7 +6,9 @@ use testbed_system::clients::{Clients, verify};
 use testbed_system::nbd::{Attached, Raw};
 use testbed_system::put_back::{self, Part, back_up, cut_power};
 use testbed_system::restoring::*;
-use testbed_system::{DISK_BYTES, LIMIT, TestCluster, pattern, said, use_short_leases, wait_until};
+use testbed_system::{
+    DISK_BYTES, LIMIT, TestCluster, pattern, said, use_one_disk, use_short_leases, wait_until,
+};
 
 const MIB: usize = 1 << 20;
 const IMAGE_BYTES: u64 = 8 << 20;
@@ -43,6 +45,7 @@ fn disk_of(cluster: &TestCluster, node: u64) -> String {
 
 #[test]
 fn a_pool_is_created_as_people_type_it_or_refused_with_what_would_work() {
+    use_one_disk("with six disks the advice for 4+2 is another");
     let cluster = TestCluster::start(3);
     let output = cluster.command(&["pool", "create", "p", "--ec", "2+1", "--pgs", "8"]).output().unwrap();
     let told = said(&output);
@@ -135,8 +138,8 @@ fn a_degraded_pool_says_why_compaction_waits_and_when_to_rescue() {
         wait_until(command, || run(&cluster, command).contains("disk rescue"));
     }
 
-    // The node is back, but its disk is not.
-    std::fs::remove_file(&cluster.fleet.nodes[1].disk).unwrap();
+    // The node is back, but its disks are not.
+    cluster.remove_disks(1);
     cluster.start_node(1);
     for command in ["explain pg", "explain node 2"] {
         wait_until(command, || {
@@ -150,6 +153,7 @@ fn a_degraded_pool_says_why_compaction_waits_and_when_to_rescue() {
 #[test]
 fn with_just_enough_shards_left_one_new_disk_brings_recovery_and_service() {
     use_short_leases();
+    use_one_disk("it replaces all that a node has by one disk");
     let mut cluster = coded(4, "2+2");
     let bytes = pattern(1, 8 * MIB);
     cluster.import("i", &bytes);
@@ -162,7 +166,7 @@ fn with_just_enough_shards_left_one_new_disk_brings_recovery_and_service() {
 
     let new = cluster.dir.path().join("new");
     run(&cluster, &format!("disk replace {failed} {} --create {DISK_BYTES}", new.display()));
-    cluster.fleet.nodes[2].disk = new;
+    cluster.swap_only_disk(2, new);
     cluster.start_node(2);
     wait_until("the new disk to be in sync", || {
         let is_in = |pg: &Value| pg["in_sync"].as_array().unwrap().len() == 3 && pg["stat"]["missing"] == 0;
@@ -241,6 +245,7 @@ fn snapshots_clones_copies_and_streams_work_across_kinds_of_pools_and_stay_in_th
 
 #[test]
 fn data_is_counted_once_and_takes_what_the_code_says() {
+    use_one_disk("each disk has its own copies of the metadata, and the bound leaves room for four");
     let cluster = coded(4, "3+1");
     cluster.import("i", &pattern(1, 8 * MIB));
     let data = 8 * MIB as u64;
@@ -296,7 +301,7 @@ fn what_a_rebuild_cannot_decode_is_reported_until_a_person_gives_it_up() {
     revive(&cluster, 0, &["rebuild"]);
     // Two hosts come back with empty disks.
     for index in 1..3 {
-        std::fs::remove_file(&cluster.fleet.nodes[index].disk).unwrap();
+        cluster.remove_disks(index);
         cluster.fleet.prepare_disk(index).unwrap();
     }
     cluster.fleet.start_all().unwrap();
@@ -344,6 +349,7 @@ fn with_disks_put_back(disks: usize) -> TestCluster {
 #[test]
 fn with_two_of_three_disks_put_back_the_image_opens_and_gives_no_old_data() {
     use_short_leases();
+    use_one_disk("it puts a node's shards back by copying one file");
     let cluster = with_disks_put_back(2);
     wait_until("the cause to be named", || run(&cluster, "explain pg").contains("gone back in time"));
     let served = Attached::start(&cluster);
@@ -356,6 +362,7 @@ fn with_two_of_three_disks_put_back_the_image_opens_and_gives_no_old_data() {
 #[test]
 fn with_all_disks_put_back_one_is_refused_until_a_person_accepts_it() {
     use_short_leases();
+    use_one_disk("it puts a node's shards back by copying one file");
     let cluster = with_disks_put_back(3);
     wait_until("a disk to be refused", || run(&cluster, "disk ls").contains("drystone disk accept"));
     wait_for(&cluster, "no service", |status| status.pgs.active == 0);
@@ -364,6 +371,7 @@ fn with_all_disks_put_back_one_is_refused_until_a_person_accepts_it() {
 #[test]
 fn the_two_disks_that_took_a_write_are_not_both_taken_back_as_older_copies() {
     use_short_leases();
+    use_one_disk("it puts a node's shards back by copying one file");
     let mut cluster = coded(3, "2+1");
     run(&cluster, &format!("image create i --pool p --size {}", put_back::IMAGE_BYTES));
     put_back::fill(&cluster, 1);
@@ -399,10 +407,11 @@ fn a_node_that_cannot_be_spared_gets_one_hint_with_the_flag_that_it_takes() {
 #[test]
 fn a_disk_that_has_lost_its_whole_index_gets_its_shards_back_from_the_others() {
     use_short_leases();
+    use_one_disk("it replaces all that a node has by one disk");
     let mut cluster = coded(3, "2+1");
     let bytes = pattern(1, 8 * MIB);
     cluster.import("i", &bytes);
-    let (disk, path) = (disk_of(&cluster, 3), cluster.fleet.nodes[2].disk.clone());
+    let (disk, path) = (disk_of(&cluster, 3), cluster.only_disk(2).to_owned());
     cluster.fleet.stop(2).unwrap();
     let mut content = std::fs::read(&path).unwrap();
     let is_index = |block: &&mut [u8]| matches!(&block[..4], b"DRYO" | b"DRYN" | b"DRYP");
@@ -413,7 +422,7 @@ fn a_disk_that_has_lost_its_whole_index_gets_its_shards_back_from_the_others() {
 
     let new = cluster.dir.path().join("new");
     run(&cluster, &format!("disk replace {disk} {} --create {DISK_BYTES}", new.display()));
-    cluster.fleet.nodes[2].disk = new;
+    cluster.swap_only_disk(2, new);
     cluster.start_node(2);
     cluster.settle();
     cluster.fleet.kill(1).unwrap();

@@ -4,7 +4,7 @@ use collections::SortedSet;
 use serde_json::{Value, json};
 use testbed_system::hosts::{Host, assert_says, isolated};
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues};
-use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
+use testbed_system::{TestCluster, pattern, use_one_disk, use_short_leases, wait_until};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -119,6 +119,7 @@ fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
 
 #[test]
 fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
+    use_one_disk("it adds a second disk to each node, and its capacities are those of such disks");
     let mut cluster = TestCluster::prepared(3);
     for index in 0..3 {
         let path = cluster.fleet.nodes[index].dir.join("second");
@@ -213,7 +214,7 @@ fn too_few_pgs_are_a_warning_that_changes_nothing_and_older_nodes_are_named() {
 #[test]
 fn the_plan_says_when_a_class_changes_how_disks_are_driven() {
     let cluster = TestCluster::start(1);
-    wait_until("the disk's class", || column(&cluster, "disk ls", "class") == ["ssd"]);
+    wait_until("the disks' classes", || column(&cluster, "disk ls", "class") == ["ssd"; 2]);
     let set = format!("disk set {} --class", column(&cluster, "disk ls", "disk")[0].as_str().unwrap());
     let plan = |class: &str| run(&cluster, &format!("{set} {class} --dry-run"))["effects"].to_string();
     assert_says(&plan("hdd"), "1 disk is driven as a hard disk");
@@ -268,6 +269,7 @@ fn hosts_get_their_labels_when_they_are_set_up() {
 #[test]
 fn a_drain_says_that_it_waits_for_restored_metadata_to_be_confirmed() {
     use_short_leases();
+    use_one_disk("draining one disk and retiring another must leave too few hosts");
     let mut cluster = TestCluster::start(3);
     run(&cluster, "pool create p --copies 2 --pgs 8");
     cluster.settle();

@@ -41,6 +41,7 @@ fn discards_of_clones_in_a_full_pool_are_refused_without_harm() {
         binary,
         dir: dir.path().into(),
         nodes: 3,
+        // One tiny slice on each node fills quickly, and all of the pool with it.
         disks: 1,
         disk_bytes: 32 << 20,
         slices: 1,

@@ -8,7 +8,7 @@ use std::process::Command;
 use support_os::process::run_to_end;
 use testbed_system::disk_rig::Mount;
 use testbed_system::put_back::{IMAGE_BYTES, Part, back_up, fill, others, put_back};
-use testbed_system::{LIMIT, TestCluster, failure, pattern, use_short_leases, wait_until};
+use testbed_system::{LIMIT, TestCluster, failure, pattern, use_one_disk, use_short_leases, wait_until};
 
 fn status_when(cluster: &TestCluster, what: &str, holds: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
     let mut found = None;
@@ -34,6 +34,7 @@ fn hinted(text: &str) -> Vec<&str> {
 #[test]
 fn an_accepted_older_copy_waits_for_the_newer_one_and_does_not_win_over_it() {
     use_short_leases();
+    use_one_disk("it puts a node's data back by copying one file");
     let mut cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--copies", "2", "--min-copies", "1", "--pgs", "8"]);
     cluster.settle();
@@ -55,7 +56,7 @@ fn an_accepted_older_copy_waits_for_the_newer_one_and_does_not_win_over_it() {
     cluster.start_node(0);
 
     let advice = problem(&cluster, "drystone disk accept");
-    let (dry_run, good) = (hinted(&advice), cluster.fleet.nodes[1].disk.display().to_string());
+    let (dry_run, good) = (hinted(&advice), cluster.only_disk(1).display().to_string());
     let plan = cluster.ok(&dry_run);
     assert!(plan.contains(&format!(" for disk {good} ")), "{plan}");
     let instead = cluster.ok(&["disk", "retire", dry_run[2], "--accept-data-loss", "--dry-run"]);
@@ -186,11 +187,12 @@ fn the_only_voter_refuses_its_start_or_changes_without_room_and_loses_nothing() 
 #[test]
 fn a_disk_that_has_grown_is_named_and_the_advice_puts_its_space_to_use() {
     use_short_leases();
+    use_one_disk("its sizes are those of a node's only disk");
     let mut cluster = TestCluster::start(3);
     cluster.make_image(IMAGE_BYTES);
     let data = pattern(1, 1 << 20);
     cluster.import("kept", &data);
-    let disk = cluster.fleet.nodes[0].disk.clone();
+    let disk = cluster.only_disk(0).to_owned();
     OpenOptions::new().write(true).open(&disk).unwrap().set_len(3 << 30).unwrap();
     let is_grown = |note: &&String| note.contains("has grown, and 2GiB of it are unused");
     let status = status_when(&cluster, "a note", |status| status.notes.iter().any(|note| is_grown(&note)));

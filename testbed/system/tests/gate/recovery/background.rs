@@ -82,7 +82,7 @@ fn a_lost_block_ends_the_wait_after_the_rest_is_flattened_and_never_reads_as_zer
     let mut data = pattern(1, 8 * MIB);
     let cluster = with_snapshot(1, &data);
     cluster.run("image clone i@s c");
-    flip(&cluster.fleet.nodes[0].disk, &data[MIB..]);
+    flip(&cluster.fleet.nodes[0], &data[MIB..]);
     cluster.refuses(
         "image flatten c --wait",
         "failed",

@@ -4,6 +4,7 @@ use drystone::{IoError, OpenMode};
 use serde_json::json;
 use std::io::Write;
 use std::process::Stdio;
+use testbed_system::damage::places_of;
 pub use testbed_system::damage::{await_problems, flip, problems_of_images};
 use testbed_system::trees::{BLOCK, MIB, becomes};
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
@@ -38,7 +39,7 @@ fn a_block_that_a_read_found_lost_is_named_with_its_readers_until_the_last_is_go
     cluster.run("image clone i@s c");
     // After a kill, a bad block in the last write would be taken for a write that was torn.
     cluster.fleet.stop(0).unwrap();
-    flip(&cluster.fleet.nodes[0].disk, &data[MIB..]);
+    flip(&cluster.fleet.nodes[0], &data[MIB..]);
     cluster.start_node(0);
     assert_eq!(read_block(&cluster, "i@s", MIB), Err(IoError::Corrupt));
     await_problems(&cluster, &[("lost_blocks", "i")]);
@@ -74,7 +75,7 @@ fn blocks_that_a_scrub_found_lost_outlast_their_primary_and_go_one_by_one() {
     for node in &cluster.fleet.nodes {
         [&data[..], &data[BLOCK..], &data[MIB / 2..], &pattern(2, BLOCK)]
             .iter()
-            .for_each(|block| flip(&node.disk, block));
+            .for_each(|block| flip(node, block));
     }
     cluster.run("pg scrub --pool p --deep");
     let await_count = |cluster: &TestCluster, count: usize| {
@@ -180,12 +181,12 @@ fn a_host_that_may_have_a_lost_block_is_not_given_up_unasked_and_brings_it_back(
     cluster.fleet.stop(2).unwrap();
     data[BLOCK..2 * BLOCK].fill(7);
     cluster.write("i", BLOCK, &[7; BLOCK]);
-    cluster.fleet.nodes[..2].iter().for_each(|node| flip(&node.disk, &data));
+    cluster.fleet.nodes[..2].iter().for_each(|node| flip(node, &data));
 
     assert_eq!(read_block(&cluster, "i", 0), Err(IoError::Corrupt));
     await_problems(&cluster, &[("lost_blocks", "i")]);
     assert_has(&cluster.run("status"), "first bring back");
-    let disk = cluster.fleet.nodes[2].disk.display().to_string();
+    let disk = places_of(&cluster.fleet.nodes[2], &data)[0].disk.display().to_string();
     assert_has(&cluster.fails(&["disk", "retire", &disk]), "--accept-data-loss");
 
     cluster.start_node(2);

@@ -9,7 +9,7 @@ use placement::layers::{ImageOptions, LAYERS, OPTIONS, SNAPSHOTS, key_of};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use testbed_system::restoring::*;
-use testbed_system::{TestCluster, many_images, pattern, use_short_leases, wait_until};
+use testbed_system::{TestCluster, many_images, pattern, use_one_disk, use_short_leases, wait_until};
 use wire::{BLOCK_BYTES, ImageId};
 
 /// Their labels do not compress, so that these few overflow a catalogue as thousands of images would.
@@ -56,17 +56,20 @@ fn damage_journal(disk: &Path) {
 fn a_small_cluster_has_a_journal_and_a_catalogue_of_every_change() {
     use_short_leases();
     let cluster = TestCluster::with_image(1, 1 << 20);
-    let disk = &cluster.fleet.nodes[0].disk;
 
     // The second change comes when the keeper knows that the disk has a journal.
     for (old, new) in [("i", "renamed-once"), ("renamed-once", "renamed-twice")] {
         cluster.run(&format!("image rename {old} {new}"));
         let has_name = |backup: Backup| backup.below(key::IMAGES).any(|(_, record)| record.contains(new));
-        wait_until("the journal to have the name", || {
-            let journal = FoundJournal::read(disk).unwrap().journal;
-            journal.and_then(|journal| journal.catalogue()).is_some_and(has_name)
-        });
-        wait_until("the catalogue to have the name", || read_catalogue(disk).unwrap().is_some_and(has_name));
+        for disk in &cluster.fleet.nodes[0].disks {
+            wait_until("the journal to have the name", || {
+                let journal = FoundJournal::read(disk).unwrap().journal;
+                journal.and_then(|journal| journal.catalogue()).is_some_and(has_name)
+            });
+            wait_until("the catalogue to have the name", || {
+                read_catalogue(disk).unwrap().is_some_and(has_name)
+            });
+        }
     }
 }
 
@@ -110,8 +113,9 @@ fn a_rebuild_brings_back_what_no_catalogue_has_room_for() {
 #[test]
 fn a_change_extends_the_journal_and_a_plan_names_its_damage() {
     use_short_leases();
+    use_one_disk("a rebuild would take the whole journal of another disk");
     let mut cluster = TestCluster::with_image(1, 1 << 20);
-    let disk = cluster.fleet.nodes[0].disk.clone();
+    let disk = cluster.only_disk(0).to_owned();
     outgrow_catalogues(&cluster);
 
     // A start writes a new base, and a catalogue of the same state.

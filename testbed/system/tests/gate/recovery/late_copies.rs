@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use testbed_system::put_back::{Part, back_up, cut_power, put_back};
 use testbed_system::restoring::{confirm, lose_metadata, revive};
 use testbed_system::trees::{BLOCK, MIB, becomes};
-use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
+use testbed_system::{TestCluster, pattern, use_one_disk, use_short_leases, wait_until};
 use wire::control::Write;
 use wire::{OBJECT_BYTES, PgId};
 
@@ -29,6 +29,7 @@ fn await_object_in(cluster: &TestCluster, kind: &str, offset: usize) {
 #[test]
 fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_restart_and_a_restore() {
     use_short_leases();
+    use_one_disk("a node forgets its writes when one file is put back");
     let mut cluster = TestCluster::with_image(3, 2 * MIB as u64);
     let [old, forgotten, since] = [1, 2, 3].map(|seed| pattern(seed, BLOCK));
     cluster.write("i", 0, &old);
@@ -74,7 +75,7 @@ fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_
     await_object_in(&cluster, "writes_in_conflict", MIB);
 
     wait_until("a catalogue to have the findings", || {
-        let catalogue = read_disk(&cluster.fleet.nodes[0].disk).unwrap();
+        let catalogue = read_disk(cluster.only_disk(0)).unwrap();
         catalogue.is_some_and(|catalogue| catalogue.below(LATE).any(|(_, copies)| copies.contains("index")))
     });
     cut_power(&mut cluster);

@@ -25,7 +25,7 @@ fn forgotten_changes_are_kept_and_reported_and_all_nodes_go_on() {
     cluster.make_image(MIB as u64);
 
     cluster.fleet.kill(AWAY).unwrap();
-    let older = back_up(&cluster, FORGETFUL, Part::Both);
+    let older = back_up(&cluster, FORGETFUL, Part::Machine);
     cluster.write("i", 0, &pattern(1, BLOCK));
     cluster.run("image create lost --size 1MiB --pool p");
     cluster.run("meta put /notes/forgotten 1");

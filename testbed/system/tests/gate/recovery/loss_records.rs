@@ -17,13 +17,14 @@ use testbed_system::files::user::User;
 use testbed_system::losing::*;
 use testbed_system::s3::rig::{S3Rig, bucket, get, put};
 use testbed_system::trees::BLOCK;
-use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
+use testbed_system::{TestCluster, pattern, use_one_disk, use_short_leases, wait_until};
 use volume::lost::{LedgerHost, LedgerKeeper};
 use wire::ImageId;
 use wire::control::Write;
 
 #[test]
 fn a_loss_is_an_error_without_its_record() {
+    use_one_disk("it gives up all that a node has by retiring one disk");
     let cluster = with_one_copy(3);
     create_exposed(&cluster, "fs", "home");
     let mut rig = with_a_file(cluster);
@@ -126,7 +127,7 @@ fn a_check_advises_waiting_for_a_copy_that_is_down() {
 
     rig.cluster.fleet.stop(VICTIM).unwrap();
     wait_until("the missing copies", || rig.cluster.run("status").contains("lack copies"));
-    rig.cluster.fleet.nodes[..VICTIM].iter().for_each(|node| flip(&node.disk, &data));
+    rig.cluster.fleet.nodes[..VICTIM].iter().for_each(|node| flip(node, &data));
     assert!(user.get("a").is_err());
     await_problems(&rig.cluster, &[("lost_blocks", "fs/home")]);
 
@@ -143,6 +144,7 @@ fn a_check_advises_waiting_for_a_copy_that_is_down() {
 #[test]
 fn replacing_a_locked_version_ends_the_warning() {
     use_short_leases();
+    use_one_disk("it gives up all that a node has by retiring one disk");
     for kind in ["lost_data", "lost_blocks"] {
         let is_given_up = kind == "lost_data";
         let cluster = with_one_copy(if is_given_up { 3 } else { 1 });

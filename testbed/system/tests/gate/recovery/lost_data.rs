@@ -5,7 +5,6 @@ use files_protocol::{Error, Op, XattrMode};
 use placement::files::DATA_AT;
 use placement::losses::{LEDGER_AT, Ledger, VOLUME_LOSSES};
 use serde_json::{Value, json};
-use std::os::unix::fs::FileExt;
 use testbed_system::damage::{await_problems, places_of, problems_of_images, spoil, spoil_page_of_names};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
@@ -14,7 +13,7 @@ use testbed_system::restoring::{wait_for_catalogues_of, write};
 use testbed_system::s3::rig::{S3Rig, bucket, delete, get, put};
 use testbed_system::sending::script;
 use testbed_system::trees::{BLOCK, MIB};
-use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
+use testbed_system::{TestCluster, pattern, said, use_one_disk, use_short_leases, wait_until};
 
 fn send(cluster: &TestCluster) -> Value {
     cluster
@@ -33,6 +32,7 @@ fn backup_keeping_one(cluster: &TestCluster) -> String {
 #[test]
 fn files_in_given_up_groups_fail_until_they_are_written_again() {
     use_short_leases();
+    use_one_disk("it gives up all that a node has by retiring one disk");
     let cluster = with_one_copy(3);
     create_exposed(&cluster, "fs", "home");
     let mut rig = Rig::on(cluster, None, 1);
@@ -109,6 +109,7 @@ fn files_in_given_up_groups_fail_until_they_are_written_again() {
 
 #[test]
 fn objects_fail_although_no_leader_saw_the_loss() {
+    use_one_disk("it gives up all that a node has by retiring one disk");
     let cluster = with_one_copy(3);
     create_exposed(&cluster, "s3", "main");
     let mut rig = S3Rig::on(cluster, 1, false);
@@ -196,12 +197,10 @@ fn a_damaged_backup_warns_and_spares_the_whole_one_until_a_clean_one_comes() {
     let handle = user.put("a", &data).unwrap();
 
     // Only the source's block decays, and without a base it has to be read again.
-    let disk = &cluster.fleet.nodes[0].disk;
-    let places = places_of(disk, &data);
+    let places = places_of(&cluster.fleet.nodes[0], &data);
     let whole = backup_keeping_one(cluster);
-    let file = std::fs::OpenOptions::new().write(true).open(disk).unwrap();
-    for at in places {
-        file.write_all_at(&[!data[0]], at).unwrap();
+    for place in places {
+        place.overwrite(&[!data[0]]);
     }
     cluster.run(&format!("snap rm fs/{} --yes", whole.replace("copy@", "home@")));
 
@@ -296,7 +295,7 @@ fn backups_go_on_past_lost_names_and_keep_the_last_whole_one() {
     force_checkpoint(&user);
     rig.stop(0);
     rig.cluster.fleet.stop_all().unwrap();
-    spoil_page_of_names(&rig.cluster.fleet.nodes[0].disk, &name(50));
+    spoil_page_of_names(&rig.cluster.fleet.nodes[0], &name(50));
     rig.cluster.start_node(0);
     rig.start_service(0);
 
@@ -342,7 +341,7 @@ fn a_repair_warns_of_a_good_copy_that_is_down_or_back() {
     rig.cluster.fleet.kill(VICTIM).unwrap();
     wait_until("the missing copies", || rig.cluster.run("status").contains("lack copies"));
     for node in &rig.cluster.fleet.nodes[..VICTIM] {
-        spoil_page_of_names(&node.disk, &name(50));
+        spoil_page_of_names(node, &name(50));
     }
 
     let repair = |cluster: &TestCluster, flags: &[&str]| {
@@ -399,6 +398,7 @@ fn an_unreadable_ledger_does_not_count_as_empty() {
 
 #[test]
 fn a_ledger_in_a_given_up_group_does_not_count_as_empty() {
+    use_one_disk("it gives up all that a node has by retiring one disk");
     let cluster = with_one_copy(3);
     expose_next(&cluster, "p", &[VICTIM], &[LEDGER_AT]);
     cluster.run("fs create home --pool p");
@@ -447,6 +447,7 @@ fn lose_with_a_names_pool(stripes: &[u64]) -> (Rig, Rescued) {
 #[test]
 fn a_loss_in_the_data_pool_spares_the_names() {
     use_short_leases();
+    use_one_disk("it gives up all that a node has by retiring one disk");
     let (rig, rescued) = lose_with_a_names_pool(&[DATA_AT]);
     rescued.assert_damaged("a", &pattern(1, BLOCK));
     assert_eq!(rescued.outcome["repaired"], false);
@@ -460,6 +461,7 @@ fn a_loss_in_the_names_pool_is_repaired() {
     const LOG_MIRROR_AT: u64 = 296 << 20;
 
     use_short_leases();
+    use_one_disk("it gives up all that a node has by retiring one disk");
     // The first stripe has the header and the start of the log.
     let (rig, rescued) = lose_with_a_names_pool(&[0, LOG_MIRROR_AT]);
     assert_eq!(rescued.outcome["repaired"], true);

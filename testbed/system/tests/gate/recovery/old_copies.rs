@@ -8,7 +8,7 @@ fn one_machine_put_back_during_a_power_cut_brings_no_old_data() {
     use_short_leases();
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     fill(&cluster, 1);
-    let backup = back_up(&cluster, 0, Part::Both);
+    let backup = back_up(&cluster, 0, Part::Machine);
     fill(&cluster, 2);
     cut_power(&mut cluster);
     put_back(&cluster, &backup);

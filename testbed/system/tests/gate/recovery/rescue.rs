@@ -5,7 +5,7 @@ use node::disks::Device;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Output;
 use testbed_system::restoring::{lose_catalogues, lose_journal, lose_metadata, run, wait_for_catalogues_of};
-use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
+use testbed_system::{TestCluster, pattern, use_one_disk, use_short_leases, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -13,11 +13,11 @@ fn said(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
 }
 
-/// `disk rescue` on some disks, without a cluster.
+/// `disk rescue` on the disks of some nodes, without a cluster.
 fn rescue(cluster: &TestCluster, nodes: &[usize], args: &[&str]) -> Output {
     let mut command = cluster.command(&["disk", "rescue"]);
     command.env_remove("DRYSTONE_CLUSTER").current_dir(cluster.dir.path());
-    command.args(nodes.iter().map(|node| &cluster.fleet.nodes[*node].disk)).args(args).output().unwrap()
+    command.args(nodes.iter().flat_map(|node| &cluster.fleet.nodes[*node].disks)).args(args).output().unwrap()
 }
 
 fn exported(cluster: &TestCluster, nodes: &[usize], image: &str) -> (Output, Vec<u8>) {
@@ -63,7 +63,8 @@ fn the_disks_of_a_killed_cluster_give_back_what_was_acknowledged() {
         .filter(|node| cluster.fleet.nodes[*node].voter)
         .for_each(|node| lose_metadata(&cluster, node));
 
-    let changed = || cluster.fleet.nodes.iter().map(|node| node.disk.metadata().unwrap().modified().unwrap());
+    let disks = || cluster.fleet.nodes.iter().flat_map(|node| &node.disks);
+    let changed = || disks().map(|disk| disk.metadata().unwrap().modified().unwrap());
     let before: Vec<_> = changed().collect();
     for nodes in [&ALL[..], &[0, 2, 3, 5], &[1, 2, 4, 5]] {
         let listed = said(&rescue(&cluster, nodes, &[]));
@@ -92,7 +93,7 @@ fn the_disks_of_a_killed_cluster_give_back_what_was_acknowledged() {
     assert!(output.status.code() == Some(1) && bytes == rest && rest != a, "{}", said(&output));
     assert!(said(&rescue(&cluster, &[0, 1, 2], &[])).contains("lacks"));
 
-    let disk = cluster.fleet.nodes[0].disk.to_str().unwrap();
+    let disk = cluster.fleet.nodes[0].disks[0].to_str().unwrap();
     for (image, to, why) in [("a", disk, "exists"), ("nothing", "out", "no image or snapshot")] {
         let refused = rescue(&cluster, &ALL, &["--image", image, "--to", to]);
         assert!(!refused.status.success() && said(&refused).contains(why), "{}", said(&refused));
@@ -102,7 +103,7 @@ fn the_disks_of_a_killed_cluster_give_back_what_was_acknowledged() {
     let listed: serde_json::Value =
         serde_json::from_slice(&rescue(&cluster, &ALL, &["--json"]).stdout).unwrap();
     for node in &cluster.fleet.nodes {
-        lose_catalogues(&node.disk);
+        lose_catalogues(node);
     }
     let (output, bytes) = exported(&cluster, &[0, 1, 4, 5], &listed["images"][0]["id"].to_string());
     assert!(bytes == a && said(&output).contains("no disk has a catalogue"), "{}", said(&output));
@@ -111,6 +112,7 @@ fn the_disks_of_a_killed_cluster_give_back_what_was_acknowledged() {
 #[test]
 fn a_disk_without_its_first_mib_is_rescued_by_name_and_repaired() {
     use_short_leases();
+    use_one_disk("the name must come from the spare catalogue of the damaged disk");
     let mut cluster = TestCluster::prepared(1);
     cluster.fleet.start_all().unwrap();
     run(&cluster, "pool create p --copies 1 --pgs 4");
@@ -119,7 +121,7 @@ fn a_disk_without_its_first_mib_is_rescued_by_name_and_repaired() {
     let bytes = pattern(1, 4 * MIB);
     cluster.client().open("kept", OpenMode::ReadWrite).unwrap().write_at(0, &bytes).unwrap();
 
-    let path = cluster.fleet.nodes[0].disk.clone();
+    let path = cluster.only_disk(0).to_owned();
     let disk = Device(std::fs::File::options().read(true).write(true).open(&path).unwrap());
     wait_until("the spare catalogue has the image", || {
         let spare = engine_store::check::spare_catalog(&disk, path.metadata().unwrap().len());

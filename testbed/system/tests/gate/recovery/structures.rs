@@ -5,7 +5,7 @@ use placement::{Live, Node, key};
 use std::os::unix::fs::FileExt;
 use testbed_system::disk_rig::wait_for_problem;
 use testbed_system::trees::{BLOCK, MIB};
-use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
+use testbed_system::{TestCluster, pattern, use_one_disk, use_short_leases, wait_until};
 use wire::NodeId;
 
 /// A pool of one PG with the image `i`, and what that holds.
@@ -24,7 +24,7 @@ fn spoil(
     magic: &[u8],
     which: impl std::slice::SliceIndex<[(u64, u64)], Output = [(u64, u64)]>,
 ) {
-    let file = std::fs::File::options().read(true).write(true).open(&cluster.fleet.nodes[0].disk).unwrap();
+    let file = std::fs::File::options().read(true).write(true).open(cluster.only_disk(0)).unwrap();
     let mut found = Vec::new();
     let mut from = 0;
     while let Ok(at) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(from)) {
@@ -57,7 +57,7 @@ fn with_gap_and_no_witness(scheme: &str) -> (TestCluster, Vec<u8>) {
     cluster.fleet.kill(0).unwrap();
     cluster.fleet.kill(1).unwrap();
     spoil(&cluster, b"DRYC", 4..6);
-    cluster.fails(&["disk", "check", cluster.fleet.nodes[0].disk.to_str().unwrap()]);
+    cluster.fails(&["disk", "check", cluster.only_disk(0).to_str().unwrap()]);
 
     cluster.fleet.spawn(2).unwrap();
     cluster.start_node(0);
@@ -69,6 +69,7 @@ fn with_gap_and_no_witness(scheme: &str) -> (TestCluster, Vec<u8>) {
 #[test]
 fn a_shard_that_only_stands_in_for_a_lost_one_is_no_witness() {
     use_short_leases();
+    use_one_disk("it finds a node's newest commits or pages in one file");
     let (cluster, _) = with_gap_and_no_witness("--ec 2+1");
     wait_for_problem(&cluster, &["node 2", "is down"]);
     assert_has(&cluster.run("node rm 2 --accept-data-loss --dry-run"), "disk accept");
@@ -85,9 +86,10 @@ fn a_shard_that_only_stands_in_for_a_lost_one_is_no_witness() {
 #[test]
 fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
     use_short_leases();
+    use_one_disk("it finds a node's newest commits or pages in one file");
     let (mut cluster, data) = with_gap_and_no_witness("--copies 3");
     assert_has(&cluster.run("explain pg"), "is damaged");
-    let accept = format!("disk accept {} --dry-run", cluster.fleet.nodes[0].disk.display());
+    let accept = format!("disk accept {} --dry-run", cluster.only_disk(0).display());
     wait_until("the plan to name the absent copy", || cluster.run(&accept).contains("down or damaged"));
 
     cluster.fleet.wait_ready(2).unwrap();
@@ -100,6 +102,7 @@ fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
 #[test]
 fn only_the_objects_of_bad_pages_are_recovered() {
     use_short_leases();
+    use_one_disk("it finds a node's newest commits or pages in one file");
     let (mut cluster, data) = with_data(3, "--copies 3");
     let disks =
         |cluster: &TestCluster| cluster.admin().value::<Node>(&key::node(NodeId(1))).unwrap().unwrap().disks;
@@ -118,10 +121,11 @@ fn only_the_objects_of_bad_pages_are_recovered() {
 #[test]
 fn a_sole_copy_with_a_bad_page_loses_nothing() {
     use_short_leases();
+    use_one_disk("it finds a node's newest commits or pages in one file");
     let (mut cluster, data) = with_data(1, "--copies 1");
     cluster.fleet.stop(0).unwrap();
     spoil(&cluster, b"DRYO", 1..2);
-    cluster.fails(&["disk", "check", cluster.fleet.nodes[0].disk.to_str().unwrap()]);
+    cluster.fails(&["disk", "check", cluster.only_disk(0).to_str().unwrap()]);
 
     cluster.start_node(0);
     await_repair(&cluster);
@@ -131,6 +135,7 @@ fn a_sole_copy_with_a_bad_page_loses_nothing() {
 #[test]
 fn a_sole_copy_with_two_bad_pages_waits_for_a_person_through_restarts() {
     use_short_leases();
+    use_one_disk("it finds a node's newest commits or pages in one file");
     let (mut cluster, data) = with_data(1, "--copies 1");
     for is_first in [true, false] {
         cluster.fleet.stop(0).unwrap();

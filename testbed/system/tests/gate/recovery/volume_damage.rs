@@ -94,7 +94,7 @@ fn a_store_serves_around_a_lost_page_and_refuses_at_once_after_lost_commits() {
 
     rig.stop(0);
     rig.cluster.fleet.stop_all().unwrap();
-    damage::spoil_page_of_names(&rig.cluster.fleet.nodes[0].disk, "mark-1.");
+    damage::spoil_page_of_names(&rig.cluster.fleet.nodes[0], "mark-1.");
     rig.cluster.start_node(0);
     rig.start_service(0);
 

@@ -43,7 +43,7 @@ fn decay(rig: &mut Rig, image: &str) -> Rescued {
     wait_for_catalogues_of(&rig.cluster, 0..1);
     rig.stop(0);
     rig.cluster.fleet.stop_all().unwrap();
-    damage::spoil_page_of_names(&rig.cluster.fleet.nodes[0].disk, &name(VICTIM));
+    damage::spoil_page_of_names(&rig.cluster.fleet.nodes[0], &name(VICTIM));
     damage::spoil(&rig.cluster, &film());
 
     let rescued = Rescued::from(&rig.cluster, &[0], image);
@@ -280,7 +280,7 @@ fn a_slow_clock_of_the_caller_ends_no_lost_retention() {
 
     rig.stop(0);
     rig.cluster.fleet.stop_all().unwrap();
-    damage::spoil_pages(&rig.cluster.fleet.nodes[0].disk, &LAST_OVERFLOW_PAGE, &"z".repeat(1000));
+    damage::spoil_pages(&rig.cluster.fleet.nodes[0], &LAST_OVERFLOW_PAGE, &"z".repeat(1000));
     rig.cluster.start_node(0);
     rig.cluster.run("s3 repair main --yes");
 

@@ -33,7 +33,7 @@ impl Rescued {
         fs::create_dir(&tree).unwrap();
 
         let mut command = cluster.command(&["disk", "rescue", "--json", "--image", image, "--to"]);
-        command.arg(&tree).args(nodes.iter().map(|node| &cluster.fleet.nodes[*node].disk));
+        command.arg(&tree).args(nodes.iter().flat_map(|node| &cluster.fleet.nodes[*node].disks));
         let output = command.output().unwrap();
         let outcome: Value =
             serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(&output)));
@@ -183,10 +183,11 @@ fn a_file_system_its_snapshot_and_its_clone_come_back_from_two_of_three_shards()
 
     // A refusal leaves the directory as it was.
     let empty = temp_dir();
-    let disk = rig.cluster.fleet.nodes[0].disk.to_str().unwrap();
+    let disks = rig.cluster.disk_paths(0);
     for (image, to) in [("fs/home", outside.path()), ("disk", empty.path()), ("fs/none", empty.path())] {
         let before = describe(to);
-        rig.cluster.fails(&["disk", "rescue", disk, "--image", image, "--to", to.to_str().unwrap()]);
+        let line = format!("disk rescue {disks} --image {image} --to {}", to.display());
+        rig.cluster.fails(&Vec::from_iter(line.split(' ')));
         assert_eq!(describe(to), before);
     }
 }
@@ -250,9 +251,9 @@ fn objects_stay_in_the_directory_whatever_their_keys_and_lost_data_is_named() {
     assert_eq!(rescued.read(rescued.path("box/deleted", "noncurrent")), b"deleted");
     assert!(rescued.tree.join("box/folder").is_dir() && !rescued.tree.join("box/deleted").exists());
 
-    // A block of the second part decays, and so does the catalogue.
+    // A block of the second part decays, and so do the catalogues.
     damage::spoil(&rig.cluster, &second[4096..]);
-    testbed_system::restoring::lose_catalogues(&rig.cluster.fleet.nodes[0].disk);
+    testbed_system::restoring::lose_catalogues(&rig.cluster.fleet.nodes[0]);
 
     let rescued = Rescued::from(&rig.cluster, &[0], &number);
     rescued.assert_damaged("box/large", &large);

@@ -257,7 +257,8 @@ fn json_exit_codes_metrics_and_routes_stay() {
     let attached = Attached::start(&cluster);
     let mut user = Raw::connect(&attached.socket, "i");
     user.write(0, &[1; 4096]).unwrap();
-    let (dir, disk) = (cluster.dir.path().to_str().unwrap(), cluster.fleet.nodes[0].disk.to_str().unwrap());
+    let (dir, disk) =
+        (cluster.dir.path().to_str().unwrap(), cluster.fleet.nodes[0].disks[0].to_str().unwrap());
     let run = |line: &str| cluster.command(&line.split_whitespace().collect::<Vec<_>>()).output().unwrap();
     for (command, args) in SCENE.trim().lines().map(|line| line.trim().split_once(':').unwrap()) {
         // A pool's classes are known only once it is placed.

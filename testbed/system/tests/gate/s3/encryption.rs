@@ -141,10 +141,11 @@ fn no_disk_and_no_stream_has_the_contents_or_a_key_and_a_rescue_needs_the_keys()
     wait_for_catalogues(&rig.cluster);
     rig.cluster.fleet.stop(0).unwrap();
 
-    let disk = rig.cluster.fleet.nodes[0].disk.clone();
+    let disks = rig.cluster.fleet.nodes[0].disks.clone();
     let keys = fs::read_to_string(&master_key).unwrap();
-    for file in [&disk, &stream] {
-        assert!(contains(file, "MARKER-IN-THE-CLEAR"), "{file:?}");
+    assert!(disks.iter().any(|disk| contains(disk, "MARKER-IN-THE-CLEAR")));
+    assert!(contains(&stream, "MARKER-IN-THE-CLEAR"));
+    for file in disks.iter().chain([&stream]) {
         for text in ["MARKER-OF-A-SECRET", keys.lines().last().unwrap(), CUSTOMER[1].1] {
             assert!(!contains(file, text), "{text} is in {file:?}");
         }
@@ -153,9 +154,8 @@ fn no_disk_and_no_stream_has_the_contents_or_a_key_and_a_rescue_needs_the_keys()
     let rescue = |name: &str, flags: &[&str]| {
         let to = dir.join(name);
         fs::create_dir(&to).unwrap();
-        let args =
-            ["disk", "rescue", disk.to_str().unwrap(), "--image", "s3/main", "--to", to.to_str().unwrap()];
-        let output = rig.cluster.command(&[&args[..], flags].concat()).output().unwrap();
+        let args = ["disk", "rescue", "--image", "s3/main", "--to", to.to_str().unwrap()];
+        let output = rig.cluster.command(&args).args(&disks).args(flags).output().unwrap();
         (output, to.join("box"))
     };
     let (output, objects) = rescue("without", &[]);

@@ -3,8 +3,8 @@
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use std::io::BufReader;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use testbed_system::damage::spoil;
 use testbed_system::s3::http_client::*;
 use testbed_system::s3::rig::S3Rig;
 use testbed_system::{pattern, run_cases, wait_until};
@@ -96,16 +96,7 @@ fn data_that_cannot_be_read_gives_an_error_at_first_and_later_a_cut_connection_t
     let (block, before) = (pattern(7, 4096), pattern(8, 4 << 20));
     s3.put("/box/first").body([&block[..], &before].concat()).ok();
     s3.put("/box/last").body([&before[..], &block].concat()).ok();
-    let disk =
-        std::fs::File::options().read(true).write(true).open(&rig.cluster.fleet.nodes[0].disk).unwrap();
-    let mut found = vec![0; 1 << 20];
-    for at in (0..disk.metadata().unwrap().len()).step_by(found.len()) {
-        disk.read_exact_at(&mut found, at).unwrap();
-        for (index, _) in found.chunks(4096).enumerate().filter(|(_, own)| *own == block) {
-            disk.write_all_at(&[7; 4096], at + index as u64 * 4096).unwrap();
-        }
-    }
-    disk.sync_all().unwrap();
+    spoil(&rig.cluster, &block);
     assert_eq!(s3.get("/box/first").code(), "InternalError");
     let cut = s3.get("/box/last").ok();
     assert!(

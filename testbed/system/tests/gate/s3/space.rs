@@ -15,6 +15,7 @@ fn tiny_cluster() -> TestCluster {
         binary: binary(),
         dir: dir.path().into(),
         nodes: 1,
+        // One tiny slice fills quickly, and all of the pool with it.
         disks: 1,
         disk_bytes: 48 << 20,
         slices: 1,

@@ -411,13 +411,11 @@ fn a_user_moves_its_image_within_its_pools_and_repairs_its_backup() {
 
     // A key with patterns does not see the records of lost blocks.
     let send = || both.run(&["image", "send", "vm", "--as=vm-sent", "--via", &own.via()]).status.success();
-    let disk = &cluster.fleet.nodes[0].disk;
-    let file = std::fs::File::options().write(true).open(disk).unwrap();
-    let places = || testbed_system::damage::places_of(disk, &pattern(1, BYTES));
+    let places = || testbed_system::damage::places_of(&cluster.fleet.nodes[0], &pattern(1, BYTES));
     let before = places();
     assert!(send());
-    for at in places().into_iter().filter(|at| !before.contains(at)) {
-        std::os::unix::fs::FileExt::write_all_at(&file, b"decayed", at).unwrap();
+    for place in places().into_iter().filter(|place| !before.contains(place)) {
+        place.overwrite(b"decayed");
     }
     own.fails("image export vm-sent /dev/null", "failed");
     let mut admin = Holder::root(&cluster).connect();

@@ -14,7 +14,7 @@ use std::path::Path;
 use testbed_system::api::{ApiRig, Client, Service, serve};
 use testbed_system::files::mounted::Mounted;
 use testbed_system::s3::http_client::S3;
-use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, use_one_disk, wait_until};
 use wire::control::{MetaReply, Write};
 
 const MIB: usize = 1 << 20;
@@ -63,6 +63,7 @@ pub struct Stage {
 
 impl Stage {
     pub fn start() -> Self {
+        use_one_disk("each class is a whole node's disk, and the fillers are made for that size");
         let mut cluster = TestCluster::prepared(3);
         let secret = cluster.fleet.close(false).unwrap();
         cluster.fleet.start_all().unwrap();

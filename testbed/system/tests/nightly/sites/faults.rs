@@ -91,8 +91,9 @@ fn make_room(site: &TestCluster) {
 /// Starts a node that was killed. Beside all these clusters the kernel may keep its disks locked for longer than a start waits, which
 /// systemd would then repeat.
 fn restart(site: &mut TestCluster) {
-    let disk = &site.fleet.nodes[0].disk;
-    wait_until("the disk's lock", || DiskFile::open(disk).is_ok());
+    for disk in &site.fleet.nodes[0].disks {
+        wait_until("the disk's lock", || DiskFile::open(disk).is_ok());
+    }
     site.start_node(0);
 }
 
