@@ -16,7 +16,6 @@ mod volumes;
 use placement::Release;
 use std::path::Path;
 use std::process::Command;
-use testbed_system::TestCluster;
 
 /// For each release from 0.12 on: the folder with a cluster that it has stored, and the script that checks all but its images.
 const STORED: &[(Release, &str, &str)] = &[
