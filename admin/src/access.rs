@@ -12,7 +12,7 @@ use meta::txn::access::unfinished_change;
 use meta::txn::{Keys, listed, plural, some_of};
 use meta::view::View;
 use placement::access::{Connected, KEYS, SECRETS, SecretStep};
-use placement::{Feature, Node, key};
+use placement::{Node, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -190,8 +190,6 @@ pub struct ConnectedClients {
     pub connected: Vec<Connected>,
     /// Nodes that are up, but did not list all their clients.
     pub silent: Vec<NodeId>,
-    /// Nodes whose version predates keys.
-    pub old: Vec<NodeId>,
     pub down: Vec<NodeId>,
 }
 
@@ -211,11 +209,7 @@ impl ConnectedClients {
             // A failed query counts as an incomplete list, which is reported below.
             let reply = reply.unwrap_or(NodeClients { clients: Vec::new(), is_complete: false });
 
-            // A node that supports the query lists at least this process.
-            let lacks_query = reply.clients.is_empty() && reply.is_complete;
-            if !node.supports(Feature::Keys) || lacks_query {
-                callers.old.push(node.id);
-            } else if !reply.is_complete {
+            if !reply.is_complete {
                 callers.silent.push(node.id);
             }
 
@@ -243,13 +237,13 @@ impl ConnectedClients {
 
     /// A note for the user if the list may be incomplete.
     pub fn incomplete_note(&self) -> Option<String> {
-        let nodes = [&self.silent[..], &self.old].concat();
+        let nodes = &self.silent;
         if nodes.is_empty() {
             return None;
         }
         Some(format!(
             "{} did not name all {} clients",
-            listed(&nodes, "node", "nodes"),
+            listed(nodes, "node", "nodes"),
             plural(nodes.len(), "its", "their")
         ))
     }

@@ -162,8 +162,7 @@ fn check_may_read_log(cluster: &mut Cluster) -> Result<(), Error> {
     }
 }
 
-/// A node of an earlier release lets clients write into the log. So a malformed entry becomes a placeholder: an error would
-/// hide all the others.
+/// A stored log may have entries that clients wrote. So a malformed entry becomes a placeholder: an error would hide all the others.
 fn parse_entry(item: &KeyValue) -> Entry {
     if let Ok(entry) = serde_json::from_str(&item.value) {
         return entry;

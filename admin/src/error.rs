@@ -283,12 +283,6 @@ impl From<meta::txn::access::AccessRefusal> for Error {
     }
 }
 
-impl From<placement::Unsupported> for Error {
-    fn from(refusal: placement::Unsupported) -> Self {
-        Self::Plan(refusal.into())
-    }
-}
-
 impl From<serde_json::Error> for Error {
     fn from(error: serde_json::Error) -> Self {
         Self::Json(error.to_string())

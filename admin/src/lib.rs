@@ -16,7 +16,6 @@ pub mod audit;
 pub mod bench;
 pub mod cluster;
 pub mod cluster_lock;
-mod compat;
 pub mod context;
 pub mod data;
 pub mod error;

@@ -206,7 +206,7 @@ fn fetch(
 ) -> Result<Vec<LinkRow>, PageError> {
     let failed = |reason: String| PageError::Failed(std::io::Error::other(reason));
     let Some(http) = http else {
-        return Err(failed("its record names no HTTP port: an older version registered it".to_owned()));
+        return Err(failed("its record names no HTTP port".to_owned()));
     };
 
     let text = reader.page(http, "/links", timeout).map_err(|error| match error {

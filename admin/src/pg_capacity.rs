@@ -7,7 +7,7 @@ use crate::units::ByteSize;
 use collections::SortedSet;
 use meta::pg_count::{PGS_PER_CORE_MAX, record_bytes};
 use meta::txn::{Keys, counted};
-use placement::{Feature, Node, Pool, key};
+use placement::{Node, Pool, key};
 use std::time::Duration;
 use wire::query::Query;
 
@@ -20,7 +20,7 @@ fn query_free_bytes(cluster: &mut Cluster) -> Option<u64> {
     decode::<Option<u64>>(page.items.first()?).ok()?
 }
 
-/// The free space of the metadata. Voters before 0.7.0 do not report it, so the check is best effort: errors make it unknown.
+/// The free space of the metadata. Only voters know it, and they may be out of reach, so errors make it unknown.
 fn free_metadata_bytes(cluster: &mut Cluster) -> Option<u64> {
     if let Some(free_bytes) = query_free_bytes(cluster) {
         return Some(free_bytes);
@@ -30,7 +30,7 @@ fn free_metadata_bytes(cluster: &mut Cluster) -> Option<u64> {
     let nodes: Vec<Node> = cluster.list(key::NODES).ok()?;
     for node in nodes {
         let is_voter = voters.iter().any(|voter| voter.node == node.id);
-        if !is_voter || !node.supports(Feature::Rates) {
+        if !is_voter {
             continue;
         }
 

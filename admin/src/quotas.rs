@@ -5,11 +5,11 @@ use crate::cluster::Cluster;
 use crate::state::ClusterState;
 use meta::selection::owners_of;
 use meta::space::PoolSpace;
-use meta::txn::{access, quotas, tenants};
+use meta::txn::{access, tenants};
 use meta::usage::{AccountUsage, UsageReport};
 use meta::view::View;
 use placement::quotas::{USAGE, owns};
-use placement::{Feature, Image, Pool, key};
+use placement::{Image, Pool, key};
 use wire::ImageId;
 
 pub use meta::usage::{KeyScope, amount, used_of_limit};
@@ -21,10 +21,7 @@ pub fn usage(cluster: &mut Cluster) -> Result<UsageReport, Error> {
 
 /// Like [`usage`], with at least the keys of a scope.
 pub fn usage_in(cluster: &mut Cluster, scope: KeyScope) -> Result<UsageReport, Error> {
-    let Some(mut report) = cluster.usage_report(scope)? else {
-        cluster.keys(&quotas::READS.map(str::to_owned))?.require(Feature::Tenants)?;
-        return Err(Error::refused("show the usage", "the node that was asked runs an older release"));
-    };
+    let mut report = cluster.usage_report(scope)?;
 
     // Without a quota or a tenant's key, nodes report the bytes of whole placement groups only.
     if report.keys.is_empty() && !cluster.rights()?.role.is_tenant() && !cluster.has_keys_below(USAGE)? {
@@ -105,14 +102,14 @@ pub fn tightest_quota(cluster: &mut Cluster, pool: &Pool, image: &str) -> Result
     // A tenant cannot read its key's record, and the report has no other key.
     let rights = cluster.rights()?;
     let scope = if rights.role.is_tenant() { KeyScope::All } else { KeyScope::Named(String::new()) };
-    let UsageReport { keys, pools, .. } = cluster.usage_report(scope)?.unwrap_or_default();
+    let UsageReport { keys, pools, .. } = cluster.usage_report(scope)?;
 
     let mut accounts = Vec::new();
     if owns(&rights, &pool.name, image) {
         accounts.extend(keys);
     }
     for owner in owners_by_name(cluster, &pool.name, image)? {
-        let report = cluster.usage_report(KeyScope::Named(owner.clone()))?.unwrap_or_default();
+        let report = cluster.usage_report(KeyScope::Named(owner.clone()))?;
         accounts.extend(report.keys.into_iter().filter(|row| row.name == owner));
     }
 

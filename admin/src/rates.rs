@@ -129,8 +129,6 @@ pub enum MissingReason {
     Down,
     /// The node is up, but did not answer in time.
     Unreachable,
-    /// The node runs a release before 0.7.0, which does not report rates.
-    Old,
     /// The node has answered for the first time. Its rates come with the next sample.
     New,
 }
@@ -151,7 +149,6 @@ impl fmt::Display for MissingNode {
         let reason = match self.why {
             MissingReason::Down => "is down",
             MissingReason::Unreachable => "does not answer",
-            MissingReason::Old => "runs a release before 0.7.0",
             MissingReason::New => "has only just answered",
         };
         write!(f, "node {} ({}) {reason}", self.node, self.name)

@@ -6,7 +6,6 @@ pub use describe::describe_forecast;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::compat;
 use crate::disk_status::{self, DiskStatus};
 use collections::SortedSet;
 use meta::clock::ClockReading;
@@ -105,9 +104,8 @@ impl ClusterState {
         prefixes: &[String],
         further: Option<ImageSet>,
     ) -> Result<Self, Error> {
-        // Older nodes know neither sums nor selections, and a mirror has all images at hand.
-        let totals: Option<ImageTotals> =
-            if cluster.reads_mirror() { None } else { cluster.value(Query::ImageTotals.key())? };
+        // A node declines the sums while it lags, and to a key that may not ask for them.
+        let totals: Option<ImageTotals> = cluster.value(Query::ImageTotals.key())?;
         let Some(totals) = totals else { return Self::with_problems(cluster) };
 
         require_monitor(cluster)?;
@@ -132,9 +130,7 @@ impl ClusterState {
     }
 
     fn with_usage(mut self, cluster: &mut Cluster) -> Result<Self, Error> {
-        // Nodes of older releases do not answer this, and have no quotas.
-        self.usage = cluster.usage_report(meta::usage::KeyScope::Tight)?.unwrap_or_default();
-        compat::mounts::add_unpublished_mounts(cluster, &mut self.view)?;
+        self.usage = cluster.usage_report(meta::usage::KeyScope::Tight)?;
         Ok(self)
     }
 

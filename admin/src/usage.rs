@@ -13,7 +13,7 @@ use client::Space;
 use collections::{SortedMap, SortedSet};
 use meta::txn::some_of;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
-use placement::{Feature, Image, ImageState, Pool};
+use placement::{Image, ImageState, Pool};
 use scanner::SpaceScanner;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -140,7 +140,7 @@ pub fn count(
     let options: Vec<ImageOptions> = cluster.list(layers::OPTIONS)?;
     let options_by_image: SortedMap<ImageId, ImageOptions> =
         options.into_iter().map(|options| (options.image, options)).collect();
-    let scanner = SpaceScanner::start(cluster, any_image, pools, Feature::PoolScans, timeout)?;
+    let scanner = SpaceScanner::start(cluster, any_image, pools, timeout)?;
 
     let mut usage = Vec::new();
     for pool in cluster.pools()?.iter().filter(|pool| pools.contains(&pool.id)) {
@@ -185,7 +185,7 @@ pub fn count_each(
     let Some(any_image) = found.first() else { return Ok(Vec::new()) };
 
     let pool_ids = found.iter().flat_map(|image| image.pools().iter()).collect();
-    let scanner = SpaceScanner::start(cluster, any_image, &pool_ids, Feature::Snapshots, timeout)?;
+    let scanner = SpaceScanner::start(cluster, any_image, &pool_ids, timeout)?;
 
     let mut usage = Vec::new();
     for image in found {

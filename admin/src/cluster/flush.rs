@@ -103,7 +103,7 @@ impl Cluster {
 
         match self.edit(Edit::RequestFlush { image }) {
             Ok(lease) => flush.asked = lease,
-            // An older node does not know this edit. Any other refusal also meets the snapshot, which reports it.
+            // The snapshot meets the same refusal, and reports it.
             Err(Error::Plan(_)) => return Ok(Some(Err(FlushError::Unsupported))),
             Err(error) => return Err(error),
         }

@@ -99,13 +99,8 @@ impl Cluster {
         Ok(items)
     }
 
-    /// Reads a selection, page by page. `None` if the node does not answer it.
+    /// Reads a selection, page by page. `None` if the node declines, as it does while it lags.
     fn select(&mut self, selection: &str) -> Result<Option<Vec<KeyValue>>, Error> {
-        // Such a mirror has the whole tables, and can be read without a majority of the voters.
-        if self.reads_mirror() {
-            return Ok(None);
-        }
-
         let mut items = Vec::new();
         let mut query = selection.to_owned();
         loop {

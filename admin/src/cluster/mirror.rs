@@ -130,13 +130,8 @@ impl Cluster {
         Ok(mirror)
     }
 
-    /// Mirrors `of_state` and what else is read often, which is not the images: nodes select and search those. Where they cannot, it
-    /// mirrors everything.
+    /// Mirrors `of_state` and what else is read often, which is not the images: nodes select and search those.
     pub fn start_mirror_for_reads(&mut self, of_state: &[String]) -> Result<Mirror, Error> {
-        if self.value::<u64>(Query::ImageChanges.key())?.is_none() {
-            return self.start_mirror(&["/"]);
-        }
-
         let others = [
             key::CLUSTER,
             meta::CLUSTER_NAME,
@@ -151,13 +146,9 @@ impl Cluster {
 
     /// Counts an event of the mirror if any image has changed since the last call, although the mirror may not hold images.
     pub fn poll_image_changes(&mut self, mirror: &Mirror) -> Result<(), Error> {
-        if mirror.holds(key::IMAGES) {
-            return Ok(());
-        }
-
         let changes = self.value(Query::ImageChanges.key())?;
         let mut contents = mirror.contents();
-        contents.events += u64::from(changes.is_none() || changes != contents.image_changes);
+        contents.events += u64::from(changes != contents.image_changes);
         contents.image_changes = changes;
         Ok(())
     }
@@ -183,11 +174,6 @@ impl Cluster {
             self.pause(LAG_PAUSE)?;
         }
         Ok(())
-    }
-
-    /// Whether images are read from a mirror.
-    pub(crate) fn reads_mirror(&self) -> bool {
-        self.mirrors(key::IMAGES)
     }
 
     /// Whether the keys with a prefix are read from a mirror.

@@ -2,24 +2,32 @@
 
 use super::Cluster;
 use crate::Error;
+use meta::txn::AdminError;
 use meta::usage::{KeyScope, UsageQuery, UsageReport};
-use wire::query::Query;
 
 impl Cluster {
-    /// The report on at least the keys of a scope. `None` from a node that knows no quotas.
-    pub(crate) fn usage_report(&mut self, scope: KeyScope) -> Result<Option<UsageReport>, Error> {
-        let first = UsageQuery::first(scope);
-        let Some(mut report) = self.value::<UsageReport>(&first.prefix())? else {
-            return self.value(Query::Usage.key());
-        };
+    /// The report on at least the keys of a scope.
+    pub(crate) fn usage_report(&mut self, scope: KeyScope) -> Result<UsageReport, Error> {
+        let mut first = UsageQuery::first(scope);
+        if first.prefix().len() > consensus::bounds::KEY_BYTES_MAX {
+            // No key has so long a name. A report without keys lets the caller say so.
+            first = UsageQuery::first(KeyScope::Named(String::new()));
+        }
+
+        let mut report = self.usage_page(&first)?;
 
         let mut next = first.next(&report);
         while let Some(query) = next {
-            // A page that no node gives leaves the report incomplete.
-            let page: UsageReport = self.value(&query.prefix())?.unwrap_or_default();
+            let page = self.usage_page(&query)?;
             next = query.next(&page);
             report.add_page(page);
         }
-        Ok(Some(report))
+        Ok(report)
+    }
+
+    fn usage_page(&mut self, query: &UsageQuery) -> Result<UsageReport, Error> {
+        // A node declines only a caller that may not read the metadata.
+        let page = self.value(&query.prefix())?;
+        page.ok_or_else(|| AdminError::Denied("see the usage".to_owned()).into())
     }
 }

@@ -8,7 +8,6 @@ use meta::txn::access::AccessRefusal;
 use meta::txn::files::FilesRefusal;
 use meta::txn::layout::LayoutRefusal;
 use meta::txn::snapshots::LayerError;
-use placement::Feature;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -93,11 +92,7 @@ fn of_plan(refusal: &PlanError) -> Kind {
         PlanError::NotFound { .. } => Kind::NotFound,
         PlanError::Denied(_) => Kind::Denied,
         PlanError::OverQuota(_) => Kind::Full,
-        PlanError::Unsupported(refusal) => match refusal.feature {
-            // Released programs give these two this kind, and scripts may rely on it.
-            Feature::MergedCopies | Feature::SsdPairs => Kind::Invalid,
-            _ => Kind::OldNode,
-        },
+        PlanError::Unsupported(_) => Kind::OldNode,
         PlanError::Exists { .. } => Kind::Exists,
         PlanError::NotEmpty { .. }
         | PlanError::Layers(LayerError::InUse(_) | LayerError::PoolOfParent { .. }) => Kind::InUse,

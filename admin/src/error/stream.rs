@@ -180,7 +180,7 @@ impl StreamError {
             ),
             Self::Running(_) => "wait for that run to end".into(),
             Self::Channel(_) => "repeat the command, which continues where it stopped. \
-                 --via must reach drystone 0.4.0 or later"
+                 --via must reach drystone 0.14.0 or later"
                 .into(),
             Self::Target { kind: Kind::Denied, .. } => {
                 "with --to, the target's key is given by --to-key-file; \

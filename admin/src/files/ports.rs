@@ -39,7 +39,7 @@ impl ReservedPorts {
     }
 }
 
-/// Refuses to give a store one of the cluster's ports. Older commands lack this check, so services repeat it before they listen.
+/// Refuses to give a store one of the cluster's ports. A node may take the port later, so services repeat this check before they listen.
 pub(crate) fn check_store_port(cluster: &mut Cluster, port: u16) -> Result<(), Error> {
     let nodes: Vec<Node> = cluster.list(key::NODES)?;
     let services: Vec<Record> = cluster.list(SERVICES)?;

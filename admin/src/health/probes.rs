@@ -149,21 +149,9 @@ pub fn find(status: &ClusterStatus, cluster: &mut Cluster) -> Result<ProbeFindin
     let reader = PageClient::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
     let probe = |node: &Node| {
         let reason = wait_reason(&reader, node.http?)?;
-        Some(format!("{} runs, and is {reason}{}", node_name(node), upgrade_hint(status)))
+        Some(format!("{} runs, and is {reason}", node_name(node)))
     };
     Ok(ProbeFindings { problems: probe_all(&nodes, |node| Vec::from_iter(probe(node))) })
-}
-
-/// A node that is too old for the cluster cannot say so itself.
-fn upgrade_hint(status: &ClusterStatus) -> &'static str {
-    let has_coded_pool = status.pools.iter().any(|pool| pool.code.is_some());
-    let may_have_names_pool = status.pools.len() > 1;
-    if has_coded_pool || may_have_names_pool {
-        ". If it runs an older release, upgrade it: an erasure-coded pool keeps out those before 0.4.0, \
-         racks, classes and weights those before 0.6.0, and a names pool those up to 0.7.0"
-    } else {
-        ""
-    }
 }
 
 fn node_name(node: &Node) -> String {

@@ -258,7 +258,7 @@ pub struct ImageInfo {
 pub struct CopySource {
     /// The ID of the source's cluster.
     pub cluster: String,
-    /// The source's name at the last run. Null if that was a run of an older release.
+    /// The source's name at the last run. Null if that run did not record it.
     pub image: Option<String>,
     /// The snapshot that arrived last. Null if it was removed.
     pub snapshot: Option<String>,

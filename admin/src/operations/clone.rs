@@ -10,7 +10,6 @@ use super::{
 };
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::compat;
 use crate::context::{Context, ProgressEvent};
 use crate::data::stream::source::has_writer;
 use crate::family::{ImageDetails, Progress};
@@ -512,12 +511,7 @@ fn abort_copy(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
 
 /// Cancels flattening, and returns whether the image was being flattened.
 fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
-    let may_resume = compat::flattening::may_resume(cluster)?;
-    let was_flattening = cluster.edit(Edit::CancelFlatten { image })?;
-    if was_flattening && may_resume {
-        compat::flattening::cancel_until_stopped(cluster, image)?;
-    }
-    Ok(was_flattening)
+    cluster.edit(Edit::CancelFlatten { image })
 }
 
 /// Why flattening stands still, if it does. Fails where a person has to act: for a full pool and for lost blocks.

@@ -131,10 +131,9 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
 /// The removed tenants that still have data, each as a suspended key without secrets.
 pub fn list_removed_tenants(cluster: &mut Cluster) -> Result<Vec<ListedKey>, Error> {
     check_administrator(cluster)?;
-    let report = cluster.usage_report(KeyScope::RemovedTenants)?.unwrap_or_default();
+    let report = cluster.usage_report(KeyScope::RemovedTenants)?;
 
-    // An older node answers with all keys.
-    let tenants = report.keys.into_iter().filter(|row| row.removed).map(|row| ListedKey {
+    let tenants = report.keys.into_iter().map(|row| ListedKey {
         rights: Rights { images: tenants::patterns(&row.name), suspended: true, ..Rights::default() },
         name: row.name,
         tenant: true,
@@ -280,14 +279,8 @@ impl Create {
     fn reads(&self, cluster: &mut Cluster) -> Result<Vec<String>, Error> {
         check_administrator(cluster)?;
 
-        // An older node does not count the keys.
-        let counted = if cluster.value::<usize>(Query::KeyCount.key())?.is_some() {
-            Query::KeyCount.key()
-        } else {
-            KEYS
-        };
         let mut reads = reads_key(&self.name);
-        reads.push(counted.to_owned());
+        reads.push(Query::KeyCount.key().to_owned());
         if self.tenant {
             reads.push(SUSPENDED.to_owned());
         }

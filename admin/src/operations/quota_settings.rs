@@ -100,7 +100,7 @@ impl QuotaSettings {
         QuotaRecord { quota, limits: self.apply_limits(limits) }
     }
 
-    /// Reads `quotas::READS`. A new account does not inherit the record that an older command has left behind.
+    /// Reads `quotas::READS`. A new account does not inherit a record that a removed account has left behind.
     pub fn txn(&self, keys: &Keys, account: &Account, is_new: bool) -> Result<MetaRequest, AdminError> {
         if self.is_empty() && !is_new {
             return Ok(MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() });

@@ -15,7 +15,7 @@ use clap::{Args, ValueEnum};
 use meta::txn::access::{self, AccessRefusal, reads_access, reads_policy, unfinished_change};
 use meta::txn::{Keys, listed, plural, some_of};
 use placement::access::Connected;
-use placement::{Feature, Lack, Unsupported, key};
+use placement::key;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -216,11 +216,7 @@ impl Operation for Secure {
             return Ok(());
         }
 
-        let ConnectedClients { silent, old, down, .. } = ConnectedClients::query(cluster)?;
-        if let Some(&node) = old.first() {
-            return Err(Unsupported { feature: Feature::Keys, node, lack: Lack::NotAnnounced }.into());
-        }
-
+        let ConnectedClients { silent, down, .. } = ConnectedClients::query(cluster)?;
         let missing = [down, silent].concat();
         if !missing.is_empty() {
             return Err(AccessRefusal::Down(missing).into());

@@ -3,7 +3,6 @@
 use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::compat;
 use crate::context::{Context, ProgressEvent};
 use crate::plan::Plan;
 use crate::state::{ClusterState, describe_forecast};
@@ -21,8 +20,6 @@ pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Split>("pool/spl
 
 /// For the forecast of the pause, as docs/operate/growing.md has measured them: PGs, old and new together, that a second of it is enough for.
 const PGS_PER_SECOND: u64 = 2_000;
-/// For the same forecast: the objects that a core counts in a second.
-const OBJECTS_PER_SECOND: u64 = 10_000_000;
 /// Longer than anybody watches.
 const WATCH_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -60,8 +57,8 @@ fn count_active_pgs(state: &ClusterState, pool: &Pool) -> u64 {
     active.count() as u64
 }
 
-fn pause_seconds(change: placement::split::Split, objects: u64) -> u64 {
-    1 + u64::from(change.from + change.to) / PGS_PER_SECOND + objects / OBJECTS_PER_SECOND
+fn pause_seconds(change: placement::split::Split) -> u64 {
+    1 + u64::from(change.from + change.to) / PGS_PER_SECOND
 }
 
 fn forecast(
@@ -77,9 +74,7 @@ fn forecast(
     let empty_txn = MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() };
     let (mut plan, _) = Plan::of(what, &after, &empty_txn)?;
 
-    let busiest_core_objects =
-        compat::splits::objects_on_cores(&state.view, &state.reports).into_values().max().unwrap_or(0);
-    let pause = Seconds(pause_seconds(change, busiest_core_objects));
+    let pause = Seconds(pause_seconds(change));
     plan.effects.insert(0, format!("clients of the pool pause for about {pause}, and get no error"));
 
     let old_capacity = split::capacity(&state.keys, pool.id)?.map(ByteSize);

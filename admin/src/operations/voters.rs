@@ -378,7 +378,7 @@ fn retry_until<T>(
 }
 
 /// Waits until a node that was emptied or forgotten has given its vote away, or cannot, and returns a note that says which. It takes the
-/// reconciler's steps itself, for a leader that runs 0.1.0 has no reconciler.
+/// reconciler's steps itself, so that it need not wait for the reconciler's next round.
 pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, was_voter: bool) -> Result<String, Error> {
     let deadline = Deadline::after(Duration::from_secs(WAIT_SECS));
     loop {

@@ -191,7 +191,7 @@ mod tests {
     fn each_node_counts_by_its_own_time_and_the_silent_ones_are_named() {
         let one = report(1, [(7, 30, 0), (8, 35, 0)]);
         let two = report(2, [(7, 20, 0)]);
-        let sample = sample(vec![one, two, Ok(LoadReport::default()), Err(MissingReason::Old)]);
+        let sample = sample(vec![one, two, Ok(LoadReport::default()), Err(MissingReason::Unreachable)]);
         let Rate { operations, bytes, mean_ms, p99_ms } = sample.rates.reads;
         assert_eq!((operations, bytes, mean_ms), (150.0, 6000.0, Some(0.1)));
         assert!((p99_ms.unwrap() - 0.12736).abs() < 1e-9, "{p99_ms:?}");
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(images, [(7, 40.0), (8, 35.0)]);
         assert_eq!(
             Vec::from_iter(sample.missing.iter().map(|node| node.why)),
-            [MissingReason::New, MissingReason::Old]
+            [MissingReason::New, MissingReason::Unreachable]
         );
     }
 

@@ -14,8 +14,8 @@ use meta::space::PoolSpace;
 use meta::txn::forecast::NodeReports;
 use meta::txn::{Keys, put};
 use meta::view::View;
+use placement::key;
 use placement::quotas::POOL_QUOTAS;
-use placement::{Feature, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use series::{StoredHistory, StoredPoint};
@@ -195,13 +195,10 @@ pub fn record(cluster: &mut Cluster) -> Result<Duration, Error> {
         return Ok(pause);
     }
 
-    let CapacityState { keys, view, time, is_complete, mut history } = CapacityState::read(cluster)?;
+    let CapacityState { keys, time, is_complete, mut history, .. } = CapacityState::read(cluster)?;
     let is_still_due = time_until_next_point(&keys).is_none();
-    // An older node would put each write into the audit log.
-    let is_supported =
-        view.live().keys().all(|id| view.nodes().get(id).is_some_and(|node| node.supports(Feature::Rates)));
 
-    if time.is_some() && is_complete && is_supported && is_still_due {
+    if time.is_some() && is_complete && is_still_due {
         history.trim();
         let write = put(CAPACITY_HISTORY.to_owned(), &history)?;
         // If the comparison fails, another service has just recorded the point.

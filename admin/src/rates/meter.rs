@@ -8,7 +8,7 @@ use client::{AdminDone, AdminTicket, Options};
 use collections::SortedMap;
 use drystone::{Client, Hosting, TransportChoice};
 use meta::rates::LoadReport;
-use placement::{Feature, Node, key};
+use placement::{Node, key};
 use std::net::SocketAddr;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -92,13 +92,7 @@ impl RateMeter {
     }
 
     fn reason_to_skip(&self, node: &Node) -> Option<MissingReason> {
-        if !self.leases.contains_key(&node.id) {
-            Some(MissingReason::Down)
-        } else if !node.supports(Feature::Rates) {
-            Some(MissingReason::Old)
-        } else {
-            None
-        }
+        (!self.leases.contains_key(&node.id)).then_some(MissingReason::Down)
     }
 
     fn send_requests(
@@ -192,8 +186,8 @@ fn parse_report(
     node: NodeId,
 ) -> Result<LoadReport, MissingReason> {
     let Ok(MetaReply::Range { items, .. }) = reply else { return Err(MissingReason::Unreachable) };
-    let item = items.first().ok_or(MissingReason::Old)?;
-    let report: LoadReport = decode(item).map_err(|_| MissingReason::Old)?;
+    let item = items.first().ok_or(MissingReason::Unreachable)?;
+    let report: LoadReport = decode(item).map_err(|_| MissingReason::Unreachable)?;
 
     // Another node may have the address by now.
     if report.node != node {

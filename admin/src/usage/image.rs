@@ -7,8 +7,8 @@ use crate::cluster::Cluster;
 use crate::data::footprint::{BlockMasks, overlay};
 use crate::units::{ByteSize, Seconds};
 use collections::SortedMap;
+use placement::Image;
 use placement::layers::{self, ImageOptions, Parent, Snapshot};
-use placement::{Feature, Image};
 use schemars::JsonSchema;
 use serde::Serialize;
 use wire::layers::{Question, blocks};
@@ -55,7 +55,7 @@ impl ImageSpace {
         let pools =
             ancestors.iter().flat_map(|parent| parent.pools().iter()).chain(image.pools().iter()).collect();
         let options = cluster.value::<ImageOptions>(&layers::key_of(layers::OPTIONS, image.id))?;
-        let scanner = SpaceScanner::start(cluster, image, &pools, Feature::Snapshots, timeout)?;
+        let scanner = SpaceScanner::start(cluster, image, &pools, timeout)?;
 
         let space = scanner.scan(cluster, image.pool, image.id, Question::Space)?.space();
         let inherited = inherited_blocks(cluster, &scanner, image, snapshot, &ancestors)?;

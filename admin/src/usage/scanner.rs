@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, OpenImage};
 use crate::units::Seconds;
 use client::{ImageScan, IoError, OpenMode, ScanResult};
 use collections::SortedSet;
-use placement::{Feature, Image, Node, PgRecord, key};
+use placement::{Image, PgRecord, key};
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::layers::Question;
@@ -19,19 +19,13 @@ pub(super) struct SpaceScanner {
 }
 
 impl SpaceScanner {
-    /// Fails at once if the map shows that no answer would come: a node is too old, or a placement group has no primary.
+    /// Fails at once if the map shows that no answer would come: a placement group has no primary.
     pub(super) fn start(
         cluster: &mut Cluster,
         via: &Image,
         pools: &SortedSet<PoolId>,
-        feature: Feature,
         timeout: Seconds,
     ) -> Result<Self, Error> {
-        let nodes: Vec<Node> = cluster.list(key::NODES)?;
-        if let Some(old) = nodes.iter().find(|node| !node.supports(feature)) {
-            return Err(cannot_count(format!("node {} has version {}", old.id, old.version)));
-        }
-
         for pool in pools {
             let records: Vec<PgRecord> = cluster.list(&key::pgs_of(*pool))?;
             if records.iter().any(|record| record.primary_session.is_none()) {

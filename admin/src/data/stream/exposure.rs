@@ -71,7 +71,7 @@ mod tests {
             (5, None, true),
             (3, Some(7), true),
             (2, Some(7), false),
-            // The image was moved or flattened, or the last run was one of an older release.
+            // The image was moved or flattened, or the last run recorded no scope.
             (3, Some(8), false),
             (3, None, false),
             // The metadata has gone back.

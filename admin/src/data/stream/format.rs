@@ -62,7 +62,7 @@ pub struct Header {
     /// The stream creates its image as a clone of `base`, which is a snapshot of the target's image of this name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// The settings of the source's image. Streams of older releases have none.
+    /// The settings of the source's image. A stored stream may have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<ImageSettings>,
 }

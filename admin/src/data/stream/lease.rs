@@ -57,7 +57,7 @@ impl SendLease {
         self.record(cluster, event);
     }
 
-    /// A failure is only logged. The backup matters more than its record, which full metadata or an older node may refuse.
+    /// A failure is only logged. The backup matters more than its record, which full metadata may refuse.
     fn record(&self, cluster: &mut Cluster, event: SendEvent) {
         let edit = Edit::RecordSend {
             image: self.image,

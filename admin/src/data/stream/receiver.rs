@@ -38,11 +38,9 @@ use support_os::Stop;
 use support_os::process::spawn_thread;
 
 /// The version of the protocol between sender and receiver.
-pub(super) const VERSION: u32 = 1;
-/// The version of a sender that asks for a names pool, which an older receiver would ignore.
-pub(super) const NAMES_POOL_VERSION: u32 = 2;
-/// The version of a sender that restores, and of a receiver that knows all requests after `Request::Prune`.
-pub(super) const RESTORE_VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 3;
+/// A sender of 0.14.0 names the lowest version that has what it asks for. Drop in 0.16.0.
+const VERSION_MIN: u32 = 1;
 /// How often the sender hears of a receiver that checks a volume.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -146,7 +144,7 @@ pub(super) struct RemoteError {
     pub kind: Kind,
     pub message: String,
     pub hint: Option<String>,
-    /// The target does not take the stream, so there is nothing to resume. Older receivers do not say.
+    /// The target does not take the stream, so there is nothing to resume.
     #[serde(default)]
     pub is_refusal: bool,
     /// The reason is that the target's image has changed since its last backup.
@@ -193,16 +191,16 @@ pub(super) struct TargetState {
     /// The target has given data up since that import, so what has arrived of it cannot be trusted.
     #[serde(default)]
     pub is_unfinished_stale: bool,
-    /// The receiver knows `Request::Verify`, and takes streams that repair. Older ones do not.
+    /// Always true: a sender of 0.14.0 verifies and repairs only then. Drop in 0.16.0.
     #[serde(default)]
     pub can_repair: bool,
-    /// What the newest backup of a volume lacks because its source could not read it. Older receivers keep no such record.
+    /// What the newest backup of a volume lacks because its source could not read it.
     #[serde(default)]
-    pub skipped: Option<Vec<Range<u64>>>,
+    pub skipped: Vec<Range<u64>>,
     /// The last check of the copy has found lost data or names.
     #[serde(default)]
     pub is_damaged: bool,
-    /// The receiver's version of the protocol, from `RESTORE_VERSION` on.
+    /// Always `VERSION`: a sender of 0.14.0 follows renames and clones only then. Drop in 0.16.0.
     #[serde(default)]
     pub version: u32,
     /// The identity that the image has as a source, unless it has yet to be created or filled.
@@ -272,9 +270,9 @@ fn run_session(
     stop: &Stop,
 ) -> Result<Option<Cluster>, Error> {
     let Some(hello) = channel.receive_message::<Hello>()? else { return Ok(None) };
-    if !(VERSION..=RESTORE_VERSION).contains(&hello.version) {
+    if !(VERSION_MIN..=VERSION).contains(&hello.version) {
         let why = format!(
-            "the sender speaks version {}, this program {RESTORE_VERSION}: update the older one",
+            "the sender speaks version {}, this program {VERSION}: update the older one",
             hello.version
         );
         return Err(Error::refused("receive", why));
@@ -391,13 +389,7 @@ impl Receiver<'_> {
             // The run fails early if no pool can take the new image.
             self.pool()?;
             receive::check_names_pool(&mut self.cluster, &self.hello.name, self.hello.names_pool.as_deref())?;
-            return Ok(TargetState {
-                now_ms,
-                can_repair: true,
-                skipped: Some(Vec::new()),
-                version: RESTORE_VERSION,
-                ..TargetState::default()
-            });
+            return Ok(TargetState { now_ms, can_repair: true, version: VERSION, ..TargetState::default() });
         };
 
         let before_loss = self.backup_before_loss()?.map(|backup| backup.name);
@@ -456,9 +448,9 @@ impl Receiver<'_> {
             unfinished,
             is_unfinished_stale,
             can_repair: true,
-            skipped: Some(skipped),
+            skipped,
             is_damaged,
-            version: RESTORE_VERSION,
+            version: VERSION,
             identity: (!is_new).then_some(own_identity),
             is_original,
         })

@@ -18,7 +18,7 @@ use super::format::SnapshotRef;
 use super::identity;
 use super::lease::SendLease;
 use super::prune::VerifyMode;
-use super::receiver::{Backup, Hello, NAMES_POOL_VERSION, RESTORE_VERSION, Request, TargetState, VERSION};
+use super::receiver::{Backup, Hello, Request, TargetState, VERSION};
 use super::remote::RemoteReceiver;
 use super::send::{OutgoingStream, unique_identity};
 use super::source::ExportSource;
@@ -172,16 +172,8 @@ impl<'a> SendSession<'a> {
         let losses = read_losses(cluster)?;
         let exposure = LossExposure::new(&losses, image.id, image.pools(), &cluster.ancestors(image.id)?);
 
-        // The lowest version that will do, so that older receivers take what they can.
-        let version = if job.restore {
-            RESTORE_VERSION
-        } else if job.names_pool.is_some() {
-            NAMES_POOL_VERSION
-        } else {
-            VERSION
-        };
         let target_cluster: String = remote.call(&Hello {
-            version,
+            version: VERSION,
             name: name.clone(),
             source: match &job.upstream {
                 Some(upstream) => upstream.identity.clone(),
@@ -375,9 +367,6 @@ impl<'a> SendSession<'a> {
         if self.target_state.is_foreign && base.is_none() && !(self.job.restore && self.is_related()?) {
             return Err(StreamError::Unrelated(self.report.target.clone()).into());
         }
-        if self.job.verify && !self.target_state.can_repair {
-            return Err(Error::refused("verify the backup", "the receiver is too old for that: update it"));
-        }
 
         if self.target_state.is_foreign && !self.job.restore {
             self.warn(
@@ -394,9 +383,6 @@ impl<'a> SendSession<'a> {
                 "one of the clusters has given data up since the last run: everything is sent again, and earlier \
                  backups may be wrong",
             );
-        }
-        if !self.target_state.can_repair {
-            self.warn("the receiver is too old to look for lost blocks in the backups: update it");
         }
 
         // A job's dry run only measures the stream, and its standby takes any.
@@ -456,7 +442,7 @@ impl<'a> SendSession<'a> {
         going: &[SnapshotRef],
         mode: VerifyMode,
     ) -> Result<Vec<LostRange>, Error> {
-        if self.job.dry_run || !self.target_state.can_repair {
+        if self.job.dry_run {
             return Ok(Vec::new());
         }
 
@@ -624,9 +610,8 @@ impl<'a> SendSession<'a> {
             return Ok(stream.estimate(self.cluster, self.pace.stop)?.data_bytes);
         }
 
-        // An older receiver would forget what was skipped. A repair has to bring all that it is asked for.
-        let may_skip =
-            stream.header.file_system && self.target_state.skipped.is_some() && !stream.header.is_repair();
+        // A repair has to bring all that it is asked for.
+        let may_skip = stream.header.file_system && !stream.header.is_repair();
         let mut on_lost = if may_skip { OnLost::Skip(Vec::new()) } else { OnLost::Fail };
 
         let request = Request::Receive { undated: self.is_undated(snapshot) };
@@ -669,7 +654,7 @@ impl<'a> SendSession<'a> {
         };
 
         let sent = OutgoingStream::find(self.cluster, &source, base, planned.from, self.pace.stop)
-            .map(|stream| stream.retrying(self.target_state.skipped.as_deref().unwrap_or_default()))
+            .map(|stream| stream.retrying(&self.target_state.skipped))
             .and_then(|mut stream| {
                 stream.header.parent = inherited.as_ref().and_then(|inherited| inherited.parent_copy.clone());
                 if let Some(alias) = &self.alias {

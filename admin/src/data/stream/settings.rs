@@ -5,7 +5,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use meta::txn::edit::Edit;
 use meta::txn::files::FsChange;
-use meta::txn::{AdminError, settings};
+use meta::txn::settings;
 use placement::Image;
 use placement::layers::{ImageOptions, ImageSettings, Snapshot};
 
@@ -59,14 +59,7 @@ pub(super) fn adopt(
     if has_own || former == *settings {
         return Ok(());
     }
-    match cluster.edit(Edit::StoreSettings { image: image.id, settings: Box::new(settings.clone()) }) {
-        // An older node cannot make this edit for a restricted key. The next stream tries again.
-        Err(Error::Plan(refusal @ AdminError::Unreadable(_))) => {
-            tracing::warn!("the settings of image {} are not kept: {refusal}", image.name);
-            Ok(())
-        }
-        stored => stored,
-    }
+    cluster.edit(Edit::StoreSettings { image: image.id, settings: Box::new(settings.clone()) })
 }
 
 /// Puts an image's dormant settings into effect. Returns a warning for each that had to be left out.

@@ -39,7 +39,7 @@ enum WriterStatus {
     No,
     /// A node could not be asked.
     Unknown,
-    /// An older client or node does not say how it is open.
+    /// A client does not say how it has the image open.
     Perhaps,
     Yes,
 }

@@ -6,7 +6,6 @@ use crate::cluster::Cluster;
 use crate::data::transfer::{CHUNK_BYTES, LostRange, OnLost, Pipeline, TransferOptions};
 use client::OpenMode;
 use collections::SortedSet;
-use meta::txn::AdminError;
 use meta::txn::edit::Edit;
 use placement::Image;
 use placement::layers::Snapshot;
@@ -36,11 +35,7 @@ impl VerifyScope {
 
 /// The objects of an image that are known to have lost blocks, or `None` if any object may have.
 pub(super) fn damaged_objects(cluster: &mut Cluster, image: &Image) -> Result<Option<SortedSet<u64>>, Error> {
-    match cluster.dry_run(Edit::FindDamage { image: image.id }) {
-        // An older node cannot answer this query for a restricted key.
-        Err(Error::Plan(AdminError::Unreadable(_))) => Ok(None),
-        found => found,
-    }
+    cluster.dry_run(Edit::FindDamage { image: image.id })
 }
 
 /// The lost ranges within these scopes, in order. `progress` is called after each read.

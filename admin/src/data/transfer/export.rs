@@ -48,7 +48,7 @@ struct DiskWriter<'a> {
 
 impl DiskWriter<'_> {
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        // The library and older clients can write to the rest of the last block: it is left out only if nobody has.
+        // The library can write to the rest of the last block: it is left out only if nobody has.
         let bytes = match bytes.split_at_checked(self.disk_bytes.saturating_sub(offset) as usize) {
             Some((disk, padding)) if is_zero(padding) => disk,
             _ => bytes,
@@ -210,7 +210,7 @@ fn list_data(
         }
     }
 
-    // An older node that holds nothing of such an object leaves it out of its scan, although it does not read as zeroes.
+    // An object that cannot be decoded does not read as zeroes, whatever the scans say about it.
     if lister.dry_run(Edit::FindUndecided { image: image.id })? {
         return Err(Error::refused("list the image's blocks", "some objects cannot be decoded"));
     }

@@ -213,7 +213,7 @@ impl Operation for Edit {
         let record = find_key(&keys, name)?;
         let includes_images =
             tenants::is_tenant(&keys, &record) && (self.rights.suspend || self.rights.resume);
-        // An older command suspends and resumes only the key.
+        // In stored metadata, a tenant's key may be suspended while its images are not.
         let changes_images = includes_images && tenants::is_suspended(&keys, name) != self.rights.suspend;
         let before = record.rights;
 

@@ -6,7 +6,7 @@ use crate::data::stream::changes::ChangedBlocks;
 use crate::data::stream::exposure::{LossExposure, read_losses};
 use crate::data::stream::identity;
 use crate::data::stream::parents::{Ancestor, ParentQuery, ancestors};
-use crate::data::stream::receiver::{RESTORE_VERSION, Renaming, Request};
+use crate::data::stream::receiver::{Renaming, Request};
 use crate::error::StreamError;
 use collections::SortedSet;
 use meta::backup::{Replica, replica_key};
@@ -23,10 +23,6 @@ pub(super) struct InheritedBase {
 }
 
 impl SendSession<'_> {
-    fn has_current_receiver(&self) -> bool {
-        self.target_state.version >= RESTORE_VERSION
-    }
-
     /// The names of the images in the target's cluster that these snapshots were taken for.
     fn names_sent_to<'s>(&self, snapshots: impl Iterator<Item = &'s Snapshot>) -> SortedSet<String> {
         let targets = snapshots.filter_map(|snapshot| snapshot.sent_to.as_ref()?.split_once(':'));
@@ -43,11 +39,7 @@ impl SendSession<'_> {
 
         // `--as` with a new name asks for a further copy.
         let is_further_copy = self.job.name.is_some() && self.target_state.identity.is_none();
-        if names.is_empty()
-            || is_further_copy
-            || self.job.backup_job.is_some()
-            || !self.has_current_receiver()
-        {
+        if names.is_empty() || is_further_copy || self.job.backup_job.is_some() {
             return Ok(());
         }
 
@@ -74,7 +66,7 @@ impl SendSession<'_> {
 
     /// Looks for an ancestor to build on, if the target has no snapshot of the image itself.
     pub(super) fn find_inherited_base(&mut self) -> Result<(), Error> {
-        if self.common().next().is_some() || !self.has_current_receiver() {
+        if self.common().next().is_some() {
             return Ok(());
         }
         let ancestors = ancestors(self.cluster, self.image.id)?;
@@ -153,7 +145,7 @@ impl SendSession<'_> {
 
         let was_sent_now = !self.report.transfers.is_empty();
         let needs_only_snapshot = self.job.is_for_clone || self.job.backup_job.is_some();
-        if !(goes_back || is_newest) || was_sent_now || needs_only_snapshot || !self.has_current_receiver() {
+        if !(goes_back || is_newest) || was_sent_now || needs_only_snapshot {
             return Ok(());
         }
         if self.remote.call(&Request::Compare { id: reference.id })? {
