@@ -139,7 +139,7 @@ impl ClientCore {
     }
 
     /// On images that are opened with `ReadWrite` from now on, a retry never undoes another client's write. A change that cannot
-    /// safely be repeated, as after a power cut of the whole cluster, fails with `IoError::OUTCOME_UNKNOWN`.
+    /// safely be repeated, as after a power cut of the whole cluster, fails with `IoError::OutcomeUnknown`.
     pub fn enable_at_most_once(&mut self) {
         self.openings.enable_at_most_once();
     }
@@ -337,7 +337,7 @@ impl ClientCore {
         Ok(ticket)
     }
 
-    /// As `survey`, for one window of a list of blocks. It never fails with `IoError::TOO_MANY_FINDINGS`.
+    /// As `survey`, for one window of a list of blocks. It never fails with `IoError::TooManyFindings`.
     pub fn survey_window(
         &mut self,
         env: &mut dyn Env,

@@ -1,7 +1,6 @@
 //! What can go wrong, by who has to act on it: the caller of one operation (`SubmitError`, `IoError`) or
 //! whoever opens images and talks to the metadata store (`AdminError`).
 
-use placement::compat;
 use reactor::CloseReason;
 use thiserror::Error;
 use wire::access::Denial;
@@ -11,6 +10,7 @@ use wire::{Release, Status};
 
 /// Why an operation was not accepted. Nothing has happened; the operation comes back to the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+#[non_exhaustive]
 pub enum SubmitError {
     /// Too much is in flight already: poll completions, then submit again.
     #[error("too many operations in flight")]
@@ -46,6 +46,7 @@ pub enum SubmitError {
 
 /// How an accepted operation failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+#[non_exhaustive]
 pub enum IoError {
     /// `Options::io_timeout_ms` went by. A write may have happened, in whole, in part or not at all.
     #[error("timed out")]
@@ -68,21 +69,29 @@ pub enum IoError {
     /// The image, or the snapshot that is open, was removed from the cluster meanwhile.
     #[error("the image or snapshot was removed")]
     ImageRemoved,
+    /// Another client has taken the image: this one can only read it. Reads fail, too, if its contents were replaced.
+    #[error("refused: another client has taken the image")]
+    Fenced,
+    /// The client's key does not allow it, or was removed.
+    #[error("permission denied: the key does not allow it, or was removed")]
+    Denied,
+    /// A change was not answered, and repeating it could undo another client's write. As after a timeout, it may have happened.
+    /// It occurs only after `enable_at_most_once`.
+    #[error("outcome unknown: repeating the change could undo another client's write")]
+    OutcomeUnknown,
+    /// A scan has found more objects than it has room for: 4 TiB of an image.
+    #[error("the scan has found more objects than it has room for")]
+    TooManyFindings,
     /// Any other refusal.
     #[error("{}", refused_io(*.0))]
     Refused(Status),
 }
 
 impl IoError {
-    /// A scan has found more objects than it has room for: 4 TiB of an image.
-    pub const TOO_MANY_FINDINGS: Self = Self::Refused(Status::NoSpace);
-    /// Another client has taken the image: this one can only read it. Reads fail, too, if its contents were replaced.
-    pub const FENCED: Self = Self::Refused(Status::Fenced);
-    /// The client's key does not allow it, or was removed.
-    pub const DENIED: Self = Self::Refused(Status::DENIED);
-    /// A change was not answered, and repeating it could undo another client's write. As after a timeout, it may have happened.
-    /// It occurs only after `enable_at_most_once`.
-    pub const OUTCOME_UNKNOWN: Self = Self::Refused(Status::Unknown);
+    /// The same as [`Self::Fenced`].
+    pub const FENCED: Self = Self::Fenced;
+    /// The same as [`Self::Denied`].
+    pub const DENIED: Self = Self::Denied;
     /// The nodes belong to another metadata group or cluster now.
     pub(crate) const REJECTED: Self = Self::Refused(Status::OtherGroup);
 }
@@ -91,10 +100,6 @@ const RESTART_ADVICE: &str = "if the metadata was rebuilt or restored, start thi
 
 fn refused_io(status: Status) -> String {
     match status {
-        Status::DENIED => "permission denied: the key does not allow it, or was removed".to_owned(),
-        Status::Unknown => {
-            "outcome unknown: repeating the change could undo another client's write".to_owned()
-        }
         Status::OtherGroup => {
             format!("refused: the nodes belong to another metadata group now; {RESTART_ADVICE}")
         }
@@ -104,6 +109,7 @@ fn refused_io(status: Status) -> String {
 
 /// Why opening an image or a metadata request failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
+#[non_exhaustive]
 pub enum AdminError {
     /// No control address answered in time.
     #[error("no node of the cluster can be reached ({tried}){}", why(.last))]
@@ -113,14 +119,26 @@ pub enum AdminError {
         /// How the last attempt ended.
         last: Option<CloseReason>,
     },
-    /// A node answered and the metadata store did not, in time. With `Status::NotPrimary` it was the primaries of an image's pool that
-    /// did not: all of them have to learn of its new holder.
+    /// A node answered and the metadata store did not, in time.
     #[error("{}", no_answer(*.last))]
     NoAnswer {
         /// What it said last.
         last: Status,
     },
-    /// The node refused the connection's greeting, or the client's key: see `denial`.
+    /// An image cannot be held, because not all primaries of its pool have answered in time.
+    #[error(
+        "some placement groups of the image's pool do not serve, and all have to learn of its new writer"
+    )]
+    PoolNotServing,
+    /// The client's key was refused, or does not allow the request.
+    #[error("{}", denied(.at, *.denial))]
+    Denied {
+        /// The node's address.
+        at: String,
+        /// Why.
+        denial: Denial,
+    },
+    /// The node refused the connection's greeting for another reason than the key.
     #[error("{}", refused(.at, *.status))]
     Refused {
         /// The node's address.
@@ -166,7 +184,7 @@ pub enum AdminError {
     #[error("image is a standby that is not promoted, or it is being imported, or its import was cut off")]
     Importing,
     /// Another client has the image for itself.
-    #[error("{}", compat::held_by(.program, *.pid, .host))]
+    #[error("{}", describe_holder(.program, *.pid, .host))]
     Held {
         /// Its host.
         host: String,
@@ -183,17 +201,17 @@ pub enum AdminError {
          imported into"
     )]
     Fenced,
-    /// A node of an older version would let everybody change an image that is held.
-    #[error("a node of an older version cannot keep others from changing the image: update all nodes first")]
-    CannotHold,
+    /// A restore of the metadata could not bring the image back.
+    #[error("image is damaged: see `drystone status`")]
+    Damaged,
     /// The request does not fit a control frame.
     #[error("request is larger than a control message may be")]
     TooLarge,
     /// The connection ended after a transaction was sent: it may have been applied.
     #[error("outcome unknown: the connection ended before the answer came")]
     OutcomeUnknown,
-    /// The store's answer makes no sense (value that is not what its key says). See also `is_damaged`.
-    #[error("{}", malformed(.key))]
+    /// The store's answer makes no sense (value that is not what its key says).
+    #[error("unexpected answer of the metadata store at key {key}")]
     Malformed {
         /// The key.
         key: String,
@@ -203,27 +221,10 @@ pub enum AdminError {
     TooManyImages,
 }
 
-/// The `key` of `AdminError::Malformed` for a damaged image. Real keys begin with a slash.
-pub(crate) const DAMAGED: &str = "damaged";
-
-/// The `status` of `AdminError::Refused` for each denial. No node refuses a greeting with any of them.
-const DENIALS: [(Denial, Status); Denial::ALL.len()] = [
-    (Denial::NoKey, Status::Fenced),
-    (Denial::UnknownKey, Status::NotFound),
-    (Denial::NoRight, Status::NotPrimary),
-    (Denial::OpenCluster, Status::OutOfSync),
-    (Denial::BadProof, Status::Corrupt),
-    (Denial::OtherCluster, Status::Exists),
-    (Denial::NoRightToParent, Status::Inherited),
-    (Denial::Suspended, Status::StaleEpoch),
-];
-
-fn denial_of(status: Status) -> Option<Denial> {
-    DENIALS.iter().find(|(_, own)| *own == status).map(|(denial, _)| *denial)
-}
-
-fn refused(at: &str, status: Status) -> String {
-    let advice = |denial| match denial {
+fn denied(at: &str, denial: Denial) -> String {
+    let advice = match denial {
+        // These concern the request, whichever node has answered it.
+        Denial::NoRight | Denial::NoRightToParent | Denial::Suspended => return denial.to_string(),
         Denial::NoKey => {
             ". Be root on a node, or name the file of a key in DRYSTONE_KEY_FILE; `drystone key create` makes one"
         }
@@ -231,23 +232,19 @@ fn refused(at: &str, status: Status) -> String {
         Denial::OtherCluster => ". Name the right one in DRYSTONE_KEY_FILE, or `none`",
         _ => "",
     };
-    match denial_of(status) {
-        Some(denial @ (Denial::NoRight | Denial::NoRightToParent | Denial::Suspended)) => denial.to_string(),
-        Some(denial) => format!("refused at {at}: {denial}{}", advice(denial)),
-        None if status == Status::Busy => {
-            format!("the node at {at} refused the connection: this key has used up its share of connections")
-        }
-        None if status == Status::OtherGroup => {
-            format!("the node at {at} refused the connection: {status}; {RESTART_ADVICE}")
-        }
-        None => format!("the node at {at} refused the connection: {status}"),
-    }
+    format!("refused at {at}: {denial}{advice}")
+}
+
+fn refused(at: &str, status: Status) -> String {
+    let why = match status {
+        Status::Busy => "this key has used up its share of connections".to_owned(),
+        Status::OtherGroup => format!("{status}; {RESTART_ADVICE}"),
+        _ => status.to_string(),
+    };
+    format!("the node at {at} refused the connection: {why}")
 }
 
 fn no_answer(last: Status) -> String {
-    if (AdminError::NoAnswer { last }) == AdminError::POOL_NOT_SERVING {
-        return "some placement groups of the image's pool do not serve, and all have to learn of its new writer".to_owned();
-    }
     if last == Status::NoSpace {
         return "the metadata store has no space left".to_owned();
     }
@@ -258,16 +255,10 @@ fn no_answer(last: Status) -> String {
 }
 
 impl AdminError {
-    /// An image cannot be held because its pool does not serve. The metadata store never answers with this status.
-    #[doc(hidden)]
-    pub const POOL_NOT_SERVING: Self = Self::NoAnswer { last: Status::NotPrimary };
-
     /// The node at this address has refused the client's key.
     #[doc(hidden)]
     pub fn denied(at: impl ToString, denial: Denial) -> Self {
-        let status =
-            DENIALS.iter().find(|(own, _)| *own == denial).map_or(Status::Fenced, |(_, status)| *status);
-        Self::Refused { at: at.to_string(), status }
+        Self::Denied { at: at.to_string(), denial }
     }
 
     /// The refusal that names an image's holder.
@@ -278,20 +269,18 @@ impl AdminError {
 
     /// Why the client's key was refused, if that is what happened.
     pub fn denial(&self) -> Option<Denial> {
-        if let Self::Refused { status, .. } = self { denial_of(*status) } else { None }
+        if let Self::Denied { denial, .. } = self { Some(*denial) } else { None }
     }
 
     /// Whether the image cannot be opened because a restore of the metadata could not bring it back.
     pub fn is_damaged(&self) -> bool {
-        matches!(self, Self::Malformed { key } if key == DAMAGED)
+        matches!(self, Self::Damaged)
     }
 }
 
-fn malformed(key: &str) -> String {
-    match key {
-        DAMAGED => "image is damaged: see `drystone status`".to_owned(),
-        _ => format!("unexpected answer of the metadata store at key {key}"),
-    }
+/// NBD carries a refusal only as text, and `parse_refusal` searches these words, also in programs of other releases. They never change.
+fn describe_holder(program: &str, pid: u32, host: &str) -> String {
+    format!("image is in use by {program}, process {pid} on {host}")
 }
 
 fn older(theirs: &u8) -> &'static str {
@@ -305,6 +294,6 @@ fn why(last: &Option<CloseReason>) -> String {
 /// Reads a refusal that came only as text, as over NBD: [`AdminError::Held`] if it names the program that has this hold.
 pub(crate) fn parse_refusal(text: &str, hold: placement::Hold) -> Option<AdminError> {
     let program = &hold.program;
-    let is_named = compat::names_holder(text, &program.program, program.pid, &program.host);
+    let is_named = text.contains(&describe_holder(&program.program, program.pid, &program.host));
     is_named.then(|| AdminError::held_by(&hold))
 }

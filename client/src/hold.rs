@@ -33,7 +33,7 @@ pub use records::HoldRecords;
 
 use crate::context::ClientContext;
 use crate::control::{CallId, CallResult};
-use crate::error::{AdminError, IoError};
+use crate::error::AdminError;
 use crate::fence::{HoldGrant, HoldState};
 use crate::image::OpenImage;
 use crate::io::Announced;
@@ -346,7 +346,7 @@ impl Holds {
         for claim in self.claims_where(|it| it.claim.deadline <= now) {
             let stage = self.find(claim.ticket).map(|it| &it.stage);
             let error = match stage {
-                Some(AcquireStage::Announcing { .. }) if cx.control.is_up() => AdminError::POOL_NOT_SERVING,
+                Some(AcquireStage::Announcing { .. }) if cx.control.is_up() => AdminError::PoolNotServing,
                 Some(AcquireStage::AwaitingHolder(hold)) => AdminError::held_by(hold),
                 _ => cx.control.timeout_error(),
             };
@@ -565,7 +565,6 @@ impl Holds {
         let Some(claim) = self.claims_where(|it| it.claim.handle == announced.handle).pop() else { return };
         match announced.result {
             Ok(()) => self.announce_next(env, cx, claim),
-            Err(IoError::Invalid) => self.finish(env, cx, claim, Err(AdminError::CannotHold)),
             Err(_) => {
                 let error = cx.control.timeout_error();
                 self.finish(env, cx, claim, Err(error));
@@ -662,7 +661,7 @@ fn end_succession(
     let Some(image) = cx.io.images.get_mut(index).or_bug() else { return };
     match result {
         Ok(()) => image.fence.complete_succession(),
-        Err(AdminError::Held { .. } | AdminError::Fenced | AdminError::CannotHold) => {
+        Err(AdminError::Held { .. } | AdminError::Fenced) => {
             image.fence.lose_succession();
             cx.io.fail_fenced_changes(env, &[index]);
         }

@@ -62,7 +62,7 @@ impl OpenMode {
     /// Whether an image can be used in this mode.
     pub(crate) fn admits(self, image: &Image) -> Result<(), AdminError> {
         match (image.state(), self) {
-            (ImageState::Damaged, _) => Err(AdminError::Malformed { key: crate::error::DAMAGED.to_owned() }),
+            (ImageState::Damaged, _) => Err(AdminError::Damaged),
             (ImageState::Ready, _)
             | (_, Self::Removal | Self::Maintenance)
             | (ImageState::Importing, Self::Import) => Ok(()),

@@ -243,7 +243,7 @@ impl Scanning {
         }
         if lane.result.found.len() + self.result.found.len() > OBJECTS_MAX {
             self.lanes.insert(pg.index, lane);
-            return Err(IoError::TOO_MANY_FINDINGS);
+            return Err(IoError::TooManyFindings);
         }
 
         let is_past_window = self.result.next_object.is_some_and(|end| reply.scanned_to() >= end);

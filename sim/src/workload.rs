@@ -409,7 +409,7 @@ impl WorkClient {
                 self.fenced |= error == IoError::FENCED;
                 let legal = match error {
                     IoError::TimedOut => true,
-                    IoError::OUTCOME_UNKNOWN => self.options.has_several_writers(self.image),
+                    IoError::OutcomeUnknown => self.options.has_several_writers(self.image),
                     IoError::FENCED => self.options.exclusive,
                     IoError::Device | IoError::Corrupt => self.desk.tolerate.media,
                     // Zeroing is how space returns; a part of a block is written.

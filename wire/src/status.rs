@@ -5,6 +5,7 @@ use thiserror::Error;
 /// What became of an operation. `Ok` is zero; everything else is an error a caller can match on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Error)]
 #[repr(u8)]
+#[non_exhaustive]
 pub enum Status {
     /// Done, and durable where that was asked.
     #[error("ok")]
@@ -78,9 +79,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// The caller's key does not allow the request. This enum is public and gets no new variant; no answer to a request has
-    /// had this one before.
-    #[doc(hidden)]
+    /// The caller's key does not allow the request. It shares byte 10 with `WrongCluster`, which only the answer to a hello has.
     pub const DENIED: Self = Self::WrongCluster;
 
     /// Decodes the header's byte; a byte of a newer protocol reads as `Unknown`.

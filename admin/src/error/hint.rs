@@ -87,7 +87,7 @@ fn request_hint(error: &RequestError) -> Option<&'static str> {
             "the metadata is full: remove pools, images or snapshots that are not needed, \
              or see docs/operate/growing.md"
         }
-        _ if *error == RequestError::POOL_NOT_SERVING => {
+        RequestError::PoolNotServing => {
             "`drystone status` says what does not serve; repeat the command when all does"
         }
         RequestError::NoAnswer { .. } => {
@@ -212,10 +212,8 @@ fn image_hint(cause: IoError) -> Option<&'static str> {
         }
         IoError::FENCED => "another host has taken the image: `drystone image ls` says who has it open",
         IoError::DENIED => "`drystone key ls` shows an administrator what became of the key",
-        IoError::Invalid | IoError::TOO_MANY_FINDINGS => return None,
-        IoError::TimedOut | IoError::Refused(_) => {
-            "`drystone status` says what does not serve; repeat the command when all does"
-        }
+        IoError::Invalid | IoError::TooManyFindings => return None,
+        _ => "`drystone status` says what does not serve; repeat the command when all does",
     })
 }
 

@@ -78,10 +78,11 @@ fn of_request(error: &RequestError) -> Kind {
         RequestError::NoAnswer { last: wire::Status::Invalid } => Kind::Invalid,
         RequestError::Unreachable { .. }
         | RequestError::NoAnswer { .. }
+        | RequestError::PoolNotServing
         | RequestError::OutcomeUnknown
         | RequestError::Refused { .. } => Kind::Unreachable,
         RequestError::Removing | RequestError::Importing => Kind::Busy,
-        RequestError::CannotHold => Kind::OldNode,
+        RequestError::NodeTooOld { .. } => Kind::OldNode,
         RequestError::ReadOnly | RequestError::TooLarge => Kind::Invalid,
         _ => Kind::Failed,
     }

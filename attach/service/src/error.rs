@@ -44,12 +44,13 @@ impl Error {
     pub(crate) fn is_outage(&self) -> bool {
         match self {
             Self::Admin(admin::Error::Admin { source, .. }) => {
-                matches!(source, AdminError::Unreachable { .. } | AdminError::NoAnswer { .. })
+                matches!(
+                    source,
+                    AdminError::Unreachable { .. } | AdminError::NoAnswer { .. } | AdminError::PoolNotServing
+                )
             }
             // Services give their reasons only as text.
-            Self::Map(MapError::Refused { why, .. }) => {
-                why.contains(&AdminError::POOL_NOT_SERVING.to_string())
-            }
+            Self::Map(MapError::Refused { why, .. }) => why.contains(&AdminError::PoolNotServing.to_string()),
             _ => false,
         }
     }

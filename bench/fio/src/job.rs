@@ -106,8 +106,8 @@ impl JobError {
                 IoError::Corrupt => libc::EILSEQ,
                 IoError::Invalid => libc::EINVAL,
                 IoError::NotFound | IoError::ImageRemoved => libc::ENOENT,
-                &IoError::DENIED => libc::EACCES,
-                IoError::Device | IoError::Refused(_) => libc::EIO,
+                IoError::Denied => libc::EACCES,
+                _ => libc::EIO,
             },
         }
     }

@@ -12,6 +12,7 @@ pub(crate) fn of_submit(error: SubmitError) -> i32 {
         SubmitError::NotOpen => libc::EBADF,
         SubmitError::ImageRemoved => libc::ESTALE,
         SubmitError::NotAllowed => libc::EACCES,
+        _ => libc::EINVAL,
     }
 }
 
@@ -20,14 +21,14 @@ pub(crate) fn of_io(error: IoError) -> i32 {
     match error {
         IoError::TimedOut => libc::ETIMEDOUT,
         IoError::NoSpace => libc::ENOSPC,
-        IoError::Device | IoError::OUTCOME_UNKNOWN => libc::EIO,
+        IoError::Device | IoError::OutcomeUnknown => libc::EIO,
         IoError::Corrupt => libc::EILSEQ,
         IoError::Invalid => libc::EINVAL,
         IoError::NotFound => libc::ENOENT,
         IoError::ImageRemoved => libc::ESTALE,
-        IoError::FENCED => libc::ENOLCK,
-        IoError::DENIED => libc::EACCES,
-        IoError::Refused(_) => libc::EPROTO,
+        IoError::Fenced => libc::ENOLCK,
+        IoError::Denied => libc::EACCES,
+        _ => libc::EPROTO,
     }
 }
 
@@ -35,19 +36,19 @@ pub(crate) fn of_io(error: IoError) -> i32 {
 pub(crate) fn of_admin(error: &AdminError) -> i32 {
     match error {
         AdminError::Unreachable { .. } => libc::EHOSTUNREACH,
-        AdminError::NoAnswer { .. } => libc::ETIMEDOUT,
+        AdminError::NoAnswer { .. } | AdminError::PoolNotServing => libc::ETIMEDOUT,
         AdminError::OtherVersion { .. } | AdminError::NodeTooOld { .. } => libc::EPROTONOSUPPORT,
-        AdminError::Refused { .. } if error.denial().is_some() => libc::EACCES,
+        AdminError::Denied { .. } => libc::EACCES,
         AdminError::Refused { .. } => libc::ECONNREFUSED,
         AdminError::TwoClusters { .. } => libc::ENOTUNIQ,
         AdminError::NotFound => libc::ENOENT,
         AdminError::ReadOnly => libc::EROFS,
         AdminError::Removing => libc::ESTALE,
         AdminError::Importing | AdminError::Held { .. } | AdminError::Fenced => libc::EBUSY,
-        AdminError::CannotHold => libc::EPROTONOSUPPORT,
         AdminError::TooLarge => libc::E2BIG,
         AdminError::OutcomeUnknown => libc::EINPROGRESS,
-        AdminError::Malformed { .. } => libc::EPROTO,
         AdminError::TooManyImages => libc::EMFILE,
+        // `Malformed` and `Damaged`.
+        _ => libc::EPROTO,
     }
 }

@@ -113,7 +113,7 @@ impl Client {
     }
 
     /// On images that are opened with `ReadWrite` from now on, a retry never undoes another client's write. A change that cannot
-    /// safely be repeated, as after a power cut of the whole cluster, fails with `IoError::OUTCOME_UNKNOWN`.
+    /// safely be repeated, as after a power cut of the whole cluster, fails with `IoError::OutcomeUnknown`.
     pub fn enable_at_most_once(&mut self) {
         self.core.service_mut().enable_at_most_once();
     }

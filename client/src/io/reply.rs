@@ -143,6 +143,8 @@ impl Io {
             Status::Invalid if kind.changes() && self.is_fenced(index) => NextStep::Fail(IoError::FENCED),
             Status::Invalid => NextStep::Fail(IoError::Invalid),
             Status::NotFound => NextStep::Fail(IoError::NotFound),
+            Status::Fenced => NextStep::Fail(IoError::Fenced),
+            Status::DENIED => NextStep::Fail(IoError::Denied),
             Status::OutOfSync => NextStep::Retry,
             status if status.is_retryable() => NextStep::Retry,
             status => NextStep::Fail(IoError::Refused(status)),

@@ -5,7 +5,7 @@
 //! 1. The primary recognises it: it is done.
 //! 2. The primary's memory covers the first try: that was not applied, and the change is sent again.
 //! 3. A read finds its data there: it is done.
-//! 4. It was either overwritten or never applied, and nobody can tell which: it fails with `IoError::OUTCOME_UNKNOWN`.
+//! 4. It was either overwritten or never applied, and nobody can tell which: it fails with `IoError::OutcomeUnknown`.
 
 use super::Io;
 use super::step::NextStep;
@@ -73,7 +73,7 @@ impl Io {
     }
 
     fn compare_stored(&mut self, index: PartIndex, frame: &Frame) -> Option<NextStep> {
-        const UNKNOWN: NextStep = NextStep::Fail(IoError::OUTCOME_UNKNOWN);
+        const UNKNOWN: NextStep = NextStep::Fail(IoError::OutcomeUnknown);
         let status = frame.header.status;
         if status != Status::Ok {
             return Some(if status.is_retryable() { NextStep::Retry } else { UNKNOWN });

@@ -237,10 +237,7 @@ fn every_exclusive_open_in_a_pool_that_does_not_serve_fails_and_names_the_pool()
         world.cluster.set_primary(0, primary.filter(|_| is_hung));
         for _ in 0..2 {
             let error = open(&mut world).unwrap_err();
-            assert!(
-                matches!(error, AdminError::NoAnswer { .. }) && error.to_string().contains("pool"),
-                "{error}"
-            );
+            assert!(error == AdminError::PoolNotServing, "{error}");
         }
 
         world.answering = true;

@@ -42,7 +42,7 @@ fn only_a_client_that_has_asked_for_it_inquires() {
 
 #[test]
 fn an_unrecognised_change_is_repeated_only_if_it_was_never_applied() {
-    const UNKNOWN: Result<(), IoError> = Err(IoError::OUTCOME_UNKNOWN);
+    const UNKNOWN: Result<(), IoError> = Err(IoError::OutcomeUnknown);
     for (coverage, op, result, performed) in [
         (Coverage { after_epoch: Epoch(0), ..NOTHING }, write(2), Ok(()), FrameKind::Write),
         (Coverage { within_ns: 60_000_000_000, ..NOTHING }, write(2), Ok(()), FrameKind::Write),

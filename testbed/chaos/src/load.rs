@@ -394,7 +394,7 @@ impl Worker {
                 self.remember_write(&op, UNKNOWN);
                 self.timeline.no_space.fetch_add(1, Ordering::Relaxed);
             }
-            (Err(IoError::OUTCOME_UNKNOWN), Access::Write) if self.plan.sharing == Sharing::AtMostOnce => {
+            (Err(IoError::OutcomeUnknown), Access::Write) if self.plan.sharing == Sharing::AtMostOnce => {
                 self.remember_write(&op, UNKNOWN);
             }
             (Err(error), access) => {

@@ -177,7 +177,10 @@ impl Holder {
                 }
                 Ok(None)
                 | Err(CallError::Cluster(
-                    AdminError::Unreachable { .. } | AdminError::NoAnswer { .. } | AdminError::OutcomeUnknown,
+                    AdminError::Unreachable { .. }
+                    | AdminError::NoAnswer { .. }
+                    | AdminError::PoolNotServing
+                    | AdminError::OutcomeUnknown,
                 )) => std::thread::park_timeout(RETRY),
                 Err(error) => {
                     tracing::info!(name, ?origin, "it is not held for its former program: {error}");
