@@ -28,7 +28,6 @@
 #![forbid(unsafe_code)]
 
 mod compaction;
-mod compat;
 mod config;
 mod core;
 mod dedup;

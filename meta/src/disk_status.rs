@@ -109,10 +109,9 @@ impl DiskStatus {
             SliceCondition::Failing(reason) => Some(reason.to_owned()),
             _ => None,
         });
-        let is_ssd_at_fault =
-            stats.iter().filter_map(|stat| stat.failure_on(node, disk)).any(DiskFailure::is_of_ssd);
+        let is_ssd_at_fault = stats.iter().filter_map(|stat| stat.failure()).any(DiskFailure::is_of_ssd);
         let first_failed = stats.iter().find(|stat| stat.state().failure().is_some());
-        let failure = first_failed.and_then(|stat| stat.failure_on(node, disk));
+        let failure = first_failed.and_then(|stat| stat.failure());
         let host_full = match failure {
             Some(failure) => failure == DiskFailure::NoSpace,
             None => stats.iter().any(|stat| stat.lacks_space),
@@ -486,19 +485,20 @@ mod tests {
     }
 
     #[test]
-    fn the_ssd_is_blamed_for_what_released_nodes_say_of_it() {
+    fn the_ssd_is_blamed_if_the_code_names_it() {
         let TestCluster { nodes, live, mut stats } = cluster(&[128]);
         let ssd = Some(DiskUuid(9));
         let mut layout = Layout::default();
         layout.disks.entry(DiskUuid(1)).or_default().behind = ssd;
-        for (state, blamed) in [
-            ("failed: the SSD in front of it: device is gone", ssd),
-            ("failed: the SSD in front of it is missing: SSD 9, last seen at /dev/ssd", ssd),
-            ("failing: the SSD in front of it was deleted", ssd),
-            ("failing: the SSD in front of it has lost its table of shares", ssd),
-            ("failed: device is gone", None),
+        for (state, code, blamed) in [
+            ("failed: the SSD in front of it: device is gone", DiskFailure::Ssd, ssd),
+            ("failed: the SSD in front of it is missing", DiskFailure::MissingSsd, ssd),
+            ("failing: the SSD in front of it was deleted", DiskFailure::Ssd, ssd),
+            ("failed: device is gone", DiskFailure::Other, None),
         ] {
-            stats.get_mut(&NodeId(1)).unwrap().slices.get_mut("10").unwrap().state = state.into();
+            let stat = stats.get_mut(&NodeId(1)).unwrap().slices.get_mut("10").unwrap();
+            stat.state = state.into();
+            stat.code = Some(code);
             assert_eq!(disks(&nodes, &live, &stats, &layout)[0].blamed_ssd, blamed, "{state}");
         }
     }

@@ -8,8 +8,7 @@ use crate::txn::votes::Roster;
 use crate::usage::UsageReport;
 use crate::view::View;
 use placement::{
-    Announcement, Disk, Live, Node, NodeStats, PgRecord, PgStat, PgTarget, Pool, Positions, Slice, SliceStat,
-    key,
+    Disk, Live, Node, NodeStats, PgRecord, PgStat, PgTarget, Pool, Positions, Slice, SliceStat, key,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -73,11 +72,7 @@ impl Cluster {
             let node = json!({"id": host, "host": format!("h{host}"), "control": "127.0.0.1:1", "cores": [], "disks": []});
             cluster.put(key::node(NodeId(host)), &node);
 
-            let announcement = Announcement::of_this_build();
-            cluster.put(
-                key::live(NodeId(host)),
-                &Live { session: SessionId(host), announcement, ..Live::default() },
-            );
+            cluster.put(key::live(NodeId(host)), &Live { session: SessionId(host), ..Live::default() });
             for _ in 0..disks_per_host {
                 cluster.add_disk(host, DISK_BYTES);
             }

@@ -34,7 +34,6 @@ use placement::{
     Settings, key,
 };
 use serde::de::DeserializeOwned;
-use std::sync::OnceLock;
 use wire::control::{Compare, KeyValue};
 use wire::{DiskUuid, Epoch, HoldNumber, ImageId, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
@@ -168,8 +167,6 @@ pub struct View {
     pub connectivity: Connectivity,
     /// Racks, classes and weights.
     pub layout: Layout,
-    /// Caches `Layout::matters` until the layout changes.
-    layout_matters: OnceLock<bool>,
     /// Pools that get more PGs.
     pub splits: Splits,
     homes: SortedMap<SliceId, SliceLocation>,

@@ -4,7 +4,6 @@ use admin::error::Code;
 use admin::words::shell_word;
 use admin::{Failure, Kind};
 use meta::txn::counted;
-use placement::compat;
 use std::path::PathBuf;
 use support_os::signatures::{Signature, describe_signatures};
 use thiserror::Error;
@@ -17,8 +16,7 @@ pub enum Error {
     Admin(#[from] admin::Error),
     /// `cluster join` has no token, and this host is no node yet.
     #[error(
-        "cannot set this host up: {}: `drystone cluster token` on a host of the cluster prints one",
-        compat::NEEDS_TOKEN
+        "cannot set this host up: it needs --token: `drystone cluster token` on a host of the cluster prints one"
     )]
     BlankHost,
     /// Configuration.
@@ -291,7 +289,7 @@ pub enum DiskProblem {
     #[error("the disk has format version {0}, which this version cannot read")]
     Version(u32),
     /// The SSD in front of it is not there.
-    #[error("{} is missing: SSD {ssd}, last seen at {} ({instead})", compat::SSD, .last.display())]
+    #[error("the SSD in front of it is missing: SSD {ssd}, last seen at {} ({instead})", .last.display())]
     NoSsd {
         /// Its identity.
         ssd: wire::DiskUuid,
@@ -424,7 +422,7 @@ mod tests {
     use wire::{DiskUuid, NodeId};
 
     #[test]
-    fn the_cluster_reads_which_disk_lacks_its_ssd() {
+    fn the_cluster_finds_the_problem_of_a_disk_by_its_whole_path() {
         let problem =
             DiskProblem::NoSsd { ssd: DiskUuid(2), last: "/dev/nvme0n1".into(), instead: "gone".into() };
         let node = Node {
@@ -439,12 +437,9 @@ mod tests {
             version: String::new(),
             problems: vec![Error::Disk { path: "/dev/sdab".into(), problem }.to_string()],
         };
-        let state = format!("failed: the disk {}", compat::MISSING);
-        let stat = placement::SliceStat { state, ..Default::default() };
-        let of = |path: &str| {
-            stat.failure_on(&node, &Disk { uuid: DiskUuid(1), path: path.into(), slices: Vec::new() })
-        };
-        assert_eq!(of("/dev/sdab"), Some(placement::DiskFailure::MissingSsd));
-        assert_eq!(of("/dev/sda"), Some(placement::DiskFailure::Missing));
+        let of =
+            |path: &str| node.problem_of(&Disk { uuid: DiskUuid(1), path: path.into(), slices: Vec::new() });
+        assert!(of("/dev/sdab").is_some_and(|why| why.starts_with("the SSD in front of it is missing")));
+        assert_eq!(of("/dev/sda"), None);
     }
 }

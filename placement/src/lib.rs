@@ -34,7 +34,7 @@ pub use positions::{PgTarget, Positions};
 pub use records::cluster_network::ClusterNetwork;
 pub use records::decoding::FromJson;
 pub use records::failure::{DiskFailure, FailureReason};
-pub use records::features::{Announcement, Feature, Lack, Unsupported};
+pub use records::features::{Announcement, Feature, Unsupported};
 pub use records::hold::{Hold, Successor};
 pub use records::image_pools::{FIRST_DATA_OBJECT, ImagePools};
 pub use records::limits::LimitMet;
@@ -44,8 +44,8 @@ pub use records::nvme::NvmeHealth;
 pub use records::state::{PgWord, SliceCondition};
 pub use records::users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};
 pub use records::{
-    absentee, access, compat, connectivity, files, gaps, late, layers, layout, losses, map, quotas, restored,
-    skips, split, stalls, tenants, trouble,
+    absentee, access, connectivity, files, gaps, late, layers, layout, losses, map, quotas, restored, skips,
+    split, stalls, tenants, trouble,
 };
 pub use rule::{COPIES_MAX, PlacementError, Rule};
 pub use scheme::Scheme;

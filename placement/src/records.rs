@@ -4,8 +4,7 @@
 //! - `decoding`: their decoders, compiled once.
 //! - `state`: the words in which nodes publish the states of slices and PGs.
 //! - `failure`: why a slice does not serve.
-//! - `compat`: the parsers for the sentences of peers that publish no codes.
-//! - `features`: what a node of an earlier release may lack.
+//! - `features`: what a node of the previous release may lack.
 //! - `restored`: keys that stand beside the map after metadata was restored.
 //! - `skips`: the numbers that forgotten changes of the metadata may have issued.
 //! - `layout`: racks, classes and weights, and what pools ask of them.
@@ -28,7 +27,6 @@
 pub mod absentee;
 pub mod access;
 pub mod cluster_network;
-pub mod compat;
 pub mod connectivity;
 pub mod decoding;
 mod directory_export;

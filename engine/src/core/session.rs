@@ -2,7 +2,6 @@
 
 use super::DataCore;
 use crate::session::{Conn, reply_kind};
-use placement::Feature;
 use reactor::{CloseReason, ConnId, Env, Frame};
 use wire::control::Role;
 use wire::frame::FLAG_UNVERIFIED;
@@ -15,13 +14,6 @@ impl DataCore {
             None => {}
             Some(Conn::Peer(peer)) => self.on_peer_frame(env, *peer, conn, frame),
             Some(Conn::Inbound(inbound)) => match inbound.accepted.role() {
-                // Ledgers came in the same release as names pools, so one flag stands for both.
-                Some(Role::Client)
-                    if !inbound.accepted.knows(Feature::NamesPools.hello_bit())
-                        && self.shared.misleads_older_clients(frame.header.object.image) =>
-                {
-                    self.shared.answer_status(env, conn, &frame.header, Status::Invalid);
-                }
                 Some(Role::Client) => {
                     let Some(scope) = &inbound.scope else { return self.on_client_frame(env, conn, frame) };
 

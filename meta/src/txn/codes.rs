@@ -1,12 +1,10 @@
 //! The rules of erasure-coded pools: what people type for a code, and when they cannot have it.
 
-use super::{AdminError, Keys, Source, find_pool};
-use crate::view::parse as value_of;
-use placement::{FailureDomain, Pool, Topology, key};
+use super::{AdminError, Keys, find_pool};
+use placement::{FailureDomain, Pool, Topology};
 use schemars::JsonSchema;
 use serde::Serialize;
 use thiserror::Error;
-use wire::control::{MetaRequest, Write};
 use wire::shard::{Code, CodeError, DATA_SHARDS, PARITY_SHARDS};
 use wire::{OBJECT_BLOCKS, PgId};
 
@@ -112,20 +110,6 @@ pub fn check_unchanged(keys: &Keys, name: &str, code: Code) -> Result<(), AdminE
     } else {
         Err(CodeRefusal::Fixed { kept: pool.kept(), pool: pool.name }.into())
     }
-}
-
-/// Whether a request must not come from a program that knows no codes. It would write a coded pool's record back without the
-/// code, and take one shard for a complete copy when it gives up a disk or a node.
-pub fn needs_code_support(request: &MetaRequest, mirror: &impl Source) -> bool {
-    let MetaRequest::Txn { writes, .. } = request else { return false };
-    let is_coded =
-        |name: &str| mirror.item(name).and_then(value_of::<Pool>).is_some_and(|pool| pool.code.is_some());
-    writes.iter().any(|write| match write {
-        Write::Put { key: name, .. } if name.starts_with(key::POOLS) => is_coded(name),
-        Write::Put { key: name, .. } => name.starts_with(key::DISKS) || name.starts_with(key::PGS),
-        Write::Delete { key: name } => name.starts_with(key::NODES),
-        Write::DeletePrefix { .. } => false,
-    })
 }
 
 /// Refuses a code with more shards than there are failure domains, and names the widest that fit.

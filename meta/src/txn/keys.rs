@@ -10,8 +10,7 @@ use crate::selection::{Sight, resolve, tables_of};
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use placement::{
-    DiskRecord, Drain, Feature, Image, Live, Node, PG_STRIPE_OBJECTS, PgRecord, Pool, Settings, Unsupported,
-    key, layout, pg_of,
+    DiskRecord, Drain, Image, Node, PG_STRIPE_OBJECTS, PgRecord, Pool, Settings, key, layout, pg_of,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -121,21 +120,6 @@ impl Keys {
     /// The values below a prefix.
     pub fn all<T: DeserializeOwned>(&self, prefix: &str) -> Result<Vec<T>, AdminError> {
         self.names(prefix).filter_map(|key| self.get(key).transpose()).collect()
-    }
-
-    /// Refuses a feature while a node lacks it. Reads `key::NODES`, and `key::LIVE` unless versions alone decide.
-    pub fn require(&self, feature: Feature) -> Result<(), AdminError> {
-        self.obstacles_to(feature)?.into_iter().next().map_or(Ok(()), |refusal| Err(refusal.into()))
-    }
-
-    /// The refusal of each node that prevents a feature.
-    pub(super) fn obstacles_to(&self, feature: Feature) -> Result<Vec<Unsupported>, AdminError> {
-        let mut refusals = Vec::new();
-        for node in self.all::<Node>(key::NODES)? {
-            let live: Option<Live> = self.get(&key::live(node.id))?;
-            refusals.extend(node.require(feature, live.as_ref()).err());
-        }
-        Ok(refusals)
     }
 
     /// The keys below a prefix, in order.

@@ -136,7 +136,6 @@ impl View {
             set(&mut self.layout.pools, pool, item.and_then(parse));
         }
 
-        self.layout_matters.take();
         ViewChange::Layout
     }
 

@@ -88,11 +88,6 @@ impl View {
         Topology::new(self.nodes.values()).following(&self.drained()).with(&self.layout)
     }
 
-    /// Whether the layout affects placement (`Layout::matters`). Older nodes are kept out then.
-    pub fn layout_matters(&self) -> bool {
-        *self.layout_matters.get_or_init(|| self.layout.matters())
-    }
-
     /// Whether a slice is to keep no copies: its node is emptied, or its disk has no weight. It may be taken away at any time.
     pub fn is_emptied(&self, slice: SliceId) -> bool {
         let Some(node) = self.home(slice).and_then(|home| self.nodes.get(&home.node)) else { return false };

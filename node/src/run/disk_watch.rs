@@ -7,7 +7,7 @@ use crate::disks::pairs::Watched;
 use crate::mapper::Block;
 use admin::disk_status::unused_bytes;
 use engine::{MeshMessage, ToControl};
-use placement::{DiskFailure, compat};
+use placement::DiskFailure;
 use reactor::DiskError;
 use reactor::backend::{DiskFile, Poster};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             let is_gone = |file: &DiskFile| file.device().is_none() && file.is_deleted();
             // One look may have met a command that writes the table.
             let is_wiped = table.as_ref().is_some_and(Watched::is_wiped);
-            let of_ssd = |what| DiskFailure::Ssd.with_text(format!("{} {what}", compat::SSD));
+            let of_ssd = |what| DiskFailure::Ssd.with_text(format!("the SSD in front of it {what}"));
             let cause = if is_gone(&file) {
                 Some("its file was deleted".into())
             } else if ssd.upgrade().is_some_and(|ssd| is_gone(&ssd)) {

@@ -1,7 +1,7 @@
 //! What a PG's record remembers of copies that have left its in-sync set, until they are compared again.
 //!
-//! Any of them may turn out to be the last one with writes that the other drives have forgotten (`late`). Older programs drop these
-//! entries when they write the record. Without one, a primary assumes that anything may have been erased.
+//! Any of them may turn out to be the last one with writes that the other drives have forgotten (`late`). A record from an
+//! early release has no such entries. Without one, a primary assumes that anything may have been erased.
 
 use serde::{Deserialize, Serialize};
 use std::ops::Range;

@@ -33,7 +33,7 @@ pub const SECRETS_KEPT: &str = "/secrets-kept/";
 
 /// Keys of one cluster.
 pub const KEYS_MAX: usize = 16_384;
-/// Keys whose usage fits into one record or reply. A cluster with more needs `Feature::ManyKeys`.
+/// Keys whose usage fits into one record or reply. More take several.
 pub const FEW_KEYS_MAX: usize = 1024;
 /// Secrets of one key that hold side by side.
 pub const KEY_SECRETS_MAX: usize = 4;
@@ -141,7 +141,7 @@ pub enum MayOpen {
     No,
     /// It is a clone, and the key may not read one of its ancestors.
     NotItsParent,
-    /// Its tenant is suspended or removed. An older client opens it, and its requests are refused.
+    /// Its tenant is suspended or removed.
     Suspended,
     /// Read it.
     Read,

@@ -32,7 +32,7 @@ pub enum LinkFault {
     /// Round trips take about this long.
     Late {
         ms: u32,
-        /// Not all do: the peer is slow, and has kept probes waiting for this share of the time. Older nodes pass over this field.
+        /// Not all do: the peer is slow, and has kept probes waiting for this share of the time.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stalled_percent: Option<u8>,
     },

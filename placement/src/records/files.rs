@@ -13,8 +13,6 @@
 pub use super::directory_export::{ExportPath, ExportedDirectory, HandleKey, InvalidExportPath};
 pub use super::network::{Network, NotANetwork};
 
-use super::compat;
-use super::features::Feature;
 use super::map::key;
 use collections::SortedMap;
 use schemars::JsonSchema;
@@ -35,7 +33,7 @@ pub const EXPORTS_MAX: usize = 64;
 
 /// The most volumes that one service leads.
 pub const LEADS_MAX: usize = 256;
-/// The volumes that a service leads by default whether they are used or not. Services before 0.12.0 lead no more than these.
+/// The volumes that a service leads by default whether they are used or not.
 pub const WARM_LEADERS: usize = 64;
 
 /// The port of the first store.
@@ -84,14 +82,6 @@ impl Kind {
         match self {
             Self::FileSystem => "fs",
             Self::Store => "s3",
-        }
-    }
-
-    /// What nodes need to keep this kind.
-    pub const fn feature(self) -> Feature {
-        match self {
-            Self::FileSystem => Feature::FileSystems,
-            Self::Store => Feature::Stores,
         }
     }
 
@@ -236,13 +226,6 @@ impl FsOptions {
     pub fn is_exported(&self) -> bool {
         self.all_exports().next().is_some()
     }
-
-    /// Whether release 0.7.0 would lose an export, or one of its options, if it wrote this record back.
-    pub fn has_extended_exports(&self) -> bool {
-        self.all_exports().any(|(path, export)| {
-            path.is_some() || export.unstable_writes || export.delegations || export.no_delegations
-        })
-    }
 }
 
 /// The exports of a whole file system, and then those of its directories with their paths.
@@ -360,7 +343,7 @@ pub struct S3Service {
     pub stores: Vec<ImageId>,
     /// For each store at whose port it does not listen, the reason.
     pub failures: SortedMap<ImageId, String>,
-    /// The same failures, for programs. Services before 0.8.0 leave this out.
+    /// The same failures, for programs.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub failure_codes: SortedMap<ImageId, ListenFailure>,
 }
@@ -368,12 +351,7 @@ pub struct S3Service {
 impl S3Service {
     /// How it has failed to listen at a store's port, if it has.
     pub fn listen_failure(&self, store: ImageId) -> Option<ListenFailure> {
-        if let Some(code) = self.failure_codes.get(&store) {
-            return Some(*code);
-        }
-
-        let text = self.failures.get(&store)?;
-        Some(ListenFailure { port: compat::failed_port(text)?, is_in_use: compat::is_port_in_use(text) })
+        self.failure_codes.get(&store).copied()
     }
 }
 

@@ -12,8 +12,7 @@ pub struct Successor {
     pub host: String,
     /// Until when, milliseconds since 1970.
     pub until_ms: u64,
-    /// The cluster deletes the record after this many milliseconds, so its reader needs no clock. Not set while a node is older
-    /// than 0.4.0.
+    /// The cluster deletes the record after this many milliseconds, so its reader needs no clock. Records from before 0.4.0 lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lasts_ms: Option<u64>,
 }

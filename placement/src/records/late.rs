@@ -1,7 +1,7 @@
 //! Copies that came back late with acknowledged writes which the drives in sync had forgotten.
 //!
 //! `/late/POOL/INDEX` holds a PG's [`LateCopies`]. The node of its primary writes it, and so does `drystone pg resolve`, which also
-//! makes the primary start afresh. Older programs leave the key alone.
+//! makes the primary start afresh.
 
 use super::absentee::Absence;
 use collections::{SortedMap, SortedSet};

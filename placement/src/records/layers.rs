@@ -1,4 +1,4 @@
-//! The records of snapshots and clones. They have keys of their own, as older programs drop unknown fields of an image's record.
+//! The records of snapshots and clones. They have keys of their own, beside the image's record.
 //!
 //! | key | value |
 //! |---|---|
@@ -39,7 +39,7 @@ pub const GAPS_MAX: usize = 1_000;
 /// Ancestors of a clone. Each may cost a read a round trip.
 pub const ANCESTORS_MAX: usize = 64;
 
-/// No image has this number. An image scan of its space counts all images of a pool in one pass; nodes know that from 0.4.0 on.
+/// No image has this number. An image scan of its space counts all images of a pool in one pass.
 pub const ALL_IMAGES: ImageId = ImageId(0);
 
 /// A key in the answer to such an image scan. Snapshots are not told apart.

@@ -1,5 +1,4 @@
-//! What people say about the hardware, and what a pool asks of it. These records have keys of their own, so that older
-//! programs neither stumble over them nor drop them.
+//! What people say about the hardware, and what a pool asks of it. These records have keys of their own.
 //!
 //! | key | value | written by |
 //! |---|---|---|
@@ -176,17 +175,4 @@ pub struct Layout {
     /// By pool.
     #[serde(default)]
     pub pools: SortedMap<PoolId, Spread>,
-}
-
-impl Layout {
-    /// Whether a program that knows none of this would put data where it must not lie. What nodes write by themselves counts only
-    /// once a pool has a record, which it gets when all of them know the layout.
-    pub fn matters(&self) -> bool {
-        let asks = |spread: &Spread| {
-            let is_special =
-                |disk: &DiskTraits| disk.behind.is_some() || !spread.takes(disk.class.as_deref());
-            spread.level.is_some() || spread.per_domain.is_some() || self.disks.values().any(is_special)
-        };
-        self.disks.values().any(|disk| disk.weight != Weight::FULL) || self.pools.values().any(asks)
-    }
 }

@@ -31,7 +31,6 @@
 //! Numbers in keys are written with fixed width (`key::*`), so that key order is number order.
 
 use super::cluster_network::ClusterNetwork;
-use super::compat;
 use super::failure::DiskFailure;
 use super::features::{Announcement, Feature, Unsupported};
 pub use super::pg_record::PgRecord;
@@ -185,7 +184,7 @@ pub struct Image {
     /// It cannot be opened: its removal has begun or, with `importing`, its import has not ended.
     #[serde(default)]
     pub removing: bool,
-    /// Its data is still to come. Always together with `removing`, which is all that older clients know.
+    /// Its data is still to come. It is always stored together with `removing`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub importing: bool,
     /// It is the copy of an image at another site, and stays `importing` until it is promoted.
@@ -203,7 +202,7 @@ pub struct Image {
     /// Its length as a disk, where that is a multiple of 512 only. `size_bytes` is this, rounded up to whole blocks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exact_bytes: Option<u64>,
-    /// A restore could not bring it back. Always together with `removing`, which keeps older clients out.
+    /// A restore could not bring it back. It is always stored together with `removing`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damaged: Option<super::restored::Damage>,
 }
@@ -389,7 +388,7 @@ pub struct Node {
     /// Disks of its configuration that it had to start without, and why: for people.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
-    /// The size of its metadata region. Releases before 0.12.0 do not state it.
+    /// The size of its metadata region. Records from before 0.12.0 lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meta_bytes: Option<u64>,
 }
@@ -410,19 +409,19 @@ impl Node {
 
     /// Why it has started without a disk, for people.
     pub fn problem_of(&self, disk: &Disk) -> Option<&str> {
-        self.problems.iter().find_map(|problem| compat::problem_at(problem, &disk.path))
+        self.problems.iter().find_map(|problem| problem.strip_prefix(disk.path.as_str())?.strip_prefix(": "))
     }
 
-    /// Whether the version with which it has registered has a feature.
-    pub fn supports(&self, feature: Feature) -> bool {
-        feature.is_in(&self.version)
-    }
-
-    /// Refuses a feature that this node prevents. `live` is `None` while the node is down.
+    /// Refuses a feature that this node lacks. `live` is `None` while the node is down, and its last version decides then.
     pub fn require(&self, feature: Feature, live: Option<&Live>) -> Result<(), Unsupported> {
-        match feature.obstacle(&self.version, live.map(|live| &live.announcement)) {
-            Some(lack) => Err(Unsupported { feature, node: self.id, lack }),
-            None => Ok(()),
+        let has_feature = match live {
+            Some(live) => live.announcement.has(feature),
+            None => feature.is_in(&self.version),
+        };
+        if has_feature {
+            Ok(())
+        } else {
+            Err(Unsupported { feature: feature.name.to_owned(), node: self.id })
         }
     }
 
@@ -437,14 +436,14 @@ impl Node {
 pub struct Live {
     /// The running process. A new session means that everything in memory was lost.
     pub session: SessionId,
-    /// The first session of the process, if it has lost a lease since. Nodes before 0.11.0 do not say.
+    /// The first session of the process, if it has lost a lease since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_session: Option<SessionId>,
     /// Slices of the node that cannot serve: not opened, or failed since. Their core has given them up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<SliceId>,
     /// Slices whose disk is still being opened. They do not serve, and keep their copies. The stored value also lists them as
-    /// `failed`, so that older programs do not count on them.
+    /// `failed`, since clients read only that list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opening: Vec<SliceId>,
     /// The features of the process.
@@ -490,12 +489,7 @@ impl Live {
 
     /// Whether the process runs a release older than `Release::FLOOR`.
     pub fn is_below_floor(&self) -> bool {
-        !self.announcement.has(Feature::BackupJobs)
-    }
-
-    /// Whether the process has a feature of those that nodes announce.
-    pub fn supports(&self, feature: Feature) -> bool {
-        self.announcement.has(feature)
+        self.announcement.is_below_floor
     }
 }
 
@@ -637,7 +631,7 @@ pub struct PgStat {
     pub epoch: Epoch,
     /// Objects.
     pub objects: u64,
-    /// Bytes written in them, counted once. Nodes of version 0.1.0 do not say.
+    /// Bytes written in them, counted once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
     /// Object copies still to be recovered.
@@ -680,7 +674,7 @@ pub struct SliceStat {
     pub lacks_space: bool,
     /// `open`, `failing: …`, `failed: …`.
     pub state: String,
-    /// The code of the reason in `state`. Nodes before 0.8.0 publish none, so read it through [`Self::failure`].
+    /// The code of the reason in `state`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<DiskFailure>,
 }
@@ -688,19 +682,8 @@ pub struct SliceStat {
 impl SliceStat {
     /// Why it has failed or is failing.
     pub fn failure(&self) -> Option<DiskFailure> {
-        self.failure_with(None)
-    }
-
-    /// Like [`Self::failure`], but also recognises a missing SSD that an older node has only among its problems.
-    pub fn failure_on(&self, node: &Node, disk: &Disk) -> Option<DiskFailure> {
-        self.failure_with(node.problem_of(disk))
-    }
-
-    fn failure_with(&self, problem: Option<&str>) -> Option<DiskFailure> {
-        let (SliceCondition::Failed(reason) | SliceCondition::Failing(reason)) = self.state() else {
-            return None;
-        };
-        Some(self.code.unwrap_or_else(|| compat::disk_failure(reason, problem)))
+        let has_failed = matches!(self.state(), SliceCondition::Failed(_) | SliceCondition::Failing(_));
+        has_failed.then(|| self.code.unwrap_or(DiskFailure::Other))
     }
 
     /// Its state, parsed.

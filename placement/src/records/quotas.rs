@@ -1,10 +1,10 @@
-//! The records of quotas. They have keys of their own, as older programs drop unknown fields of a pool's or a key's record.
+//! The records of quotas. They have keys of their own, beside the pool's or the key's record.
 //!
 //! | key | value | written by |
 //! |---|---|---|
 //! | `/quotas/keys/NAME`, `/quotas/pools/ID` | [`QuotaRecord`] | the commands that create and change keys and pools |
 //! | `/usage/NODE` | [`NodeUsage`] | that node, under its lease |
-//! | `/usage/NODE/shard-N` | [`UsageShard`], unless a node is older than 0.12.0 | the same |
+//! | `/usage/NODE/shard-N` | [`UsageShard`] | the same |
 //! | `/over-quota/NODE` | the file systems and stores that it gives no more space | the same |
 
 use super::map::Limits;
@@ -64,8 +64,8 @@ pub enum Ownership {
 }
 
 impl Ownership {
-    /// What a key owns; `None` for a role that owns nothing. A key is a tenant's if it has the mark of one, unless an older command has
-    /// changed its patterns.
+    /// What a key owns; `None` for a role that owns nothing. A key is a tenant's if it has the mark of one, unless its patterns
+    /// were changed.
     pub fn of_key(name: &str, rights: &Rights, has_mark: bool) -> Option<Self> {
         if has_mark && rights.images == patterns(name) {
             return Some(Self::Tenant(name.to_owned()));
@@ -126,9 +126,9 @@ pub struct QuotaRecord {
 pub struct NodeUsage {
     /// How many PGs it has counted, as their primary.
     pub pgs: usize,
-    /// The stored bytes in those PGs, by key, if the node publishes no shards. Up to 0.13.0 it does so only among many keys.
+    /// The stored bytes in those PGs, by key, if the node publishes no shards.
     pub keys: SortedMap<String, u64>,
-    /// The same by removed tenant. Older nodes would ignore a shard that had those.
+    /// The same by removed tenant.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub removed_tenants: SortedMap<String, u64>,
     /// The same by pool.

@@ -8,17 +8,13 @@
 //! | `/splits/POOL` | [`Split`] | `pool set --pgs`; then the director |
 //! | `/splits/POOL/NODE` | [`Report`], bound to the node's lease | that node |
 
-use super::users::Program;
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
-use wire::{ImageId, NodeId, PgId, PoolId, Revision};
+use wire::{NodeId, PgId, PoolId, Revision};
 
 /// Prefix of all these keys.
 pub const SPLITS: &str = "/splits/";
 /// Most PGs that one becomes in one split: their records are written in one transaction.
 pub const FACTOR_MAX: u32 = 64;
-/// Older clients that one report names, and images of each.
-pub const NAMED_MAX: usize = 8;
 
 /// Key of a pool's split, and prefix of its reports.
 pub fn split_key(pool: PoolId) -> String {
@@ -78,9 +74,6 @@ impl Split {
 pub struct Report {
     /// The revision of the [`Split`] that it has seen; zero while it `is_counting`.
     pub of: Revision,
-    /// Some of its clients that use the pool and cannot follow a split.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub old_clients: Vec<OldClient>,
     /// Its metadata region has no room for the new records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_room: bool,
@@ -92,21 +85,10 @@ pub struct Report {
     pub has_count: bool,
 }
 
-/// A client of a release that knows no splits.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct OldClient {
-    /// Where it comes from.
-    pub address: SocketAddr,
-    /// What it says of itself.
-    pub program: Option<Program>,
-    /// Some of the images that it has open.
-    pub images: Vec<ImageId>,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use wire::ObjectId;
+    use wire::{ImageId, ObjectId};
 
     #[test]
     fn every_object_stays_with_its_parent_or_goes_to_one_of_its_children() {

@@ -191,11 +191,10 @@ pub struct ClientMiss {
     pub miss: Miss,
 }
 
-/// All stalled requests of a client. It replaces the connection's last report. Nodes before 0.8.0 ignore it.
+/// All stalled requests of a client. It replaces the connection's last report.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StallReport {
     pub stalls: Vec<StalledRequests>,
-    /// Nodes before 0.11.0 ignore these.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub misses: Vec<Miss>,
 }

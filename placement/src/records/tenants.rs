@@ -2,7 +2,7 @@
 //!
 //! | key | value | written by |
 //! |---|---|---|
-//! | `/tenants/NAME` | `true`, for a tenant's key. Older commands would drop a field of the key's record | `key create --tenant` / `rm` |
+//! | `/tenants/NAME` | `true`, for a tenant's key | `key create --tenant` / `rm` |
 //! | `/suspended-tenants/NAME` | `true`, while the tenant's names are closed. It outlasts the key | `key edit --suspend` / `--resume`, `key rm` |
 //!
 //! A tenant's names are its own name, a dot, and anything. No tenant's name has a dot, so an image's name alone tells whose it is:

@@ -1,4 +1,4 @@
-//! The records of what is wrong with images. They have keys of their own, which older programs leave alone.
+//! The records of what is wrong with images. They have keys of their own.
 //!
 //! | key | value | written by |
 //! |---|---|---|

@@ -31,7 +31,7 @@ pub struct Program {
     pub program: String,
 }
 
-/// What a client says to the node that it is connected to. Older clients say nothing: then only its subscription shows
+/// What a client says to the node that it is connected to. If it says nothing, only its subscription shows
 /// which images it has open.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Introduction {
@@ -40,7 +40,7 @@ pub struct Introduction {
     pub program: Program,
     /// The images that it has open, or is opening.
     pub images: Vec<ImageId>,
-    /// How it has them open. Clients before 0.4.0 do not say.
+    /// How it has them open.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub handles: Vec<Handle>,
     /// The address of the API's caller on whose behalf it acts, for the audit trail.
@@ -77,13 +77,13 @@ pub struct ImageUser {
     pub node: NodeId,
     /// Since when that node knows of it, milliseconds since 1970: for people.
     pub since_ms: u64,
-    /// What it can do; clients and nodes before 0.4.0 do not say.
+    /// What it can do, if it has said so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access: Option<Access>,
     /// The snapshots that it has open.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<Layer>,
-    /// What it says of itself; older clients say nothing.
+    /// What it says of itself, if anything.
     #[serde(default, flatten, skip_serializing_if = "Option::is_none")]
     pub program: Option<Program>,
 }

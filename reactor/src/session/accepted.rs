@@ -18,7 +18,6 @@ pub struct Accepted {
     pub(super) since: Mono,
     pub(super) role: Option<Role>,
     pub(super) session: SessionId,
-    pub(super) features: u8,
     pub(super) caller: Caller,
     pub(super) secret: Option<SecretId>,
     /// From the first step of the proof until the hello is answered.
@@ -38,7 +37,6 @@ impl Accepted {
             since: now,
             role: None,
             session: SessionId(0),
-            features: 0,
             caller: Caller::Keyless,
             secret: None,
             ciphers: None,
@@ -72,11 +70,6 @@ impl Accepted {
     /// The peer's running instance; 0 until it is let in.
     pub fn session(&self) -> SessionId {
         self.session
-    }
-
-    /// Whether the peer knows a feature, given as a flag of the header.
-    pub fn knows(&self, feature: u8) -> bool {
-        self.features & feature != 0
     }
 
     /// Whether the peer has taken too long to say hello.

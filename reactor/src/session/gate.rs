@@ -318,7 +318,6 @@ impl Gate {
         self.waiting.retain(|(conn, _)| *conn != peer.conn);
         peer.role = Some(caller.hello.role);
         peer.session = caller.hello.session;
-        peer.features = caller.header.flags;
         peer.is_encrypted = encrypts;
 
         let protection = match ciphers {

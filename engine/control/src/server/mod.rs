@@ -8,7 +8,6 @@
 //! - A subscriber gets no change ahead of its snapshot.
 //! - Every request that is counted in `requests` is either with the store or deferred, also if its connection has ended.
 
-mod compat;
 mod followers;
 mod key_uses;
 mod queries;

@@ -8,9 +8,7 @@ use engine_control::director::gone::RetiredSlices;
 use engine_control::director::pg_record::{PgRequest, finish_hand_over, fulfil};
 use engine_control::director::{Director, PlannedTxn, put_record};
 use engine_control::view::{PgEntry, View};
-use placement::{
-    Announcement, Disk, Drain, DrainScope, FailureDomain, Live, Node, PgRecord, Pool, Slice, key,
-};
+use placement::{Disk, Drain, DrainScope, FailureDomain, Live, Node, PgRecord, Pool, Slice, key};
 use reactor::Mono;
 use std::net::SocketAddr;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
@@ -282,7 +280,7 @@ impl World {
         self.dead.remove(&id);
         self.sessions += 1;
         let session = SessionId(self.sessions);
-        let live = Live { session, announcement: Announcement::of_this_build(), ..Live::default() };
+        let live = Live { session, ..Live::default() };
         let record = serde_json::to_string(&node(id)).unwrap();
         let live = serde_json::to_string(&live).unwrap();
         self.write(vec![

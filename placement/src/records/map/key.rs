@@ -79,7 +79,7 @@ pub fn successor(id: ImageId) -> String {
     format!("{}/successor", hold(id))
 }
 /// Key of an image's generation: how often its contents were replaced; no key is 0. It sorts after the four keys of a
-/// hold that older clients read.
+/// hold that are read together.
 pub fn generation(id: ImageId) -> String {
     format!("{}/was-replaced", hold(id))
 }

@@ -10,7 +10,6 @@ use std::process::Command;
 use testbed_system::TestCluster;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const FIRST_LISTED: Release = Release(0, 14);
 /// Folders that do not ship, or whose constants are those of other people's protocols.
 const FOREIGN: &[&str] = &[
     "attach/devices",
@@ -68,8 +67,8 @@ fn collect_constants(dir: &Path, found: &mut SortedSet<String>) {
 }
 
 fn line_of(feature: &Feature) -> String {
-    let Release(major, minor) = feature.since();
-    format!("feature {} {major}.{minor}", feature.name())
+    let Release(major, minor) = feature.since;
+    format!("feature {} {major}.{minor}", feature.name)
 }
 
 #[test]
@@ -89,7 +88,7 @@ fn a_new_format_or_feature_has_a_higher_version() {
     assert!(changed.is_empty(), "other builds of {VERSION} differ in {changed:?}: raise the minor version");
 
     for feature in Feature::ALL {
-        let first = feature.since().max(FIRST_LISTED);
+        let first = feature.since;
         assert!(listed(first).contains(&line_of(feature)), "{first:?} did not have {feature:?}");
     }
 }
