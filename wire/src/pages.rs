@@ -54,7 +54,7 @@ impl FromStr for BearerToken {
 
     /// Takes the text of a file.
     fn from_str(text: &str) -> Result<Self, NotAToken> {
-        let token = text.trim_start_matches('\u{feff}').trim();
+        let token = text.trim();
         let is_valid =
             TOKEN_CHARS.contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic());
         is_valid.then(|| Self(token.to_owned())).ok_or(NotAToken)
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_token_is_one_line_and_only_all_of_it_counts() {
-        let token: BearerToken = "\u{feff}0123456789abcdef\r\n".parse().unwrap();
+        let token: BearerToken = "0123456789abcdef\r\n".parse().unwrap();
         assert!(token.is_in(token.authorization().as_bytes()) && token.is_in(b"bearer  0123456789abcdef"));
         let near = ["Bearer 0123456789abcde", "Bearer 0123456789abcdef0", "Bearer 0123456789ABCDEF"];
         for wrong in near.into_iter().chain(["", "Bearer ", "Basic  0123456789abcdef"]) {

@@ -28,10 +28,11 @@ pub fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
     into_text(read_bytes(path, bytes_max)?)
 }
 
-/// Leaves out the byte order mark that some editors write. The error does not quote the bytes, which may be a secret.
+/// Leaves out the byte order mark that some editors write. Files that were joined have one at the start of any line.
+/// The error does not quote the bytes, which may be a secret.
 pub fn into_text(bytes: Vec<u8>) -> io::Result<String> {
     let text = String::from_utf8(bytes).map_err(|_| io::Error::other("it is not text in UTF-8"))?;
-    Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
+    Ok(text.split_inclusive('\n').map(|line| line.trim_start_matches('\u{feff}')).collect())
 }
 
 /// The directory that holds a file.

@@ -244,6 +244,7 @@ impl FromStr for Key {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
+        // A file's text also comes in variables, in requests and from users of the library, with its byte order mark.
         let text = text.trim_start_matches('\u{feff}');
         if let Ok(node) = serde_json::from_str::<NodeSecrets>(text) {
             return node.key().ok_or(KeyError::Empty);

@@ -57,8 +57,7 @@ fn parse_line(line: &str) -> Result<(String, Psk), KeyLineError> {
 /// The users of a file, or the number of its first wrong line.
 pub(super) fn parse(text: &str) -> Result<Users, (usize, KeyLineError)> {
     let mut users = Users::new();
-    // Files that were joined have a byte order mark at any line.
-    let lines = text.lines().map(|line| line.trim_start_matches('\u{feff}').trim());
+    let lines = text.lines().map(str::trim);
     for (number, line) in (1..).zip(lines).filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
         let (user, key) = parse_line(line).map_err(|mistake| (number, mistake))?;
         if users.insert(user, key).is_some() {
@@ -159,7 +158,7 @@ mod tests {
     fn a_file_is_read_as_people_save_it() {
         let text =
             format!("\u{feff}# hosts\r\n\r\nanna:{HEX}\r\n\u{feff}  Büro 1 : {HEX}  # old: 2024\nlast:{HEX}");
-        let users = parse(&text).unwrap();
+        let users = parse(&support_os::paths::into_text(text.into_bytes()).unwrap()).unwrap();
         assert_eq!(Vec::from_iter(users.keys()), ["Büro 1", "anna", "last"]);
         assert!(users.values().all(|key| key.0 == [0, 0xff, 0x10, 0xab].repeat(4)));
         assert!(parse("# nobody\n").unwrap().is_empty());
