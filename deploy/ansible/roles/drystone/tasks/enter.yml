@@ -15,7 +15,7 @@
     - name: Create the cluster
       ansible.builtin.command: >-
         {{ drystone_create }} {{ '--voters 1' if drystone_voter_hosts else '' }}
-        {{ '' if not drystone_state.closes else '--open' if drystone_is_open else '--closed' }}
+        {{ '--open' if drystone_is_open else '--closed' }}
         {% if drystone_node_id | int > 0 and not drystone_address and ansible_facts.default_ipv4.address is defined %}
         --address {{ ansible_facts.default_ipv4.address }}{% endif %}
       no_log: true

@@ -1,6 +1,12 @@
 - name: Check the inventory
   ansible.builtin.import_tasks: inventory.yml
 
+# A failure of the first batch of hosts ends the play, so later batches need not ask again.
+- name: Check the releases that run
+  ansible.builtin.import_tasks: releases.yml
+  when: ansible_play_hosts[0] in ansible_play_batch
+  tags: [doctor]
+
 - name: Install
   ansible.builtin.import_tasks: install.yml
   tags: [doctor]

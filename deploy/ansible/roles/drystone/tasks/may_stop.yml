@@ -1,12 +1,9 @@
-# A clean cluster may still need this node, for example while another is cut off. Programs before 0.13.0 give no verdict, and
-# 0.1.0 does not know the command.
+# A clean cluster may still need this node, for example while another is cut off.
 - name: Wait until the node may stop
   when: not drystone_risk_outage | bool
   vars:
-    drystone_usage_error: 2
-    drystone_verdict: >-
-      {{ (drystone_explained.stdout | from_json).stop | default('safe') if drystone_explained.rc == 0
-      else 'safe' if drystone_explained.rc == drystone_usage_error else 'unknown' }}
+    # A node that is down gets no verdict, and nobody waits for it.
+    drystone_verdict: "{{ (drystone_explained.stdout | from_json).stop | default('safe') if drystone_explained.rc == 0 else 'unknown' }}"
     # The only voter of a cluster that this run has founded has no clients yet.
     drystone_may_stop: "{{ drystone_verdict == 'safe' or (drystone_verdict == 'unavoidable' and drystone_founded | default({}) is changed) }}"
   block:

@@ -1,11 +1,6 @@
 - name: Look before
   ansible.builtin.import_tasks: look.yml
 
-- name: Make sure that the program has keys
-  ansible.builtin.fail:
-    msg: The installed program has no `cluster secure`, which drystone_closed needs.
-  when: drystone_must_close and not drystone_state.closes and not ansible_check_mode
-
 - name: Find the blank drives
   ansible.builtin.include_tasks: disks.yml
   when: drystone_all_blank_disks | bool
@@ -16,7 +11,7 @@
 
 - name: Judge the inventory before anything is written
   ansible.builtin.include_tasks: judge.yml
-  when: drystone_state.member and drystone_state.configures
+  when: drystone_state.member and drystone_state.installed
 
 - name: Give the node the token for its metrics
   ansible.builtin.include_tasks: secret.yml
@@ -31,12 +26,12 @@
 
 - name: Bring the node in line with the inventory
   ansible.builtin.include_tasks: configure.yml
-  when: drystone_state.member and drystone_state.configures
+  when: drystone_state.member and drystone_state.installed
 
 - name: Note that the cluster does not have what check mode has shown
   ansible.builtin.set_fact:
     drystone_is_previewed: true
-  when: ansible_check_mode and (not drystone_state.member or (drystone_state.configures and (drystone_plan.stdout | from_json).prepares | length > 0))
+  when: ansible_check_mode and (not drystone_state.member or (drystone_state.installed and (drystone_plan.stdout | from_json).prepares | length > 0))
 
 - name: Give the node its disks behind SSDs
   ansible.builtin.include_tasks: fast.yml
@@ -44,11 +39,6 @@
   loop_control:
     loop_var: drystone_ssd
   when: drystone_state.member or not ansible_check_mode
-
-- name: Say that an older program changes no configuration
-  ansible.builtin.debug:
-    msg: The installed program has no `cluster` command, so node.toml and the disks are not compared with the inventory.
-  when: drystone_state.member and not drystone_state.configures
 
 - name: Look after
   ansible.builtin.import_tasks: look.yml

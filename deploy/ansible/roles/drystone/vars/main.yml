@@ -3,6 +3,7 @@ drystone_build_script: "{{ lookup('file', 'build') }}"
 drystone_contents_script: "{{ lookup('file', 'contents') }}"
 drystone_drives_script: "{{ lookup('file', 'drives') }}"
 drystone_look_script: "{{ lookup('file', 'look') }}"
+drystone_release_script: "{{ lookup('file', 'release') }}"
 drystone_try_service_script: "{{ lookup('file', 'try-service') }}"
 drystone_state: "{{ drystone_looked.stdout | from_json }}"
 # The host that asks the cluster, and its state: this one, unless stand_in.yml has chosen another.
@@ -12,7 +13,6 @@ drystone_can_ask: "{{ drystone_speaker_state.serves or not ansible_check_mode }}
 # A node's own secret is named: a client's key on that host must not take its place.
 drystone_program: >-
   {{ 'env DRYSTONE_KEY_FILE=' ~ drystone_speaker_state.secret | quote ~ ' ' if drystone_speaker_state.secret else '' }}drystone
-# Older programs, to which one may go back, do not find the cluster by themselves.
 drystone_cli: "{{ drystone_program }} --json --cluster {{ drystone_speaker_state.addresses | quote }}"
 # Enough tries, a second apart, to outlast drystone_wait_seconds.
 drystone_tries: "{{ drystone_wait_seconds | int + 2 }}"
@@ -62,6 +62,8 @@ drystone_trial: >-
   trap 'rm -f {{ drystone_trial_token }}' EXIT; umask 077; cat >{{ drystone_trial_token }}; {{ drystone_create }} --dry-run
 # The settings with which the running node has started.
 drystone_former_dir: /run/drystone-former
+# The oldest release whose nodes can run beside those of this one.
+drystone_oldest_release: 0.14.0
 # The failure domains, the smallest first.
 drystone_domains: [disk, host, rack, room, site]
 # Seconds after which the file service has tried its parts, and has read its files again.
