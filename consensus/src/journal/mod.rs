@@ -4,7 +4,7 @@
 //! blocks mean. `writer` appends. `anchor` guards against the loss of adjacent blocks.
 
 mod anchor;
-mod compat;
+mod anchorless_snapshot;
 
 pub(crate) mod blocks;
 mod io;

@@ -1,7 +1,7 @@
 //! A voter in operation. It drives Raft, the journal and the state machine.
 //!
 //! This file takes the events, and `ready` carries out what Raft decides. The others have one subject each: `election`,
-//! `requests`, `membership`, `images`, `filling`, `leaps`, `catch_up`, `contact`, `disk_lag` and `compat`.
+//! `requests`, `membership`, `images`, `filling`, `leaps`, `catch_up`, `contact`, `disk_lag` and `nameless_group`.
 //!
 //! # Invariants
 //!
@@ -11,7 +11,6 @@
 //! - After a flush there is a `LeaderState` only if this voter leads.
 
 mod catch_up;
-mod compat;
 mod contact;
 mod disk_lag;
 mod election;
@@ -20,6 +19,7 @@ mod filling;
 mod images;
 mod leaps;
 mod membership;
+mod nameless_group;
 mod persist;
 mod ready;
 mod requests;

@@ -14,7 +14,7 @@
 //! | what callers see; start here | `types` |
 //! | the store at work | `slice` |
 //! | its structures in memory | `alloc`, `log`, `removals`, `lists`, `slot_set` |
-//! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `ssd`, `catalog`, `journal_map`; those of older releases in `compat` |
+//! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `inline_parity`, `ssd`, `catalog`, `journal_map` |
 //! | damage | `exposure`, `anchor`, `gap`, `parity`, `spare` |
 //! | offline tools | `check`, `label`, `walk` |
 
@@ -26,12 +26,12 @@ mod catalog;
 pub mod check;
 mod chunked;
 pub mod commit;
-mod compat;
 mod cuts;
 mod exposure;
 mod fingerprint;
 mod gap;
 pub mod generation;
+mod inline_parity;
 mod joined;
 mod journal_map;
 pub mod label;
@@ -59,8 +59,8 @@ mod walk;
 pub use anchor::Anchor;
 pub use catalog::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
 pub use check::{CheckOptions, CheckReport, Finding, ReadAt, Repair, Severity, SliceReport};
-pub use compat::InlineParity;
 pub use cuts::{Cuts, EarlierCuts};
+pub use inline_parity::InlineParity;
 pub use joined::Joined;
 pub use journal_map::JournalMaps;
 pub use parity_map::ParityMapRef;

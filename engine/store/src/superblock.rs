@@ -68,8 +68,8 @@
 //! | 3584 | 8 each | the cuts of 15 earlier incarnations, the newest first, each plus 1; 0 = unknown |
 
 use crate::anchor::Anchor;
-use crate::compat::InlineParity;
 use crate::cuts::{Cuts, EarlierCuts};
+use crate::inline_parity::InlineParity;
 use crate::journal_map::JournalMaps;
 use crate::layout::{bytes_at, checksum_after};
 use crate::parity::LEVELS;

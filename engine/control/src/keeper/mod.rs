@@ -2,8 +2,8 @@
 //! each change would cost a large cluster most of a CPU.
 //!
 //! So every disk gets every state as a journal, which its store extends by the changed keys. A catalogue is the second copy, and is
-//! written whole. It follows at once where no disk has the journal, where a change is urgent, or where `compat` asks for it, and
-//! otherwise after `Thresholds::catalogue_lag_ms`.
+//! written whole. It follows at once where no disk has the journal, where a change is urgent, or where that is cheap
+//! (`prompt_catalogue`), and otherwise after `Thresholds::catalogue_lag_ms`.
 //!
 //! It names no clock, thread or file. A node carries its tasks out on threads, and the simulator in virtual time.
 //!
@@ -12,8 +12,8 @@
 //! - A disk has at most one write of a catalogue and one request for a journal in flight, and no disk waits for another.
 //! - A revision is reported as kept only when the write of its catalogue has ended on every disk that works.
 
-mod compat;
 mod disk;
+mod prompt_catalogue;
 mod states;
 #[cfg(test)]
 mod tests;
@@ -152,8 +152,10 @@ impl CopyKeeper {
 
     fn begin_packing(&mut self, now: Mono) -> Option<CatalogueJob> {
         let state = self.state.as_ref().filter(|state| state.number > self.catalogued && !self.is_packing)?;
-        let is_prompt =
-            self.catalogue.as_ref().is_some_and(|last| compat::is_prompt(&last.packed, &self.thresholds));
+        let is_prompt = self
+            .catalogue
+            .as_ref()
+            .is_some_and(|last| prompt_catalogue::is_prompt(&last.packed, &self.thresholds));
         let is_urgent = state.urgent > self.catalogued;
         let is_overdue = now >= self.catalogued_at.plus_ms(self.thresholds.catalogue_lag_ms);
         if !(self.lacks_journal || is_prompt || is_urgent || is_overdue) {

@@ -19,7 +19,7 @@
 mod absences;
 mod backup;
 mod catalogue;
-mod compat;
+mod codeless_pools;
 pub(crate) mod copies;
 mod fork;
 mod inventory;

@@ -2,7 +2,7 @@
 
 use super::inventory::{IMAGES_MAX, recorded};
 use super::merge::spare_names;
-use super::{compat, unheard};
+use super::{codeless_pools, unheard};
 use crate::records::put;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
@@ -80,7 +80,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Settlement<F> {
             self.recover_pool(view, pool)?;
         }
 
-        for pool in compat::pools_with_lost_codes(view) {
+        for pool in codeless_pools::pools_with_lost_codes(view) {
             self.change(key::pool(pool.id), &pool);
         }
         Some(())

@@ -1,7 +1,6 @@
-//! What the keeper does for releases before 0.12.0, which read no journal.
+//! A catalogue follows every change for as long as that is cheap.
 //!
-//! Their `meta rebuild` and `disk rescue` expect a catalogue that is seconds old. So a catalogue follows every change for as long as
-//! that is cheap. It is then also a current copy where the journal cannot be read, as on a hard disk that has lost its SSD.
+//! It is then a current copy where the journal cannot be read, as on a hard disk that has lost its SSD.
 
 use crate::restored::packing::PackedCatalogue;
 use crate::thresholds::Thresholds;
