@@ -42,8 +42,8 @@ def mapped(cluster: Cluster) -> list[Device]:
     return cast("list[Device]", cluster.call("map", "ls", "--no-users"))
 
 
-def is_from_older_release(device: Device) -> bool:
-    """Older releases recorded no owners, so any owner's `detach` unmaps such a device."""
+def lacks_owners(device: Device) -> bool:
+    """A device stays mapped through upgrades, so its record may name no owner. Any owner's `detach` unmaps it."""
     return not device["on_demand"] and not device["owners"]
 
 
@@ -64,7 +64,7 @@ def attach(
     device = find(cluster, image)
     flags = ["--on-demand", f"--owner={owner}", *(["--persist"] if persist else [])]
 
-    if device and is_from_older_release(device) and device["persist"] and not persist:
+    if device and lacks_owners(device) and device["persist"] and not persist:
         # It is the administrator's or Cinder's. As its only owner, this caller would unmap it when it leaves.
         if admitted:
             admit(cluster, image)
@@ -83,22 +83,10 @@ def attach(
     return _map(cluster, image, *flags)
 
 
-def attach_without_owner(cluster: Cluster, image: str, *, admitted: bool, persist: bool) -> str:
-    """Maps an image as older drivers expect: the device holds the image until it is unmapped."""
-    device = find(cluster, image, users=True)
-    # A left-over device is fenced for good once another host has had the image.
-    if device and not device["used"] and (persist or not device["persist"]):
-        detach(cluster, image, None)
-
-    if admitted:
-        admit(cluster, image)
-    return _map(cluster, image, *(["--persist"] if persist else []))
-
-
-def detach(cluster: Cluster, image: str, owner: str | None) -> None:
-    """With an owner, a device that is open or has other owners stays. Without one, an open device is an error."""
+def detach(cluster: Cluster, image: str, owner: str) -> None:
+    """A device that is open or has other owners stays."""
     with tolerating(Kind.NOT_FOUND):
-        cluster.call("unmap", *([f"--owner={owner}"] if owner else []), "--", image)
+        cluster.call("unmap", f"--owner={owner}", "--", image)
 
 
 def abandoned_path(cluster: Cluster, image: str) -> str | None:
@@ -174,11 +162,11 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--owner", help="whom the device is for; it then holds the image only while it is open")
     parser.add_argument("--admit", action="store_true", help="take it over from another host with the first write")
     parser.add_argument("--persist", action="store_true", help="map it again after a reboot")
-    parser.add_argument("--shared", action="store_true", help="let several hosts write at once; needs --owner")
+    parser.add_argument("--shared", action="store_true", help="let several hosts write at once")
 
     args = parser.parse_args()
-    if args.owner == "" or (args.shared and not args.owner):
-        parser.error("--owner needs a name, and --shared needs --owner")
+    if args.action in ("attach", "detach") and not args.owner:
+        parser.error(f"{args.action} needs --owner with a name")
     return args
 
 
@@ -187,13 +175,11 @@ def main() -> None:
     try:
         cluster = Cluster()
         image = plain(args.image)
-        if args.action == "attach" and args.owner:
+        if args.action == "attach":
             print(attach(cluster, image, args.owner, admitted=args.admit, persist=args.persist, shared=args.shared))
-        elif args.action == "attach":
-            print(attach_without_owner(cluster, image, admitted=args.admit, persist=args.persist))
         elif args.action == "detach":
             detach(cluster, image, args.owner)
-            if args.owner and (path := abandoned_path(cluster, image)):
+            if path := abandoned_path(cluster, image):
                 print(path)
         elif args.action == "check-resize":
             check_resize(cluster, image)

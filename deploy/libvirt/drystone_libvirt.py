@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from typing import NamedTuple, TypedDict, cast
 from xml.etree import ElementTree as ET
 
-from drystone_device import admit, attach, detach, find, is_from_older_release, mapped
+from drystone_device import admit, attach, detach, find, lacks_owners, mapped
 from drystone_driver import DOMAIN_OWNER, VIRSH, Cluster, DrystoneError, Kind, domain_owner, run, tolerating
 
 DEVICE = re.compile(r"/dev/drystone/[^/]+/([^/]+)")
@@ -111,7 +111,7 @@ def vhost_user_disks(cluster: Cluster, domain: ET.Element) -> list[str]:
 
 
 def sockets(cluster: Cluster, domain: ET.Element) -> list[Socket]:
-    """The domain's sockets. A service that is away or of an older release names none."""
+    """The domain's sockets. A service that is away, or has no control socket, names none."""
     if paths := socket_paths(domain):
         with tolerating(Kind.UNREACHABLE, Kind.FAILED):
             listed = cast("list[Socket]", cluster.without_waiting().call("attach", "socket", "ls"))
@@ -232,7 +232,7 @@ def release(cluster: Cluster, domain: ET.Element, owner: str) -> None:
     with ExitStack() as releases:
         releases.callback(_remove_sockets, cluster, domain)
         for device in mapped(cluster):
-            is_inherited = device["image"] in images and is_from_older_release(device) and not device["persist"]
+            is_inherited = device["image"] in images and lacks_owners(device) and not device["persist"]
             if is_inherited or owner in device["owners"]:
                 releases.callback(detach, cluster, device["image"], owner)
 

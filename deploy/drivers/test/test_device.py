@@ -56,7 +56,7 @@ def test_administrator_keeps_a_device(rig: Rig) -> None:
     assert rig.a.device("vm1")["owners"] == ["administrator"]
 
 
-def test_device_of_an_older_release(rig: Rig) -> None:
+def test_device_without_owners(rig: Rig) -> None:
     with rig.b.mapping_as("old-release"):
         rig.b.drystone("map", "--persist", "vm1")
     with rig.b.opened(DEVICE):
@@ -68,17 +68,6 @@ def test_device_of_an_older_release(rig: Rig) -> None:
     device(rig.b, "attach", "--owner=cinder", "--persist")
     assert (rig.b.device("vm1")["on_demand"], rig.b.device("vm1")["persist"]) == (True, True)
     rig.b.verify(DEVICE, 1)
-
-
-@pytest.mark.guest
-def test_older_driver(rig: Rig) -> None:
-    """Without an owner, the device holds its image, and is not unmapped under its user."""
-    assert device(rig.a, "attach", "--admit", "--persist") == DEVICE
-    assert not rig.a.device("vm1")["on_demand"]
-    with rig.a.opened(DEVICE), pytest.raises(CommandError, match="in_use"):
-        device(rig.a, "detach")
-    assert device(rig.a, "detach") == ""
-    assert not rig.a.mapped()
 
 
 def test_device_that_cannot_grow_while_open(rig: Rig) -> None:
@@ -114,7 +103,7 @@ def test_booting_cluster(rig: Rig) -> None:
 
 
 def test_bad_flags(rig: Rig) -> None:
-    for flags in (["--shared"], ["--owner="], ["--owner=" + "x" * 201]):
+    for flags in ([], ["--shared"], ["--owner="], ["--owner=" + "x" * 201]):
         with pytest.raises(CommandError, match="owner"):
             device(rig.b, "attach", *flags)
     assert not rig.b.mapped()

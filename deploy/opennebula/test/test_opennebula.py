@@ -18,7 +18,7 @@ import pytest
 
 import front_end
 from front_end import DOCUMENTS, REMOTES, STAGING, VIRSH_LOG, Machine, datastore, script, xml
-from rig import MIB, CommandError, Nodes, Rig, end, lacking, sh, sources, until, uri
+from rig import MIB, CommandError, Rig, lacking, sh, sources, until, uri
 
 SOURCE = "hdd/one-1"
 CLONED: dict[str, object] = {"SOURCE": SOURCE, "CLONE": "YES"}
@@ -131,23 +131,6 @@ def test_snapshots(rig: Rig) -> None:
     for number in (1, 2, 3):
         datastore("rm", number, SOURCE=f"hdd/one-{number}")
     rig.assert_empty()
-
-
-def test_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The cluster says what it cannot do; the driver has no rules of its own."""
-    if "OLD_PROGRAMS" not in os.environ:
-        lacking("OLD_PROGRAMS")
-    old = Nodes(Path(os.environ["OLD_PROGRAMS"], "drystone"), 7900)
-    monkeypatch.setenv("DRYSTONE_CLUSTER", old.addresses)
-    try:
-        datastore("mkfs", 1, SIZE=4, FS="ext4")
-        with pytest.raises(CommandError, match="upgrade"):
-            datastore("clone", 2, PATH=SOURCE)
-        datastore("rm", 1, SOURCE=SOURCE)
-        assert not old.images()
-    finally:
-        for process in old.processes:
-            end(process)
 
 
 def migrate_back_and_forth(rig: Rig, vm: Machine, driver: str) -> None:
