@@ -12,7 +12,7 @@ use placement::tenants::{SEPARATOR, mark_of, suspension_of};
 use placement::{files, key};
 use thiserror::Error;
 use wire::NodeId;
-use wire::access::{Clients, KeyRole, Policy, Rights, SecretId};
+use wire::access::{Clients, Policy, Rights, SecretId};
 use wire::control::{MetaRequest, Write};
 use wire::query::Query;
 
