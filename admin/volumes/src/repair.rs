@@ -10,7 +10,7 @@ use crate::leader::{client_config, gateway_error};
 use crate::repair_space::{PoolWatch, require_room};
 use admin::cluster::Cluster;
 use admin::context::{Context, ProgressEvent};
-use admin::data::stream::lost::bar_older_programs;
+use admin::data::stream::lost::mark_losses;
 use admin::data::stream::source::hold_number;
 use admin::files::repairs::{SNAPSHOT_PREFIX, is_repair_snapshot};
 use admin::files::{display_name, start_command, strip_volume_prefix};
@@ -657,10 +657,10 @@ impl VolumeRepair {
 
         // The report cannot be had again, so nothing that follows may fail the command.
         if report.has_loss_marks
-            && let Err(error) = bar_older_programs(cluster, self.image.id)
+            && let Err(error) = mark_losses(cluster, self.image.id)
         {
             report.notes.push(format!(
-                "programs of older releases are not kept from reading its lost data as zeroes: {error}"
+                "the cluster could not record that it has lost data, so its status may not warn of that: {error}"
             ));
         }
         if !should_start || self.start(cluster).is_err() {

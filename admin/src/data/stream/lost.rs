@@ -6,7 +6,6 @@ use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::Bar;
 use crate::data::transfer::{LostRange, OnLost, Pipeline, TransferOptions};
-use meta::txn::AdminError;
 use meta::txn::edit::Edit;
 use placement::files::VOLUME_BYTES;
 use placement::losses::{KnownLosses, LEDGER_AT, Ledger, VOLUME_LOSSES, VolumeVerdict};
@@ -22,13 +21,13 @@ pub fn volume_losses(cluster: &mut Cluster) -> Result<KnownLosses, Error> {
     Ok(KnownLosses::of_items(&cluster.range(VOLUME_LOSSES)?))
 }
 
-/// Has the nodes refuse a volume to the programs that would read zeroes for the losses which it records.
-pub fn bar_older_programs(cluster: &mut Cluster, image: ImageId) -> Result<(), Error> {
+/// Tells the cluster that a volume records losses of its own, so that checks may have `status` warn of them.
+pub fn mark_losses(cluster: &mut Cluster, image: ImageId) -> Result<(), Error> {
     if volume_losses(cluster)?.index().marked.contains(&image) {
         return Ok(());
     }
 
-    edit_losses(cluster, Edit::MarkLosses { image })
+    cluster.edit(Edit::MarkLosses { image })
 }
 
 /// Has `status` warn of a copy that records losses, until a check knows more.
@@ -36,15 +35,7 @@ pub(super) fn request_check(cluster: &mut Cluster, image: ImageId) -> Result<(),
     if !volume_losses(cluster)?.index().marked.contains(&image) {
         return Ok(());
     }
-    edit_losses(cluster, Edit::ReportLosses { image, verdict: Some(VolumeVerdict::Unchecked) })
-}
-
-fn edit_losses(cluster: &mut Cluster, edit: Edit) -> Result<(), Error> {
-    match cluster.edit(edit) {
-        // An older node does not know these edits, and would not act on them.
-        Err(Error::Plan(AdminError::Unreadable(_))) => Ok(()),
-        outcome => outcome,
-    }
+    cluster.edit(Edit::ReportLosses { image, verdict: Some(VolumeVerdict::Unchecked) })
 }
 
 /// Reads the ledger in a volume's image. Nothing may be in flight.

@@ -7,7 +7,7 @@ use crate::context::ProgressEvent;
 use crate::data::stream::changes::{ChangedBlocks, Extent, ImageView};
 use crate::data::stream::claim::Claim;
 use crate::data::stream::format::{Header, Reader, Record, SKIPPED_BLOCK};
-use crate::data::stream::lost::{bar_older_programs, stored_ledger, volume_losses};
+use crate::data::stream::lost::{mark_losses, stored_ledger, volume_losses};
 use crate::data::transfer::{Pipeline, TransferOptions, TransferStats};
 use client::{MAX_IO_BYTES, Op};
 use placement::losses::{LEDGER_AT, Ledger};
@@ -142,7 +142,7 @@ impl RecordWriter<'_> {
     /// Nothing may be in flight.
     fn store_ledger(&mut self) -> Result<(), Error> {
         if !self.ledger.is_empty() {
-            bar_older_programs(self.pipeline.cluster, self.claim.image.id)?;
+            mark_losses(self.pipeline.cluster, self.claim.image.id)?;
         }
 
         let data = self.ledger.encode();
