@@ -6,14 +6,13 @@
 use crate::secret::{KEY_BYTES, Secret};
 use crate::{CustomerKey, Error};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use reactor::backend::whole_files::bytes_of;
 use s3_protocol::KeyId;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use support_os::paths::{into_text, read_bytes};
 
 const FILE_BYTES_MAX: u64 = 128 << 10;
-const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Why a file gives no master keys. No message quotes the file.
 #[derive(Debug, thiserror::Error)]
@@ -66,19 +65,22 @@ pub struct MasterKeys(Vec<MasterKey>);
 
 impl MasterKeys {
     pub fn read(path: &Path) -> Result<Self, MasterKeyError> {
-        let file = std::fs::File::options().read(true).open(path);
-        let bytes =
-            file.and_then(|file| bytes_of(file, FILE_BYTES_MAX)).map_err(|error| match error.kind() {
-                ErrorKind::FileTooLarge => MasterKeyError::TooLarge(path.to_owned()),
-                _ => MasterKeyError::Unreadable(path.to_owned(), error),
-            })?;
+        let unreadable = |error: std::io::Error| match error.kind() {
+            ErrorKind::FileTooLarge => MasterKeyError::TooLarge(path.to_owned()),
+            _ => MasterKeyError::Unreadable(path.to_owned(), error),
+        };
 
-        Self::parse(&String::from_utf8_lossy(&bytes), path)
+        // `read_text` would refuse a pipe, which keeps the keys off the disk, and a comment in another encoding than UTF-8.
+        let bytes = read_bytes(path, FILE_BYTES_MAX).map_err(unreadable)?;
+        let in_utf8 = String::from_utf8_lossy(&bytes).into_owned();
+        let text = into_text(in_utf8.into_bytes()).map_err(unreadable)?;
+
+        Self::parse(&text, path)
     }
 
     pub(crate) fn parse(text: &str, path: &Path) -> Result<Self, MasterKeyError> {
         let mut keys = Vec::new();
-        for (number, line) in (1..).zip(text.trim_start_matches(BYTE_ORDER_MARK).lines()) {
+        for (number, line) in (1..).zip(text.lines()) {
             let line = line.trim();
             if !line.is_empty() && !line.starts_with('#') {
                 keys.push(
@@ -154,10 +156,17 @@ mod tests {
         let base64 = key.to_base64();
         let hexadecimal = hex::encode_upper(key.secret.0);
 
-        for text in
-            [format!("{base64}\n"), format!("\u{feff}# Schlüssel\r\n\r\n  {base64} \r\n"), hexadecimal]
-        {
-            assert_eq!(ids(&text), Ok(vec![key.id()]), "{text}");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("master.key");
+
+        for bytes in [
+            format!("{base64}\n").into_bytes(),
+            format!("\u{feff}# Schlüssel\r\n\r\n  {base64} \r\n").into_bytes(),
+            [b"# Schl\xfcssel\n".as_slice(), base64.as_bytes()].concat(),
+            hexadecimal.into_bytes(),
+        ] {
+            std::fs::write(&path, &bytes).unwrap();
+            assert_eq!(Vec::from_iter(MasterKeys::read(&path).unwrap().ids()), [key.id()], "{bytes:?}");
         }
     }
 
