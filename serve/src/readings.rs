@@ -3,18 +3,16 @@
 use client::AdminTicket;
 use collections::{SortedMap, SortedSet};
 use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, ClockReading, ClusterTime};
-use meta::selection::{NODE_REPORTS, tables_of};
+use meta::selection::NODE_REPORTS;
 use meta::txn::{Keys, forecast::NodeReports};
 use meta::usage::{AccountUsage, KeyScope, UsageQuery, UsageReport};
 use meta::view::View;
-use placement::Feature;
 use reactor::Mono;
 use s3::RunningTime;
 use volume::Now;
 use volume_client::EventLoop;
 use wire::ImageId;
 use wire::control::{MetaReply, MetaRequest};
-use wire::query::Query;
 
 /// One reading of the cluster's clock.
 #[derive(Clone, Copy)]
@@ -66,18 +64,13 @@ struct PollRound {
 /// The request for a page of usage, and the pages before it.
 struct UsageRequest {
     ticket: AdminTicket,
-    /// `None` for an older node, which has only one page.
-    query: Option<UsageQuery>,
+    query: UsageQuery,
     earlier: Vec<AccountUsage>,
 }
 
 impl UsageRequest {
-    fn prefix(query: Option<&UsageQuery>) -> String {
-        query.map_or(Query::Usage.key().to_owned(), UsageQuery::prefix)
-    }
-
-    fn send(event_loop: &mut EventLoop, query: Option<UsageQuery>, earlier: Vec<AccountUsage>) -> Self {
-        let request = MetaRequest::Range { prefix: Self::prefix(query.as_ref()), limit: 1 };
+    fn send(event_loop: &mut EventLoop, query: UsageQuery, earlier: Vec<AccountUsage>) -> Self {
+        let request = MetaRequest::Range { prefix: query.prefix(), limit: 1 };
         Self { ticket: event_loop.with(|client, env| client.meta(env, request)), query, earlier }
     }
 }
@@ -105,7 +98,7 @@ impl ClusterReadings {
     }
 
     /// Starts a round, unless the last one began less than `interval_ms` ago.
-    pub(crate) fn refresh(&mut self, event_loop: &mut EventLoop, view: &View, now: Mono, interval_ms: u64) {
+    pub(crate) fn refresh(&mut self, event_loop: &mut EventLoop, now: Mono, interval_ms: u64) {
         if self.round.as_ref().is_some_and(|round| now < round.started_at.plus_ms(interval_ms)) {
             return;
         }
@@ -113,10 +106,7 @@ impl ClusterReadings {
         let mut pending = SortedSet::new();
         let mut selection = None;
         for prefix in ClockReading::reads() {
-            // Older nodes know no selections.
-            let is_selection = prefix == NODE_REPORTS && view.offers_sums();
-            let prefix = if is_selection { prefix } else { tables_of(&prefix).concat() };
-
+            let is_selection = prefix == NODE_REPORTS;
             let request = MetaRequest::Range { prefix, limit: u32::MAX };
             let ticket = event_loop.with(|client, env| client.meta(env, request));
             pending.insert(ticket);
@@ -124,7 +114,7 @@ impl ClusterReadings {
         }
         self.round = Some(PollRound { started_at: now, pending, selection, keys: Keys::default() });
 
-        let query = view.supports(Feature::ManyKeys).then(|| UsageQuery::first(KeyScope::OwnersOfVolumes));
+        let query = UsageQuery::first(KeyScope::OwnersOfVolumes);
         self.usage_request = Some(UsageRequest::send(event_loop, query, Vec::new()));
     }
 
@@ -132,7 +122,7 @@ impl ClusterReadings {
         self.usage_request.as_ref().is_some_and(|request| request.ticket == ticket)
     }
 
-    /// Takes the usage of keys and pools. A node of an older release reports none.
+    /// Takes the usage of keys and pools.
     pub(crate) fn on_usage(
         &mut self,
         event_loop: &mut EventLoop,
@@ -145,12 +135,12 @@ impl ClusterReadings {
         if keys.add(reply).is_err() {
             return;
         }
-        let Ok(report) = keys.get::<UsageReport>(&UsageRequest::prefix(query.as_ref())) else { return };
+        let Ok(report) = keys.get::<UsageReport>(&query.prefix()) else { return };
 
         let mut report = report.unwrap_or_default();
-        let next = query.and_then(|query| query.next(&report));
+        let next = query.next(&report);
         report.keys.splice(..0, earlier);
-        if next.is_some() {
+        if let Some(next) = next {
             self.usage_request = Some(UsageRequest::send(event_loop, next, report.keys));
             return;
         }

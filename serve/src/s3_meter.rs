@@ -10,7 +10,6 @@ use admin::s3_traffic::TrafficWriter;
 use collections::SortedMap;
 use meta::s3_traffic::S3Traffic;
 use meta::view::View;
-use placement::Release;
 use placement::tenants::tenant_in;
 use reactor::{Backoff, Mono};
 use s3_http::{EndpointCounters, EndpointStats};
@@ -46,12 +45,6 @@ fn billable(stats: &EndpointStats) -> S3Traffic {
 fn tenant_of(view: &View, image_name: &str) -> Option<String> {
     let is_tenants = view.access.tenants.owns(image_name) || view.access.suspended.owns(image_name);
     tenant_in(image_name).filter(|_| is_tenants).map(str::to_owned)
-}
-
-/// An older node would put each write into the audit log.
-fn has_older_node(view: &View) -> bool {
-    let own = Release::parse(env!("CARGO_PKG_VERSION"));
-    view.live().keys().filter_map(|id| view.nodes().get(id)).any(|node| Release::parse(&node.version) < own)
 }
 
 fn write_round(contact: &Contact, writer: &Mutex<TrafficWriter>) -> Result<(), Error> {
@@ -123,7 +116,7 @@ impl Meter {
     /// A restricted key may not write the records.
     pub(crate) fn step(&mut self, view: &View, is_restricted: bool, now: Mono) {
         self.collect(view);
-        self.may_write = !is_restricted && !has_older_node(view);
+        self.may_write = !is_restricted;
         if self.thread.poll(now)
             && let Some(error) = self.thread.failure()
         {

@@ -3,7 +3,6 @@
 use crate::s3_routes::{PortTarget, Shutdown};
 use admin::files::ReservedPorts;
 use collections::SortedMap;
-use placement::compat;
 use placement::files::ListenFailure;
 use reactor::Mono;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
@@ -115,8 +114,7 @@ impl Ports {
             match self.try_open(target, number, &mut occupancy, rules) {
                 Ok(listener) => opened.push(listener),
                 Err(why) => {
-                    let text =
-                        format!("{}{}: {why}", compat::CANNOT_LISTEN, SocketAddr::new(self.ip, number));
+                    let text = format!("cannot listen at {}: {why}", SocketAddr::new(self.ip, number));
                     if earlier.is_none_or(|failure| failure.text != text) {
                         tracing::warn!("S3: {text}");
                     }

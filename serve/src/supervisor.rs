@@ -409,7 +409,7 @@ impl Supervisor {
         if !self.leaders.is_empty() || may_lead_store || has_backup_work {
             let is_urgent = !self.leaders.is_empty() || self.readings.date.is_none();
             let interval_ms = if is_urgent { SPACE_POLL_MS } else { DATE_POLL_MS };
-            self.readings.refresh(&mut self.event_loop, &self.view, now, interval_ms);
+            self.readings.refresh(&mut self.event_loop, now, interval_ms);
         }
     }
 
@@ -549,7 +549,7 @@ impl Supervisor {
         self.full_slices.limits(&self.view, &self.readings.reports, image, options, quota_left)
     }
 
-    /// What the leader of a volume has to know. It allows no migration until `update_leaders` has set the format.
+    /// What the leader of a volume has to know. It allows no migration beyond the baseline until `update_leaders` has set the format.
     fn leader_inputs(&self, volume: ImageId) -> Option<LeaderInputs> {
         let image = self.view.image_records().get(&volume)?;
         let pool = self.view.pools().get(&image.pool)?.name.clone();

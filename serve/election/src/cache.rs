@@ -1,8 +1,7 @@
 //! The leaders that a service runs. Those that are in use always stay, and the oldest `warm_max` are a cache of *warm* leaders.
 //!
-//! A warm leader spares the next client the wait for a start, and lets `status` show the volume's usage. It is also the only kind that
-//! a gateway before 0.12.0 finds, since that cannot ask for a leader. So the cache is filled ahead of any demand, and it evicts the leader
-//! that was started last: by the time of last use, one pass over all volumes would displace those on which such a gateway depends.
+//! A warm leader spares the next client the wait for a start, and lets `status` show the volume's usage. So the cache is filled ahead
+//! of any demand. It evicts the leader that was started last: by the time of last use, one pass over all volumes would displace them all.
 //!
 //! Invariant: eviction leaves at least `warm_max` leaders, so it never makes room for the cache to be filled again.
 

@@ -1,4 +1,5 @@
-//! How far volumes may be migrated: to the least format of all services that may lead them or serve them by NFS.
+//! How far volumes may be migrated beyond the format that they get when they are opened: to the least format of all services that may lead
+//! them or serve them by NFS.
 //!
 //! A service that restarts has no record meanwhile, and may come back in its old release. So its format counts for a grace period
 //! after it was last seen. Such a service may also have left unseen, before this one started or while it was cut off. So nothing is

@@ -1,14 +1,11 @@
 //! What the watch has shown of services, holds and the service address. It may be out of date at any moment.
 
-mod compat;
-
 use crate::Record;
 use collections::{SortedMap, SortedSet};
 use placement::files::{self, Leader, Network};
 use placement::key;
 use placement::stalls::{CLIENT_STALLS, ClientMiss, MissTarget, NodeStalls};
 use serde::de::DeserializeOwned;
-use std::net::SocketAddr;
 use wire::control::KeyValue;
 use wire::{ImageId, Revision, SessionId};
 
@@ -25,9 +22,6 @@ pub(crate) struct Peers {
     hold_keys: SortedSet<String>,
     /// What the clients of each node miss, by the key of its record.
     misses: SortedMap<String, Vec<ClientMiss>>,
-    leader_addresses: SortedMap<ImageId, SocketAddr>,
-    /// The hosts at which a move has stalled an older client (`compat`).
-    stranding_hosts: SortedSet<(ImageId, String)>,
 }
 
 /// A record that this release cannot read counts as absent.
@@ -53,15 +47,12 @@ impl Peers {
             claim: None,
             hold_keys: SortedSet::new(),
             misses: SortedMap::new(),
-            leader_addresses: SortedMap::new(),
-            stranding_hosts: SortedSet::new(),
         }
     }
 
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) {
         if let Some(image) = files::parse_leader_key(name) {
             let leader = parse::<Leader>(item);
-            insert_or_remove(&mut self.leader_addresses, image, leader.as_ref().map(|leader| leader.address));
             insert_or_remove(&mut self.leader_hosts, image, leader.map(|leader| leader.host));
         } else if name.starts_with(key::HOLDS) {
             match item {
@@ -82,12 +73,8 @@ impl Peers {
     }
 
     fn apply_reports(&mut self, name: &str, record: Option<NodeStalls>) {
-        let NodeStalls { stalls, misses, .. } = record.unwrap_or_default();
-        self.note_stranding_hosts(&stalls, &misses);
-
-        let has_misses = !misses.is_empty();
-        insert_or_remove(&mut self.misses, name.to_owned(), has_misses.then_some(misses));
-        self.forget_stranding_hosts();
+        let misses = record.map(|record| record.misses).filter(|misses| !misses.is_empty());
+        insert_or_remove(&mut self.misses, name.to_owned(), misses);
     }
 
     /// The reports of the clients that miss a volume's leader on this host.

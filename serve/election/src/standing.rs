@@ -27,7 +27,7 @@ pub(crate) struct Standing {
 impl Standing {
     pub(crate) fn of(service: &Record, volume: ImageId, peers: &Peers) -> Self {
         let mut complainants = SortedSet::new();
-        let mut has_lost_clients = peers.strands_older_clients(volume, &service.service.host);
+        let mut has_lost_clients = false;
         for entry in peers.misses_of(volume, &service.service.host) {
             complainants.insert(Complainant::of(&entry.reporter));
             has_lost_clients |= entry.miss.is_after_move;

@@ -1,6 +1,6 @@
 //! Liveness: what must hold some time after the last fault. It is judged by the hosts' true state, and not by their records.
 
-use super::machine::{LEGACY, Machine, NEIGHBOUR, OWN, Shared};
+use super::machine::{FIRST_RELEASE, Machine, NEIGHBOUR, OWN, Shared};
 use super::mounts::{Mount, leader_of};
 use crate::Checked;
 use collections::SortedMap;
@@ -19,13 +19,12 @@ fn able_to_lead<'a>(shared: &Shared, running: &[&'a Machine], image: ImageId) ->
 }
 
 fn has_full_cache(machine: &Machine) -> bool {
-    machine.release != LEGACY && machine.leaders.len() >= machine.bounds.warm_max
+    machine.leaders.len() >= machine.bounds.warm_max
 }
 
 /// Whether leaders that are in use have left a slot free, for long enough to try a volume again.
 fn has_free_slot(shared: &Shared, machine: &Machine) -> bool {
-    machine.release == LEGACY
-        || machine.saturated_at.is_none_or(|at| at.plus_ms(RETRY_MS + REACTION_MS) < shared.now)
+    machine.saturated_at.is_none_or(|at| at.plus_ms(RETRY_MS + REACTION_MS) < shared.now)
 }
 
 fn is_sound(machine: &Machine, mounts: &[Mount]) -> bool {
@@ -77,7 +76,7 @@ pub fn wanted_leaders(shared: &Shared, running: &[&Machine]) -> Checked {
 
 /// No service keeps more idle leaders than its cache holds.
 pub fn retirement(shared: &Shared, running: &[&Machine]) -> Checked {
-    for machine in running.iter().filter(|it| it.release != LEGACY) {
+    for machine in running {
         let idle_since = machine.leaders.values().filter_map(|thread| thread.idle_since);
         let idle = idle_since.filter(|since| since.plus_ms(REACTION_MS) < shared.now).count();
         ensure!(idle <= machine.bounds.warm_max, "host {} keeps {idle} idle leaders", machine.index);
@@ -97,7 +96,7 @@ pub fn background_work(shared: &Shared, running: &[&Machine]) -> Checked {
 /// `status` calls a volume idle, and not unserved, if it lacks a leader only because nobody uses it.
 pub fn status(shared: &Shared, running: &[&Machine]) -> Checked {
     let leading = running.iter().filter(|it| it.may_lead).count();
-    let newest_format = shared.formats.values().max().copied().unwrap_or(LEGACY);
+    let newest_format = shared.formats.values().max().copied().unwrap_or(FIRST_RELEASE);
     if leading == 0 || running.iter().any(|it| it.may_lead && it.release < newest_format) {
         return Ok(());
     }
@@ -113,7 +112,7 @@ pub fn status(shared: &Shared, running: &[&Machine]) -> Checked {
 
 /// No service has tried a volume without the pause after a failure, in a time of this length.
 pub fn retries(running: &[&Machine], duration_ms: u64) -> Checked {
-    for machine in running.iter().filter(|it| it.release != LEGACY) {
+    for machine in running {
         let most = machine.failures.values().max().copied().unwrap_or(0);
         ensure!(
             most <= duration_ms / RETRY_MS + 1,
@@ -161,7 +160,7 @@ pub fn formats(shared: &Shared, running: &[&Machine]) -> Checked {
     for (image, format) in &shared.formats {
         let is_file_system = shared.volumes[image].kind == Kind::FileSystem;
         let counted = running.iter().filter(|it| it.may_lead || (is_file_system && it.nfs.is_some()));
-        let least = counted.map(|it| it.release).min().unwrap_or(LEGACY);
+        let least = counted.map(|it| it.release).min().unwrap_or(FIRST_RELEASE);
         let is_led = leader_of(&shared.metadata, *image).is_some();
         ensure!(!is_led || *format >= least, "volume {image} is not migrated");
     }
@@ -190,7 +189,7 @@ pub fn address(shared: &Shared, running: &[&Machine]) -> Checked {
         ensure!(shared.metadata.lease_of(ADDRESS_HOLDER).is_none(), "a removed address is still claimed");
         return Ok(());
     };
-    let gateways = running.iter().filter(|it| it.release != LEGACY && (it.nfs.is_some() || it.s3.is_some()));
+    let gateways = running.iter().filter(|it| it.nfs.is_some() || it.s3.is_some());
     let able = gateways.clone().filter(|it| it.has_carrier && it.may_add && address != NEIGHBOUR);
     let least_loss = able.map(|it| loss(shared, it, address)).min();
 
@@ -206,10 +205,8 @@ pub fn address(shared: &Shared, running: &[&Machine]) -> Checked {
     };
     ensure!(holder.added.is_some_and(|(added, _)| added == address), "a former address is still on a host");
 
-    if holder.release != LEGACY {
-        ensure!(holder.has_carrier, "the address stays on a link without a carrier");
-        ensure!(Some(loss(shared, holder, address)) == least_loss, "another host would answer more");
-        ensure!(shared.cached == Some(holder.index), "a client sends to a host without the address");
-    }
+    ensure!(holder.has_carrier, "the address stays on a link without a carrier");
+    ensure!(Some(loss(shared, holder, address)) == least_loss, "another host would answer more");
+    ensure!(shared.cached == Some(holder.index), "a client sends to a host without the address");
     Ok(())
 }

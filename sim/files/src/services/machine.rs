@@ -20,8 +20,8 @@ use wire::{ImageId, SessionId};
 pub const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 254));
 /// Stands for each host's own address.
 pub const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-/// The release that stands for 0.7.0. Each release can lead the format of its number.
-pub const LEGACY: u32 = 1;
+/// Each release can lead the format of its number.
+pub const FIRST_RELEASE: u32 = 1;
 /// The services' grace period for restarts, in milliseconds.
 pub const GRACE_MS: u64 = 12_000;
 /// A record that was there for this long has reached every service that follows the metadata.
@@ -145,7 +145,7 @@ impl Machine {
             is_excluded: self.is_excluded,
             ..ServiceDetails::default()
         };
-        Record { service, s3: Some(s3), details: (self.release != LEGACY).then_some(details) }
+        Record { service, s3: Some(s3), details: Some(details) }
     }
 
     pub fn add(&mut self, address: IpAddr, now: Mono) {
@@ -177,9 +177,9 @@ impl Environment<'_> {
     }
 
     /// Gives each leader a turn. Their holds share the service's lease.
-    pub fn run_leaders(&mut self, mut election: Option<&mut Election>) {
+    pub fn run_leaders(&mut self, election: &mut Election) {
         for (image, mut thread) in std::mem::take(&mut self.machine.leaders) {
-            let allowed = election.as_ref().map_or(LEGACY, |election| election.format(image));
+            let allowed = election.format(image);
             let Some(result) = self.run_leader(image, &mut thread, allowed) else {
                 self.machine.leaders.insert(image, thread);
                 continue;
@@ -192,9 +192,7 @@ impl Environment<'_> {
             if result.is_err() {
                 *self.machine.failures.entry(image).or_default() += 1;
             }
-            if let Some(election) = &mut election {
-                election.on_leader_ended(self.shared.now, image, result);
-            }
+            election.on_leader_ended(self.shared.now, image, result);
         }
 
         let in_use = self.machine.leaders.values().filter(|thread| thread.idle_since.is_none());
@@ -264,13 +262,10 @@ impl Environment<'_> {
     fn publish(&mut self, image: ImageId) {
         let mut record = json!({"host": self.machine.index.to_string(), "address": "192.0.2.1:1"});
         let work_due_ms = self.shared.users.work_due.get(&image).map_or(u64::MAX, |due| date_ms(*due));
-        let tells_of_work = self.machine.release != LEGACY;
-        if tells_of_work {
-            record["work_due_ms"] = json!(work_due_ms);
-        }
+        record["work_due_ms"] = json!(work_due_ms);
 
         let files = &self.shared.metadata.view.files;
-        let is_outdated = tells_of_work && files.work_due_ms.get(&image) != Some(&work_due_ms);
+        let is_outdated = files.work_due_ms.get(&image) != Some(&work_due_ms);
         if is_outdated || !files.leaders.contains_key(&image) {
             self.shared.metadata.put(leader_key(image), record.to_string(), Some(self.machine.session.0));
         }

@@ -46,14 +46,11 @@ impl Users {
 
     /// Updates the node's records.
     pub fn step(&mut self, now: Mono, metadata: &mut Metadata) {
-        // The nodes of 0.12.0 and 0.13.0 list nothing unless a service says that it waits for demand.
-        let is_listing = metadata.view.files.leads_on_demand().any(|waits| waits);
-
         let mut mounts = NodeMounts::default();
         for (&volume, &kind) in &self.uses {
             if kind == Use::QuietMount {
                 mounts.file_systems.insert(volume, Mounts { count: 1, first: None });
-            } else if is_listing && metadata.lease_of(&leader_key(volume)).is_none() {
+            } else if metadata.lease_of(&leader_key(volume)).is_none() {
                 self.listed_until.insert(volume, now.plus_ms(LISTED_MS));
             }
         }

@@ -1,12 +1,12 @@
 //! One seed: rounds of faults, each followed by a calm time in which the services have to settle.
 
 use super::machine::{
-    Environment, GIVES_WAY, GRACE_MS, LEADS, LEGACY, Machine, Message, NEIGHBOUR, NOTICE_MS, OWN,
+    Environment, FIRST_RELEASE, GIVES_WAY, GRACE_MS, LEADS, Machine, Message, NEIGHBOUR, NOTICE_MS, OWN,
     REMOVES_ADDRESS, Shared,
 };
 use super::mounts::{Mount, leader_of};
 use super::users::{LISTED_MS, Use, date_ms};
-use super::{PERCENT, checks, compat, metadata};
+use super::{PERCENT, checks, metadata};
 use crate::world::Counts;
 use crate::{Checked, Simulation};
 use meta::view::View;
@@ -45,10 +45,16 @@ const ANY_V6: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 const BINDINGS: [Option<IpAddr>; 6] =
     [Some(ANY_V6), Some(ANY_V6), Some(ANY_V6), Some(ANY_V4), Some(OWN), None];
 
+/// What the last part of a seed does to each host, with a chance in percent.
+#[derive(Clone, Copy)]
+enum NetworkFault {
+    Exclusion { percent: u32 },
+    MissedByMounts { percent: u32 },
+}
+
 /// A running service.
 struct Process {
-    /// `None` in the legacy release.
-    election: Option<Election>,
+    election: Election,
     view: View,
     /// How much of the metadata's log was sent to it, and how much has arrived.
     sent: usize,
@@ -108,14 +114,12 @@ fn deliver(env: &mut Environment<'_>, mut process: Option<&mut Process>) {
                     env.post(Message::Reply(session, ticket, reply));
                 }
             }
-            (Message::Reply(session, ticket, reply), Some(Process { election: Some(election), .. }))
+            (Message::Reply(session, ticket, reply), Some(Process { election, .. }))
                 if session == env.machine.session =>
             {
                 election.on_reply(now, ticket, &reply);
             }
-            (Message::Watch(end), Some(Process { election: Some(election), view, heard, .. }))
-                if end > *heard =>
-            {
+            (Message::Watch(end), Some(Process { election, view, heard, .. })) if end > *heard => {
                 for (key, item) in &env.shared.metadata.log[*heard..end] {
                     metadata::apply(view, key, item.as_ref());
                     election.on_change(key, item.as_ref());
@@ -131,30 +135,25 @@ impl Process {
     /// Returns whether it goes on running.
     fn step(&mut self, env: &mut Environment<'_>) -> bool {
         let now = env.shared.now;
-        if let Some(election) = &mut self.election {
-            let end = env.shared.metadata.log.len();
-            if std::mem::replace(&mut self.sent, end) < end {
-                env.post(Message::Watch(end));
-            }
-
-            let mut volumes = env.shared.volumes.clone();
-            for (image, volume) in &mut volumes {
-                volume.can_lead = env.machine.may_lead;
-                volume.is_needed = self.view.is_needed(*image);
-                volume.work_due_ms = self.view.files.work_due_ms.get(image).copied();
-                volume.activity = env.machine.leaders.get(image).and_then(|thread| thread.activity);
-            }
-            let own = (self.heard > 0).then(|| env.machine.record(&volumes));
-            election.step(now, Some(date_ms(now)), own, &volumes, env);
-        } else if env.is_connected() {
-            compat::step(env);
+        let end = env.shared.metadata.log.len();
+        if std::mem::replace(&mut self.sent, end) < end {
+            env.post(Message::Watch(end));
         }
+
+        let mut volumes = env.shared.volumes.clone();
+        for (image, volume) in &mut volumes {
+            volume.can_lead = env.machine.may_lead;
+            volume.is_needed = self.view.is_needed(*image);
+            volume.work_due_ms = self.view.files.work_due_ms.get(image).copied();
+            volume.activity = env.machine.leaders.get(image).and_then(|thread| thread.activity);
+        }
+        let own = (self.heard > 0).then(|| env.machine.record(&volumes));
+        self.election.step(now, Some(date_ms(now)), own, &volumes, env);
 
         if env.is_connected() {
-            env.run_leaders(self.election.as_mut());
+            env.run_leaders(&mut self.election);
         }
-        let has_left =
-            self.is_leaving && self.election.as_ref().is_none_or(|election| election.has_left(now));
+        let has_left = self.is_leaving && self.election.has_left(now);
         if has_left {
             env.remove_address();
         }
@@ -178,7 +177,7 @@ impl World {
         let mut rng = Stream::new(seed, "services");
         let hosts = rng.between(2, 4) as usize;
         let machine = |index| {
-            let release = LEGACY + u32::from(rng.chance(70 * PERCENT));
+            let release = FIRST_RELEASE + u32::from(rng.chance(70 * PERCENT));
             Machine { index, release, has_carrier: true, ..Machine::default() }
         };
         let machines = (0..hosts).map(machine).collect();
@@ -231,8 +230,7 @@ impl World {
         machine.leaders.clear();
         machine.in_flight.retain(|(_, message)| !matches!(message, Message::Watch(_)));
 
-        let election = (machine.release != LEGACY)
-            .then(|| Election::new(machine.session, GRACE_MS, machine.bounds, self.planted));
+        let election = Election::new(machine.session, GRACE_MS, machine.bounds, self.planted);
         self.processes[index] = Some(Process {
             election,
             view: View::default(),
@@ -241,8 +239,7 @@ impl World {
             on_record_since: None,
             is_leaving: false,
         });
-        self.shared
-            .note(index, if machine.release == LEGACY { "starts in the legacy release" } else { "starts" });
+        self.shared.note(index, "starts");
     }
 
     fn set_address(&mut self) {
@@ -321,9 +318,7 @@ impl World {
             }
             1 => {
                 process.is_leaving = true;
-                if let Some(election) = &mut process.election {
-                    election.leave(now, &mut Environment { machine, shared: &mut self.shared });
-                }
+                process.election.leave(now, &mut Environment { machine, shared: &mut self.shared });
                 "stops"
             }
             2 | 3 => {
@@ -423,6 +418,22 @@ impl World {
         self.machines.iter().filter(|machine| self.processes[machine.index].is_some()).collect()
     }
 
+    fn set_up(&mut self) -> Checked {
+        self.set_address();
+        let further = self.demand.as_mut().map_or(0, |demand| demand.between(0, VOLUMES));
+        for number in 0..VOLUMES + further {
+            self.set_volume(number)?;
+            self.shared.formats.insert(ImageId(number), FIRST_RELEASE);
+            self.shared.metadata.set_holder(ImageId(number), None);
+            self.schedule_work(ImageId(number), SETTLE_MS);
+        }
+
+        for index in 0..self.machines.len() {
+            self.start(index);
+        }
+        Ok(())
+    }
+
     fn run_round(&mut self) -> Checked {
         let storm_ms = self.shared.rng.below(STORM_MS);
         let fault_percent = self.shared.rng.between(2, 25) as u32;
@@ -491,8 +502,28 @@ impl World {
         }
     }
 
+    fn exclude_hosts(&mut self, percent: u32) {
+        for machine in &mut self.machines {
+            machine.is_excluded = self.shared.rng.chance(percent * PERCENT);
+            if machine.is_excluded {
+                self.shared.note(machine.index, "is excluded");
+            }
+        }
+    }
+
+    fn hide_hosts_from_mounts(&mut self, percent: u32) {
+        for machine in &self.machines {
+            for mount in &mut self.mounts {
+                if self.shared.rng.chance(percent * PERCENT) {
+                    mount.unreachable.insert(machine.index);
+                    self.shared.note(machine.index, "is missed by a mount");
+                }
+            }
+        }
+    }
+
     /// After all services were upgraded, some hosts are excluded or missed by mounts. Nothing moves back after the repair.
-    fn run_network_fault(&mut self) -> Checked {
+    fn run_network_fault(&mut self, fault: NetworkFault) -> Checked {
         // A service takes it that its rivals have the slots of their release.
         self.bounds.leaders_max = Bounds::DEFAULT.leaders_max;
         for index in 0..self.machines.len() {
@@ -504,21 +535,18 @@ impl World {
         let before =
             volumes.filter_map(|image| Some((*image, leader_of(&self.shared.metadata, *image)?))).collect();
 
-        let is_exclusion = self.shared.rng.chance(50 * PERCENT);
-        for machine in &mut self.machines {
-            machine.is_excluded = is_exclusion && self.shared.rng.chance(50 * PERCENT);
-            if machine.is_excluded {
-                self.shared.note(machine.index, "is excluded");
+        let reaction_ms = match fault {
+            NetworkFault::Exclusion { percent } => {
+                self.exclude_hosts(percent);
+                EXCLUSION_MS
             }
-            for mount in &mut self.mounts {
-                if !is_exclusion && self.shared.rng.chance(35 * PERCENT) {
-                    mount.unreachable.insert(machine.index);
-                    self.shared.note(machine.index, "is missed by a mount");
-                }
+            NetworkFault::MissedByMounts { percent } => {
+                self.hide_hosts_from_mounts(percent);
+                SETTLE_MS
             }
-        }
+        };
 
-        self.run_for(if is_exclusion { EXCLUSION_MS } else { SETTLE_MS }, 0)?;
+        self.run_for(reaction_ms, 0)?;
         checks::reach(&self.shared, &self.running(), &self.mounts, &before)?;
         self.run_for(SETTLE_MS, 0)?;
         checks::address(&self.shared, &self.running())?;
@@ -555,18 +583,7 @@ impl Simulation for World {
     }
 
     fn run(&mut self) -> Checked {
-        self.set_address();
-        let further = self.demand.as_mut().map_or(0, |demand| demand.between(0, VOLUMES));
-        for number in 0..VOLUMES + further {
-            self.set_volume(number)?;
-            self.shared.formats.insert(ImageId(number), LEGACY);
-            self.shared.metadata.set_holder(ImageId(number), None);
-            self.schedule_work(ImageId(number), SETTLE_MS);
-        }
-        for index in 0..self.machines.len() {
-            self.start(index);
-        }
-
+        self.set_up()?;
         for _ in 0..ROUNDS {
             self.run_round()?;
         }
@@ -574,7 +591,13 @@ impl Simulation for World {
             self.run_demand()?;
             self.run_failures()?;
         }
-        self.run_network_fault()
+
+        let fault = if self.shared.rng.chance(50 * PERCENT) {
+            NetworkFault::Exclusion { percent: 50 }
+        } else {
+            NetworkFault::MissedByMounts { percent: 35 }
+        };
+        self.run_network_fault(fault)
     }
 
     fn steps(&self) -> &[String] {
@@ -602,11 +625,15 @@ mod tests {
 
     #[test]
     fn leaders_that_gave_way_come_back_soon_if_all_hosts_are_excluded() {
-        const ALL_EXCLUDED_SEED: u64 = 436;
+        let mut seeds_with_handovers = 0;
+        for seed in 0..40 {
+            let mut world = World::with_demand(seed, None, None);
+            world.set_up().unwrap();
 
-        let mut world = World::with_demand(ALL_EXCLUDED_SEED, None, None);
-        world.run().unwrap();
-        assert!(world.machines.iter().all(|machine| machine.is_excluded));
-        assert!(world.shared.counts.contains_key(GIVES_WAY));
+            let outcome = world.run_network_fault(NetworkFault::Exclusion { percent: 100 });
+            assert!(outcome.is_ok(), "seed {seed}: {outcome:?}");
+            seeds_with_handovers += u32::from(world.shared.counts.contains_key(GIVES_WAY));
+        }
+        assert!(seeds_with_handovers > 0);
     }
 }
