@@ -4,16 +4,16 @@
 //!
 //! - The inode's [`ExtendedMode`] says which ACLs it has. So other files cost no query, and a lost ACL is noticed.
 //! - An access ACL is stored only if it is extended, and it agrees with the mode.
-//! - A volume that has ever had an ACL requires `THIRD_FORMAT`, which keeps out the leaders that would not enforce it.
+//! - A volume that has ever had an ACL requires `ACL_FORMAT`, which keeps out the leaders that would not enforce it.
 
 mod entries;
 
 pub(crate) use entries::Acl;
 
-use crate::CONTENTS;
 use crate::inode::{InodeRow, S_IRWXUGO, S_ISGID, is_in_group};
 use crate::state::{Outcome, State};
-use files_protocol::{AclKind, Body, Credentials, Error, ExtendedMode, FileKind, Reply, THIRD_FORMAT};
+use crate::{ACL_FORMAT, CONTENTS};
+use files_protocol::{AclKind, Body, Credentials, Error, ExtendedMode, FileKind, Reply};
 use volume::{Database, Result, params, require};
 
 impl InodeRow {
@@ -97,9 +97,8 @@ impl State {
         require(file.is_owned_by(caller), Error::NotPermitted)?;
 
         if !file.has_acl(kind) && acl.as_ref().is_some_and(|acl| needs_row(kind, acl)) {
-            require(self.db.format() >= THIRD_FORMAT, Error::Unsupported)?;
             require(!self.limits.is_pool_full, Error::NoSpace)?;
-            self.db.require_format(&CONTENTS, THIRD_FORMAT)?;
+            self.db.require_format(&CONTENTS, ACL_FORMAT)?;
         }
 
         // This is the rule of `chmod`. Here the kernel of a mount does not apply it.

@@ -212,7 +212,7 @@ impl State {
             XattrMode::Replace => require(exists, Error::NoAttribute)?,
         }
 
-        // An older mount passes on the removal of an ACL, and its kernel may not have checked the owner.
+        // Only `Op::SetAcl` changes an ACL, since that checks the owner and keeps the mode in line.
         require(AclKind::of_xattr(name).is_none(), Error::Unsupported)?;
 
         self.db.execute("DELETE FROM xattrs WHERE inode = ? AND name = ?", params![file.id.0, name])?;

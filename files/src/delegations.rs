@@ -9,9 +9,7 @@ use crate::inode::InodeRow;
 use crate::leases::{Access, Leases, expiry_of};
 use crate::state::{Outcome, Progress, STEP_ROWS, State};
 use collections::SortedMap;
-use files_protocol::{
-    Body, Call, ClientId, Credentials, FOURTH_FORMAT, Inode, LeaseMode, LockKind, Op, Share, Time,
-};
+use files_protocol::{Body, Call, ClientId, Credentials, Inode, LeaseMode, LockKind, Op, Share, Time};
 use reactor::Mono;
 use volume::{Result, params};
 
@@ -96,7 +94,7 @@ impl Delegations<'_> {
     /// Returns whether there are delegations to wait for, beside that of the client `own`.
     fn recall(&mut self, inode: Inode, own: u64) -> Result<bool> {
         let db = &self.state.db;
-        if db.format() < FOURTH_FORMAT || self.state.is_snapshot() {
+        if self.state.is_snapshot() {
             return Ok(false);
         }
 
@@ -135,7 +133,7 @@ impl Delegations<'_> {
 impl State {
     /// A mount's open has no share reservation, and counts as one for writing.
     fn may_delegate(&mut self, file: &InodeRow) -> Result<bool> {
-        let can_mark = self.db.format() >= FOURTH_FORMAT && !self.is_snapshot() && !self.db.is_read_only();
+        let can_mark = !self.is_snapshot() && !self.db.is_read_only();
         if !can_mark || file.links == 0 || self.is_being_written(file.id) {
             return Ok(false);
         }

@@ -14,7 +14,6 @@
 
 mod buffers;
 mod coherence;
-mod compat;
 mod holders;
 mod order;
 mod volatile;
@@ -258,7 +257,8 @@ impl VolumeKind for FileSystemVolume {
             self.state.store_silences()?;
         }
         self.maintain_holders(outbox)?;
-        self.advance_buffer_recalls()
+        self.advance_buffer_recalls();
+        Ok(())
     }
 
     fn tick(&mut self, replies: &Replies) -> Result {
@@ -753,7 +753,6 @@ impl FileSystemVolume {
         key: IdempotencyKey,
         gateway: u64,
     ) -> Outcome<Progress> {
-        require(self.state.has_second_format(), Error::Unsupported)?;
         if self.state.keys_in_flight().any(|other| other.prefix() == key.prefix()) {
             return Ok(Progress::Blocked);
         }

@@ -295,25 +295,21 @@ impl Leases {
         }
     }
 
-    /// Sends `FLUSH_RECALL` to the holders that may have buffers, and returns them.
-    pub(crate) fn recall_buffers(&mut self) -> Vec<u64> {
-        let mut gateways = Vec::new();
-        for (gateway, holder) in self.holders.iter_mut().filter(|(_, holder)| holder.mode != LeaseMode::Cache)
-        {
+    /// Sends `FLUSH_RECALL` to the holders that may have buffers.
+    pub(crate) fn recall_buffers(&mut self) {
+        for holder in self.holders.values_mut().filter(|holder| holder.mode != LeaseMode::Cache) {
             holder.owes_flush = true;
             holder.unsent.push(FLUSH_RECALL);
-            gateways.push(*gateway);
+            self.has_news = true;
         }
-
-        self.has_news |= !gateways.is_empty();
-        gateways
     }
 
     /// Whether a holder has yet to return `FLUSH_RECALL`, or a write-back mount a lease that was recalled by this time.
     pub(crate) fn awaits_buffers(&self, recalled_by: Mono) -> bool {
         self.holders.values().any(|holder| {
             holder.owes_flush
-                || (holder.mode.is_write_back() && holder.recalled.values().any(|at| *at <= recalled_by))
+                || (holder.mode == LeaseMode::Buffered
+                    && holder.recalled.values().any(|at| *at <= recalled_by))
         })
     }
 

@@ -55,6 +55,9 @@ pub use state::FileSystemConfig;
 /// The newest format that this release can lead.
 pub const FORMAT: u32 = CONTENTS.format();
 
+/// The format that a volume requires from its first ACL on. That keeps out the releases that would not enforce it.
+const ACL_FORMAT: u32 = 3;
+
 /// All times are nanoseconds since 1970.
 const CONTENTS: volume::Contents = volume::Contents {
     name: "file system",
@@ -89,15 +92,18 @@ const CONTENTS: volume::Contents = volume::Contents {
     migrations: &[volume::Migration {
         sql: "CREATE TABLE shares (inode INT, client INT, access INT, deny INT, PRIMARY KEY (inode, client)) WITHOUT ROWID;",
         is_compatible: true,
+        is_baseline: true,
     }, volume::Migration {
         // This only permits ACLs. The first one makes the format required.
         sql: "",
         is_compatible: true,
+        is_baseline: true,
     }, volume::Migration {
         // The gateways that may have cache leases, and the entries of a file other than the one that its inode names.
         sql: "CREATE TABLE holders (gateway INTEGER PRIMARY KEY);
         CREATE TABLE links (inode INT, dir INT, cookie INT, PRIMARY KEY (inode, dir, cookie)) WITHOUT ROWID;",
         is_compatible: true,
+        is_baseline: true,
     }],
     vital_tables: &[("inodes", volume::VitalPages::FirstRow), ("accounts", volume::VitalPages::All), ("clients", volume::VitalPages::All)],
 };

@@ -5,7 +5,7 @@
 
 use crate::inode::{InodeRow, is_root};
 use crate::state::{Outcome, State};
-use files_protocol::{Body, Credentials, Error, FOURTH_FORMAT, Inode, Location, Reply, TARGET_BYTES_MAX};
+use files_protocol::{Body, Credentials, Error, Inode, Location, Reply, TARGET_BYTES_MAX};
 use volume::{Result, require};
 
 /// How many directories are climbed. No path of `PATH_MAX` bytes has more.
@@ -52,7 +52,7 @@ impl State {
     }
 
     fn locate_links(&self, file: &InodeRow, ancestor: Inode) -> Outcome<Location> {
-        if file.links == 0 || self.db.format() < FOURTH_FORMAT {
+        if file.links == 0 {
             return Ok(Location::Unknown);
         }
 
@@ -75,15 +75,13 @@ impl State {
 
     /// Keeps the entry that an inode names, if it still exists, before the inode names a newer one.
     pub(crate) fn remember_link(&self, file: &InodeRow) -> Result {
-        if self.db.format() >= FOURTH_FORMAT {
-            let sql = "INSERT OR IGNORE INTO links SELECT inode, dir, cookie FROM entries WHERE dir = ? AND cookie = ? AND inode = ?";
-            self.db.execute(sql, [file.parent.0, file.cookie, file.id.0])?;
-        }
+        let sql = "INSERT OR IGNORE INTO links SELECT inode, dir, cookie FROM entries WHERE dir = ? AND cookie = ? AND inode = ?";
+        self.db.execute(sql, [file.parent.0, file.cookie, file.id.0])?;
         Ok(())
     }
 
     pub(crate) fn forget_link(&self, file: &InodeRow, dir: Inode, cookie: u64) -> Result {
-        if (dir, cookie) != (file.parent, file.cookie) && self.db.format() >= FOURTH_FORMAT {
+        if (dir, cookie) != (file.parent, file.cookie) {
             self.db.execute(
                 "DELETE FROM links WHERE inode = ? AND dir = ? AND cookie = ?",
                 [file.id.0, dir.0, cookie],

@@ -3,7 +3,7 @@
 //! `Op::AwaitLock` is answered when it is the owner's turn, and the owner then takes the lock with `Op::Lock`. So a wait can be given
 //! up at any time. Only a waiter whose turn it is keeps others out, as if it had the lock already, so the queue adds no deadlock.
 //!
-//! Older mounts only repeat `Op::Lock`. They get a place too, or the others would never leave the lock free for them.
+//! Waiters that only repeat `Op::Lock` get a place too, or the others would never leave the lock free for them.
 //!
 //! Linux's NFS client gives an owner a new name at each attempt. So a client's owners without a process share a place if they want
 //! the same lock. Otherwise each attempt would queue behind the place of the one before, for ever.
@@ -17,7 +17,7 @@ use volume::{Result, require};
 
 /// `Op::AwaitLock` is answered after this time at the latest, so that its owner has to show that it is alive.
 const LONG_POLL_MS: u64 = 1_000;
-/// How long an owner keeps others out after an answer. Older mounts pause for up to 200 ms.
+/// How long an owner keeps others out after an answer. A mount that could not wait in the queue pauses for up to 200 ms.
 const GRACE_MS: u64 = 400;
 /// How much later it can still return to its place. Without that, two slow waiters would each arrive in the other's turn.
 const LATE_RETURN_MS: u64 = 5_000;

@@ -71,16 +71,6 @@ impl State {
         Ok(is_deferred || self.db.attempt(|| self.last_opener(inode))?.flatten().is_some())
     }
 
-    /// The files that a gateway's clients have open, and those that others have only just opened.
-    pub(crate) fn files_open_through(&self, gateway: u64) -> Result<Vec<Inode>> {
-        let sql = "SELECT o.inode FROM clients c CROSS JOIN opens o ON o.client = c.id WHERE c.via = ?";
-        let stored = self
-            .db
-            .attempt(|| self.db.query_all(sql, [gateway.cast_signed()], |row| row.get(0).map(Inode)))?;
-        let deferred = self.deferred_opens.opens.keys().map(|(inode, _)| *inode);
-        Ok(stored.into_iter().flatten().chain(deferred).collect())
-    }
-
     pub(crate) fn store_opens_of(&mut self, inode: Inode) -> Result {
         for client in Vec::from_iter(self.deferred_opens.clients_of(inode)) {
             self.db.execute("INSERT INTO opens VALUES (?, ?)", [inode.0, client])?;

@@ -84,8 +84,6 @@ impl State {
         handle: Handle,
         key: IdempotencyKey,
     ) -> Outcome<Progress> {
-        // A leader of release 0.7.0 would take the mark for a reply.
-        require(self.has_second_format(), Error::Unsupported)?;
         if self.keys_in_flight().any(|other| other == key) {
             return Ok(Progress::Blocked);
         }

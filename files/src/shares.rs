@@ -2,17 +2,13 @@
 
 use crate::inode::InodeRow;
 use crate::state::{Outcome, STEP_ROWS, State, clamp_to_sql};
-use files_protocol::{Body, ClientId, Credentials, Error, Inode, SECOND_FORMAT, Share};
+use files_protocol::{Body, ClientId, Credentials, Error, Inode, Share};
 use volume::{Result, params, require};
 
 impl State {
-    pub(crate) fn has_second_format(&self) -> bool {
-        self.db.format() >= SECOND_FORMAT
-    }
-
     /// The number of the client that asks about share reservations.
     pub(crate) fn share_holder(&self, caller: &Credentials) -> Outcome<u64> {
-        require(self.has_second_format() && !self.is_snapshot(), Error::Unsupported)?;
+        require(!self.is_snapshot(), Error::Unsupported)?;
         Ok(self.lease(caller.client)?.id)
     }
 
@@ -74,19 +70,15 @@ impl State {
     }
 
     pub(crate) fn remove_share(&self, inode: Inode, client: u64) -> Result {
-        if self.has_second_format() {
-            self.db.execute("DELETE FROM shares WHERE inode = ? AND client = ?", [inode.0, client])?;
-        }
+        self.db.execute("DELETE FROM shares WHERE inode = ? AND client = ?", [inode.0, client])?;
         Ok(())
     }
 
-    /// A leader that knows only the first format closes files, and leaves their share reservations behind.
+    /// The volume's last leader may have known only the first format. That one closed files, and left their share reservations behind.
     pub(crate) fn remove_orphaned_shares(&self) -> Result {
-        if self.has_second_format() {
-            let sql = "DELETE FROM shares WHERE NOT EXISTS
-                (SELECT 1 FROM opens o WHERE o.inode = shares.inode AND o.client = shares.client)";
-            self.db.execute(sql, [])?;
-        }
+        let sql = "DELETE FROM shares WHERE NOT EXISTS
+            (SELECT 1 FROM opens o WHERE o.inode = shares.inode AND o.client = shares.client)";
+        self.db.execute(sql, [])?;
         Ok(())
     }
 }

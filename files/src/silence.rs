@@ -6,7 +6,7 @@
 //! - Silence counts only while a leader runs and its volume is open.
 //! - A client that has not expired loses nothing to a rival.
 //! - A client that returns after a lease is evicted if another has meanwhile changed the data of a file that it may be writing.
-//! - That a client has expired, or has such a rival, outlasts the leader. It is stored in a row of `settings`, which older leaders ignore.
+//! - That a client has expired, or has such a rival, outlasts the leader. It is stored in a row of `settings`.
 
 use crate::clients::{ClientLease, NO_CLIENT};
 use crate::lapses::numbered_settings;
@@ -271,9 +271,7 @@ impl State {
             Op::Lock { lock, reclaim: false } | Op::TestLock(lock) if lock.kind != LockKind::None => {
                 self.conflicting_lockers(own, inode, lock)
             }
-            Op::AddShare(share) | Op::TestShare(share) if self.has_second_format() => {
-                self.conflicting_sharers(own, inode, *share)
-            }
+            Op::AddShare(share) | Op::TestShare(share) => self.conflicting_sharers(own, inode, *share),
             _ => Ok(Vec::new()),
         };
 
@@ -284,12 +282,8 @@ impl State {
 
     /// Marks and returns the other clients that may be writing a file. A mount's open has no share reservation, and counts as a writer's.
     fn note_rival(&mut self, inode: Inode, own: u64) -> Result<Vec<ClientId>> {
-        let sql = if self.has_second_format() {
-            "SELECT c.name FROM opens o CROSS JOIN clients c ON c.id = o.client LEFT JOIN shares s USING (inode, client)
-             WHERE o.inode = ?1 AND o.client != ?2 AND coalesce(s.access, ?3) & ?3"
-        } else {
-            "SELECT c.name FROM opens o CROSS JOIN clients c ON c.id = o.client WHERE o.inode = ?1 AND o.client != ?2 AND ?3"
-        };
+        let sql = "SELECT c.name FROM opens o CROSS JOIN clients c ON c.id = o.client LEFT JOIN shares s USING (inode, client)
+            WHERE o.inode = ?1 AND o.client != ?2 AND coalesce(s.access, ?3) & ?3";
         let values = [inode.0, own, Share::WRITE.into()];
         let stored = self.db.attempt(|| self.query_clients(sql, values))?;
 

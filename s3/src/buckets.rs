@@ -287,6 +287,14 @@ impl State {
         self.db.query_row(sql, params![cached.bucket.id.0, name], |row| row.get(0))
     }
 
+    /// Migrates a store from before 0.8.0, which has no second copies of its buckets' names. In a full pool a later leader does that.
+    pub(crate) fn store_bucket_names(&mut self) -> Result {
+        if self.db.is_read_only() || self.config.limits.is_pool_full {
+            return Ok(());
+        }
+        self.buckets.all().try_for_each(|bucket| store_name(&self.db, bucket))
+    }
+
     /// Sets a document, or deletes it if there is no text.
     fn set_document(&mut self, id: BucketId, name: &str, text: Option<&str>) -> Outcome {
         let names = &self.buckets.get(id)?.document_names;
@@ -299,7 +307,6 @@ impl State {
         require(is_valid_name(name) && text.len() <= DOCUMENT_BYTES_MAX, Error::TooLarge)?;
         require(names.contains(name) || (names.len() as u64) < DOCUMENTS_MAX, Error::TooMany)?;
         if [ACL, ENCRYPTION].contains(&name) {
-            self.require_third_format()?;
             self.use_third_format()?;
         }
 

@@ -6,8 +6,6 @@
 
 use volume::{Database, Result, params};
 
-/// The format that has the table `periods`. Before it they are only in the leader's memory.
-pub(crate) const PERIODS_FORMAT: u32 = 2;
 /// A change of the lag by no more than this is noise from reading two clocks.
 const NOISE_MS: i64 = 2_000;
 /// How far the running time may fall back: a cluster that crashes goes on from what it has stored last.
@@ -36,10 +34,6 @@ pub(crate) struct Clock {
 impl Clock {
     /// Each cluster has a running time of its own, so a copy from another one begins again.
     pub(crate) fn load(db: &Database, cluster: u64) -> Result<Self> {
-        if db.format() < PERIODS_FORMAT {
-            return Ok(Self::default());
-        }
-
         let sql = "SELECT first, last, lag FROM periods WHERE cluster = ? ORDER BY id";
         let periods = db.query_all(sql, [cluster as i64], |row| {
             Ok(Period { first_ms: row.get(0)?, last_ms: row.get(1)?, lag_ms: row.get(2)? })
@@ -59,7 +53,7 @@ impl Clock {
 
     /// Writes the periods if they have changed, in the transaction that first dates something by them.
     pub(crate) fn store(&mut self, db: &Database, cluster: u64) -> Result {
-        if self.is_stored || db.format() < PERIODS_FORMAT {
+        if self.is_stored {
             return Ok(());
         }
 

@@ -29,7 +29,6 @@ struct SourcePart {
 
 impl State {
     fn copy_source(&self, source: &CopySource) -> Outcome<ObjectRow> {
-        self.require_third_format()?;
         self.buckets.get(source.name.bucket).map_err(|_| Error::Freed)?;
 
         let row = self.find_by_number(&source.name, source.number)?.ok_or(Error::Freed)?;

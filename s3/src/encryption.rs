@@ -17,7 +17,7 @@ fn read_store_key(row: &Row<'_>) -> rusqlite::Result<SealedStoreKey> {
     Ok(SealedStoreKey { id: KeyId(row.get(1)?), master: KeyId(row.get(2)?), sealed: row.get(3)? })
 }
 
-/// Reads the sealed keys of a store that has format 3.
+/// Reads the sealed keys of a store.
 pub fn read_store_keys(db: &Database, selection: KeySelection) -> Result<Vec<SealedStoreKey>> {
     match selection {
         KeySelection::Newest => {
@@ -42,13 +42,8 @@ impl State {
         self.db.query_all(sql, [FORMER_MASTER_PREFIX], |row| row.get(0).map(KeyId))
     }
 
-    pub(crate) fn store_keys(&self, selection: KeySelection) -> Outcome<Vec<SealedStoreKey>> {
-        self.require_third_format()?;
-        Ok(read_store_keys(&self.db, selection)?)
-    }
-
     pub(crate) fn set_store_keys(&mut self, keys: &[SealedStoreKey]) -> Outcome {
-        let existing = self.store_keys(KeySelection::All)?;
+        let existing = read_store_keys(&self.db, KeySelection::All)?;
         let (_, resealed) = keys.split_last().ok_or(Error::Invalid)?;
         require(keys.len() <= STORE_KEYS_MAX, Error::TooMany)?;
         require(keys.iter().all(|key| key.sealed.len() <= NAME_BYTES_MAX), Error::Invalid)?;
@@ -71,16 +66,13 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn encrypts_by_default(&self, bucket: BucketId) -> Result<bool> {
+    fn encrypts_by_default(&self, bucket: BucketId) -> Result<bool> {
         let Ok(cached) = self.buckets.get(bucket) else { return Ok(false) };
         Ok(self.document(cached, ENCRYPTION)?.is_some())
     }
 
-    /// Refuses a new version or upload that the store's format cannot hold, or that began before its bucket got a default.
+    /// Refuses a new version or upload that began before its bucket got a default.
     pub(crate) fn check_encryption(&self, bucket: BucketId, details: &Details) -> Outcome {
-        if details.has_internal_headers() {
-            self.require_third_format()?;
-        }
         require(details.is_encrypted() || !self.encrypts_by_default(bucket)?, Error::Changed)
     }
 }

@@ -4,9 +4,9 @@
 //! blocks, the owners beyond the first. Its ranges never overlap, and those that touch have different counts. So it follows from
 //! the extents alone: a check compares it with them, and a repair builds it again.
 
+use crate::Bug;
 use crate::state::State;
 use crate::uploads::insert_part;
-use crate::{Bug, THIRD_FORMAT};
 use s3_protocol::{NONCE_BYTES, PACKAGE_DATA_BYTES, Part, Placement, TAG_BYTES, UploadId};
 use volume::{Database, Range, Result};
 
@@ -209,8 +209,6 @@ impl State {
             let blocks = data.blocks();
             if let Placement::Pieces(list) = data.placement() {
                 self.delete_unread_parts(list)?;
-            } else if self.db.format() < THIRD_FORMAT {
-                garbage.push(blocks);
             } else if !blocks.is_empty() {
                 garbage.extend(change_owners(&self.db, &blocks, OwnerChange::Remove)?);
             }

@@ -10,6 +10,7 @@
 
 use crate::buckets::Buckets;
 use crate::copies::BYTES_PER_PIECE_MIN;
+use crate::encryption::read_store_keys;
 use crate::objects::Governance;
 use crate::replay::{is_idempotent, stored_reply};
 use crate::rows::Columns;
@@ -373,7 +374,7 @@ impl State {
                 self.remove_access_key(id)?;
                 Reply::Done
             }
-            Op::StoreKeys(selection) => Reply::StoreKeys(self.store_keys(*selection)?),
+            Op::StoreKeys(selection) => Reply::StoreKeys(read_store_keys(&self.db, *selection)?),
             Op::FormerMasterKeys => Reply::MasterKeys(self.former_master_keys()?),
             Op::SetStoreKeys(keys) => {
                 self.set_store_keys(keys)?;

@@ -12,7 +12,6 @@ mod background;
 mod buckets;
 mod check;
 mod clock;
-mod compat;
 mod copies;
 mod encryption;
 mod extents;
@@ -89,11 +88,13 @@ const CONTENTS: volume::Contents = volume::Contents {
         // See `clock`.
         sql: "CREATE TABLE periods (id INTEGER PRIMARY KEY, cluster INT, first INT, last INT, lag INT);",
         is_compatible: true,
+        is_baseline: true,
     }, volume::Migration {
         // See `extents` and `encryption`. The columns differ from those of all other tables, so that a repair can tell pages apart.
         sql: "CREATE TABLE shared (address INT PRIMARY KEY, len INT, copies INT) WITHOUT ROWID;
         CREATE TABLE store_keys (position INTEGER PRIMARY KEY, id BLOB, master BLOB, sealed BLOB);",
         is_compatible: true,
+        is_baseline: true,
     }],
     vital_tables: &[
         ("access_keys", volume::VitalPages::All),

@@ -11,8 +11,8 @@ use crate::stored::encode;
 use reactor::invariant::holds;
 use s3_protocol::{
     BeginReply, BeginRequest, Bucket, Checksum, Condition, DAY_MS, DETAILS_BYTES_MAX, DOCUMENTS_MAX,
-    DataLocation, DefaultRetention, DeletedVersion, Details, ENCRYPTION, Entry, Error, Etag, KEY_BYTES_MAX,
-    LockMode, NAME_BYTES_MAX, Object, ObjectData, ObjectName, Placement, Retention, StoredVersion, UploadId,
+    DataLocation, DefaultRetention, DeletedVersion, Details, Entry, Error, Etag, KEY_BYTES_MAX, LockMode,
+    NAME_BYTES_MAX, Object, ObjectData, ObjectName, Placement, Retention, StoredVersion, UploadId,
     VersionChange, VersionId, Versioning,
 };
 use volume::{Result, require};
@@ -145,9 +145,6 @@ impl State {
             freed_bytes = self.quota_freed_by_put(bucket, &name)?;
             if let Some(upload) = begin.upload {
                 begun.upload = self.describe_upload(&name, upload)?;
-            }
-            if !begin.documents.iter().any(|name| name == ENCRYPTION) {
-                self.restrict_for_older_gateway(bucket.id, &mut begun)?;
             }
         }
 
@@ -392,7 +389,6 @@ impl State {
             }
             VersionChange::PublicRead(is_public) => {
                 if *is_public {
-                    self.require_third_format()?;
                     self.require_free_pool()?;
                 }
                 row.object.details.set_public(*is_public);

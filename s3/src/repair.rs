@@ -24,7 +24,7 @@ mod locks;
 mod parts;
 mod versions;
 
-use crate::clock::{Clock, PERIODS_FORMAT};
+use crate::clock::Clock;
 use crate::extents::{OwnerCensus, SharedRange, all_extents};
 use crate::rows::column;
 use crate::state::{NEXT_NUMBER, NUMBERS_PER_MS};
@@ -159,9 +159,6 @@ impl Repair<'_, '_> {
 
     fn copy_store_keys(&mut self) -> Result {
         let rebuild = self.rebuild;
-        if rebuild.db().format() < THIRD_FORMAT {
-            return Ok(());
-        }
         if !rebuild.is_whole("store_keys") {
             self.note("Keys of the store may be lost, and encrypted objects would then be unreadable. Snapshots and backups still have those keys.");
         }
@@ -179,9 +176,6 @@ impl Repair<'_, '_> {
 
     fn count_shared_data(&self) -> Result {
         let rebuild = self.rebuild;
-        if rebuild.db().format() < THIRD_FORMAT {
-            return Ok(());
-        }
 
         let mut census = OwnerCensus::default();
         rebuild.for_each_data_range(|range| {
@@ -200,10 +194,6 @@ impl Repair<'_, '_> {
     }
 
     fn copy_periods(&mut self) -> Result {
-        if self.rebuild.db().format() < PERIODS_FORMAT {
-            return Ok(());
-        }
-
         if self.rebuild.is_whole("periods") {
             return self.rebuild.copy("periods");
         }

@@ -6,9 +6,7 @@ use crate::{Bug, CONTENTS, THIRD_FORMAT};
 use reactor::{Mono, Planted};
 use s3_protocol::{DAY_MS, Error, ReservationId};
 use volume::lost::Losses;
-use volume::{
-    Database, Limits, Now, OpError, Result, Settlement, Space, Steps, UndoMap, VolumeIdentity, require,
-};
+use volume::{Database, Limits, Now, OpError, Result, Settlement, Space, Steps, UndoMap, VolumeIdentity};
 
 /// The most rows that one step of longer work touches.
 pub(crate) const STEP_ROWS: u64 = 1000;
@@ -111,11 +109,6 @@ impl State {
 
         self.clock = Clock::load(&self.db, self.identity.cluster)?;
         Ok(())
-    }
-
-    /// Refuses until the store has been migrated, which waits for the last older service.
-    pub(crate) fn require_third_format(&self) -> Outcome {
-        require(self.db.format() >= THIRD_FORMAT, Error::Unsupported)
     }
 
     /// Keeps older releases from leading the store.

@@ -65,7 +65,7 @@ fn require_unused(disk: &mut Disk) -> Result {
 }
 
 impl Database {
-    /// Opens the database, and creates it if the image is new.
+    /// Opens the database in the baseline format or a later one, and creates it if the image is new.
     pub fn open_live(device: Box<dyn Device>, contents: &Contents) -> Result<Self> {
         Self::open_as(device, contents, OpenMode::Live, None)
     }
@@ -134,10 +134,9 @@ impl Database {
             database.write_header(contents, database.required_format(contents)?)?;
         }
 
-        database.migrate(
-            contents,
-            if is_snapshot { contents.format() } else { required.unwrap_or(FIRST_FORMAT) },
-        )?;
+        // A header that is ahead of the tables shows a step that a crash has interrupted.
+        let live_format = required.unwrap_or(FIRST_FORMAT).max(contents.baseline_format());
+        database.migrate(contents, if is_snapshot { contents.format() } else { live_format })?;
         Ok(database)
     }
 
@@ -420,8 +419,8 @@ impl Database {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Migration;
     use crate::memory_image::{CONTENTS, Image};
+    use crate::{Fault, Migration};
 
     #[test]
     fn a_cold_database_is_read_by_chunks_which_follow_its_changes() {
@@ -490,10 +489,11 @@ mod tests {
         Contents { schema: "CREATE TABLE t (a INT); INSERT INTO t VALUES (7);", ..CONTENTS };
     const THIRD: Contents = Contents {
         migrations: &[
-            Migration { sql: "CREATE TABLE u (a INT);", is_compatible: true },
+            Migration { sql: "CREATE TABLE u (a INT);", is_compatible: true, is_baseline: false },
             Migration {
                 sql: "ALTER TABLE t ADD b INT DEFAULT 1; ALTER TABLE t RENAME a TO c;",
                 is_compatible: false,
+                is_baseline: false,
             },
         ],
         ..FIRST
@@ -520,6 +520,66 @@ mod tests {
             assert_eq!(database.query_u64("SELECT b + c FROM t", []).unwrap(), Some(8));
         }
         assert_eq!(outcomes, [(true, 1), (true, 2), (false, 3), (false, 3)]);
+    }
+
+    /// The baseline is format 3, and format 4 waits for the services.
+    const FOURTH: Contents = Contents {
+        migrations: &[
+            Migration { sql: "CREATE TABLE u (a INT);", is_compatible: true, is_baseline: true },
+            Migration { sql: "CREATE TABLE v (a INT);", is_compatible: true, is_baseline: true },
+            Migration { sql: "CREATE TABLE w (a INT);", is_compatible: true, is_baseline: false },
+        ],
+        ..FIRST
+    };
+
+    fn assert_has_baseline(database: &Database) {
+        let sql = "SELECT a + (SELECT count(*) FROM u) + (SELECT count(*) FROM v) FROM t";
+        assert_eq!(database.format(), 3);
+        assert_eq!(database.query_u64(sql, []).unwrap(), Some(7));
+    }
+
+    #[test]
+    fn a_new_volume_has_the_baseline_format_and_takes_a_later_one_only_on_request() {
+        let image = Image::default();
+        let mut database = image.open(&FOURTH).unwrap();
+        assert_has_baseline(&database);
+
+        database.migrate(&FOURTH, 4).unwrap();
+        drop(database);
+        assert_eq!(image.open(&FOURTH).unwrap().format(), 4);
+    }
+
+    #[test]
+    fn an_old_volume_gets_the_baseline_format_when_it_is_opened_also_after_a_crash() {
+        let mut stored_formats = Vec::new();
+        for writes_left in 0..3 {
+            let image = Image::default();
+            image.open(&FIRST).unwrap();
+
+            let crashing = Crashing { image: image.clone(), writes_left };
+            assert_eq!(Database::open_live(Box::new(crashing), &FOURTH).is_ok(), writes_left == 2);
+            stored_formats.push(image.copy().open(&FIRST).unwrap().format());
+
+            assert_has_baseline(&image.open(&FOURTH).unwrap());
+        }
+        assert_eq!(stored_formats, [1, 2, 3]);
+    }
+
+    #[test]
+    fn an_old_volume_that_cannot_be_written_is_migrated_in_memory() {
+        let image = Image::default();
+        image.open(&FIRST).unwrap();
+        image.0.borrow_mut().write_fault = Some(Fault::NoSpace);
+        assert!(image.open(&FOURTH).is_err_and(|error| error.is_no_space()));
+
+        let read_only =
+            Database::open_as(Box::new(image.clone()), &FOURTH, OpenMode::ReadOnly, None).unwrap();
+        assert_has_baseline(&read_only);
+        drop(read_only);
+
+        image.0.borrow_mut().write_fault = None;
+        assert_eq!(image.open(&FIRST).unwrap().format(), FIRST_FORMAT);
+        assert_has_baseline(&image.open(&FOURTH).unwrap());
     }
 
     #[test]

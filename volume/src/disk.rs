@@ -45,7 +45,7 @@ pub(crate) enum OpenMode {
     Live,
     /// What is written stays in memory.
     Snapshot,
-    /// The same for a live image, whose format stays as it is.
+    /// The same for a live image that cannot be written.
     ReadOnly,
 }
 

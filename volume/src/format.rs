@@ -4,6 +4,9 @@
 //! same transaction as each migration. The header has the *required* format, which a release has to know to open the volume at all.
 //! It is raised first, so after a crash in between an older release stays out, and a newer one finishes the step.
 //! A compatible format can become required later, when the volume first uses a feature that older releases would mishandle.
+//!
+//! A volume reaches the *baseline* format when it is opened, so no other code asks whether it has those tables. Where it cannot be
+//! written, the steps stay in memory. A later format has to wait until all services know it: see [`Leader::migrate`](crate::Leader::migrate).
 
 use crate::{Contents, Database, Error, Result};
 use wire::BLOCK_BYTES;
@@ -25,12 +28,20 @@ pub struct Migration {
     pub sql: &'static str,
     /// Releases that do not know the migration can still read and change the volume without harm. Their mounts read snapshots by themselves.
     pub is_compatible: bool,
+    /// Every release that may run beside this one knows the migration, so it is taken as soon as a volume is opened.
+    pub is_baseline: bool,
 }
 
 impl Contents {
     /// The newest format that this release knows.
     pub const fn format(&self) -> u32 {
         FIRST_FORMAT + self.migrations.len() as u32
+    }
+
+    /// The format that every open volume has at least.
+    pub(crate) fn baseline_format(&self) -> u32 {
+        let steps = self.migrations.iter().take_while(|migration| migration.is_baseline);
+        FIRST_FORMAT + steps.count() as u32
     }
 
     fn signature(&self) -> Vec<u8> {

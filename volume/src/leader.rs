@@ -495,7 +495,7 @@ impl<K: VolumeKind> Leader<K> {
         self.db_mut().limit_cache(bytes)
     }
 
-    /// Migrates the volume, between turns. `format` is the newest that all services can lead.
+    /// Migrates the volume beyond the baseline, between turns. `format` is the newest that all services can lead.
     pub fn migrate(&mut self, format: u32) -> Result {
         if self.db().format() >= format || self.is_read_only() {
             return Ok(());

@@ -17,6 +17,8 @@ pub(crate) struct ImageState {
     pub discards: u64,
     /// Discards fail with this, and do nothing.
     pub discard_fault: Option<Fault>,
+    /// The same for writes.
+    pub write_fault: Option<Fault>,
 }
 
 /// Clones are the same image.
@@ -49,6 +51,7 @@ impl Device for Image {
                     read.extend_from_slice(state.blocks.get(&at).map_or(&[0; BLOCK_BYTES], Vec::as_slice));
                 }
             }
+            Io::Write { .. } if state.write_fault.is_some() => fault = state.write_fault,
             Io::Write { address, bytes } => {
                 state.blocks.extend(from(address).zip(bytes.chunks(BLOCK_BYTES).map(<[u8]>::to_vec)));
             }

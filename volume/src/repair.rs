@@ -92,7 +92,7 @@ pub struct Report {
     pub dropped: u64,
     /// What a person must know or do, a sentence each.
     pub notes: Vec<String>,
-    /// Some addresses are marked as lost, which earlier releases would read as zeroes.
+    /// Some addresses are marked as lost.
     pub has_loss_marks: bool,
 }
 

@@ -338,8 +338,6 @@ impl Change {
             return Ok(());
         }
 
-        let supported = store.client.block_on(async |gateway| gateway.require_third_format().await);
-        supported.map_err(|why| store.error_for(why))?;
         store.call(Op::SetBucket { bucket: bucket.id, setting: wanted.to_setting(found) })
     }
 }

@@ -74,13 +74,7 @@ impl Store {
                 Error::NoRoom { what, why: format!("{why}: see `drystone s3 bucket ls`") }
             }
             Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
-            Refusal::Unsupported => Error::Volume {
-                what,
-                why:
-                    "the store cannot do this until ten minutes after all of its services have been upgraded"
-                        .to_owned(),
-            },
-            Refusal::Io | Refusal::Freed | Refusal::ReservationLost => {
+            Refusal::Unsupported | Refusal::Io | Refusal::Freed | Refusal::ReservationLost => {
                 Error::Volume { what, why: why.to_string() }
             }
             _ => Error::refused(what, why.to_string()),

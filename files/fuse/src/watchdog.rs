@@ -51,7 +51,7 @@ pub(crate) fn is_successor() -> bool {
     std::env::var_os(ROLE).is_some_and(|role| role == SUCCESSOR)
 }
 
-/// The directory that a successor's predecessor had mounted. The watchdog of an older release does not name it.
+/// The directory that a successor's predecessor had mounted.
 pub(crate) fn former_directory() -> Option<Handle> {
     let handle = std::env::var(DIRECTORY).ok().filter(|_| is_successor())?;
     serde_json::from_str(&handle).ok()

@@ -11,7 +11,6 @@ mod buffered_attrs;
 mod buffers;
 mod client;
 mod coherence;
-mod compat;
 mod data;
 mod dependents;
 mod env;

@@ -45,8 +45,7 @@ impl Protocol for FilesProtocol {
 
     fn log_event(call: &Call, answer: &Answer) -> Option<LogEvent<Call, Error>> {
         match (&call.op, answer) {
-            // An older leader has refused the replays, and commits all else.
-            (Op::Sync, Ok(_) | Err(Error::Unsupported)) => Some(LogEvent::Synced),
+            (Op::Sync, Ok(_)) => Some(LogEvent::Synced),
             (Op::Replay { .. }, Err(error)) => Some(LogEvent::ReplayFailed(*error)),
             (_, Ok(Reply { body: Body::Changed(Change { receipt: Some(receipt), .. }), .. })) => {
                 let op = volume::codec::encode(&call.op.clone().into_plain()).ok().or_bug()?;

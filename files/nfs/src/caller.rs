@@ -8,7 +8,7 @@ use crate::subtree::Located;
 use crate::{Host, Peer, Server, Status};
 use files_protocol::{
     Attr, AttrChanges, Body, Create, Credentials, Error, FileKind, FileSystem, Files, Handle, IO_BYTES_MAX,
-    NAME_BYTES_MAX, Op, Reply, SECOND_FORMAT, TARGET_BYTES_MAX,
+    NAME_BYTES_MAX, Op, Reply, TARGET_BYTES_MAX,
 };
 use placement::files::Export;
 use reactor::IoBuf;
@@ -87,7 +87,7 @@ impl<'a, H: Host> Caller<'a, H> {
         let file_system = file_systems.iter().find(|fs| fs.image == image).ok_or(Status::STALE)?;
 
         let export = match self.handle_format.get() {
-            HandleFormat::Unbound | HandleFormat::Bound(_) => self.peer.export(&file_system.options.exports),
+            HandleFormat::Bound(_) => self.peer.export(&file_system.options.exports),
             HandleFormat::Subtree(key) => {
                 self.with_directory(image, key.id, |directory| self.peer.export(&directory.exports))?
             }
@@ -116,21 +116,6 @@ impl<'a, H: Host> Caller<'a, H> {
         self.server.host.cluster().map(HandleFormat::bound_to).ok_or(Status::DELAY)
     }
 
-    /// Chooses the format of a new mount's handles. Until its file system is migrated, a mount may move to a service of release 0.7.0.
-    pub(crate) async fn choose_handle_format(
-        &self,
-        fs: &FsAccess<'_, H>,
-        image: ImageId,
-    ) -> Result<(), Status> {
-        if fs.format == HandleFormat::Pseudo {
-            return Ok(());
-        }
-
-        let format = if fs.is_migrated(image).await? { self.bound_format()? } else { HandleFormat::Unbound };
-        self.handle_format.set(format);
-        Ok(())
-    }
-
     /// The root of the file system with this name. A caller that may mount only directories of it gets a pseudo directory.
     pub(crate) fn root(&self, name: &[u8]) -> Result<Handle, Status> {
         let file_systems = self.file_systems()?;
@@ -142,7 +127,7 @@ impl<'a, H: Host> Caller<'a, H> {
 
         self.peer.check_admitted(file_system).map_err(|reason| self.refuse(&file_system.name, reason))?;
         let is_whole = self.peer.export(&file_system.options.exports).is_ok();
-        self.handle_format.set(if is_whole { HandleFormat::Unbound } else { HandleFormat::Pseudo });
+        self.handle_format.set(if is_whole { self.bound_format()? } else { HandleFormat::Pseudo });
         Ok(Handle::root(file_system.image))
     }
 
@@ -212,7 +197,7 @@ fn squash(id: u32, export: &Export) -> u32 {
 
 /// Whether an operation concerns no file. It goes to the root, whatever is exported.
 fn is_about_client(op: &Op) -> bool {
-    matches!(op, Op::Join { .. } | Op::Format | Op::Mount | Op::Cancel(_))
+    matches!(op, Op::Join { .. } | Op::Mount | Op::Cancel(_))
 }
 
 /// Whether executing an operation twice differs from executing it once.
@@ -239,31 +224,7 @@ impl<H: Host> FsAccess<'_, H> {
             .wait(file.image, || self.caller.server.now(), delay_peer, call)
             .await;
         let Some(result) = answer else { return Err(Status::DELAY) };
-
-        if matches!(result, Err(Error::Unsupported)) {
-            self.caller.server.formats.borrow_mut().remove(&file.image);
-        }
         result.map_err(Status::from)
-    }
-
-    /// Whether a file system has the second format, which says that no service of release 0.7.0 is left.
-    pub(crate) async fn is_migrated(&self, image: ImageId) -> Result<bool, Status> {
-        self.has_format(image, SECOND_FORMAT).await
-    }
-
-    pub(crate) async fn has_format(&self, image: ImageId, wanted: u32) -> Result<bool, Status> {
-        if self.caller.server.formats.borrow().get(&image).is_some_and(|format| *format >= wanted) {
-            return Ok(true);
-        }
-
-        match self.call(Handle::root(image), Op::Format).await.map(|reply| reply.body) {
-            Ok(Body::Format(format)) => {
-                self.caller.server.formats.borrow_mut().insert(image, format);
-                Ok(format >= wanted)
-            }
-            Ok(_) | Err(Status::NOTSUPP) => Ok(false),
-            Err(status) => Err(status),
-        }
     }
 
     pub(crate) async fn call(&self, file: Handle, op: Op) -> Result<Reply, Status> {
@@ -315,7 +276,7 @@ impl<H: Host> FsAccess<'_, H> {
     /// Refuses to read or write a file that is not part of the export.
     pub(crate) async fn check_data_access(&self, file: Handle) -> Result<(), Status> {
         match self.format {
-            HandleFormat::Unbound | HandleFormat::Bound(_) => Ok(()),
+            HandleFormat::Bound(_) => Ok(()),
             HandleFormat::Subtree(_) => Box::pin(self.check_subtree(file, self.delay_peer())).await.map(drop),
             HandleFormat::Pseudo => Err(Status::ISDIR),
         }

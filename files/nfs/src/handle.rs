@@ -1,8 +1,7 @@
 //! File handles as clients hold them. Every gateway makes the same ones, and NFSv3 and NFSv4.1 share them.
 //!
-//! A handle names its cluster, because another one may come to answer at the same address and has the same numbers. Those of release
-//! 0.7.0 do not. Clients tell files apart by the bytes of their handles, so a mount keeps the format that it began with: each reply has
-//! the format of its request.
+//! A handle names its cluster, because another one may come to answer at the same address and has the same numbers. Clients tell
+//! files apart by the bytes of their handles, so each reply has the format of its request.
 //!
 //! The format also says which exports apply to a handle: see `subtree`.
 
@@ -14,8 +13,6 @@ use ring::hmac;
 use wire::{ClusterId, ImageId};
 
 // The first word and the length of each format.
-const UNBOUND_MAGIC: u32 = u32::from_be_bytes(*b"dry1");
-const UNBOUND_BYTES: u32 = 24;
 const BOUND_MAGIC: u32 = u32::from_be_bytes(*b"dry2");
 const BOUND_BYTES: u32 = 32;
 const SUBTREE_MAGIC: u32 = u32::from_be_bytes(*b"dry3");
@@ -23,20 +20,27 @@ const SUBTREE_BYTES: u32 = 48;
 const PSEUDO_MAGIC: u32 = u32::from_be_bytes(*b"dry4");
 const PSEUDO_BYTES: u32 = 24;
 
+/// The first word of handles that name no cluster. Only a mount from before 0.8.0 has those, and it has to mount again.
+const RETIRED_MAGIC: u32 = u32::from_be_bytes(*b"dry1");
+
 /// The handle of the pseudo root, the directory in which NFSv4.1 clients find the file systems.
 pub(crate) const PSEUDO_ROOT: &[u8] = b"dry1/top";
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HandleFormat {
-    /// The handle names no cluster. This is the only format that release 0.7.0 accepts.
-    #[default]
-    Unbound,
     /// The handle has the cluster's id, folded to half its length.
     Bound(u64),
     /// The handle belongs to an exported directory. It ends with the id of that directory's key, and a signature.
     Subtree(HandleKey),
     /// The handle is that of a pseudo directory on the way to an exported one.
     Pseudo,
+}
+
+impl Default for HandleFormat {
+    /// The format of a request that has not named a file yet. No handle is made in it.
+    fn default() -> Self {
+        Self::Bound(0)
+    }
 }
 
 impl HandleFormat {
@@ -47,7 +51,7 @@ impl HandleFormat {
     /// Tells the exports of one file system apart. Clients see it as the minor number of the `fsid`.
     pub(crate) fn export_id(self) -> u64 {
         match self {
-            Self::Unbound | Self::Bound(_) => 0,
+            Self::Bound(_) => 0,
             Self::Pseudo => 2,
             Self::Subtree(key) => key.id,
         }
@@ -78,7 +82,6 @@ impl Writer {
     /// Writes an `nfs_fh3` or `nfs_fh4`.
     pub(crate) fn file_handle(&mut self, file: Handle, format: HandleFormat) -> &mut Self {
         match format {
-            HandleFormat::Unbound => self.words(&[UNBOUND_BYTES, UNBOUND_MAGIC]),
             HandleFormat::Bound(cluster) => self.words(&[BOUND_BYTES, BOUND_MAGIC]).u64(cluster),
             HandleFormat::Subtree(_) => self.words(&[SUBTREE_BYTES, SUBTREE_MAGIC]),
             HandleFormat::Pseudo => self.words(&[PSEUDO_BYTES, PSEUDO_MAGIC]),
@@ -99,7 +102,6 @@ pub(crate) fn parse(
 ) -> Result<(Handle, HandleFormat), Status> {
     let mut reader = Reader(bytes);
     let format = match (bytes.len() as u32, reader.u32()) {
-        (UNBOUND_BYTES, Ok(UNBOUND_MAGIC)) => HandleFormat::Unbound,
         (BOUND_BYTES, Ok(BOUND_MAGIC)) => HandleFormat::Bound(reader.u64()?),
         (PSEUDO_BYTES, Ok(PSEUDO_MAGIC)) => HandleFormat::Pseudo,
         (SUBTREE_BYTES, Ok(SUBTREE_MAGIC)) => {
@@ -108,6 +110,7 @@ pub(crate) fn parse(
             let is_signed = u128::from_be_bytes(reader.array()?) == signature(file, &key);
             return if is_signed { Ok((file, HandleFormat::Subtree(key))) } else { Err(Status::STALE) };
         }
+        (_, Ok(RETIRED_MAGIC)) => return Err(Status::STALE),
         _ => return Err(Status::BADHANDLE),
     };
     Ok((read_file(&mut reader)?, format))

@@ -175,8 +175,6 @@ pub struct Server<H> {
     buffers: RefCell<WriteBuffers>,
     is_draining: Cell<bool>,
     peers: RefCell<SortedMap<ConnectionTag, Weak<Peer>>>,
-    /// The format that each file system is known to have reached.
-    formats: RefCell<SortedMap<wire::ImageId, u32>>,
     mounts: RefCell<SortedSet<mount::MountEntry>>,
     /// This is never borrowed across an `await`.
     state: RefCell<v4::StateTable>,
@@ -196,7 +194,6 @@ impl<H: Host> Server<H> {
             buffers: RefCell::new(WriteBuffers::new(u64::from_be_bytes(digest(&[&seed.to_be_bytes()])))),
             is_draining: Cell::new(false),
             peers: RefCell::default(),
-            formats: RefCell::default(),
             mounts: RefCell::default(),
             state: RefCell::new(v4::StateTable::new(seed)),
         }
@@ -249,9 +246,6 @@ impl<H: Host> Server<H> {
         self.state.borrow_mut().tick(self.now());
 
         self.peers.borrow_mut().retain(|_, peer| peer.strong_count() > 0);
-        if let Some(file_systems) = self.host.files().file_systems() {
-            self.formats.borrow_mut().retain(|image, _| file_systems.iter().any(|fs| fs.image == *image));
-        }
     }
 
     /// Tasks must be started in this order, and before any request that arrives later.

@@ -109,7 +109,6 @@ impl<H: Host> Caller<'_, H> {
 
         let mut fs = self.authorize(directory).await?;
         fs.may_delay = false;
-        self.choose_handle_format(&fs, directory.image).await?;
 
         for name in names {
             let reply = fs.call(directory, Op::Lookup { name: checked_name(name)? }).await?;

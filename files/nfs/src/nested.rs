@@ -105,7 +105,6 @@ impl<H: Host> Caller<'_, H> {
             Ok(_) => Err(Status::SERVERFAULT),
             // An exported directory need not exist, and the locks of a file that is gone can still be released.
             Err(Error::NotFound | Error::NotDirectory | Error::Stale) => Ok(Location::Outside),
-            Err(Error::Unsupported) => Ok(Location::Unknown),
             Err(error) => Err(error.into()),
         }
     }

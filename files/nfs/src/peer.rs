@@ -32,8 +32,6 @@ pub struct Peer {
     /// The address that the client's host has towards other hosts.
     pub(crate) host: IpAddr,
     pub(crate) history: ConnectionHistory,
-    /// The client has named NFSv4.2 state that another gateway or an earlier process has given it.
-    pub(crate) is_resuming_v4_2: Cell<bool>,
     /// The connection has been bound to a back channel, so it may carry replies.
     pub(crate) has_back_channel: Cell<bool>,
     /// When this connection has last made its NFSv3 host a client of each leader.
@@ -54,7 +52,6 @@ impl Peer {
             local,
             host,
             history,
-            is_resuming_v4_2: Cell::new(false),
             has_back_channel: Cell::new(false),
             joined: RefCell::default(),
             traffic: Cell::new(Traffic::None),

@@ -106,10 +106,7 @@ impl<H: Host> Caller<'_, H> {
     /// Notes that the caller has asked for FSINFO, as clients do when they mount.
     pub(crate) async fn note_mount(&self, fs: &FsAccess<'_, H>, file: Handle) -> Result<(), Status> {
         if !fs.is_read_only {
-            match fs.call(Handle::root(file.image), Op::Mount).await {
-                Ok(_) | Err(Status::NOTSUPP) => {}
-                Err(status) => return Err(status),
-            }
+            fs.call(Handle::root(file.image), Op::Mount).await?;
         }
 
         self.peer.history.note_mount();
@@ -132,23 +129,17 @@ impl<H: Host> Caller<'_, H> {
         // Told to try later, the client would send under a new XID what may have been executed. Only a write can bear that.
         fs.may_delay = procedure == crate::procedure::WRITE;
 
-        // Release 0.7.0 uses the untagged key. So do we for as long as the client may move to such a service.
         let numbers = [self.xid, procedure, self.user.uid, wire::crc::block_crc(data)].map(u32::to_be_bytes);
         let untagged = IdempotencyKey(digest(&[&octets(self.peer.host), numbers.as_flattened(), arguments]));
         let tagged = self.peer.history.tag.apply_to(untagged);
 
         let may_be_retransmission = self.peer.history.note_change();
         let key = if may_be_retransmission {
-            match fs.call(file, Op::Recall(tagged)).await.map(|reply| reply.body) {
-                Ok(Body::Recalled(earlier)) => self.find_original_key(tagged, &earlier).await,
-                Ok(_) => return Err(Status::SERVERFAULT),
-                Err(Status::NOTSUPP) => untagged,
-                Err(status) => return Err(status),
-            }
-        } else if fs.is_migrated(file.image).await? {
-            tagged
+            let reply = fs.call(file, Op::Recall(tagged)).await?;
+            let Body::Recalled(earlier) = reply.body else { return Err(Status::SERVERFAULT) };
+            self.find_original_key(tagged, &earlier).await
         } else {
-            untagged
+            tagged
         };
 
         fs.credentials.idempotency_key = Some(key);

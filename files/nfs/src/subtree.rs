@@ -108,16 +108,6 @@ impl<H: Host> FsAccess<'_, H> {
         let root = Credentials::default();
         let op = Op::Locate { path: path.as_str().into() };
         let call = pin!(self.caller.server.host.files().call(&root, file, op));
-
-        match self.wait(file, delay_peer, call).await {
-            Err(Status::NOTSUPP) => {
-                let file_systems = self.caller.file_systems()?;
-                let file_system =
-                    file_systems.iter().find(|fs| fs.image == file.image).ok_or(Status::STALE)?;
-                let reason = "the leader's release cannot export directories, so upgrade all services";
-                Err(self.caller.refuse(&file_system.name, reason))
-            }
-            answer => answer,
-        }
+        self.wait(file, delay_peer, call).await
     }
 }

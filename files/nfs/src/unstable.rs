@@ -10,8 +10,7 @@ use crate::caller::FsAccess;
 use crate::write_buffers::Chunk;
 use crate::{Host, Server, Status, digest, octets};
 use files_protocol::{
-    Attr, Body, ChangeStamp, ClientId, Credentials, FOURTH_FORMAT, Files, Handle, IO_BYTES_MAX, IfExists,
-    LEASE_S, Op, Reply,
+    Attr, Body, ChangeStamp, ClientId, Credentials, Files, Handle, IO_BYTES_MAX, IfExists, LEASE_S, Op, Reply,
 };
 use reactor::IoBuf;
 use std::future::poll_fn;
@@ -123,10 +122,6 @@ impl<H: Host> FsAccess<'_, H> {
 
     async fn write_unstable(&self, file: Handle, offset: u64, data: IoBuf) -> Result<WriteResult, Status> {
         let server = self.caller.server;
-        // A service of an older release would not fence this one.
-        if !self.has_format(file.image, FOURTH_FORMAT).await? {
-            return self.write_stable(file, offset, data).await;
-        }
         if server.buffers.borrow().is_full(file) {
             let room = poll_fn(|context| server.buffers.borrow_mut().poll_room(file, context).map(Ok));
             self.wait(file, self.delay_peer(), pin!(room)).await?;

@@ -346,8 +346,8 @@ impl WriteBuffers {
                 failures.stable_until = now.plus_ms(STABLE_AFTER_FAILURE_MS);
                 buffer.is_accepting = false;
 
-                // A write that was only fenced, or has met an older leader, succeeds when the client sends it again.
-                if !matches!(error, Error::Expired | Error::Unsupported) {
+                // A write that was only fenced succeeds when the client sends it again.
+                if *error != Error::Expired {
                     // Linux gives up its copy only after a plain error.
                     buffer.error = Some(if *error == Error::Changed { Error::Io } else { *error });
                     buffer.confirmed = now;

@@ -26,16 +26,10 @@ pub enum LeaseMode {
     Delegations,
     /// Replies to callers with `is_kernel_checked` bring a [`Grant`]. The gateway's own changes make its leases exclusive.
     Cache,
-    /// Like `Cache`, and changes under exclusive leases may be volatile.
-    WriteBack,
-    /// Like `WriteBack`, and grants bring space for buffers.
+    /// Leaders refuse this mode. It keeps its place, since variants are encoded by their position.
+    RetiredWriteBack,
+    /// Like `Cache`. Changes under exclusive leases may be volatile, and grants bring space for buffers.
     Buffered,
-}
-
-impl LeaseMode {
-    pub fn is_write_back(self) -> bool {
-        matches!(self, Self::WriteBack | Self::Buffered)
-    }
 }
 
 /// The lease that comes with a file's attributes. It travels in the bits of [`Attr::mode`] that an

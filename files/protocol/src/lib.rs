@@ -70,13 +70,6 @@ pub const RETENTION_MS: u64 = 5_000;
 /// How long a client takes at most to send a change again on another connection, in seconds.
 pub const RETRANSMISSION_S: u64 = 120;
 
-/// A volume gets this format when no service of release 0.7.0 is left. Until then `Op::Recall` and the operations on share
-/// reservations are `Error::Unsupported`.
-pub const SECOND_FORMAT: u32 = 2;
-/// A volume gets this format when all services know ACLs and NFS 4.2. Until then no ACL can be stored.
-pub const THIRD_FORMAT: u32 = 3;
-/// A volume gets this format when all services know cache leases. Until then none is granted.
-pub const FOURTH_FORMAT: u32 = 4;
 /// The name of the hidden directory of snapshots, which is in the root.
 pub const SNAPSHOTS: &[u8] = b".snapshots";
 

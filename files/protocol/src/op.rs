@@ -345,7 +345,7 @@ pub enum Op {
     /// A file that has lost its last link within [`RETENTION_MS`](crate::RETENTION_MS) stops being stale for the rest of that
     /// time, so that it can still be opened. It stays stale if its quota or the pool needs the space. Only gateways send it.
     Revive,
-    /// Returns `Body::Format`.
+    /// Returns `Body::Format`. Gateways use it to learn whether a leader answers, and those of 0.14.0 to learn what it offers.
     Format,
     /// Returns the changes of this file whose keys have the same prefix as `Body::Recalled`. The caller continues under one of
     /// those keys or under this one, which from now on also stands for such a change that another gateway delivers late.

@@ -168,16 +168,13 @@ impl FileSystemVolume {
     }
 
     /// Begins and ends the recalls of all buffers. Mounts flush by themselves during a grace period.
-    pub(super) fn advance_buffer_recalls(&mut self) -> Result {
+    pub(super) fn advance_buffer_recalls(&mut self) {
         if self.state.planted.has(Bug::SnapshotWithoutRecall) {
             self.buffer_recalls.completed = self.buffer_recalls.requested;
         }
 
         while self.buffer_recalls.completed < self.buffer_recalls.requested && self.grace.is_none() {
-            let round = match self.buffer_recalls.round.take() {
-                Some(round) => round,
-                None => self.begin_round()?,
-            };
+            let round = self.buffer_recalls.round.take().unwrap_or_else(|| self.begin_round());
 
             if self.leases.awaits_buffers(round.began) {
                 if self.state.now.mono < round.began.plus_ms(RECALL_MS_MAX) {
@@ -194,13 +191,10 @@ impl FileSystemVolume {
             self.buffer_recalls.completed = round.request;
             self.state.must_commit = true;
         }
-        Ok(())
     }
 
-    fn begin_round(&mut self) -> Result<Round> {
-        for gateway in self.leases.recall_buffers() {
-            self.recall_leases_of_old_mount(gateway)?;
-        }
-        Ok(Round { request: self.buffer_recalls.requested, began: self.state.now.mono })
+    fn begin_round(&mut self) -> Round {
+        self.leases.recall_buffers();
+        Round { request: self.buffer_recalls.requested, began: self.state.now.mono }
     }
 }

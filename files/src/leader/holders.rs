@@ -9,7 +9,7 @@ use crate::lapses::{Lapses, LeasedFiles};
 use crate::leases::expiry_of;
 use crate::state::{Outcome, Progress};
 use collections::SortedSet;
-use files_protocol::{Answer, Body, Create, Error, FOURTH_FORMAT, Inode, LEASE_TERM_MS, LeaseMode, Op};
+use files_protocol::{Answer, Body, Create, Error, Inode, LEASE_TERM_MS, LeaseMode, Op};
 use reactor::Mono;
 use volume::{Outbox, Result, require};
 use wire::HoldNumber;
@@ -38,9 +38,6 @@ impl FileSystemVolume {
     /// The holders in a clone, or in a volume that was rolled back, are not its own.
     pub(super) fn load_holders(&mut self, has_new_identity: bool, last_hold: Option<HoldNumber>) -> Result {
         let db = &self.state.db;
-        if db.format() < FOURTH_FORMAT {
-            return Ok(());
-        }
 
         // Those of a former identity have no clients, and so end at the first tick.
         let lapses = db.attempt(|| {
@@ -73,7 +70,7 @@ impl FileSystemVolume {
         has_waiting_change: bool,
         outbox: &mut Outbox<Answer>,
     ) -> Outcome<Progress> {
-        require(self.state.db.format() >= FOURTH_FORMAT && !self.state.is_snapshot(), Error::Unsupported)?;
+        require(!self.state.is_snapshot(), Error::Unsupported)?;
         let gateway = request.gateway;
         self.end_lapse(gateway)?;
 
@@ -87,6 +84,9 @@ impl FileSystemVolume {
             self.state.must_commit = true;
             return Ok(Progress::Done(self.state.reply(&root, Body::None)));
         };
+
+        // Such a mount would keep its buffers from snapshots. Without leases it buffers nothing, and writes through.
+        require(mode != LeaseMode::RetiredWriteBack, Error::Unsupported)?;
 
         // Nobody may be waiting for that change any more, so that a new cache would miss it.
         if has_waiting_change && mode != LeaseMode::Delegations {
@@ -116,7 +116,7 @@ impl FileSystemVolume {
     }
 
     fn begin_lapse(&mut self, gateway: u64, files: LeasedFiles) -> Result {
-        // A leader of an older release may have left the row of an earlier lapse.
+        // The volume may have the row of an earlier lapse, which leaders before 0.10.0 did not remove.
         self.end_lapse(gateway)?;
 
         // The next leader must not take the gateway's replays and flushes for timely ones.
@@ -139,7 +139,7 @@ impl FileSystemVolume {
         let Request { gateway, ref call, .. } = *request;
         let is_holder = self.leases.mode(gateway).is_some() || self.is_timely(gateway);
         let state = &mut self.state;
-        if is_holder || state.db.format() < FOURTH_FORMAT || state.is_snapshot() {
+        if is_holder || state.is_snapshot() {
             return Ok(());
         }
 

@@ -33,7 +33,7 @@ impl FileSystemVolume {
         let limits = self.state.limits;
         let is_pool_tight =
             limits.is_pool_full || limits.pool_free_bytes.is_some_and(|free| free < POOL_FREE_BYTES_MIN);
-        if is_pool_tight || !self.leases.mode(gateway).is_some_and(LeaseMode::is_write_back) {
+        if is_pool_tight || self.leases.mode(gateway) != Some(LeaseMode::Buffered) {
             return None;
         }
 
@@ -110,7 +110,8 @@ impl FileSystemVolume {
             return Ok(());
         }
 
-        // Older mounts name no client. They also repeat a refused replay after they have subscribed again and gone on.
+        // Drop in 0.16.0, with `ended_replays`: mounts of 0.9.0 name no client, and their hello is that of 0.14.0. They also repeat a
+        // refused replay after they have subscribed again and gone on.
         if lost.client.is_some() {
             self.state.step(|state| state.evict_after_loss(lost))?;
         } else if lost.error != Error::Cancelled || !self.is_timely(lost.gateway) {

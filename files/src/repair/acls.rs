@@ -1,10 +1,10 @@
 //! Makes inodes and their ACLs agree. The loss of an ACL gives nobody more access.
 
 use super::{Node, Origin, Repair};
-use crate::CONTENTS;
 use crate::acl::Acl;
 use crate::inode::{InodeRow, S_IRWXU, S_IRWXUGO, columns};
-use files_protocol::{AclKind, THIRD_FORMAT};
+use crate::{ACL_FORMAT, CONTENTS};
+use files_protocol::AclKind;
 use volume::{Result, params};
 
 impl Repair<'_> {
@@ -19,7 +19,7 @@ impl Repair<'_> {
         let mut restricted = 0_u64;
         while let Some(mut file) = self.next_with_acl(last)? {
             last = file.id.0;
-            self.rebuild.db().require_format(&CONTENTS, THIRD_FORMAT)?;
+            self.rebuild.db().require_format(&CONTENTS, ACL_FORMAT)?;
             if self.replace_lost_acls(&mut file)? {
                 restricted += 1;
                 self.store_permissions(&file)?;

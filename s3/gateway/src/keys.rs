@@ -17,38 +17,25 @@ pub enum KeyError {
     StoreKeyLost,
 }
 
-fn none_if_unsupported<T>(answer: Result<Vec<T>, Error>) -> Result<Vec<T>, Error> {
-    match answer {
-        Err(Error::Unsupported) => Ok(Vec::new()),
-        answer => answer,
-    }
-}
-
 impl Store {
     async fn store_keys(&self, selection: KeySelection) -> Result<Vec<SealedStoreKey>, Error> {
         self.call(Op::StoreKeys(selection)).await
     }
 
-    /// Fails with `Unsupported` unless the store can have encrypted objects and ACLs. An older leader would store what it does
-    /// not understand, so this has to be asked first.
-    pub async fn require_third_format(&self) -> Result<(), Error> {
-        self.store_keys(KeySelection::Newest).await.map(drop)
-    }
-
     /// The master key that the store needs, if it has ever used one.
     pub async fn master_key_id(&self) -> Result<Option<KeyId>, Error> {
-        let keys = none_if_unsupported(self.store_keys(KeySelection::Newest).await)?;
+        let keys = self.store_keys(KeySelection::Newest).await?;
         Ok(keys.first().map(|key| key.master))
     }
 
-    /// All sealed keys, the oldest first. A store that cannot have any yet has none.
+    /// All sealed keys, the oldest first.
     pub async fn all_store_keys(&self) -> Result<Vec<SealedStoreKey>, Error> {
-        none_if_unsupported(self.store_keys(KeySelection::All).await)
+        self.store_keys(KeySelection::All).await
     }
 
     /// The master keys that rotations have replaced, as far as the leader knows.
     pub async fn former_master_keys(&self) -> Result<Vec<KeyId>, Error> {
-        none_if_unsupported(self.call(Op::FormerMasterKeys).await)
+        self.call(Op::FormerMasterKeys).await
     }
 
     /// The key that seals those of new objects. The first use creates it, under the newest of the master keys.

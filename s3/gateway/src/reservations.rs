@@ -20,7 +20,7 @@ use wire::HoldNumber;
 /// The largest object that shares a reservation.
 const SHARED_BYTES_MAX: u64 = RESERVATION_BYTES / 8;
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
-/// A reservation that has not been renewed for this long may be about to expire: older leaders keep it for only 10 minutes.
+/// A reservation that has not been renewed for this long is confirmed before it is used again, well before it could expire.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const BLOCK_BYTES: u64 = wire::BLOCK_BYTES as u64;
 const OBJECT_BYTES: u64 = wire::OBJECT_BYTES as u64;

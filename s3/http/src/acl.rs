@@ -115,7 +115,6 @@ impl AclSettings {
             return Ok(());
         }
 
-        ctx.endpoint.store.require_third_format().await?;
         apply_setting(ctx, self.to_setting(&ctx.begin_reply)).await
     }
 }

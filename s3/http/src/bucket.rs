@@ -81,10 +81,6 @@ impl NewBucket {
     }
 
     async fn create(&self, ctx: &mut RequestContext) -> Result<()> {
-        if self.has_acl() {
-            ctx.endpoint.store.require_third_format().await?;
-        }
-
         let name = ctx.request.bucket.clone();
         let op = Op::CreateBucket { name, owner: self.owner.clone(), is_lockable: self.is_lockable };
         match ctx.endpoint.store.call(op).await {

@@ -154,7 +154,7 @@ impl Source {
         match self.endpoint.store.call(op).await {
             Ok(reply) => Ok(Some(reply)),
             // The data of a source that has been replaced meanwhile is kept for readers.
-            Err(Error::Unsupported | Error::TooMany | Error::Freed) => Ok(None),
+            Err(Error::TooMany | Error::Freed) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }

@@ -181,10 +181,7 @@ impl Encryption {
                     Box::pin(endpoint.store.current_store_key(&endpoint.config.master_keys.keys())).await?;
                 KeyWrapper::Store(&store_key)
             }
-            Self::Customer { key, .. } => {
-                Box::pin(endpoint.store.require_third_format()).await?;
-                KeyWrapper::Customer(key)
-            }
+            Self::Customer { key, .. } => KeyWrapper::Customer(key),
         };
 
         let key = DataKey::generate()?;

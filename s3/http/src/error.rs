@@ -115,10 +115,7 @@ impl S3Error {
 impl From<Error> for S3Error {
     fn from(error: Error) -> Self {
         let code = match error {
-            Error::Unsupported => {
-                return ErrorCode::NotImplemented
-                    .error("the store cannot do this until some minutes after all of its services have been upgraded");
-            }
+            Error::Unsupported => ErrorCode::NotImplemented,
             Error::Denied | Error::ReadOnly | Error::Locked => ErrorCode::AccessDenied,
             Error::NoSuchBucket => ErrorCode::NoSuchBucket,
             Error::NoSuchKey => ErrorCode::NoSuchKey,

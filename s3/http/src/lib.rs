@@ -14,7 +14,6 @@ mod bounds;
 mod bucket;
 mod checksum;
 mod chunked;
-mod compat;
 mod condition;
 mod context;
 mod copy;

@@ -1,6 +1,5 @@
 //! Listings of objects, versions and uploads.
 
-use crate::compat;
 use crate::context::{RequestContext, Target};
 use crate::details::{is_metadata, storage_class};
 use crate::error::{ErrorCode, Result};
@@ -10,7 +9,7 @@ use crate::time::Iso;
 use crate::xml::{XmlWriter, is_forbidden, replace_forbidden};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use s3_protocol::{
-    DetailedPage, Details, Entry, Error, ListDetail, ListPage, ListQuery, ListScope, Object, Op, PAGE_MAX,
+    DetailedPage, Details, Entry, ListDetail, ListPage, ListQuery, ListScope, Object, Op, PAGE_MAX,
 };
 
 /// A continuation token holds the name after which the next page begins.
@@ -31,10 +30,7 @@ pub(crate) fn decode_token(request: &Request) -> Result<Option<String>> {
 }
 
 async fn fetch_page(ctx: &RequestContext, query: ListQuery, detail: ListDetail) -> Result<DetailedPage> {
-    match ctx.endpoint.store.call(Op::ListDetailed(query.clone(), detail)).await {
-        Err(Error::Unsupported) => compat::fetch_plain_page(ctx, query).await,
-        result => Ok(result?),
-    }
+    Ok(ctx.endpoint.store.call(Op::ListDetailed(query, detail)).await?)
 }
 
 /// Leaves a sender only the metadata and the tags that it could get from each object itself.

@@ -3,7 +3,7 @@
 //! A gateway turns S3's requests into [`Op`]s, and carries each to the store's leader as a [`Call`]. The leader knows nothing of
 //! signatures and policies: it keeps rows, and checks conditions, locks and quotas in the transaction that writes.
 //!
-//! Messages are encoded by position, and leaders serve the gateways of every release. So a message never changes: what is new gets a
+//! Messages are encoded by position, and leaders serve the gateways of other releases. So a message never changes: what is new gets a
 //! variant at the end of its enum, which an older leader refuses as unsupported. Times are milliseconds since 1970.
 
 #![forbid(unsafe_code)]
@@ -80,8 +80,6 @@ pub const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
 /// The name of the document that says which canned ACLs take effect in a bucket.
 pub const ACL: &str = "acl";
 /// The name of the document whose presence makes a bucket refuse new objects that are not encrypted.
-///
-/// A caller that does not ask for it in `Op::Begin` does not know encryption. It is refused whatever is encrypted, or has to be.
 pub const ENCRYPTION: &str = "encryption";
 /// The text of that document, unless a client has given another.
 pub const DEFAULT_ENCRYPTION: &str = "<ServerSideEncryptionConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Rule>\

@@ -261,8 +261,7 @@ pub enum Op {
     /// Creates a version that shares all data of another, and has its ETag. Returns `Reply::Stored`. If the source is encrypted,
     /// the details have its sealed key.
     ///
-    /// This and the next fail with `Freed` if the source is gone, and with `TooMany` if it is in too many pieces. They and the two
-    /// after them are `Unsupported` until the store has format 3.
+    /// This and the next fail with `Freed` if the source is gone, and with `TooMany` if it is in too many pieces.
     Copy {
         source: CopySource,
         name: ObjectName,
@@ -281,7 +280,7 @@ pub enum Op {
     StoreKeys(KeySelection),
     /// Adds the last of these keys, and replaces the others. Fails with `Changed` unless those are exactly the ones that exist.
     SetStoreKeys(Vec<SealedStoreKey>),
-    /// Returns the master keys that rotations have replaced as `Reply::MasterKeys`. Leaders before 0.12.0 keep no record of theirs.
+    /// Returns the master keys that rotations have replaced as `Reply::MasterKeys`. Rotations before 0.12.0 have left no record.
     FormerMasterKeys,
 }
 

@@ -5,9 +5,8 @@ use files_nfs::rpc::{self, User};
 use files_nfs::xdr::{Reader, Writer};
 use files_nfs::{Host, Peer, RECORD_BYTES_MAX, RecordDecoder, Request, Server, operation};
 use files_protocol::{
-    Answer, Attr, Body, ClientId, Credentials, Entry, Error, FOURTH_FORMAT, FileKind, FileSystem, Files,
-    Handle, HeldLock, IdempotencyKey, Inode, Lock, LockKind, Op, RecalledChange, Reply, Share, SpaceUsage,
-    Time,
+    Answer, Attr, Body, ClientId, Credentials, Entry, Error, FileKind, FileSystem, Files, Handle, HeldLock,
+    IdempotencyKey, Inode, Lock, LockKind, Op, RecalledChange, Reply, Share, SpaceUsage, Time,
 };
 use placement::files::{Export, FsOptions};
 use reactor::{IoBuf, Mono};
@@ -86,7 +85,6 @@ impl Files for &World {
             Op::AwaitRecalls => std::future::pending().await,
             Op::Buffer => Body::Offset(files_protocol::SPACE_GRANT_BYTES_MAX),
             Op::Cancel(_) => Body::Applied(fate != 7),
-            Op::Format => Body::Format(FOURTH_FORMAT),
             Op::Recall(once) => Body::Recalled(vec![RecalledChange {
                 idempotency_key: IdempotencyKey(once.0.map(|byte| byte ^ fate)),
                 is_recent: true,

@@ -47,10 +47,9 @@ fn sent_on(connection: u8) -> IdempotencyKey {
 
 impl Volume {
     /// With the clients 1 and 2.
-    fn new(format: u32) -> Self {
+    fn new() -> Self {
         let image = cuts::image_of(&Blocks::default());
         let mut volume = Self { leader: lead(&image, Now::default()), image, now: Now::default() };
-        volume.leader.migrate(format).unwrap();
         for id in [1, 2] {
             volume.call(id, ROOT, Op::Join { verifier: 0, label: String::new() }).unwrap();
         }
@@ -121,7 +120,7 @@ impl Volume {
 
 #[test]
 fn a_removed_file_can_be_revived_and_opened_across_takeovers_until_its_time_is_over() {
-    let mut volume = Volume::new(1);
+    let mut volume = Volume::new();
     let [opened, forgotten] = ["a", "b"].map(|name| volume.put(name));
     volume.remove("a");
     volume.remove("b");
@@ -144,7 +143,7 @@ fn a_removed_file_can_be_revived_and_opened_across_takeovers_until_its_time_is_o
 
 #[test]
 fn retained_files_hold_up_neither_a_quota_nor_a_full_pool() {
-    let mut volume = Volume::new(1);
+    let mut volume = Volume::new();
     let limits = Limits { bytes: Some(BLOCK), files: Some(2), ..Limits::default() };
     volume.leader.set_config(FileSystemConfig { limits, ..Default::default() });
     let first = volume.put("a");
@@ -164,12 +163,9 @@ fn retained_files_hold_up_neither_a_quota_nor_a_full_pool() {
 }
 
 #[test]
-fn share_reservations_need_the_second_format_and_survive_a_leader_of_the_first() {
-    let mut volume = Volume::new(1);
+fn share_reservations_survive_a_leader_of_the_first() {
+    let mut volume = Volume::new();
     let [kept, closed] = ["a", "b"].map(|name| volume.create(name));
-    assert_eq!(volume.call(1, kept, Op::AddShare(EXCLUSIVE)), Err(Error::Unsupported));
-    assert_eq!(volume.call(1, kept, Op::Recall(sent_on(1))), Err(Error::Unsupported));
-    volume.leader.migrate(SECOND_FORMAT).unwrap();
     for file in [kept, closed] {
         assert_eq!(volume.call(1, file, Op::AddShare(EXCLUSIVE)), Ok(Body::None));
     }
@@ -199,7 +195,7 @@ fn recall(at: Handle, once: IdempotencyKey) -> Call {
 
 #[test]
 fn a_change_is_recalled_in_flight_and_after_a_takeover_and_grows_old() {
-    let mut volume = Volume::new(SECOND_FORMAT);
+    let mut volume = Volume::new();
     let file = volume.create("a");
     let found = |is_recent| Body::Recalled(vec![RecalledChange { idempotency_key: sent_on(1), is_recent }]);
     let mut answers = volume.together(&[(1, append(file, sent_on(1))), (2, recall(file, sent_on(2)))]);
@@ -217,7 +213,7 @@ fn a_change_is_recalled_in_flight_and_after_a_takeover_and_grows_old() {
 
 #[test]
 fn an_original_that_comes_after_its_retransmission_is_not_made_again() {
-    let mut volume = Volume::new(SECOND_FORMAT);
+    let mut volume = Volume::new();
     let file = volume.create("a");
     volume.together(&[(2, recall(file, sent_on(2)))]);
     for (gateway, connection, size) in [(2, 2, 1), (1, 1, 1), (2, 3, 2)] {
@@ -228,7 +224,7 @@ fn an_original_that_comes_after_its_retransmission_is_not_made_again() {
 
 #[test]
 fn a_change_is_either_made_or_cancelled_for_good() {
-    let mut volume = Volume::new(SECOND_FORMAT);
+    let mut volume = Volume::new();
     let file = volume.create("a");
     let cancel = |once| Call { credentials: Credentials::default(), handle: ROOT, op: Op::Cancel(once) };
 
@@ -246,7 +242,7 @@ fn a_change_is_either_made_or_cancelled_for_good() {
 
 #[test]
 fn an_append_that_fails_leaves_no_hole_before_those_behind_it() {
-    let mut volume = Volume::new(1);
+    let mut volume = Volume::new();
     let file = volume.create("log");
     let append =
         Call { credentials: client(1), handle: file, op: Op::Write { offset: None, bytes: vec![1; 10] } };

@@ -140,8 +140,6 @@ impl Group {
         let op = &step.call.op;
         let lingering = self.opened.iter().filter(|it| !self.tree.files.contains_key(&it.inode));
         match (error, op) {
-            // The world knows whether the volume is migrated.
-            (Error::Unsupported, Op::AddShare(_)) => true,
             (Error::Stale, _) => self.batch.is_race && !matches!(op, Op::Remove { .. }),
             (
                 Error::NoSpace,

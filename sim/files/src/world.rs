@@ -74,8 +74,6 @@ pub struct World {
     /// One that has paused, and the end of its hold.
     former: Option<(Leader, Mono)>,
     limits: Limits,
-    /// The newest that all services can lead.
-    format: u32,
     now: Now,
     /// The gateway's connection. Answers on earlier ones are lost.
     connection: u64,
@@ -109,7 +107,6 @@ impl Simulation for World {
             leader: None,
             former: None,
             limits: Limits::default(),
-            format: volume::FIRST_FORMAT,
             now,
             connection: 0,
             replays: ReplayLog::default(),
@@ -330,12 +327,8 @@ impl World {
         let sent_at = Mono(0).plus_ms(batch.sent_ms);
         self.replays.on_answer(FilesProtocol::replay_of(call.clone(), answer), sent_at, self.now.mono);
 
-        match (call.op, answer) {
-            (_, Err(Error::Unsupported)) => {
-                ensure!(self.format < files::FORMAT, "the volume is not migrated")
-            }
-            (Op::Adopt { address, len, owner, .. }, Err(_)) => self.abandon(owner, address, len.into()),
-            _ => {}
+        if let (Op::Adopt { address, len, owner, .. }, Err(_)) = (call.op, answer) {
+            self.abandon(owner, address, len.into());
         }
         if self.groups[index].judge(at, answer, &mut self.image.borrow_mut(), &mut self.owners)? {
             self.send_batch(index);
@@ -399,11 +392,6 @@ impl World {
                 }
             }
             38 | 39 => self.land_late(),
-            40..46 if self.format < files::FORMAT => {
-                self.note("migrations");
-                self.format = files::FORMAT;
-                self.image.borrow_mut().dies_in = self.rng.coin().then_some(some / 3);
-            }
             _ => {}
         }
         Ok(())
@@ -427,7 +415,7 @@ impl World {
             planted: self.bug.into(),
             ..FileSystemConfig::default()
         });
-        let turned = leader.migrate(self.format).and_then(|()| leader.turn(self.now));
+        let turned = leader.turn(self.now);
         let is_alive = self.survived(turned)?.is_some();
         let cut = self.image.borrow_mut().cut.take();
         if let Some(cut) = cut {

@@ -43,7 +43,7 @@ pub struct Rebuild<'a> {
     steps: Cell<u64>,
 }
 
-/// The source's format. A repair does not raise it, unless it is lost.
+/// The source's format. A repair does not raise it beyond the baseline, unless it is lost.
 fn format_of(salvage: &Salvage, newest: u32) -> Result<u32> {
     let key = [Value::Text(FORMAT_SETTING.to_owned())];
     let default = if salvage.may_lack("settings", &key, &key) { newest } else { FIRST_FORMAT };

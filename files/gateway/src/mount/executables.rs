@@ -55,7 +55,7 @@ impl<E: MountEnv> MountClient<E> {
             match Box::pin(self.call(&kernel_credentials(), handle, None, op.clone())).await {
                 Ok(reply) if reply.body == Body::ShareConflict => self.env.sleep(ATTEMPT_PAUSE_MS).await,
                 // Programs also run where no reservation can be stored.
-                Ok(_) | Err(Error::Unsupported | Error::ReadOnly | Error::NoSpace) => return Ok(()),
+                Ok(_) | Err(Error::ReadOnly | Error::NoSpace) => return Ok(()),
                 Err(error) => return Err(errno(error)),
             }
         }

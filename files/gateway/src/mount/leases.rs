@@ -116,8 +116,8 @@ impl<E: MountEnv> MountClient<E> {
     /// Keeps the mount subscribed, and never returns.
     async fn hold_leases(self: Rc<Self>, mode: LeaseMode) {
         loop {
-            // The leader may be too old for leases, or unable to write.
-            let Ok(valid_until) = self.subscribe(mode).await else {
+            // The leader may be unable to write, or have no room for another holder.
+            let Ok((valid_until, _)) = self.call_for_term(Op::Subscribe(Some(mode))).await else {
                 self.env.sleep(RETRY_MS).await;
                 continue;
             };
@@ -126,16 +126,6 @@ impl<E: MountEnv> MountClient<E> {
             abort_on(self.out_of_step.notified(), self.follow_recalls()).await;
             self.drop_caches().await;
         }
-    }
-
-    /// Returns the end of the first term.
-    async fn subscribe(&self, mode: LeaseMode) -> Result<Mono, Error> {
-        let mut term = self.call_for_term(Op::Subscribe(Some(mode))).await;
-        if term == Err(Error::Unsupported) && mode == LeaseMode::Buffered {
-            // An older leader grants no space, so nothing is buffered.
-            term = self.call_for_term(Op::Subscribe(Some(LeaseMode::WriteBack))).await;
-        }
-        term.map(|(valid_until, _)| valid_until)
     }
 
     /// The kernel's timeouts stand still while the host is suspended, and leases do not. Never returns.

@@ -100,7 +100,7 @@ impl<E: MountEnv> RequestContext<E> {
         }
     }
 
-    /// Waits in the leader's queue. If that is full, or the leader is too old to have one, it only pauses.
+    /// Waits in the leader's queue. If that is full, it only pauses.
     async fn wait_for_turn(&self, lock: &Lock, backoff_ms: u64) -> KernelResult<()> {
         let call = |lock| self.client.call(&self.credentials, self.handle, self.fh, Op::AwaitLock(lock));
         let turn = async {

@@ -8,7 +8,7 @@ use super::errno::{Errno, KernelResult, errno};
 use super::request::RequestContext;
 use collections::SortedMap;
 use files_protocol::{
-    ACL_BYTES_MAX, AclKind, Attr, AttrChanges, Credentials, Error, ExtendedMode, Handle, Inode, Op, Time,
+    ACL_BYTES_MAX, AclKind, Attr, AttrChanges, Credentials, ExtendedMode, Handle, Inode, Op, Time,
 };
 use std::cell::RefCell;
 
@@ -56,17 +56,11 @@ impl<E: MountEnv> RequestContext<E> {
             return Err(Errno::TOOBIG);
         }
 
-        let is_removal = value.is_none();
         let caller = Credentials {
             groups: self.client.env.supplementary_groups(self.thread),
             ..self.credentials.clone()
         };
-        match self.call_as(&caller, Op::SetAcl { kind, value }).await {
-            Ok(_) => Ok(()),
-            // A leader that does not know ACLs has none.
-            Err(Error::Unsupported) if is_removal => Ok(()),
-            Err(error) => Err(errno(error)),
-        }
+        self.call_as(&caller, Op::SetAcl { kind, value }).await.map(drop).map_err(errno)
     }
 
     /// Clears the set-ID bits of a file whose data an unprivileged caller has changed.

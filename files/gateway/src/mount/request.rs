@@ -404,13 +404,8 @@ impl<E: MountEnv> RequestContext<E> {
             0 if !keeps_size => Op::CheckQuotas { offset, len },
             _ => return Err(Errno::OPNOTSUPP),
         };
-        let answer = match self.call(op).await {
-            // An older leader checks quotas only when the file is written.
-            Err(Error::Unsupported) => self.call(Op::GetAttr).await,
-            answer => answer,
-        };
 
-        let reply = answer.map_err(errno)?;
+        let reply = self.call(op).await.map_err(errno)?;
         if self.credentials.uid != 0 {
             self.drop_privileges(&reply.attr).await?;
         }

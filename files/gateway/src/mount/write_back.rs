@@ -6,7 +6,6 @@
 
 use super::buffers::{BufferedAttr, FileBuffer, Lost, Run};
 use super::client::{MountClient, kernel_credentials};
-use super::compat::send_as_flush;
 use super::env::{FileHandle, MountEnv};
 use crate::WriteKind;
 use files_protocol::{AttrChanges, Credentials, Error, FILE_BYTES_MAX, Handle, LeaseMode, Op, Reply};
@@ -33,7 +32,7 @@ pub enum FlushScope {
 
 impl<E: MountEnv> MountClient<E> {
     pub fn is_write_back(&self) -> bool {
-        self.lease_mode.is_some_and(LeaseMode::is_write_back)
+        self.lease_mode == Some(LeaseMode::Buffered)
     }
 
     /// Buffers a write, or returns false if it has to be made at once.
@@ -118,8 +117,7 @@ impl<E: MountEnv> MountClient<E> {
 
     async fn send_run(self: &Rc<Self>, file: Handle, run: &Run) -> Result<(), Error> {
         let credentials = kernel_credentials();
-        send_as_flush(async |kind| self.write(&credentials, file, run.fh, run.offset, &run.bytes, kind).await)
-            .await
+        self.write(&credentials, file, run.fh, run.offset, &run.bytes, WriteKind::Flush).await.map(drop)
     }
 
     async fn send_attr(
@@ -133,10 +131,7 @@ impl<E: MountEnv> MountClient<E> {
             if buffer.is_fenced.get() {
                 return Err(Error::Io);
             }
-            let send = async |kind: WriteKind| {
-                self.learn_from(file, &op, self.env.call(leased, file, kind.wrap(op.clone()))).await
-            };
-            send_as_flush(send).await
+            self.learn_from(file, &op, self.env.call(leased, file, op.clone().into_flush())).await.map(drop)
         };
         self.with_lease(&kernel_credentials(), file, None, request).await
     }

@@ -58,10 +58,6 @@ fn find_for_update(state: &StateTable, new: &Client) -> Result<u64, Status> {
 impl<H: Host> Compound<'_, H> {
     /// Marks all clients at the caller's address, because it has named a session or a client that is not known here.
     pub(super) fn note_unknown_id(&self, state: &mut StateTable) {
-        if self.minor == MinorVersion::V2 {
-            self.caller.peer.is_resuming_v4_2.set(true);
-        }
-
         for client in state.clients.values_mut() {
             if self.is_at_callers_address(client) {
                 client.may_have_moved = true;
@@ -98,7 +94,6 @@ impl<H: Host> Compound<'_, H> {
         args.option(skip_impl_id)?;
 
         self.caller.check_any_export()?;
-        self.check_version_offered().await?;
         let cluster = self.caller.server.host.cluster().ok_or(Status::DELAY)?.to_string();
 
         let state = &mut *self.state();

@@ -79,7 +79,7 @@ impl<H: Host> Compound<'_, H> {
         let answer = target.fs.forward(Handle::root(file.image), Op::TestEvicted, None).await;
         match self.handle_expiry(&target, answer).map(|reply| reply.body) {
             Ok(Body::Applied(true)) => Err(Status::IO),
-            Ok(_) | Err(Status::NOTSUPP) => Ok(()),
+            Ok(_) => Ok(()),
             Err(status) => Err(status),
         }
     }

@@ -6,7 +6,6 @@
 mod attr;
 mod callback;
 mod client;
-mod compat;
 mod delegation;
 mod eviction;
 mod failover;

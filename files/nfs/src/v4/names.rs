@@ -108,7 +108,7 @@ impl<H: Host> Compound<'_, H> {
     /// Makes an entry of the current directory the current file. Returns the directory's `ctime`.
     pub(super) async fn walk(&mut self, name: Vec<u8>) -> Result<Time, Status> {
         let Some(directory) = self.require_current()?.file else {
-            self.enter_file_system(&name).await?;
+            self.enter_file_system(&name)?;
             return Ok(Time(0));
         };
 
@@ -126,11 +126,9 @@ impl<H: Host> Compound<'_, H> {
     }
 
     /// Crosses from the pseudo root to the root of a file system, as a client does when it mounts.
-    async fn enter_file_system(&mut self, name: &[u8]) -> Result<(), Status> {
+    fn enter_file_system(&mut self, name: &[u8]) -> Result<(), Status> {
         let root = self.caller.root(name)?;
-        let mut fs = self.caller.authorize(root).await?;
-        fs.may_delay = !self.has_changed;
-        self.caller.choose_handle_format(&fs, root.image).await?;
+        self.caller.authorize_without_leader(root)?;
 
         self.current = Some(FileContext::from_handle(root));
         Ok(())
@@ -237,7 +235,7 @@ impl<H: Host> Compound<'_, H> {
                 self.call(directory, Op::List { cookie, limit }).await?.body
             }
             None => {
-                // Each file system has its own format of handles, which only its leader knows. Clients then look the name up.
+                // The format of a root's handle depends on how that file system is exported. Clients then look the name up.
                 requested &= !(1 << FILEHANDLE);
                 Body::Entries { entries: self.pseudo_root_entries(cookie)?, is_end: true }
             }

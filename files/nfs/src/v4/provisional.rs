@@ -51,7 +51,7 @@ impl<H: Host> Server<H> {
             match files.call(&credentials, file, op).await {
                 Ok(reply) if reply.body == Body::ShareConflict => return Err(Error::NotHeld),
                 // A file that is gone is stale by itself.
-                Ok(_) | Err(Error::Stale | Error::Unsupported) => {}
+                Ok(_) | Err(Error::Stale) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -1,5 +1,5 @@
 //! Share reservations. The gateway keeps those of its clients' owners apart. The leader has each client's union, so that they hold
-//! between gateways and outlast them. Where the leader answers `Unsupported`, they hold only within the gateway.
+//! between gateways and outlast them. In a snapshot they hold only within the gateway.
 
 use super::lease::{LeaseAction, LeaseTask, LeasedFile};
 use super::{Compound, StateTable};
@@ -107,7 +107,7 @@ impl<H: Host> Server<H> {
         }
 
         match self.host.files().call(credentials, file, op).await {
-            Ok(_) | Err(Error::Unsupported | Error::Stale) => Ok(()),
+            Ok(_) | Err(Error::Stale) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -120,7 +120,7 @@ impl<H: Host> Server<H> {
             let answer = self.host.files().call(credentials, root, Op::ListShares { after }).await;
             let shares = match answer.map(|reply| reply.body) {
                 Ok(Body::Shares(shares)) if !shares.is_empty() => shares,
-                Ok(_) | Err(Error::Unsupported) => return Ok(()),
+                Ok(_) => return Ok(()),
                 Err(error) => return Err(error),
             };
 
@@ -156,11 +156,7 @@ impl<'a, H: Host> Compound<'a, H> {
         }
 
         let result = target.fs.call(target.file, op).await;
-        match self.handle_expiry(target, result) {
-            Ok(reply) => Ok(reply.body == Body::ShareConflict),
-            Err(Status::NOTSUPP) => Ok(false),
-            Err(status) => Err(status),
-        }
+        Ok(self.handle_expiry(target, result)?.body == Body::ShareConflict)
     }
 
     /// Takes a share reservation at the leader.

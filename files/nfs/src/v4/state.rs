@@ -297,8 +297,6 @@ pub(super) struct Session {
 #[derive(Default)]
 pub(crate) struct StateTable {
     seed: u128,
-    /// All services are known to have NFSv4.2.
-    pub(super) offers_v4_2: bool,
     /// Counts up, for whatever needs an order or a fresh number.
     pub(super) serial: u64,
     /// The clients, by clientid.

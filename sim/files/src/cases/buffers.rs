@@ -84,26 +84,38 @@ fn grants_follow_the_pool_between_its_readings_and_end_when_it_is_full() {
 }
 
 #[test]
-fn a_snapshot_has_the_buffers_of_new_and_older_mounts() {
-    for mode in [LeaseMode::Buffered, LeaseMode::WriteBack] {
-        holds_without(Bug::SnapshotWithoutRecall, |mut scene| {
-            scene.subscribe(mode);
-            let (file, _) = scene.create(MOUNT, "file");
-            scene.config.flush_request = 1;
+fn a_snapshot_has_the_buffers_of_mounts() {
+    holds_without(Bug::SnapshotWithoutRecall, |mut scene| {
+        let (file, _) = scene.create(MOUNT, "file");
+        scene.config.flush_request = 1;
 
-            let recalls = scene.recalls();
-            if recalls.contains(if mode == LeaseMode::Buffered { &FLUSH_RECALL } else { &file.inode }) {
-                scene.flush(file, None, b"buffered").unwrap();
-                assert_eq!(scene.volume.leader.kind().flushed(), 0);
-                scene.ask(MOUNT, ROOT, Op::Return(recalls)).unwrap();
-            }
-            assert_eq!(scene.volume.leader.kind().flushed(), 1);
+        let recalls = scene.recalls();
+        if recalls.contains(&FLUSH_RECALL) {
+            scene.flush(file, None, b"buffered").unwrap();
+            assert_eq!(scene.volume.leader.kind().flushed(), 0);
+            scene.ask(MOUNT, ROOT, Op::Return(recalls)).unwrap();
+        }
+        assert_eq!(scene.volume.leader.kind().flushed(), 1);
 
-            // The next leader finds what a snapshot would have.
-            scene.take_over();
-            scene.read(OTHER, file).unwrap() == b"buffered"
-        });
-    }
+        // The next leader finds what a snapshot would have.
+        scene.take_over();
+        scene.read(OTHER, file).unwrap() == b"buffered"
+    });
+}
+
+#[test]
+fn a_mount_that_asks_for_the_retired_mode_gets_no_lease_and_writes_through() {
+    let mut scene = Scene::new(None);
+    let file = scene.volume.put("file");
+    let subscription = scene.ask(MOUNT, ROOT, Op::Subscribe(Some(LeaseMode::RetiredWriteBack)));
+    assert_eq!(subscription.map(drop), Err(Error::Unsupported));
+
+    let mut attr = scene.ask(MOUNT, file, write(None, b"more")).unwrap().attr;
+    assert_eq!(Grant::detach(&mut attr), None);
+    assert_eq!(scene.replays, []);
+
+    scene.take_over();
+    assert_eq!(scene.ask(OTHER, file, Op::GetAttr).unwrap().attr.size, attr.size);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::*;
 fn a_file_that_is_filled_in_any_order_becomes_contiguous() {
     const BLOCKS: u64 = 256;
     for size in [0, BLOCKS * BLOCK] {
-        let mut volume = Volume::new(1);
+        let mut volume = Volume::new();
         let file = volume.create("file");
         let changes = AttrChanges { size: Some(size), ..AttrChanges::default() };
         volume.call(1, file, Op::SetAttr { changes, ctime: None }).unwrap();
@@ -25,7 +25,7 @@ fn a_file_that_is_filled_in_any_order_becomes_contiguous() {
 
 #[test]
 fn a_short_open_writes_nothing_and_others_outlast_a_takeover() {
-    let mut volume = Volume::new(1);
+    let mut volume = Volume::new();
     let [long, removed] = ["long", "removed"].map(|name| volume.put(name));
     let open = Op::Open { read: true, write: false };
 
@@ -48,7 +48,7 @@ fn a_short_open_writes_nothing_and_others_outlast_a_takeover() {
 #[test]
 fn files_that_are_removed_one_by_one_are_destroyed_in_batches() {
     const STEP_MS: u64 = 25;
-    let mut volume = Volume::new(1);
+    let mut volume = Volume::new();
     for _ in 0..1_000 / STEP_MS {
         volume.now.mono = volume.now.mono.plus_ms(STEP_MS);
         volume.create("file");

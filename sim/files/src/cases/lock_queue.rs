@@ -18,7 +18,7 @@ struct Contest {
 
 impl Contest {
     fn new(kind: LockKind) -> Self {
-        let mut volume = Volume::new(1);
+        let mut volume = Volume::new();
         for id in 3..=5 {
             volume.call(id, ROOT, Op::Join { verifier: 0, label: String::new() }).unwrap();
         }

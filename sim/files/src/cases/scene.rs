@@ -35,7 +35,7 @@ pub fn holds_without(bug: Bug, case: impl Fn(Scene) -> bool) {
 impl Scene {
     pub fn new(bug: Option<Bug>) -> Self {
         let mut scene = Self {
-            volume: Volume::new(files::FORMAT),
+            volume: Volume::new(),
             config: FileSystemConfig { planted: bug.into(), ..FileSystemConfig::default() },
             client: ClientId(MOUNT),
             replays: Vec::new(),

@@ -6,7 +6,7 @@ use super::*;
 fn a_takeover_never_dates_a_file_before_its_last_overwrite() {
     const A_DAY_LATER_S: i64 = 86_400;
 
-    let mut volume = Volume::new(files::FORMAT);
+    let mut volume = Volume::new();
     let file = volume.put("file");
     let mtime_after = |volume: &mut Volume, op| {
         let call = Call { credentials: client(1), handle: file, op };

@@ -186,7 +186,6 @@ impl World {
     fn set_up(&mut self) -> Checked {
         self.take_over()?;
         let leader = self.leader.as_mut().ok_or("there is no leader")?;
-        leader.migrate(files::FORMAT)?;
 
         for name in 1..=self.rng.between(2, 8) as u8 {
             let op = Op::Create(Create::new(&[name], FileKind::Directory, FIRST_MODE));

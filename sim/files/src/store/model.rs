@@ -16,8 +16,6 @@ pub struct Moment {
     pub mono_ms: u64,
     pub date_ms: u64,
     pub config: StoreConfig,
-    /// The store is known to have the newest format.
-    pub is_migrated: bool,
 }
 
 impl Moment {

@@ -289,7 +289,6 @@ impl Refusals {
         };
         let mut all = Self::default();
         if let Op::Copy { source, .. } | Op::CopyPart { copy: PartCopy { source, .. }, .. } = op {
-            all.perhaps(!at.is_migrated, Error::Unsupported);
             all.when(model.source(source).is_none(), Error::Freed);
         }
 

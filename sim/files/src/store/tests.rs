@@ -49,16 +49,14 @@ fn complete(name: ObjectName, upload: UploadId, parts: Vec<(u32, u64)>) -> Op {
 impl Rig {
     fn open(blocks: &Blocks, at: Moment, bucket: BucketId) -> Self {
         let image = image_of(blocks);
-        let mut leader =
+        let leader =
             Leader::open_with(device(&image), VolumeIdentity::default(), at.config, at.now()).unwrap();
-        leader.migrate(s3::FORMAT).unwrap();
         Self { image, leader, at, bucket, once: 0 }
     }
 
     /// A bucket with object lock has versioning.
     fn new(is_lockable: bool, bug: Option<Bug>) -> Self {
         let at = Moment {
-            is_migrated: true,
             mono_ms: 0,
             date_ms: 20_000 * DAY_MS + 1,
             config: StoreConfig {

@@ -59,8 +59,7 @@ impl Simulation for World {
         let keep_deleted_ms = rng.weighted((3, 0), &[(1, 2_000), (1, 30_000), (1, 5 * 60_000)]);
         let config =
             StoreConfig { keep_deleted_ms, may_expire: true, planted: bug.into(), ..StoreConfig::default() };
-        let at =
-            Moment { mono_ms: 0, date_ms: 20_000 * DAY_MS + rng.below(DAY_MS), config, is_migrated: false };
+        let at = Moment { mono_ms: 0, date_ms: 20_000 * DAY_MS + rng.below(DAY_MS), config };
         Self {
             steps: Vec::new(),
             rng,
@@ -150,10 +149,6 @@ impl World {
     fn set_up(&mut self) -> Checked {
         self.is_calm = true;
         self.image.borrow_mut().dies_in = None;
-        if self.rng.below(4) > 0 {
-            self.leader.as_mut().ok_or("there is no leader")?.migrate(s3::FORMAT)?;
-            self.at.is_migrated = true;
-        }
 
         let create = |name: &str, is_lockable| Op::CreateBucket {
             name: name.into(),
@@ -348,9 +343,6 @@ impl World {
         // Those that change nothing may get the first turn to themselves.
         let now = self.at.now();
         let mut is_alive = true;
-        if self.rng.below(100) == 0 {
-            is_alive = self.survived(leader.migrate(s3::FORMAT))?.is_some();
-        }
         for _ in 0..2 {
             is_alive = is_alive && self.survived(leader.turn(now))?.is_some();
             for (ReplyTo { connection: _, request: at }, answer) in

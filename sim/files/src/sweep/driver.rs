@@ -61,8 +61,7 @@ impl<F: Fixture> Driver<F> {
     }
 
     pub fn open(device: Box<dyn Device>, now: Now) -> volume::Result<Self> {
-        let mut leader = Leader::open_with(device, identity(), F::config(), now)?;
-        leader.migrate(F::Volume::CONTENTS.format())?;
+        let leader = Leader::open_with(device, identity(), F::config(), now)?;
         Ok(Self::new(leader, now))
     }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use testbed_system::restoring::wait_for_catalogues;
 use testbed_system::s3::http_client::*;
-use testbed_system::s3::rig::{S3Rig, begin, read};
+use testbed_system::s3::rig::{S3Rig, read};
 use testbed_system::{pattern, use_short_leases, wait_until};
 
 const PART: usize = 5 << 20;
@@ -223,13 +223,12 @@ fn a_wrong_customer_key_gets_no_byte_and_stores_nothing() {
 }
 
 #[test]
-fn altered_ciphertext_is_an_error_and_an_older_gateway_gets_none() {
+fn altered_ciphertext_is_an_error_and_a_bucket_that_encrypts_takes_no_plaintext() {
     let (rig, s3, _) = start_with_master_key(1);
     let data = pattern(4, 1 << 20);
     s3.put("/box/k").with_all(&SERVER).body(&data).ok();
 
     let client = rig.client();
-    assert_eq!(client.block_on(async |store| begin(&store, "box", "k").await), Err(Error::Unsupported));
     let mut found = look_up(&rig, "k");
     assert_eq!(client.block_on(async |store| read(&store, &found).await), Err(Error::Io));
 
@@ -266,10 +265,9 @@ fn altered_ciphertext_is_an_error_and_an_older_gateway_gets_none() {
     let cut = s3.get("/box/last").ok().body;
     assert!(cut.len() < data.len() && data.starts_with(&cut));
 
-    // Nor can such a gateway store plaintext in a bucket that encrypts.
+    // The leader itself refuses plaintext, as from an upload that began before the bucket's setting.
     rig.cluster.ok(&["s3", "bucket", "set", "box", "--encryption", "on"]);
     let bucket = found.bucket.unwrap().id;
-    assert_eq!(client.block_on(async |store| begin(&store, "box", "new").await), Err(Error::Unsupported));
     let put = client.block_on(async |store| testbed_system::s3::rig::put(&store, bucket, "new", b"x").await);
     assert_eq!(put, Err(Error::Changed));
 }

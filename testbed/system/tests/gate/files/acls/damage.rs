@@ -92,9 +92,6 @@ fn with_acls() -> (Image, Vec<Handle>) {
     let mut leader = image.lead();
     let set = Op::SetAcl { kind: AclKind::Default, value: Some(denying(100)) };
 
-    leader.migrate(SECOND_FORMAT).unwrap();
-    assert_eq!(call(&mut leader, 0, ROOT, set.clone()), Err(Error::Unsupported));
-    leader.migrate(THIRD_FORMAT).unwrap();
     assert!(image.opens_in_older_releases());
     call(&mut leader, 0, ROOT, set).unwrap();
     assert!(!image.opens_in_older_releases());

@@ -23,7 +23,7 @@ fn several_clients_get_the_answers_of_one_server() {
         a_mount_opens_a_file_that_was_removed_after_its_lookup,
         a_truncating_open_sets_the_time_of_an_empty_file,
         a_creation_ignores_owners_that_it_may_not_set,
-        handles_of_release_0_7_0_work_and_keep_their_form,
+        a_handle_that_names_no_cluster_is_stale,
         share_reservations_hold_between_services,
         a_session_s_change_is_answered_or_cancelled_by_another_service,
         state_outlasts_a_service_and_ends_unless_it_is_reclaimed,
@@ -141,18 +141,13 @@ fn a_creation_ignores_owners_that_it_may_not_set(rig: &mut Rig) {
     assert_eq!(client.stat(&file).unwrap().uid, 0);
 }
 
-fn handles_of_release_0_7_0_work_and_keep_their_form(rig: &mut Rig) {
+fn a_handle_that_names_no_cluster_is_stale(rig: &mut Rig) {
     let (mut client, root) = mounted(rig, 0);
-    let released = |handle: &[u8]| [b"dry1", &handle[handle.len() - 20..]].concat();
-    let made = client.make(&v3::create(&released(&root), b"old", 0o644)).unwrap();
-    let file = client.lookup(&root, b"old").unwrap();
-    assert_ne!(made, file);
-    assert_eq!(made, released(&file));
-    assert_eq!(client.lookup(&released(&root), b"old").unwrap(), made);
+    let retired = [b"dry1", &root[root.len() - 20..]].concat();
+    assert_eq!(client.stat(&retired).map(drop), refused(Status::STALE));
 
-    let (mut session, same_root) = session(rig, 1, "old");
+    let (_, same_root) = session(rig, 1, "other");
     assert_eq!(same_root, root);
-    assert_eq!(session.open(&released(&root), "old", 0o644, 0).unwrap().file, made);
 }
 
 fn share_reservations_hold_between_services(rig: &mut Rig) {

@@ -1,4 +1,4 @@
-//! NFS 4.2: extended attributes, sparse files, and when the version is offered.
+//! NFS 4.2: extended attributes and sparse files.
 
 use super::{connect, exported, mounted, refused, session};
 use files_protocol::{AclKind, Body, Op, XATTR_BYTES_MAX, XattrMode};
@@ -6,7 +6,7 @@ use testbed_nfs_client::operation::*;
 use testbed_nfs_client::v4::{Open, Session};
 use testbed_nfs_client::v4_2::Content::{Data, Hole};
 use testbed_nfs_client::v4_2::SetMode::{Create, Either, Replace};
-use testbed_nfs_client::{Call, Connection, Error, File, Status, Writer, rpc, v3};
+use testbed_nfs_client::{Connection, Error, File, Status, Writer, v3};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::{pattern, run_cases, wait_until};
@@ -247,38 +247,4 @@ fn changes_are_made_once(rig: &mut Rig) {
     assert_eq!(executed.map(|request| elsewhere.run(&request)), [Ok(()); 3]);
     assert_eq!(other.get_xattr(&open.file, "a").unwrap(), b"later");
     assert_eq!(other.read(&theirs, 0, 9).unwrap(), b"later");
-}
-
-#[test]
-fn new_clients_get_the_version_only_when_no_older_service_is_left() {
-    // The older service could take the address, although it may not lead.
-    const OLDER: &str = r#"{"host":"old","version":"0.7.0","may_lead":false,"nfs":"127.0.0.1:1"}"#;
-    let cluster = testbed_system::TestCluster::start(1);
-    cluster.ok(&["meta", "put", "/services/1", OLDER]);
-    cluster.run("pool create p --copies 1 --pgs 8");
-    cluster.settle();
-    cluster.run("fs create stopped --pool p");
-    cluster.run("fs stop stopped");
-    cluster.run("fs create home --pool p");
-    cluster.run("fs export home --to 127.0.0.1 --any-port");
-
-    let mut rig = Rig::unstarted(cluster, None, 1);
-    rig.services[0].flags.push("--migrate-after=1s".into());
-    rig.start_service(0);
-    session(&rig, 0, "falls back");
-    assert_eq!(begin(connect(&rig, 0, 1), "new").map(drop), refused(Status::MINOR_VERS_MISMATCH));
-
-    let mut moved = connect(&rig, 0, 1);
-    let unknown_session = Call::new([rpc::NFS, 4, 1], |out| out.words(&[0, 2, 1, SEQUENCE]).words(&[1; 8]));
-    assert_eq!(moved.run(&unknown_session), refused(Status::BADSESSION));
-    begin(moved, "mounted before").unwrap();
-
-    rig.cluster.run("meta del /services/1");
-    wait_until("NFS 4.2", || begin(connect(&rig, 0, 1), "new").is_ok());
-
-    // A restarted service does not wait for its grace period.
-    rig.stop(0);
-    rig.services[0].flags.clear();
-    rig.start_service(0);
-    mount(&rig, 0, "new");
 }
