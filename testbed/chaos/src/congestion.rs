@@ -3,9 +3,10 @@
 //! A token bucket narrows the link, and a thread sends datagrams into it. Its blocking socket limits how many are queued.
 
 use crate::error::ChaosError;
-use crate::net::{HUB, Net, tc};
+use crate::net::{Net, tc};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::mpsc::{Sender, TryRecvError, channel};
+use testbed_rig::lan::SWITCH_ADDRESS;
 
 /// With `SEND_BUFFER_BYTES`, this delays each packet by 40 to 80 ms.
 const BUCKET: &str = "tbf rate 16mbit burst 16kb limit 16mb";
@@ -22,7 +23,8 @@ pub struct Congestion {
 impl Congestion {
     /// Delays all that a node sends.
     pub fn start(net: &Net, node: usize) -> Result<Self, ChaosError> {
-        let sink = UdpSocket::bind((HUB, 0)).map_err(ChaosError::io("bind a socket at the bridge"))?;
+        let sink =
+            UdpSocket::bind((SWITCH_ADDRESS, 0)).map_err(ChaosError::io("bind a socket at the bridge"))?;
         let source = net.inside(node, || {
             tc(&format!("qdisc add dev eth0 root {BUCKET}"))?;
             connect_to(&sink).map_err(ChaosError::io("connect a socket to the bridge"))

@@ -16,8 +16,6 @@ use support_os::process::run_to_end;
 const INSIDE: &str = "DRYSTONE_CHAOS_INSIDE";
 /// Where our tmpfs is mounted: a directory that every system has, and whose contents nobody needs meanwhile.
 const WORK: &str = "/mnt";
-/// The bridge that joins the nodes' links.
-pub const BRIDGE: &str = "chaos0";
 
 /// What this process may do.
 #[derive(Debug)]
@@ -66,16 +64,8 @@ pub fn enter(loopback: bool) -> Result<Isolation, ChaosError> {
     Err(ChaosError::Cli(Error::Program { program: "unshare".into(), why: error.to_string() }))
 }
 
-/// Runs `ip` with these words.
-pub fn ip(words: &str) -> Result<(), ChaosError> {
-    run_to_end(Command::new("ip").args(words.split_whitespace())).map(|_| ()).map_err(Into::into)
-}
-
 fn set_up() -> Result<(), ChaosError> {
-    ip("link set lo up")?;
-    ip(&format!("link add {BRIDGE} type bridge"))?;
-    ip(&format!("addr add {}/24 dev {BRIDGE}", crate::net::HUB))?;
-    ip(&format!("link set {BRIDGE} up"))?;
+    testbed_rig::lan::create_switch()?;
     mount_tmpfs(Path::new(WORK), None)
 }
 

@@ -1,26 +1,19 @@
-//! A network namespace per node, joined by a bridge: links that can be cut, one direction of one pair of nodes
-//! at a time too, and slowed down. Clients are at the bridge.
+//! The nodes as hosts of a `testbed_rig::lan`: links that can be cut, one direction of one pair of nodes at a time too, and slowed
+//! down. Clients are at the switch.
 //!
-//! A namespace is held by an open file of this process, so it ends with this process and needs no name. A
-//! direction is cut by giving the sender a false hardware address for the receiver: frames are sent and nobody
+//! A direction is cut by giving the sender a false hardware address for the receiver: frames are sent and nobody
 //! takes them, as with a broken switch, and neither side is told.
 
 use crate::error::ChaosError;
-use crate::isolate::{BRIDGE, Isolation, ip};
+use crate::isolate::Isolation;
 use admin::Error;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::AsFd;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use support_os::ports::free_ports;
 use support_os::process::run_to_end;
+use testbed_rig::lan::{LanHost, SWITCH, address};
 
-/// The bridge's address: where clients are. The network is the one that is set aside for documentation, so
-/// that a packet which escaped would reach nobody.
-pub const HUB: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
-/// A second network on the same links, which nodes can be told to replicate over. It is set aside for documentation too.
+/// A second network on the same links, which nodes can be told to replicate over. It is set aside for documentation.
 pub const CLUSTER_NETWORK: &str = "198.51.100.0/24";
 /// Control port of every node: nobody else uses a node's namespace.
 pub const PORT: u16 = 7700;
@@ -45,125 +38,57 @@ impl Direction {
     pub const BOTH: [Self; 2] = [Self::FromNode, Self::ToNode];
 }
 
-/// A node's end.
-struct End {
-    /// Its namespace; `None` on loopback.
-    space: Option<File>,
-    /// Our end of its link.
-    link: String,
-    control: SocketAddr,
-}
-
 /// The network of one cluster.
 pub struct Net {
-    hub: Option<File>,
-    ends: Vec<End>,
+    /// There are none if the nodes share the loopback device.
+    hosts: Vec<LanHost>,
+    has_links: bool,
     /// Tells apart the links of clusters that follow each other: the kernel removes old ones in its own time.
     generation: u32,
-}
-
-#[allow(clippy::disallowed_methods, reason = "a handle to a namespace, not a disk")]
-fn open_space(path: &str) -> Result<File, ChaosError> {
-    File::open(path).map_err(ChaosError::io(format!("open {path}")))
-}
-
-fn address(index: usize) -> Ipv4Addr {
-    Ipv4Addr::new(192, 0, 2, index as u8 + 1)
 }
 
 fn cluster_address(index: usize) -> Ipv4Addr {
     Ipv4Addr::new(198, 51, 100, index as u8 + 1)
 }
 
-fn hardware(index: usize) -> String {
-    format!("02:00:00:00:00:{:02x}", index + 1)
-}
-
 fn false_hardware(index: usize) -> String {
     format!("02:00:00:00:ff:{:02x}", index + 1)
-}
-
-fn enter(space: &File) -> Result<(), ChaosError> {
-    move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network))
-        .map_err(|error| ChaosError::io("enter a network namespace")(error.into()))
-}
-
-/// A process in a new network namespace, until we have a handle to it.
-struct Holder(Child);
-
-impl Holder {
-    fn start() -> Result<Self, ChaosError> {
-        let child = Command::new("setpriv")
-            .args(["--pdeathsig", "KILL", "--", "unshare", "--net", "--", "sh", "-c"])
-            .arg("ip link set lo up && echo up && exec cat")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn();
-        let mut holder = Self(child.map_err(ChaosError::io("start a process in a namespace"))?);
-        let mut line = String::new();
-        let said = holder.0.stdout.as_mut().map(|out| BufReader::new(out).read_line(&mut line));
-        match said {
-            Some(Ok(_)) if line.trim() == "up" => Ok(holder),
-            _ => Err(ChaosError::Impossible("no process runs in a network namespace of its own".into())),
-        }
-    }
-}
-
-impl Drop for Holder {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
 }
 
 impl Net {
     /// A network without nodes.
     pub fn new(isolation: &Isolation, generation: u32) -> Result<Self, ChaosError> {
-        let hub = match isolation {
-            Isolation::Own => Some(open_space("/proc/thread-self/ns/net")?),
-            Isolation::Shared { .. } => None,
-        };
-        Ok(Self { hub, ends: Vec::new(), generation })
+        let has_links = matches!(isolation, Isolation::Own);
+        if has_links {
+            // A scenario that has failed may have left a node hidden from the clients.
+            ip(&format!("neigh flush dev {SWITCH} nud all"))?;
+        }
+        Ok(Self { hosts: Vec::new(), has_links, generation })
     }
 
     /// Connects one more node; returns its control address.
     pub fn add(&mut self) -> Result<SocketAddr, ChaosError> {
-        let index = self.ends.len();
-        let end = if self.hub.is_some() {
-            let link = format!("c{}n{}", self.generation, index + 1);
-            let space = self.connect(index, &link)?;
-            End { space: Some(space), link, control: SocketAddr::new(IpAddr::V4(address(index)), PORT) }
-        } else {
-            let control = free_ports(1)?.first().copied().ok_or(Error::NoCluster)?;
-            End { space: None, link: String::new(), control }
-        };
-        let control = end.control;
-        self.ends.push(end);
-        if self.hub.is_some() {
-            self.inside(index, || {
-                ip(&format!("addr add {}/24 dev eth0", address(index)))?;
-                ip(&format!("addr add {}/24 dev eth0", cluster_address(index)))?;
-                ip("link set eth0 up")
-            })?;
+        if !self.has_links {
+            return Ok(free_ports(1)?.first().copied().ok_or(Error::NoCluster)?);
         }
-        Ok(control)
-    }
 
-    fn connect(&self, index: usize, link: &str) -> Result<File, ChaosError> {
-        let holder = Holder::start()?;
-        let pid = holder.0.id();
-        let mac = hardware(index);
-        ip(&format!("link add {link} type veth peer name eth0 address {mac} netns {pid}"))?;
-        ip(&format!("link set {link} master {BRIDGE} up"))?;
-        open_space(&format!("/proc/{pid}/ns/net"))
+        let index = self.hosts.len();
+        let host = LanHost::plug_in(index, format!("c{}n{}", self.generation, index + 1))?;
+        host.ip(&format!("address add {}/24 dev eth0", cluster_address(index)))?;
+        self.hosts.push(host);
+        Ok(SocketAddr::new(IpAddr::V4(address(index)), PORT))
     }
 
     /// Whether links can be cut.
     pub fn has_links(&self) -> bool {
-        self.hub.is_some()
+        self.has_links
     }
 
-    fn end(&self, index: usize) -> Result<&End, ChaosError> {
-        self.ends.get(index).ok_or_else(|| ChaosError::Impossible(format!("there is no node {}", index + 1)))
+    fn host(&self, index: usize) -> Result<&LanHost, ChaosError> {
+        if !self.has_links {
+            return Err(ChaosError::Impossible("nodes share the loopback device".into()));
+        }
+        self.hosts.get(index).ok_or_else(|| ChaosError::Impossible(format!("there is no node {}", index + 1)))
     }
 
     /// Runs something where a node is: processes started there see its network only.
@@ -172,50 +97,40 @@ impl Net {
         index: usize,
         act: impl FnOnce() -> Result<T, ChaosError>,
     ) -> Result<T, ChaosError> {
-        let (Some(hub), Some(space)) = (&self.hub, &self.end(index)?.space) else { return act() };
-        enter(space)?;
-        let result = act();
-        enter(hub)?;
-        result
+        if self.has_links { self.host(index)?.namespace.inside(act)? } else { act() }
     }
 
     fn link(&self, index: usize) -> Result<&str, ChaosError> {
-        match &self.end(index)?.link {
-            link if link.is_empty() => Err(ChaosError::Impossible("nodes share the loopback device".into())),
-            link => Ok(link),
-        }
+        Ok(&self.host(index)?.port)
     }
 
     /// Pulls a node's cable.
     pub fn cut(&self, index: usize) -> Result<(), ChaosError> {
-        ip(&format!("link set {} down", self.link(index)?))
+        Ok(self.host(index)?.set_link("down")?)
     }
 
     /// Plugs it in again.
     pub fn join(&self, index: usize) -> Result<(), ChaosError> {
-        ip(&format!("link set {} up", self.link(index)?))
+        Ok(self.host(index)?.set_link("up")?)
     }
 
     /// From now on nothing that `from` sends reaches `to`.
     pub fn lose(&self, from: usize, to: usize) -> Result<(), ChaosError> {
-        self.link(from)?;
         let nobody = false_hardware(to);
-        self.inside(from, || {
-            ip(&format!("neigh replace {} lladdr {nobody} nud permanent dev eth0", address(to)))
-        })
+        let entry = format!("neigh replace {} lladdr {nobody} nud permanent dev eth0", address(to));
+        Ok(self.host(from)?.ip(&entry)?)
     }
 
     /// From now on it does again.
     pub fn deliver(&self, from: usize, to: usize) -> Result<(), ChaosError> {
-        self.link(from)?;
-        self.inside(from, || ip(&format!("neigh del {} dev eth0", address(to))))
+        Ok(self.host(from)?.ip(&format!("neigh del {} dev eth0", address(to)))?)
     }
 
     /// From now on nothing that clients send reaches this node.
     pub fn hide_from_clients(&self, index: usize) -> Result<(), ChaosError> {
         self.link(index)?;
         ip(&format!(
-            "neigh replace {} lladdr {} nud permanent dev {BRIDGE}",
+            "neigh replace {} lladdr {} nud permanent dev {SWITCH}",
             address(index),
             false_hardware(index)
         ))
@@ -224,7 +139,7 @@ impl Net {
     /// From now on it does again.
     pub fn show_to_clients(&self, index: usize) -> Result<(), ChaosError> {
         self.link(index)?;
-        ip(&format!("neigh del {} dev {BRIDGE}", address(index)))
+        ip(&format!("neigh del {} dev {SWITCH}", address(index)))
     }
 
     /// From now on a node's port of the bridge silently drops the packets that match an expression of nftables.
@@ -277,6 +192,11 @@ impl Net {
         tc(&format!("qdisc del dev {} root", self.link(index)?))?;
         self.inside(index, || tc("qdisc del dev eth0 root"))
     }
+}
+
+fn ip(words: &str) -> Result<(), ChaosError> {
+    run_to_end(Command::new("ip").args(words.split_whitespace()))?;
+    Ok(())
 }
 
 fn nft(commands: &str) -> Result<(), ChaosError> {

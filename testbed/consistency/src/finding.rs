@@ -46,6 +46,12 @@ impl From<std::io::Error> for Finding {
     }
 }
 
+impl From<support_os::Error> for Finding {
+    fn from(error: support_os::Error) -> Self {
+        Self { anomaly: Anomaly::Error, detail: error.to_string() }
+    }
+}
+
 impl fmt::Display for Finding {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{:?}: {}", self.anomaly, self.detail)

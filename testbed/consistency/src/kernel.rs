@@ -41,12 +41,6 @@ pub fn unshare_descriptors() -> Result<()> {
     check(unsafe { libc::unshare(libc::CLONE_FILES) }).map(drop)
 }
 
-/// Moves this thread into a new network namespace.
-pub fn unshare_network() -> Result<()> {
-    // SAFETY: this flag affects neither memory nor descriptors.
-    check(unsafe { libc::unshare(libc::CLONE_NEWNET) }).map(drop)
-}
-
 /// NFS reports failed writes here, which dropping the file would hide.
 pub fn close(file: File) -> Result<()> {
     // SAFETY: the descriptor has no other owner.

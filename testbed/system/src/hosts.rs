@@ -3,16 +3,15 @@
 use crate::{LIMIT, TestDir, binary, chance, failure, said, settling, temp_dir, wait_until};
 use node::config::ConfigFile;
 use rustix::process::{Pid, Signal, kill_process};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 use std::ffi::OsString;
-use std::fs::File;
-use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use support_os::deadline::Deadline;
 use support_os::overrides::SMALL_THRESHOLDS_VARIABLE;
 use support_os::process::wait_for_exit;
+use testbed_rig::lan::{self, LanHost};
 
 const SMALL_NODE: &str = "--set cores=1 --set cpus=[] --set meta_bytes='16M' --set buffer_bytes='16M'";
 /// All hosts of a test share the machine's processors, so none may pin its cores.
@@ -39,14 +38,31 @@ pub fn isolated(body: impl FnOnce()) {
     print!("{printed}");
 }
 
-/// What this starts runs in the network namespace that `ip netns` knows by this number.
-pub fn in_network<T: Send>(index: usize, work: impl FnOnce() -> T + Send) -> T {
-    let there = move || {
-        let network = File::options().read(true).open(format!("/run/netns/{index}")).unwrap();
-        move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-        work()
-    };
-    std::thread::scope(|scope| scope.spawn(there).join().unwrap())
+/// The hosts on the switch. A test in `isolated` has its process to itself, and they last as long as that.
+static LAN_HOSTS: Mutex<Vec<&LanHost>> = Mutex::new(Vec::new());
+
+/// Creates the switch of a `testbed_rig::lan`, and gives its programs an empty `/run`. Only inside `isolated`.
+pub fn create_lan() {
+    run("mount -t tmpfs none /run");
+    lan::create_switch().unwrap();
+}
+
+/// Connects a further host to the switch. Returns its index, which counts from 0.
+pub fn plug_in() -> usize {
+    let mut hosts = LAN_HOSTS.lock().unwrap();
+    let index = hosts.len();
+    let host = LanHost::plug_in(index, format!("port{index}")).unwrap();
+    hosts.push(Box::leak(Box::new(host)));
+    index
+}
+
+pub fn lan_host(index: usize) -> &'static LanHost {
+    LAN_HOSTS.lock().unwrap()[index]
+}
+
+/// What this starts runs on the host with this index.
+pub fn in_network<T>(index: usize, work: impl FnOnce() -> T) -> T {
+    lan_host(index).namespace.inside(work).unwrap()
 }
 
 /// Runs a program that must succeed; returns what it printed.
@@ -85,6 +101,14 @@ impl Host {
         };
         host.blank("a", 512);
         host.blank("b", 512);
+        host
+    }
+
+    /// A further host on the switch, on which nothing runs yet. Its commands run there only by `in_network`.
+    pub fn plugged_in() -> Self {
+        let index = plug_in();
+        let mut host = Self::new(index as u8 + 1);
+        host.address = lan::address(index).to_string();
         host
     }
 

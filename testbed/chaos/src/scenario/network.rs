@@ -2,13 +2,14 @@
 
 use super::{Scenario, usual};
 use crate::error::ChaosError;
-use crate::net::{Direction, HUB, PORT, SlowBy};
+use crate::net::{Direction, PORT, SlowBy};
 use crate::stage::{IMAGE, Stage};
 use admin::cluster::Cluster;
 use client::OpenMode;
 use placement::pg_of;
 use placement::stalls::CLIENT_STALLS;
 use std::time::Duration;
+use testbed_rig::lan::SWITCH_ADDRESS;
 use wire::ObjectId;
 
 /// New clients during each cut: each begins with any node.
@@ -132,7 +133,7 @@ fn missed_node(stage: &mut Stage) -> Result<(), ChaosError> {
 
     // No primary can help clients that reach only the control ports. Their stalls must be reported.
     stage.say("the clients miss the data ports of all nodes");
-    let requests = format!("ip saddr {HUB} tcp dport != {PORT}");
+    let requests = format!("ip saddr {SWITCH_ADDRESS} tcp dport != {PORT}");
     for index in 0..stage.rig.nodes() {
         stage.rig.net.drop_packets(index, &[Direction::ToNode], &requests)?;
     }

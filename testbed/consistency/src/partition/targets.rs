@@ -1,6 +1,5 @@
 //! The file systems that are partitioned. Each target serves one round.
 
-use super::network::{NEAR_ADDRESS, Network};
 use super::outage::{LeaderFault, Outage, Plan};
 use super::scene::{HOSTS, SURVIVOR, Scene, Stake, VICTIM};
 use super::{archive, evict, overwrite, reader};
@@ -13,6 +12,8 @@ use crate::history::Evidence;
 use crate::runner::{Target, Workload};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use testbed_rig::Namespace;
+use testbed_rig::lan::{self, LanHost, SWITCH_ADDRESS};
 use testbed_system::TestCluster;
 use testbed_system::files::mounted::{Mounted, WRITE_BACK};
 use testbed_system::files::rig::Rig;
@@ -61,24 +62,30 @@ impl Setting {
     }
 }
 
-/// A cluster in network namespaces of its own. The node and the survivor are on the near host.
+/// A cluster in network namespaces of its own. The node and the survivor are on the near host, which has the switch.
 pub struct PartitionedFuse {
     victims: Vec<Mounted>,
     survivor: Mounted,
     rig: Rig,
-    network: Network,
+    near: Namespace,
+    far: LanHost,
     setting: Setting,
 }
 
 impl PartitionedFuse {
     pub fn start(is_write_back: bool, seed: u64, length_s: Option<u64>) -> Checked<Self> {
         let plan = Plan::new(seed, length_s);
-        let network = Network::enter()?;
+
+        // The calling thread stays on the near host for good.
+        let near = Namespace::create()?;
+        near.enter()?;
+        lan::create_switch()?;
+        let far = LanHost::plug_in(0, "port".to_owned())?;
 
         // Each service has the number of its host, and the first that starts leads.
         let mut rig = Rig::unstarted(start_cluster()?, None, HOSTS);
         if plan.leader == LeaderFault::CutOff {
-            network.on_far_host(|| rig.start_service(VICTIM))?;
+            far.namespace.inside(|| rig.start_service(VICTIM))?;
             rig.leader(FILE_SYSTEM);
         }
         rig.start_service(SURVIVOR);
@@ -86,7 +93,7 @@ impl PartitionedFuse {
 
         let flags = if is_write_back { WRITE_BACK } else { &[] };
         let mount = |dir: &str| Mounted::new(&rig.cluster, FILE_SYSTEM, dir, flags);
-        let victims = network.on_far_host(|| PROGRAMS.iter().map(|(name, ..)| mount(name)).collect())?;
+        let victims = far.namespace.inside(|| PROGRAMS.iter().map(|(name, ..)| mount(name)).collect())?;
         let survivor = mount("survivor");
 
         let setting = Setting {
@@ -94,14 +101,14 @@ impl PartitionedFuse {
             admin: Admin::of(&rig.cluster, FILE_SYSTEM),
             promises: Promises { write_through: !is_write_back, ..POSIX },
         };
-        Ok(Self { victims, survivor, rig, network, setting })
+        Ok(Self { victims, survivor, rig, near, far, setting })
     }
 }
 
 fn start_cluster() -> Checked<TestCluster> {
     let mut cluster = TestCluster::prepared(0);
     let disk = cluster.fleet.next_dir().join("disk");
-    match cluster.fleet.add((NEAR_ADDRESS, CONTROL_PORT).into(), disk, true) {
+    match cluster.fleet.add((SWITCH_ADDRESS, CONTROL_PORT).into(), disk, true) {
         Ok(index) => cluster.start_node(index),
         Err(error) => return Anomaly::Inconclusive.found(error.to_string()),
     }
@@ -132,7 +139,9 @@ impl Target for PartitionedFuse {
             self.rig.start_service(SURVIVOR);
             Ok(())
         };
-        self.setting.outage.run(|state| self.network.set_link(state), kill_leader)?;
+        // The switch is on the near host, and the restarted service belongs there too.
+        self.near.enter()?;
+        self.setting.outage.run(|state| Ok(self.far.set_link(state)?), kill_leader)?;
         Ok(self.setting.outage.plan.leader != LeaderFault::None)
     }
 

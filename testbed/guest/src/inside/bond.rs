@@ -4,13 +4,9 @@ use super::Context;
 use super::fabric::Fabric;
 use super::system::{module, text, tool, wait_until};
 use crate::error::GuestError;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use std::fs::File;
 use std::net::Ipv4Addr;
-use std::os::fd::AsFd;
+use testbed_rig::Namespace;
 
-/// The network namespace of the bonded node, and that node.
-const NAMESPACE: &str = "bonded";
 const BONDED_NODE: usize = 2;
 /// The address of the other nodes and the client, and that of the bonded node.
 const NEAR: Ipv4Addr = Ipv4Addr::new(198, 18, 7, 1);
@@ -24,72 +20,62 @@ fn run(program: &str, words: &str) -> Result<(), GuestError> {
     tool(program, &words.split_whitespace().collect::<Vec<_>>()).map(drop)
 }
 
-fn run_at_both_ends(program: &str, words: &str) -> Result<(), GuestError> {
-    run(program, words)?;
-    run(program, &format!("-n {NAMESPACE} {words}"))
-}
-
 /// Two bonds, back to back. They are removed when this is dropped.
-struct Bonds;
+struct Bonds {
+    /// The namespace of the bonded node.
+    far: Namespace,
+}
 
 impl Bonds {
     fn make() -> Result<Self, GuestError> {
         module("bonding", &["max_bonds=0"])?;
         module("veth", &[])?;
         module("sch_netem", &[])?;
-        run("ip", &format!("netns add {NAMESPACE}"))?;
-        let bonds = Self;
+        let bonds = Self { far: Namespace::create()? };
 
-        run_at_both_ends("ip", &format!("link add bond0 {BOND}"))?;
+        bonds.run_at_both_ends("ip", &format!("link add bond0 {BOND}"))?;
         for link in LINKS {
-            run("ip", &format!("link add name {link} type veth peer name {link} netns {NAMESPACE}"))?;
-            run_at_both_ends("ip", &format!("link set dev {link} master bond0"))?;
+            run(
+                "ip",
+                &format!("link add name {link} type veth peer name {link} netns {}", bonds.far.path()),
+            )?;
+            bonds.run_at_both_ends("ip", &format!("link set dev {link} master bond0"))?;
         }
 
-        run_at_both_ends("ip", "link set lo up")?;
-        run_at_both_ends("ip", "link set bond0 up")?;
+        bonds.run_at_both_ends("ip", "link set lo up")?;
+        bonds.run_at_both_ends("ip", "link set bond0 up")?;
         run("ip", &format!("address add {NEAR}/24 dev bond0"))?;
-        run("ip", &format!("-n {NAMESPACE} address add {FAR}/24 dev bond0"))?;
+        bonds.far.inside(|| run("ip", &format!("address add {FAR}/24 dev bond0")))??;
         Ok(bonds)
+    }
+
+    fn run_at_both_ends(&self, program: &str, words: &str) -> Result<(), GuestError> {
+        run(program, words)?;
+        self.far.inside(|| run(program, words))?
     }
 }
 
 impl Drop for Bonds {
     fn drop(&mut self) {
         let _ = run("ip", "link delete bond0");
-        let _ = run("ip", &format!("netns delete {NAMESPACE}"));
     }
 }
 
-fn open_namespace(path: &str) -> Result<File, GuestError> {
-    File::options().read(true).open(path).map_err(GuestError::io(format!("open {path}")))
-}
-
-fn enter(namespace: &File) -> Result<(), GuestError> {
-    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
-        .map_err(|error| GuestError::io("enter a network namespace")(error.into()))
-}
-
 /// Founds the cluster in this namespace, and then restarts one node behind the bond.
-fn start_cluster(context: &Context) -> Result<Fabric, GuestError> {
+fn start_cluster(context: &Context, bonds: &Bonds) -> Result<Fabric, GuestError> {
     run("ip", &format!("address add {FAR}/32 dev lo"))?;
     let mut fabric = Fabric::start_at(context, &["--transport", "tcp"], &[NEAR, NEAR, FAR])?;
     fabric.nodes.kill(BONDED_NODE)?;
     run("ip", &format!("address delete {FAR}/32 dev lo"))?;
 
-    let own = open_namespace("/proc/thread-self/ns/net")?;
-    enter(&open_namespace(&format!("/run/netns/{NAMESPACE}"))?)?;
-    let started = fabric.nodes.start(BONDED_NODE);
-    enter(&own)?;
-    started?;
-
+    bonds.far.inside(|| fabric.nodes.start(BONDED_NODE))??;
     fabric.nodes.wait_ready(BONDED_NODE)?;
     Ok(fabric)
 }
 
 pub fn a_bond_loses_a_link(context: &Context) -> Result<(), GuestError> {
-    let _bonds = Bonds::make()?;
-    let (fabric, mut load) = start_cluster(context)?.loaded()?;
+    let bonds = Bonds::make()?;
+    let (fabric, mut load) = start_cluster(context, &bonds)?.loaded()?;
     let [first, second] = LINKS;
 
     // The bond notices a lost carrier, and the cluster is whole on the other link.
@@ -101,10 +87,10 @@ pub fn a_bond_loses_a_link(context: &Context) -> Result<(), GuestError> {
     wait_until("the link to rejoin its bond", || Ok(text(&state)? == "up"))?;
 
     // It does not notice a link that only drops packets, so half of the node's connections hang.
-    load.through(|| run_at_both_ends("tc", &format!("qdisc add dev {second} root netem loss 100%")))?;
+    load.through(|| bonds.run_at_both_ends("tc", &format!("qdisc add dev {second} root netem loss 100%")))?;
     load.verify()?;
 
-    load.through(|| run_at_both_ends("tc", &format!("qdisc delete dev {second} root")))?;
+    load.through(|| bonds.run_at_both_ends("tc", &format!("qdisc delete dev {second} root")))?;
     fabric.nodes.wait_clean()?;
     load.verify()?;
     fabric.end(&[])

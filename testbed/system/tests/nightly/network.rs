@@ -9,7 +9,7 @@ use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::process::{last_lines, wait_for_exit};
 use testbed_system::files::mounted::Mounted;
-use testbed_system::hosts::{Host, in_network, run};
+use testbed_system::hosts::{Host, create_lan, in_network, lan_host, run};
 use testbed_system::{LIMIT, wait_until};
 
 pub const SERVICE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50)), 2049);
@@ -29,29 +29,14 @@ pub struct Network {
 impl Network {
     /// The switch alone. Only inside `isolated`.
     pub fn without_hosts() -> Self {
-        run("mount -t tmpfs none /run");
-        run("ip link add switch address 02:00:00:00:00:fe up type bridge");
-        run("ip address add 192.0.2.254/24 dev switch");
+        create_lan();
         Self { hosts: Vec::new(), services: Vec::new() }
     }
 
     /// Connects a further host, on which nothing runs yet.
     pub fn plug_in(&mut self) -> &mut Host {
-        let index = self.hosts.len();
-        let mut host = Host::new(index as u8 + 1);
-        host.address = format!("192.0.2.{}", index + 1);
-
-        run(&format!("ip netns add {index}"));
-        run(&format!("ip link add port{index} up master switch type veth peer name eth0 netns {index}"));
-        for line in
-            ["link set lo up", "link set eth0 up", &format!("address add {}/24 dev eth0", host.address)]
-        {
-            run(&format!("ip -n {index} {line}"));
-        }
-
         self.services.push(None);
-        self.hosts.push(host);
-        &mut self.hosts[index]
+        self.hosts.push_mut(Host::plugged_in())
     }
 
     /// Three hosts whose nodes are voters, without a pool or a service. `equip` comes before a host's setup. Only inside `isolated`.
@@ -128,7 +113,7 @@ impl Network {
     /// Waits until the host of a service that runs has the address.
     pub fn holder(&self) -> usize {
         self.wait_for_one("the address", |index| {
-            run(&format!("ip -n {index} address")).contains("192.0.2.50/")
+            in_network(index, || run("ip address")).contains("192.0.2.50/")
         })
     }
 
@@ -142,7 +127,7 @@ impl Network {
     }
 
     pub fn set_link(&self, index: usize, state: &str) {
-        run(&format!("ip link set port{index} {state}"));
+        lan_host(index).set_link(state).unwrap();
     }
 
     /// As at a power cut, nobody is told that its connections have ended.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use support_os::ports::free_ports;
 use testbed_system::disk_rig::*;
-use testbed_system::hosts::{Host, assert_says, in_network, isolated, run};
+use testbed_system::hosts::{Host, assert_says, create_lan, in_network, isolated};
 use testbed_system::stepwise::Stepwise;
 use testbed_system::{
     DISK_BYTES, TestCluster, failure, sparse_copy, use_one_disk, use_short_leases, wait_until,
@@ -440,22 +440,10 @@ fn a_path_that_all_hosts_have_names_the_disk_of_the_host_that_replaces_it() {
     });
 }
 
-/// Two running hosts of one cluster, each in a network namespace with its index as name, and with a disk at this path.
+/// Two running hosts of one cluster, each in a network namespace of its own and with a disk at this path.
 fn hosts_apart(path: &str) -> [Host; 2] {
-    for line in ["mount -t tmpfs none /run", "ip netns add 0", "ip netns add 1"] {
-        run(line);
-    }
-    run("ip link add eth0 netns 0 type veth peer name eth0 netns 1");
-
-    let mut hosts = [Host::new(1), Host::new(2)];
-    for (index, host) in hosts.iter_mut().enumerate() {
-        host.address = format!("192.0.2.{}", index + 1);
-        for line in
-            ["link set lo up", "link set eth0 up", &format!("address add {}/24 dev eth0", host.address)]
-        {
-            run(&format!("ip -n {index} {line}"));
-        }
-    }
+    create_lan();
+    let mut hosts = [Host::plugged_in(), Host::plugged_in()];
 
     let [first, second] = &mut hosts;
     let token = in_network(0, || first.create(&format!("--voters 1 --disk {path}")));

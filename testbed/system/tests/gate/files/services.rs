@@ -14,12 +14,11 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use support_os::process::last_lines;
+use testbed_rig::lan::{self, SWITCH_MAC};
 use testbed_system::disk_rig::log_file;
 use testbed_system::files::mounted::Mounted;
-use testbed_system::hosts::{Host, assert_says, in_network, isolated, run};
+use testbed_system::hosts::{Host, assert_says, create_lan, in_network, isolated, lan_host, plug_in, run};
 use testbed_system::{TestCluster, libfaketime, wait_until};
-
-const NEIGHBOUR_MAC: &str = "02:00:00:00:00:fe";
 
 /// A `drystone serve`. Dropping it kills it.
 struct Service {
@@ -43,6 +42,10 @@ impl Drop for Service {
     }
 }
 
+/// The indexes of the two hosts. Their services are called s1 and s2.
+const FIRST: usize = 0;
+const SECOND: usize = 1;
+
 /// Waits until the problems in the status, one on each line, are as expected.
 fn wait_for_problems(admin: &mut Cluster, what: &str, holds: impl Fn(&str) -> bool) {
     let is_reached = |status: &ClusterStatus| holds(&status.problems.join("\n"));
@@ -58,31 +61,25 @@ fn make_certificate(cert: &str, key: &str) {
     run(&format!("openssl req -x509 {algorithm} -nodes -subj /CN=s -keyout {key} -out {cert}"));
 }
 
-/// Hosts 1 and 2, each with a cable to the cluster's switch and one to the clients'. The test has an address on both switches.
+/// Two hosts on the clients' switch, each with a second cable to the cluster's. The test has an address on both switches.
 fn wire_two_hosts() {
-    run("mount -t tmpfs none /run");
+    create_lan();
+    run("ip link set switch type bridge mcast_snooping 0");
+    run("ip address add 2001:db8::254/64 dev switch nodad");
     run("ip link add back address 02:00:00:00:01:fe up type bridge");
     run("ip address add 198.51.100.254/24 dev back");
-    run(&format!("ip link add front address {NEIGHBOUR_MAC} up type bridge mcast_snooping 0"));
-    run("ip address add 192.0.2.254/24 dev front");
-    run("ip address add 2001:db8::254/64 dev front nodad");
 
-    for host in [1, 2] {
-        run(&format!("ip netns add {host}"));
-        for switch in ["back", "front"] {
-            run(&format!(
-                "ip link add {switch}{host} up master {switch} type veth peer name {switch} netns {host}"
-            ));
-        }
+    for number in [1, 2] {
+        let host = lan_host(plug_in());
+        let namespace = host.namespace.path();
+        run(&format!("ip link add back{number} up master back type veth peer name back netns {namespace}"));
+
         for line in [
-            "link set lo up",
             "link set back up",
-            &format!("link set front address 02:00:00:00:00:0{host} up"),
-            &format!("address add 198.51.100.{host}/24 dev back"),
-            &format!("address add 192.0.2.{host}/24 dev front"),
-            &format!("address add 2001:db8::{host}/64 dev front nodad"),
+            &format!("address add 198.51.100.{number}/24 dev back"),
+            &format!("address add 2001:db8::{number}/64 dev eth0 nodad"),
         ] {
-            run(&format!("ip -n {host} {line}"));
+            host.ip(line).unwrap();
         }
     }
 }
@@ -115,16 +112,14 @@ fn fail_over(admin: &mut Cluster, address: &str) {
         let record = json!(admin.list::<Value>(CONNECTIONS).unwrap()).to_string();
         clients.iter().all(|client| record.contains(&client.local_addr().unwrap().port().to_string()))
     });
-    let [holder, heir] = if holds(1, address) { [1, 2] } else { [2, 1] };
+    let [holder, heir] = if holds(FIRST, address) { [FIRST, SECOND] } else { [SECOND, FIRST] };
 
-    run(&format!("ip link set front{holder} down"));
+    lan_host(holder).set_link("down").unwrap();
     wait_until("the address to move", || holds(heir, address) && !holds(holder, address));
-    wait_until("its announcement", || {
-        run(&format!("ip neigh show {address}")).contains(&format!("00:0{heir} "))
-    });
+    wait_until("its announcement", || run(&format!("ip neigh show {address}")).contains(&lan::mac(heir)));
     wait_for_s3(address);
     wait_for_resets(clients);
-    run(&format!("ip link set front{holder} up"));
+    lan_host(holder).set_link("up").unwrap();
 }
 
 fn start_node_with_store() -> Host {
@@ -140,8 +135,9 @@ fn start_node_with_store() -> Host {
 }
 
 fn serve_on(node: &Host, host: usize, flags: &str) -> Service {
-    let command = node.command(&format!("serve --host s{host} --api none{flags}"));
-    let log = node.path(&format!("serve{host}.log"));
+    let number = host + 1;
+    let command = node.command(&format!("serve --host s{number} --api none{flags}"));
+    let log = node.path(&format!("serve{number}.log"));
     in_network(host, || Service::start(command, log))
 }
 
@@ -149,19 +145,19 @@ fn serve_on(node: &Host, host: usize, flags: &str) -> Service {
 fn connections_that_a_hung_holder_has_never_seen_are_reset() {
     isolated(|| {
         let node = start_node_with_store();
-        let holder = serve_on(&node, 1, "");
+        let holder = serve_on(&node, FIRST, "");
         wait_for_s3("192.0.2.1");
         kill_process(Pid::from_child(&holder.child), Signal::STOP).unwrap();
 
         // The test moves the addresses itself, so that it need not connect within their lifetime.
         let clients = ["192.0.2.50", "2001:db8::50"].map(|address| {
             let flags = if address.contains(':') { " nodad" } else { "" };
-            run(&format!("ip -n 1 address add {address} dev front{flags}"));
+            lan_host(FIRST).ip(&format!("address add {address} dev eth0{flags}")).unwrap();
             let clients = silent_clients(address);
 
-            run(&format!("ip -n 1 address flush to {address}"));
-            run(&format!("ip -n 2 address add {address} dev front{flags}"));
-            run(&format!("ip neigh replace {address} lladdr 02:00:00:00:00:02 dev front"));
+            lan_host(FIRST).ip(&format!("address flush to {address}")).unwrap();
+            lan_host(SECOND).ip(&format!("address add {address} dev eth0{flags}")).unwrap();
+            run(&format!("ip neigh replace {address} lladdr {} dev switch", lan::mac(SECOND)));
             clients
         });
         clients.into_iter().for_each(wait_for_resets);
@@ -176,14 +172,14 @@ fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
         let serve = |host, flags: &str| serve_on(&node, host, flags);
 
         node.ok("cluster service-address --yes 192.0.2.50/24");
-        let without_s3 = serve(1, " --s3 none");
+        let without_s3 = serve(FIRST, " --s3 none");
         wait_for_problem(admin, "192.0.2.50 is on s1, which does not answer S3 there");
-        let _second = serve(2, "");
-        wait_until("the address to follow S3", || holds(2, "192.0.2.50") && !holds(1, "192.0.2.50"));
+        let _second = serve(SECOND, "");
+        wait_until("the address to follow S3", || holds(SECOND, "192.0.2.50") && !holds(FIRST, "192.0.2.50"));
         assert_says(&node.ok("s3 key create app"), "http://192.0.2.50:9000");
 
         drop(without_s3);
-        let _first = serve(1, "");
+        let _first = serve(FIRST, "");
         fail_over(admin, "192.0.2.50");
 
         for (taken, bits) in [("192.0.2.254", 24), ("2001:db8::254", 64)] {
@@ -192,31 +188,28 @@ fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
                 admin.list::<Value>(SERVICES).unwrap().iter().all(|it| it["address_failure"].is_null())
             });
             node.ok(&format!("cluster service-address --yes {taken}/{bits}"));
-            wait_for_problems(admin, "two conflicts", |problems| {
-                problems.matches(NEIGHBOUR_MAC).count() == 2
-            });
-            assert!(!holds(1, taken) && !holds(2, taken));
+            wait_for_problems(admin, "two conflicts", |problems| problems.matches(SWITCH_MAC).count() == 2);
+            assert!(!holds(FIRST, taken) && !holds(SECOND, taken));
         }
 
         node.ok("cluster service-address --yes 2001:db8::50/64");
         assert_eq!(node.json("s3 info main")["endpoint"], "http://[2001:db8::50]:9000");
         fail_over(admin, "2001:db8::50");
-        for host in [1, 2] {
-            assert_says(
-                &run(&format!("ip -n {host} route get 2001:db8::51")),
-                &format!("src 2001:db8::{host} "),
-            );
+        for host in [FIRST, SECOND] {
+            let route = in_network(host, || run("ip route get 2001:db8::51"));
+            assert_says(&route, &format!("src 2001:db8::{} ", host + 1));
         }
 
-        run("ip link set front1 down");
-        run("ip link set front2 down");
-        wait_for_problem(admin, "interface front has no carrier");
+        for host in [FIRST, SECOND] {
+            lan_host(host).set_link("down").unwrap();
+        }
+        wait_for_problem(admin, "interface eth0 has no carrier");
 
         let [cert, key] = ["crt", "key"].map(|name| node.path(name).display().to_string());
         make_certificate(&cert, &key);
         node.ok("fs create home");
         node.ok("fs export home --to 2001:db8::/64");
-        let _odd = serve(1, &format!(" --nfs [::]:2050 --s3-cert {cert} --s3-cert-key {key}"));
+        let _odd = serve(FIRST, &format!(" --nfs [::]:2050 --s3-cert {cert} --s3-cert-key {key}"));
         wait_for_problem(admin, "answer NFS at different ports");
         wait_for_problem(admin, "only some services answer S3 with TLS");
     });

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use support_os::deadline::poll_until;
 use testbed_system::binary;
-use testbed_system::hosts::{in_network, run};
+use testbed_system::hosts::{in_network, lan_host};
 
 /// Its port on the switch.
 pub const INDEX: usize = 3;
@@ -82,7 +82,7 @@ impl ClientHost {
             "link set eth0 master bridge",
             "link set tap0 master bridge up",
         ] {
-            run(&format!("ip -n {INDEX} {line}"));
+            lan_host(INDEX).ip(line).unwrap();
         }
 
         let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("outages/logs");
