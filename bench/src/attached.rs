@@ -9,10 +9,11 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
 use support_os::procfs;
+use testbed_rig::Service;
 
 /// From a crash to the next start, as in the service's unit.
 const RESTART: Duration = Duration::from_millis(100);
@@ -24,14 +25,13 @@ const LOOK: Duration = Duration::from_millis(10);
 const AS_SYSTEMD: &str = "LISTEN_FDS=1 LISTEN_PID=$$ exec setpriv --pdeathsig KILL \"$0\" \"$@\" 3<&0";
 
 /// The service, kept as its unit has systemd keep it. Dropping it kills it.
-pub struct Service {
-    command: Command,
-    pub child: Child,
+pub struct Attached {
+    pub process: Service,
     pub nbd: PathBuf,
     pub vhost_user: PathBuf,
 }
 
-impl Service {
+impl Attached {
     pub fn start(setting: &Setting, threads: usize) -> Result<Self, Error> {
         Self::of(&Build::own()?, setting, &[&format!("--threads={threads}")])
     }
@@ -49,19 +49,15 @@ impl Service {
             .env("DRYSTONE_ATTACH_EVENT_INDEX", "true")
             .env("DRYSTONE_READ_HOST", setting.read_host)
             .env("RUST_LOG", "error");
-        let child = command
-            .stdin(OwnedFd::from(listener))
-            .stdout(Stdio::null())
-            .spawn()
-            .map_err(io("start the service"))?;
-        Ok(Self { command, child, nbd, vhost_user: setting.path(&format!("{IMAGE}.sock")) })
+        command.stdin(OwnedFd::from(listener)).stdout(Stdio::null());
+        let process = Service::start(command)?;
+        Ok(Self { process, nbd, vhost_user: setting.path(&format!("{IMAGE}.sock")) })
     }
 
     fn crash(&mut self) -> io::Result<()> {
-        self.child.kill().and_then(|()| self.child.wait())?;
+        self.process.kill();
         std::thread::park_timeout(RESTART);
-        self.child = self.command.spawn()?;
-        Ok(())
+        self.process.restart().map_err(io::Error::other)
     }
 
     /// Ends it when it has given its images back, and returns its CPU time.
@@ -73,14 +69,14 @@ impl Service {
                 Ok(())
             }
         };
-        let time = retry(free).and_then(|()| procfs::cpu_time(self.child.id()));
+        let time = retry(free).and_then(|()| procfs::cpu_time(self.process.child.id()));
         Ok(time.map_err(io("end the service"))?.own)
     }
 }
 
-impl Drop for Service {
+impl Drop for Attached {
     fn drop(&mut self) {
-        let _ = self.child.kill().and_then(|()| self.child.wait());
+        self.process.kill();
         let _ = std::fs::remove_file(&self.nbd);
     }
 }
@@ -97,7 +93,7 @@ pub fn retry<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 
 /// One run of a row, and the service's CPU time.
 pub fn run(setting: &mut Setting, row: &Row, seconds: u32) -> Result<(FioResult, Duration), Error> {
-    let service = Service::start(setting, 1)?;
+    let service = Attached::start(setting, 1)?;
     let (writes, length) = (row.rw.ends_with("write"), Duration::from_secs(seconds.into()));
     let result = match row.way {
         Way::Nbd => {
@@ -114,7 +110,7 @@ pub fn run(setting: &mut Setting, row: &Row, seconds: u32) -> Result<(FioResult,
 
 /// The longest write while the service crashes this many times.
 pub fn longest_pause(setting: &mut Setting, way: Way, crashes: usize) -> Result<Duration, Error> {
-    let mut service = Service::start(setting, 1)?;
+    let mut service = Attached::start(setting, 1)?;
     let (nbd, vhost_user) = (service.nbd.clone(), service.vhost_user.clone());
     let length = (CALM + RESTART) * (crashes as u32 + 1);
     let longest = std::thread::scope(|scope| {

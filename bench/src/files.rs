@@ -8,13 +8,14 @@ use crate::{Args, on_cluster, progress};
 use admin::Error;
 use std::io::Write;
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
 use support_os::process::run_to_end;
 use support_os::procfs;
 use testbed_nfs_client::procedure::{COMMIT, CREATE, LOOKUP, REMOVE};
 use testbed_nfs_client::{Call, Connection, File, Reader, rpc, v3};
+use testbed_rig::Service;
 use wire::shard::Code;
 
 pub const YARDSTICKS: &str = "R of fs-…: W, a 4 KiB write to an image at depth 1; of fs-…-1m the same to an image; \
@@ -62,29 +63,20 @@ fn failed(error: impl std::fmt::Display) -> Error {
     Error::refused("measure NFS", error.to_string())
 }
 
-/// A `drystone serve`. Dropping it kills it.
-struct Service(Child);
+/// Starts a `drystone serve`, and returns it with the address of its NFS.
+fn start_service(setting: &mut Setting, host: &str) -> Result<(Service, SocketAddr), Error> {
+    let mut command =
+        drystone(setting, &format!("serve --nfs 127.0.0.1:0 --portmap none --api none --host {host}"))?;
+    command.stdout(Stdio::null());
+    let service = Service::start(command)?;
 
-impl Service {
-    fn start(setting: &mut Setting, host: &str) -> Result<(Self, SocketAddr), Error> {
-        let mut command =
-            drystone(setting, &format!("serve --nfs 127.0.0.1:0 --portmap none --api none --host {host}"))?;
-        let service = Self(command.stdout(Stdio::null()).spawn().map_err(io("start the service"))?);
-        let address = retry(|| {
-            let records = setting.cluster.range(placement::files::SERVICES).map_err(std::io::Error::other)?;
-            let all = records
-                .iter()
-                .filter_map(|it| serde_json::from_str::<placement::files::Service>(&it.value).ok());
-            all.filter(|it| it.host == host).find_map(|it| it.nfs).ok_or(std::io::ErrorKind::NotFound.into())
-        });
-        Ok((service, address.map_err(io("wait for the service"))?))
-    }
-}
-
-impl Drop for Service {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
+    let address = retry(|| {
+        let records = setting.cluster.range(placement::files::SERVICES).map_err(std::io::Error::other)?;
+        let all =
+            records.iter().filter_map(|it| serde_json::from_str::<placement::files::Service>(&it.value).ok());
+        all.filter(|it| it.host == host).find_map(|it| it.nfs).ok_or(std::io::ErrorKind::NotFound.into())
+    });
+    Ok((service, address.map_err(io("wait for the service"))?))
 }
 
 fn drystone(setting: &Setting, words: &str) -> Result<Command, Error> {
@@ -152,7 +144,7 @@ impl Load {
     }
 
     fn cpu_us(&self) -> Result<f64, Error> {
-        let pids = [self.setting.pids(), vec![self.service.0.id(), std::process::id()]].concat();
+        let pids = [self.setting.pids(), vec![self.service.child.id(), std::process::id()]].concat();
         Ok(cpu_of(&pids)?.as_secs_f64() * 1e6)
     }
 
@@ -244,7 +236,7 @@ impl Load {
     fn take_over(&mut self) -> Result<f64, Error> {
         self.started += 1;
         let host = format!("service-{}", self.started);
-        let (next, address) = Service::start(&mut self.setting, &host)?;
+        let (next, address) = start_service(&mut self.setting, &host)?;
         let mut connection = Connection::to(address).map_err(failed)?;
         connection.mount(NAME).and_then(|root| connection.stat(&root)).map_err(failed)?;
         let watch = Stopwatch::start();
@@ -291,7 +283,7 @@ impl Load {
         };
         let rounds = (1..=runs).map(round).collect::<Result<_, _>>()?;
         let resident =
-            procfs::resident_bytes(self.service.0.id()).map_err(io("read the service's memory"))?;
+            procfs::resident_bytes(self.service.child.id()).map_err(io("read the service's memory"))?;
         Ok((rounds, resident as f64 / 1e6, (0..runs).map(|_| self.take_over()).collect::<Result<_, _>>()?))
     }
 }
@@ -309,7 +301,7 @@ fn prepare(args: &Args, seconds: u32) -> Result<Load, Error> {
         &setting,
         &format!("fs export {NAME} --to 127.0.0.1 --any-port --no-root-squash"),
     )?)?;
-    let (service, address) = Service::start(&mut setting, "service-0")?;
+    let (service, address) = start_service(&mut setting, "service-0")?;
     let mut connection = Connection::to(address).map_err(failed)?;
     let root = connection.mount(NAME).map_err(failed)?;
     let directory = connection.make(&v3::mkdir(&root, b"directory", 0o755)).map_err(failed)?;

@@ -1,7 +1,7 @@
 //! What a virtual machine gets on each path. Our vhost-user front end plays its driver, with scattered pages. The queue is served by
 //! the attach service, or by QEMU's block layer in `qemu-storage-daemon`, which goes on by NBD, or to Ceph. Nobody polls.
 
-use crate::attached::{Service, retry};
+use crate::attached::{Attached, retry};
 use crate::compare::{EACH_IMAGE_BYTES, wait_until_idle};
 use crate::front::{self, Requests};
 use crate::layers::Effort;
@@ -186,11 +186,11 @@ fn run_on_drystone(
     work: &Work,
     seconds: u32,
 ) -> Result<Outcome, Error> {
-    let service = Service::of(build, setting, &["--threads=1", "--spin-us=0"])?;
+    let service = Attached::of(build, setting, &["--threads=1", "--spin-us=0"])?;
     // The service's start does not count.
     retry(|| service.vhost_user.metadata()).map_err(io("wait for the service"))?;
 
-    let servers = [setting.pids(), vec![service.child.id()]].concat();
+    let servers = [setting.pids(), vec![service.process.child.id()]].concat();
     let outcome = match work.backend {
         Backend::AttachService => work.run_at(&service.vhost_user, &servers, seconds)?,
         Backend::Qemu => {

@@ -1,7 +1,7 @@
 //! What the paths of virtual machines cost the attach service, thread by thread. Few cores cannot show scaling by rate, but the
 //! busiest thread's CPU time gives a path's ceiling.
 
-use crate::attached::Service;
+use crate::attached::Attached;
 use crate::front::{self, ANSWERED, Requests};
 use crate::layers::Effort;
 use crate::report::Report;
@@ -88,11 +88,11 @@ fn sample(pid: u32, length: Duration) -> std::io::Result<Cost> {
 
 impl Run<'_> {
     fn cost(&mut self, load: Load, threads: usize) -> Result<Cost, Error> {
-        let service = Service::start(self.setting, threads)?;
+        let service = Attached::start(self.setting, threads)?;
         let measured = Duration::from_secs(self.effort.seconds.into());
         let length = measured + WARM_UP * 5 / 4;
         let writes = self.writes;
-        let Service { nbd, vhost_user, .. } = &service;
+        let Attached { nbd, vhost_user, .. } = &service;
         let front = |number| match load {
             Load::VhostUser(layout) => {
                 let requests =
@@ -106,7 +106,7 @@ impl Run<'_> {
         let cost = std::thread::scope(|scope| {
             let count = if matches!(load, Load::ManyNbd) { DISKS } else { 1 };
             let fronts: Vec<_> = (0..count).map(|number| scope.spawn(move || front(number))).collect();
-            let pid = service.child.id();
+            let pid = service.process.child.id();
             let sampler = scope.spawn(move || sample(pid, measured));
             let panicked = |_| std::io::Error::other("a thread has panicked");
             for front in fronts {

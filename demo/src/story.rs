@@ -124,7 +124,7 @@ pub fn run(args: &Settings, audience: &dyn Audience, stop: Stop, report: &mut Re
 
 struct Demo<'a> {
     // Dropped in this order: nodes before the directory that their files are in.
-    service: Option<served::Service>,
+    service: Option<support_os::child::Child>,
     fleet: Fleet,
     cluster: Cluster,
     dir: tempfile::TempDir,
@@ -273,7 +273,7 @@ impl<'a> Demo<'a> {
     fn nodes_cpu(&self) -> Duration {
         (0..self.fleet.nodes.len())
             .filter_map(|index| self.fleet.pid(index))
-            .chain(self.service.as_ref().map(|service| service.child.0.id()))
+            .chain(self.service.as_ref().map(|service| service.0.id()))
             .filter_map(|pid| procfs::cpu_time(pid).ok())
             .map(|time| time.own)
             .sum()

@@ -18,12 +18,6 @@ pub(super) const SOCKET: &str = "nbd.sock";
 /// How much of this program is copied.
 const SAMPLE_BYTES: u64 = 8 << 20;
 
-/// `drystone attach`, until this is dropped.
-pub(super) struct Service {
-    pub child: Child,
-    socket: PathBuf,
-}
-
 /// What a program said, if it did what it should.
 pub(super) fn said(command: &mut Command) -> Result<String, Error> {
     let what = command.get_program().to_string_lossy().into_owned();
@@ -66,8 +60,11 @@ impl Demo<'_> {
 
     /// The socket of the service, which is started unless it runs.
     pub(super) fn socket(&mut self) -> Result<PathBuf, Error> {
-        let service = self.service.take().map_or_else(|| self.start_service(), Ok)?;
-        Ok(self.service.insert(service).socket.clone())
+        let socket = self.dir.path().join(SOCKET);
+        if self.service.is_none() {
+            self.service = Some(self.start_service(&socket)?);
+        }
+        Ok(socket)
     }
 
     /// This program, aimed at the cluster. Ctrl-C at the terminal is not for it.
@@ -84,15 +81,14 @@ impl Demo<'_> {
         child.map(Child).map_err(doing("start a service"))
     }
 
-    fn start_service(&self) -> Result<Service, Error> {
-        let (socket, log) = (self.dir.path().join(SOCKET), self.dir.path().join("attach.log"));
-        let child = self.spawn(&["attach".as_ref(), "--socket".as_ref(), socket.as_os_str()], &log)?;
-        let mut service = Service { child, socket };
+    fn start_service(&self, socket: &Path) -> Result<Child, Error> {
+        let log = self.dir.path().join("attach.log");
+        let mut service = self.spawn(&["attach".as_ref(), "--socket".as_ref(), socket.as_os_str()], &log)?;
+
         let watch = Stopwatch::start();
-        while !is_served(&service.socket) {
+        while !is_served(socket) {
             self.stop.check()?;
-            let ended =
-                wait_for_exit(&mut service.child.0, Deadline::after(REFRESH)).map_err(doing("wait"))?;
+            let ended = wait_for_exit(&mut service.0, Deadline::after(REFRESH)).map_err(doing("wait"))?;
             if ended.is_some() || watch.elapsed() > STEP_LIMIT {
                 let why = format!("it does not serve:\n{}", last_lines(&log));
                 return Err(Error::refused("start drystone attach", why));

@@ -7,31 +7,30 @@ use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+use testbed_rig::Service;
 
-pub struct Service {
-    pub child: Child,
+/// A `drystone serve` that has told the address of its API.
+pub struct ApiServer {
+    pub process: Service,
     pub address: SocketAddr,
 }
 
-impl Service {
+impl ApiServer {
     /// Waits until it listens.
     pub fn start(mut command: Command) -> Self {
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let line =
-            BufReader::new(child.stdout.take().unwrap()).lines().nth(1).expect("it has no API").unwrap();
-        Self { child, address: line.split_once("://").unwrap().1.split(';').next().unwrap().parse().unwrap() }
-    }
-}
+        command.stdout(Stdio::piped());
+        let mut process = Service::start(command).unwrap();
 
-impl Drop for Service {
-    fn drop(&mut self) {
-        let _ = self.child.kill().and_then(|()| self.child.wait());
+        let printed = BufReader::new(process.child.stdout.take().unwrap());
+        let line = printed.lines().nth(1).expect("it has no API").unwrap();
+        let address = line.split_once("://").unwrap().1.split(';').next().unwrap().parse().unwrap();
+        Self { process, address }
     }
 }
 
 pub struct ApiRig {
-    pub service: Service,
+    pub service: ApiServer,
     pub cluster: TestCluster,
     /// The key file of the service and of commands: the cluster's secret, or `none`.
     pub secret: PathBuf,
@@ -58,7 +57,7 @@ impl ApiRig {
         cluster.fleet.start_all().unwrap();
         let mut command = serve(&cluster, "--api 127.0.0.1:0 --api-host store.example");
         command.env("DRYSTONE_KEY_FILE", &secret);
-        let rig = Self { service: Service::start(command), cluster, secret };
+        let rig = Self { service: ApiServer::start(command), cluster, secret };
         wait_until("the disks' classes", || {
             rig.json("disk ls").as_array().unwrap().iter().all(|disk| disk["class"].is_string())
         });
@@ -67,10 +66,10 @@ impl ApiRig {
         rig
     }
 
-    pub fn another_service(&self) -> Service {
+    pub fn another_service(&self) -> ApiServer {
         let mut command = serve(&self.cluster, "--api 127.0.0.1:0 --host other");
         command.env("DRYSTONE_KEY_FILE", &self.secret);
-        Service::start(command)
+        ApiServer::start(command)
     }
 
     pub fn command(&self, line: &str) -> Command {

@@ -4,7 +4,7 @@ use super::Step;
 use super::driver::{Driver, ENTRIES_MAX, Offered, QUEUES, RINGS_END, RINGS_START};
 use super::qemu::{Departure, MODULE_BYTES, MODULES_MAX, Qemu, RAM_BYTES};
 use super::requests::{Buffer, DISK_BYTES, Direction, Layout, Requests, Shape};
-use super::service::{Service, signal};
+use super::service::{UnreliableHost, signal};
 use crate::error::{GuestError, demand};
 use crate::machine::{IMAGE, Setting};
 use crate::prepare::Tools;
@@ -54,7 +54,7 @@ pub struct Pair {
     /// The sources of the last migration. As under libvirt, they end only when their destinations have run.
     sources: Option<[Qemu; 2]>,
     /// That of the image's machine, and that of the host to which it migrates.
-    services: [Service; 2],
+    services: [UnreliableHost; 2],
     setting: Setting,
     dir: PathBuf,
     random: Rng,
@@ -74,7 +74,7 @@ pub struct Pair {
 /// Starts the two machines of a generation.
 fn start_machines(
     setting: &Setting,
-    service: &Service,
+    service: &UnreliableHost,
     dir: &Path,
     generation: u32,
     modules: usize,
@@ -119,7 +119,8 @@ impl Pair {
         let file = File::create_new(dir.join("disk"));
         file.and_then(|file| file.set_len(DISK_BYTES)).map_err(GuestError::io("make a disk"))?;
 
-        let services = [setting.host(&dir.join("one"))?, setting.host(&dir.join("other"))?].map(Service::new);
+        let services =
+            [setting.host(&dir.join("one"))?, setting.host(&dir.join("other"))?].map(UnreliableHost::new);
         let mut machines = start_machines(&setting, &services[0], dir, 0, 0, &[])?;
 
         let mut random = Rng::with_seed(seed);

@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
-pub struct Service {
+pub struct UnreliableHost {
     pub host: Host,
     /// The tracer that is to kill it.
     trap: Option<Running>,
@@ -37,7 +37,7 @@ fn is_traced(process: &Running) -> bool {
     states.all(|state| !state.contains("TracerPid:\t0\n"))
 }
 
-impl Service {
+impl UnreliableHost {
     pub fn new(host: Host) -> Self {
         Self { host, trap: None, kills_by_traps: 0 }
     }

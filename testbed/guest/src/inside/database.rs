@@ -1,6 +1,6 @@
 //! PostgreSQL and fio on ext4 on a mapped image, while the service is killed and upgraded and nodes die.
 
-use super::mapping::{Device, Host, Service, fio_verifies, under};
+use super::mapping::{Device, Host, fio_verifies, under};
 use super::system::{Mount, tool, utf8};
 use super::{Context, say};
 use crate::error::{GuestError, demand};
@@ -8,6 +8,7 @@ use crate::program;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use testbed_rig::Service;
 
 /// Each round has this many kills and one upgrade. A node is dead during every other one.
 const ROUNDS: usize = 10;
@@ -112,7 +113,7 @@ fn disturb(
         device.goes_on()?;
         dead.map(|node| host.nodes.kill(node)).transpose()?;
         for _ in 0..KILLS {
-            server.crash()?;
+            server.restart()?;
             device.goes_on()?;
         }
         server.upgrade()?;

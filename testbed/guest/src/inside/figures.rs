@@ -120,7 +120,7 @@ pub fn figures_of_block_devices(context: &Context) -> Result<(), GuestError> {
         let target = Target::File(device.path.clone().into());
         let costs = costs(driver, &target)?;
         for (rw, library_us) in OPERATIONS.into_iter().zip(&library_us) {
-            let cost = service_cost(&host, server.process.0.id(), &target, rw, *library_us)?;
+            let cost = service_cost(&host, server.child.id(), &target, rw, *library_us)?;
             say(&context.share, &format!("  {rw} by {driver}, the service: {cost}"))?;
         }
 
@@ -129,7 +129,7 @@ pub fn figures_of_block_devices(context: &Context) -> Result<(), GuestError> {
             let load = start(&host, &target, "randwrite", "4k", "--time_based --runtime=3")?;
             device.goes_on()?;
             std::thread::park_timeout(STEADY);
-            server.crash()?;
+            server.restart()?;
             pause_s = pause_s.max(end(load)?.longest.as_secs_f64());
         }
         tell(format!("{driver}: longest pause, s"), pause_s, "<= 1", pause_s <= 1.0)?;

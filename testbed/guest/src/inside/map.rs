@@ -2,7 +2,7 @@
 
 use super::Context;
 use super::cluster::{IMAGE, POOL};
-use super::mapping::{Device, Host, IMAGE_BYTES, NBD, Service, UBLK, fio_verifies, under};
+use super::mapping::{Device, Host, IMAGE_BYTES, NBD, UBLK, fio_verifies, under};
 use super::system::{LIMIT, Mount, text, tool, utf8, wait_until};
 use crate::error::{GuestError, demand};
 use crate::program;
@@ -12,6 +12,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use support_os::deadline::Deadline;
+use testbed_rig::Service;
 
 /// How often the service is killed.
 const KILLS: u32 = 4;
@@ -59,10 +60,10 @@ fn outlives(context: &Context, driver: &str, without_service: &[&str]) -> Result
     let mount = Mount::fresh(Path::new(&device.path), Path::new("/run/mapped"))?;
     has(&refused(nodes.command(&["unmap", IMAGE]))?, &["mounted at /run/mapped", "umount /run/mapped"])?;
     let disturb = || {
-        (0..KILLS).try_for_each(|_| device.goes_on().and_then(|()| server.crash()))?;
+        (0..KILLS).try_for_each(|_| device.goes_on().and_then(|()| Ok(server.restart()?)))?;
         // And at ever later moments of its own start.
         for step in 1..=EARLY_KILLS {
-            server.crash()?;
+            server.restart()?;
             std::thread::park_timeout(EARLY_STEP * step);
         }
         device.goes_on()?;
@@ -154,7 +155,7 @@ pub fn an_image_mapped_by_ublk_takes_little_memory_and_is_given_back(
 ) -> Result<(), GuestError> {
     let host = Host::new(context)?;
     let [server, _other] = host.services(UBLK)?;
-    let (device, pid) = (host.map(UBLK)?, server.process.0.id());
+    let (device, pid) = (host.map(UBLK)?, server.child.id());
     let shell = |line: String| tool("sh", &["-ec", &line]);
     let load = "--name=full --ioengine=io_uring --direct=1 --rw=randread --iodepth=128 --io_size=4M";
     shell(format!("fio {load} --filename={}", device.path))?;
@@ -177,10 +178,10 @@ pub fn a_device_by_ublk_outlives_a_crash_during_recovery(context: &Context) -> R
     let number = device.name.trim_start_matches("ublkb").parse();
     let number = number.map_err(|_| GuestError::Missing("the device's number".into()))?;
     let mut driver = Control::open().map_err(|error| GuestError::Demand(error.to_string()))?;
-    server.process.kill();
+    server.kill();
     // The first step of a server that gets no further.
     wait_until("recovery to begin", || Ok(driver.begin_recovery(number).is_ok()))?;
-    server.crash()?;
+    server.restart()?;
     wait_until("the device to be served", || {
         let why = tool("sh", &["-c", &format!("cat {RECORDS}/*.why")]).unwrap_or_default();
         demand(why.is_empty(), || why.clone())?;
@@ -231,7 +232,7 @@ fn abandoned(host: &Host, driver: &str, behind: &mut Service) -> Result<(), Gues
     // After the kill, udev's look at the new device would hold up every `open` and `lseek`.
     tool("sh", &["-c", "udevadm settle || true"])?;
     let device = File::options().read(true).open(&path).map_err(GuestError::io(format!("open {path}")))?;
-    behind.process.kill();
+    behind.kill();
     let read = host.files.path().join("read");
     let flags = [&format!("of={}", utf8(&read)?), "bs=4k", "count=1", "iflag=direct"];
     let mut reader = Command::new("dd")

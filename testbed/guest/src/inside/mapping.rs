@@ -2,16 +2,15 @@
 
 use super::Context;
 use super::cluster::{IMAGE, Nodes, disk_files};
-use super::system::{LIMIT, text, tool, utf8, wait_until};
+use super::system::{text, tool, utf8, wait_until};
 use crate::error::{GuestError, demand};
-use crate::machine::Running;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use support_os::deadline::Deadline;
-use support_os::process::{last_lines, wait_for_exit};
+use support_os::process::last_lines;
+use testbed_rig::Service;
 
 /// Bytes of each node's disk, a sparse file in memory, and of the image.
 const DISK_BYTES: u64 = 192 << 20;
@@ -31,33 +30,6 @@ pub struct Host {
     drystone: PathBuf,
     /// What the kernel had logged before.
     errors: usize,
-}
-
-/// A service. Dropping it kills it.
-pub struct Service {
-    command: Command,
-    pub process: Running,
-}
-
-impl Service {
-    /// SIGKILL, and a new start.
-    pub fn crash(&mut self) -> Result<(), GuestError> {
-        self.process.kill();
-        self.process = spawn(&mut self.command)?;
-        Ok(())
-    }
-
-    /// Starts a new one beside it, for which this one must make way.
-    pub fn upgrade(&mut self) -> Result<(), GuestError> {
-        let mut old = std::mem::replace(&mut self.process, spawn(&mut self.command)?);
-        let ended = wait_for_exit(&mut old.0, Deadline::after(LIMIT))
-            .map_err(GuestError::io("wait for a service"))?;
-        demand(ended.is_some_and(|status| status.success()), || format!("the old service: {ended:?}"))
-    }
-}
-
-fn spawn(command: &mut Command) -> Result<Running, GuestError> {
-    command.spawn().map(Running).map_err(GuestError::io("start drystone"))
 }
 
 /// A mapped image.
@@ -139,7 +111,7 @@ impl Host {
             .args(["--replace", "-v", "--threads=2"])
             .env("DRYSTONE_CLUSTER", self.nodes.cluster_flag());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.map_err(GuestError::io("open a log"))?);
-        Ok(Service { process: spawn(&mut command)?, command })
+        Ok(Service::start(command)?)
     }
 
     /// Starts both services: the one that answers this driver's requests, and the other.

@@ -3,7 +3,7 @@
 use super::Context;
 use super::cluster::{IMAGE, POOL};
 use super::map::{has, refused};
-use super::mapping::{Device, Host, IMAGE_BYTES, NBD, Service, UBLK};
+use super::mapping::{Device, Host, IMAGE_BYTES, NBD, UBLK};
 use super::system::{Mount, text, tool, wait_until};
 use crate::error::{GuestError, demand};
 use attach_devices::Mapping;
@@ -13,6 +13,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use testbed_rig::Service;
 
 const ON_DEMAND: &[&str] = &[IMAGE, "--on-demand", "--owner", "a"];
 const BLOCK_BYTES: usize = 4096;
@@ -95,7 +96,7 @@ impl OtherHost {
     }
 
     fn signal(&self, signal: &str) -> Result<(), GuestError> {
-        shell(&format!("kill -{signal} {}", self.service.process.0.id())).map(drop)
+        shell(&format!("kill -{signal} {}", self.service.child.id())).map(drop)
     }
 }
 
@@ -124,7 +125,7 @@ pub fn blocks_nothing(context: &Context, driver: &str) -> Result<(), GuestError>
 
         for service in &mut services {
             wait_idle(&host, IMAGE)?;
-            service.crash()?;
+            service.restart()?;
             shows(&device, "there")?;
         }
 
@@ -251,12 +252,12 @@ fn refuses_an_abandoned_admission(host: &Host) -> Result<(), GuestError> {
     wait_admission(host, Some("open"))?;
 
     // Its own device comes back.
-    attach.crash()?;
+    attach.restart()?;
     shows(&device, "still here")?;
 
-    attach.process.kill();
+    attach.kill();
     host.nodes.command(&["unmap", "--force", IMAGE])?;
-    attach.crash()?;
+    attach.restart()?;
     host.map_with(NBD, &["clock", "--on-demand"])?;
     has(&refused(host.nodes.command(&["map", IMAGE]))?, &["other"])?;
     host.nodes.command(&["unmap", "clock"]).map(drop)
@@ -378,7 +379,7 @@ pub fn own_services(context: &Context) -> Result<(), GuestError> {
         has(&refused(host.nodes.command(&["map", IMAGE]))?, &["mapped on this host already"])?;
 
         let file = open(&device)?;
-        watch.crash()?;
+        watch.restart()?;
         write(&device, "crashed")?;
         watch.upgrade()?;
         write(&device, "upgraded")?;

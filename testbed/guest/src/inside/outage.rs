@@ -34,7 +34,7 @@ pub fn an_nbd_device_waits_for_the_cluster(context: &Context) -> Result<(), Gues
     read_block(&device)?;
 
     host.nodes.kill(0)?;
-    until_logged(&host, DISCONNECTED, || attach.crash())?;
+    until_logged(&host, DISCONNECTED, || Ok(attach.restart()?))?;
     let mut writer = start_write(&device, &block)?;
     let ended = end_of(&mut writer, OUTAGE)?;
     demand(ended.is_none(), || format!("in the outage, dd: {ended:?}"))?;
@@ -47,9 +47,9 @@ pub fn an_nbd_device_waits_for_the_cluster(context: &Context) -> Result<(), Gues
 
     // The timeout counts again once the service is gone.
     host.nodes.kill(0)?;
-    until_logged(&host, ON_STANDBY, || attach.crash())?;
+    until_logged(&host, ON_STANDBY, || Ok(attach.restart()?))?;
     until_logged(&host, DISCONNECTED, || {
-        attach.process.kill();
+        attach.kill();
         Ok(())
     })?;
     let ended = end_of(&mut start_write(&device, &block)?, LIMIT)?;

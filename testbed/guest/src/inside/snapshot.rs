@@ -18,7 +18,7 @@ pub fn a_mapped_snapshot_stays_as_it_was(context: &Context) -> Result<(), GuestE
         host.nodes.command(&["snap", "create", &name])?;
         let path = host.nodes.command(&["map", &name, "--driver", driver])?.trim().to_owned();
         host.nodes.command(&["image", "resize", IMAGE, "--size", &(2 * size_bytes).to_string()])?;
-        server.crash()?;
+        server.restart()?;
         write("new")?;
         let seen = shell(format!(
             "dd if={path} bs=4k count=1 iflag=direct | head -n 1; blockdev --getro --getsize64 {path}"

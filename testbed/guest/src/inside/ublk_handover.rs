@@ -42,7 +42,7 @@ pub fn a_ublk_server_that_stops_keeps_its_devices_until_its_threads_end(
     let host = Host::new(context)?;
     let [mut server, _other] = host.services(UBLK)?;
     let device = host.map(UBLK)?;
-    let pid = server.process.0.id();
+    let pid = server.child.id();
 
     // A discard that has to wait for minutes keeps the server from ending at once.
     host.nodes.command(&["image", "create", "slow", "--size", "64M"])?;
@@ -60,7 +60,7 @@ pub fn a_ublk_server_that_stops_keeps_its_devices_until_its_threads_end(
     let threads = count_io_threads(pid);
 
     host.nodes.command(&["image", "set", "slow", "--iops", "none"])?;
-    server.crash()?;
+    server.restart()?;
     tool("dd", &read)?;
     wait_for("the discard to end", || discard.0.try_wait().ok().flatten())?;
     host.nodes.command(&["unmap", "slow"])?;
@@ -84,7 +84,7 @@ pub fn a_ublk_server_lets_go_of_the_devices_of_threads_that_have_ended(
     let log = host.files.path().join("log");
     let was_orphaned = || Ok(!is_live(&device)? || text(&log)?.contains("orphaned=true"));
     wait_until("the device to be let go", was_orphaned).map_err(|error| host.explained(error))?;
-    demand(matches!(server.process.0.try_wait(), Ok(None)), || "the server has ended".to_owned())?;
+    demand(matches!(server.child.try_wait(), Ok(None)), || "the server has ended".to_owned())?;
 
     successor.unmap(device)?;
     successor.nodes.end(&[])

@@ -15,7 +15,7 @@ pub fn ublk_devices_share_their_connections(context: &Context) -> Result<(), Gue
     let [server, _other] = host.services(UBLK)?;
     let shell = |line: String| tool("sh", &["-ec", &line]);
     let sockets = || {
-        let count = shell(format!("ls -l /proc/{}/fd | grep -c socket:", server.process.0.id()));
+        let count = shell(format!("ls -l /proc/{}/fd | grep -c socket:", server.child.id()));
         count.ok()?.trim().parse::<usize>().ok()
     };
 

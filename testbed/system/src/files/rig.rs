@@ -8,12 +8,13 @@ use files_protocol::Handle;
 use placement::files::{Leader, SERVICES, image_name, leader_key};
 use rustix::process::{Pid, Signal};
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use support_os::deadline::Deadline;
 use support_os::process::wait_for_exit;
+use testbed_rig::Service;
 
-/// A `drystone serve`. Dropping it kills it.
-pub struct Service {
+/// Where a `drystone serve` runs, from one start to the next.
+pub struct ServiceHost {
     pub nfs: SocketAddr,
     pub portmap: SocketAddr,
     pub metrics: SocketAddr,
@@ -21,25 +22,11 @@ pub struct Service {
     pub flags: Vec<String>,
     /// Each start has a name of its own, so that the records of a dead one are not taken for its.
     host: String,
-    child: Option<Child>,
-}
-
-impl Service {
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill().and_then(|()| child.wait());
-        }
-    }
-}
-
-impl Drop for Service {
-    fn drop(&mut self) {
-        self.kill();
-    }
+    process: Option<Service>,
 }
 
 pub struct Rig {
-    pub services: Vec<Service>,
+    pub services: Vec<ServiceHost>,
     pub cluster: TestCluster,
     /// The services' key, if the cluster is closed.
     pub key_file: Option<std::path::PathBuf>,
@@ -79,13 +66,13 @@ impl Rig {
     /// The same before any service runs.
     pub fn unstarted(cluster: TestCluster, key_file: Option<std::path::PathBuf>, services: usize) -> Self {
         let ports = support_os::ports::free_ports(3 * services).unwrap();
-        let service = |at: &[SocketAddr]| Service {
+        let service = |at: &[SocketAddr]| ServiceHost {
             nfs: at[0],
             portmap: at[1],
             metrics: at[2],
             flags: Vec::new(),
             host: String::new(),
-            child: None,
+            process: None,
         };
         Self {
             services: ports.chunks(3).map(service).collect(),
@@ -110,7 +97,8 @@ impl Rig {
         command.args(&service.flags);
         command.envs(self.key_file.iter().map(|file| ("DRYSTONE_KEY_FILE", file))).env("RUST_LOG", "info");
         let log = log_file(&self.cluster.dir.path().join(format!("{}.log", service.host)));
-        service.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
+        command.stdout(Stdio::null()).stderr(log);
+        service.process = Some(Service::start(command).unwrap());
         if self.key_file.is_none() {
             let mut admin = self.cluster.admin();
             let is_it = |it: &placement::files::Service| it.host == service.host;
@@ -119,15 +107,16 @@ impl Rig {
     }
 
     pub fn kill(&mut self, index: usize) {
-        self.services[index].kill();
+        self.services[index].process = None;
     }
 
     pub fn pid(&self, index: usize) -> u32 {
-        self.services[index].child.as_ref().unwrap().id()
+        self.services[index].process.as_ref().unwrap().child.id()
     }
 
     pub fn signal(&self, index: usize, signal: Signal) {
-        send_signal(Pid::from_child(self.services[index].child.as_ref().unwrap()), signal).unwrap();
+        let process = self.services[index].process.as_ref().unwrap();
+        send_signal(Pid::from_child(&process.child), signal).unwrap();
     }
 
     /// It must end in order.
@@ -138,11 +127,9 @@ impl Rig {
 
     /// Waits for its end; whether that was without an error.
     pub fn ends(&mut self, index: usize) -> bool {
-        let ended =
-            wait_for_exit(self.services[index].child.as_mut().unwrap(), Deadline::after(LIMIT)).unwrap();
-        let ended = ended.expect("the service to end");
-        self.services[index].child = None;
-        ended.success()
+        let mut process = self.services[index].process.take().unwrap();
+        let ended = wait_for_exit(&mut process.child, Deadline::after(LIMIT)).unwrap();
+        ended.expect("the service to end").success()
     }
 
     /// Waits until a service that runs leads a file system.
@@ -156,7 +143,8 @@ impl Rig {
         let key = leader_key(admin.image(image).unwrap().id);
         wait_until("a leader", || {
             let host = admin.get::<Leader>(&key).unwrap().map(|(leader, _)| leader.host);
-            found = self.services.iter().position(|it| it.child.is_some() && host.as_ref() == Some(&it.host));
+            found =
+                self.services.iter().position(|it| it.process.is_some() && host.as_ref() == Some(&it.host));
             found.is_some()
         });
         found.unwrap()

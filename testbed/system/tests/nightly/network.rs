@@ -4,10 +4,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::{last_lines, wait_for_exit};
+use support_os::process::wait_for_exit;
+use testbed_rig::Service;
 use testbed_system::files::mounted::Mounted;
 use testbed_system::hosts::{Host, create_lan, in_network, lan_host, run};
 use testbed_system::{LIMIT, wait_until};
@@ -22,8 +23,9 @@ pub fn let_pass(time: Duration) {
 }
 
 pub struct Network {
+    /// They end before their hosts' directories go.
+    services: Vec<Option<Service>>,
     pub hosts: Vec<Host>,
-    services: Vec<Option<Child>>,
 }
 
 impl Network {
@@ -86,15 +88,15 @@ impl Network {
         let log = File::options().create(true).append(true).open(host.path("serve.log")).unwrap();
         let mut command = host.command(&format!("serve -v --host {}", host.name));
         command.stdout(Stdio::null()).stderr(log);
-        self.services[index] = Some(in_network(index, || command.spawn().unwrap()));
+        self.services[index] = Some(in_network(index, || Service::start(command).unwrap()));
         let listed = format!("{}:2049", host.address);
         wait_until("the service", || host.ok("cluster service-address --json").contains(&listed));
     }
 
     pub fn end_service(&mut self, index: usize, signal: Signal) {
         let mut service = self.services[index].take().unwrap();
-        kill_process(Pid::from_child(&service), signal).unwrap();
-        let ended = wait_for_exit(&mut service, Deadline::after(LIMIT)).unwrap().unwrap();
+        kill_process(Pid::from_child(&service.child), signal).unwrap();
+        let ended = wait_for_exit(&mut service.child, Deadline::after(LIMIT)).unwrap().unwrap();
         assert_eq!(ended.success(), signal == Signal::TERM);
         // The kernel gives the ports of a killed process back a moment later.
         let is_free = |port| node::check::port((Ipv4Addr::UNSPECIFIED, port).into()).is_ok();
@@ -164,16 +166,5 @@ impl Network {
         in_network(index, || self.hosts[index].start());
         self.start_service(index);
         self.hosts[index].ok("status --wait-clean 60");
-    }
-}
-
-impl Drop for Network {
-    fn drop(&mut self) {
-        for service in self.services.iter_mut().flatten() {
-            let _ = service.kill().and_then(|()| service.wait());
-        }
-        for host in self.hosts.iter().filter(|_| std::thread::panicking()) {
-            eprintln!("service of {}:\n{}", host.name, last_lines(&host.path("serve.log")));
-        }
     }
 }

@@ -16,10 +16,11 @@ use meta::txn::put;
 use placement::{Image, NextId, Node, PgRecord, key, layers, layout};
 use serde_json::{Map, Value, json};
 use std::net::SocketAddr;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch, wall_ms};
 use support_os::procfs::{cpu_time, resident_bytes};
+use testbed_rig::Service;
 use testbed_system::many_images::commit;
 use testbed_system::{TestCluster, wait_until};
 use wire::control::{MetaRequest, Write};
@@ -134,15 +135,6 @@ fn add_images(admin: &mut Cluster, like: &Image) {
     commit(admin, writes);
 }
 
-struct Service(Child);
-
-impl Drop for Service {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[allow(clippy::disallowed_methods, reason = "HTTP")]
 fn get(api: SocketAddr, route: &str) -> std::io::Result<String> {
     let stream = std::net::TcpStream::connect(api)?;
@@ -235,7 +227,8 @@ fn ten_thousand_images_and_a_hundred_nodes() {
     let api = variable("API").unwrap_or_else(|| support_os::ports::free_ports(1).unwrap()[0]);
     let serve = || {
         let mut command = command(&format!("serve --nfs none --portmap none --api {api} --listen"));
-        let service = Service(command.arg(SocketAddr::new(api.ip(), 0).to_string()).spawn().unwrap());
+        command.arg(SocketAddr::new(api.ip(), 0).to_string());
+        let service = Service::start(command).unwrap();
         wait_until("the service answers", || get(api, "rates").is_ok());
         service
     };
@@ -249,7 +242,7 @@ fn ten_thousand_images_and_a_hundred_nodes() {
     let mut phase = |what: &str, service: Option<&Service>| {
         let used =
             |pids: &[u32]| pids.iter().map(|pid| cpu_time(*pid).unwrap().own.as_secs_f64()).sum::<f64>();
-        let service = Vec::from_iter(service.map(|service| service.0.id()));
+        let service = Vec::from_iter(service.map(|service| service.child.id()));
         let data = || nodes.iter().map(data_seconds).sum::<f64>();
         let (watch, before) = (Stopwatch::start(), [used(&nodes), used(&service), data()]);
         live(&mut admin, &led, REPORT_EVERY, PHASE);
@@ -266,7 +259,7 @@ fn ten_thousand_images_and_a_hundred_nodes() {
     phase("no page", Some(&service));
     let mut failed = Vec::new();
     for route in routes(api) {
-        let used = || cpu_time(service.0.id()).unwrap().own;
+        let used = || cpu_time(service.child.id()).unwrap().own;
         let (watch, before) = (Stopwatch::start(), used());
         let bytes = get(api, &route)
             .map_err(|error| failed.push(format!("{route}: {error}")))

@@ -4,12 +4,12 @@ use crate::{MB, bytes_during, report};
 use std::path::Path;
 use std::process::Command;
 use support_os::procfs::resident_bytes;
-use testbed_system::api::{Service, serve};
+use testbed_system::api::{ApiServer, serve};
 use testbed_system::{TestCluster, said};
 
 /// Opens every view, and prints how long each takes.
 pub fn open(cluster: &TestCluster) {
-    let service = Service::start(serve(cluster, "--api 127.0.0.1:0"));
+    let service = ApiServer::start(serve(cluster, "--api 127.0.0.1:0"));
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let tools = crate::variable("PAGE_TOOLS").unwrap_or_else(|| root.join("target/page-tools"));
 
@@ -25,5 +25,5 @@ pub fn open(cluster: &TestCluster) {
     });
 
     report("five visits of every view of the console", bytes / MB, "MB");
-    report("its service's memory", resident_bytes(service.child.id()).unwrap() as f64 / MB, "MB");
+    report("its service's memory", resident_bytes(service.process.child.id()).unwrap() as f64 / MB, "MB");
 }

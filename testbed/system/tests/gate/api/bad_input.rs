@@ -4,7 +4,7 @@ use serde_json::json;
 use std::io::Read;
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
-use testbed_system::api::{ApiRig, Service, serve};
+use testbed_system::api::{ApiRig, ApiServer, serve};
 use testbed_system::hosts::isolated;
 use testbed_system::{TestCluster, failure, said, wait_until};
 
@@ -114,7 +114,7 @@ fn beyond_loopback_it_needs_tls() {
         assert!(Command::new("openssl").args(line.split(' ')).output().unwrap().status.success());
     };
     make_certificate();
-    let service = Service::start(serve(
+    let service = ApiServer::start(serve(
         &rig.cluster,
         &format!("--api 127.0.0.1:0 --api-cert {cert} --api-cert-key {key}"),
     ));
@@ -142,9 +142,9 @@ fn the_default_port_is_taken_if_it_is_free() {
     isolated(|| {
         let cluster = TestCluster::start(1);
         assert!(cluster.fails(&["console"]).contains("drystone-serve"));
-        let first = Service::start(serve(&cluster, ""));
+        let first = ApiServer::start(serve(&cluster, ""));
         assert!(cluster.ok(&["console"]).starts_with("http://127.0.0.1:7790/#login="));
-        let second = Service::start(serve(&cluster, "--api 0.0.0.0:0 --api-without-tls"));
+        let second = ApiServer::start(serve(&cluster, "--api 0.0.0.0:0 --api-without-tls"));
         assert!(cluster.fails(&["console"]).contains("give --api"));
         drop((first, second));
         let _taken = TcpListener::bind("127.0.0.1:7790").unwrap();

@@ -120,7 +120,7 @@ fn unknown_keys_do_not_keep_a_known_one_waiting() {
         (0..100).map(|nth| rig.client(&format!("dsk1-{tag:08x}-{nth:064x}")).begin("GET", "status", &[])),
     );
     api.post("image/create", json!({"name": "a", "pool": "p", "size": "1M"})).ok();
-    let threads = std::fs::read_dir(format!("/proc/{}/task", rig.service.child.id())).unwrap();
+    let threads = std::fs::read_dir(format!("/proc/{}/task", rig.service.process.child.id())).unwrap();
     let name = |thread: std::io::Result<std::fs::DirEntry>| {
         std::fs::read_to_string(thread.ok()?.path().join("comm")).ok()
     };

@@ -87,8 +87,8 @@ fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
     assert_eq!(api.get("status").ok()["access"]["secret_change"]["down"], json!([3]), "the cluster goes on");
 
     assert_eq!(change("e").status, 202);
-    kill_process(Pid::from_child(&rig.service.child), Signal::TERM).unwrap();
-    assert!(rig.service.child.wait().unwrap().success());
+    kill_process(Pid::from_child(&rig.service.process.child), Signal::TERM).unwrap();
+    assert!(rig.service.process.child.wait().unwrap().success());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
-use testbed_system::api::{ApiRig, Service, serve};
+use testbed_system::api::{ApiRig, ApiServer, serve};
 use testbed_system::hosts::{Host, assert_says, isolated};
 use testbed_system::nbd::{Attached, Raw};
 use testbed_system::restoring::{lose_metadata, revive, wait_for_catalogues};
@@ -49,7 +49,7 @@ fn the_six_commands_of_the_manual_lead_to_a_disk_a_share_a_bucket_and_the_consol
 
         // The first one needs systemd, with which deploy/test runs it.
         let ([host], _) = Host::cluster([512]);
-        let _service = Service::start(host.command("serve --s3-threads 1"));
+        let _service = ApiServer::start(host.command("serve --s3-threads 1"));
         assert_eq!(host.json("cluster service-address")["services"].as_array().unwrap().len(), 1);
         let printed: String =
             lines[1..].iter().map(|line| host.ok(&line.replace("10.0.0.0", "127.0.0.0"))).collect();
@@ -124,7 +124,7 @@ fn a_missing_service_is_named_with_its_line_and_one_that_starts_is_waited_for() 
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let _service = Service::start(serve(cluster, "--api 127.0.0.1:0"));
+        let _service = ApiServer::start(serve(cluster, "--api 127.0.0.1:0"));
         assert_says(&both_outputs(&early.wait_with_output().unwrap()), "export AWS_ENDPOINT_URL=");
     });
 }
@@ -141,7 +141,7 @@ fn variables_are_read_as_people_write_them_and_errors_name_them() {
         command
     };
 
-    let service = Service::start(with(&[("API_WITHOUT_TLS", "1"), ("API_HOST", "a, b,"), ("LISTEN", "")]));
+    let service = ApiServer::start(with(&[("API_WITHOUT_TLS", "1"), ("API_HOST", "a, b,"), ("LISTEN", "")]));
     assert_eq!(service.address.ip().to_string(), "127.0.0.1");
 
     for (name, value, named) in [
@@ -202,7 +202,7 @@ fn a_store_is_not_made_for_a_bad_bucket_and_a_secret_may_come_from_a_pipe() {
 fn volumes_can_be_checked_before_restored_metadata_is_confirmed() {
     use_short_leases();
     let mut cluster = TestCluster::with_image(1, MIB);
-    let service = Service::start(serve(&cluster, "--api 127.0.0.1:0"));
+    let service = ApiServer::start(serve(&cluster, "--api 127.0.0.1:0"));
     for line in
         ["s3 create main --port none --user anna --bucket photos", "fs create home", "fs quota ls home"]
     {
@@ -219,7 +219,7 @@ fn volumes_can_be_checked_before_restored_metadata_is_confirmed() {
     assert_says(&cluster.run("fs check home"), "0 files, 1 directory,");
     assert_says(&cluster.run("s3 check main"), "0 objects, 1 bucket,");
 
-    let _service = Service::start(serve(&cluster, "--api 127.0.0.1:0"));
+    let _service = ApiServer::start(serve(&cluster, "--api 127.0.0.1:0"));
     cluster.run("s3 bucket ls");
     assert_says(&told(&cluster, "s3 check main"), "`drystone s3 stop main`");
     cluster.run("s3 stop main");

@@ -68,7 +68,7 @@ fn serve_and_a_mount_skip_a_missing_name() {
 
     let mut serve = api::serve(&cluster, "--api 127.0.0.1:0");
     serve.env("DRYSTONE_CLUSTER", &list);
-    let _service = api::Service::start(serve);
+    let _service = api::ApiServer::start(serve);
 
     let mut mount = cluster.command(&[]);
     mount.env("DRYSTONE_CLUSTER", &list);

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 use support_os::ports::free_ports;
+use testbed_rig::Service;
 use testbed_system::disk_rig::*;
 use testbed_system::hosts::{Host, assert_says, create_lan, in_network, isolated};
 use testbed_system::stepwise::Stepwise;
@@ -242,8 +243,8 @@ fn a_copied_disk_started_beside_its_original_is_refused_and_the_original_goes_on
     cluster.fleet.start_all().unwrap();
     let log = log_file(&cluster.dir.path().join("fourth.log"));
     let mut original = stranger(&cluster, &cluster.dir.path().join("data4"), 4, "host4", &disk);
-    let child = original.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null()).stderr(log);
-    let mut child = Ended(child.spawn().unwrap());
+    original.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null()).stderr(log);
+    let _original = Service::start(original).unwrap();
     cluster.make_image(IMAGE_BYTES);
     let up =
         |cluster: &TestCluster| admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
@@ -259,17 +260,6 @@ fn a_copied_disk_started_beside_its_original_is_refused_and_the_original_goes_on
     load.more(100);
     assert_eq!(up(&cluster), 4, "the original goes on");
     load.finish(&cluster);
-    child.0.kill().unwrap();
-    child.0.wait().unwrap();
-}
-
-/// A child that does not outlive its test.
-struct Ended(std::process::Child);
-
-impl Drop for Ended {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
 }
 
 #[test]
@@ -281,8 +271,11 @@ fn one_prepared_disk_copied_for_two_nodes_serves_the_first_only() {
     sparse_copy(&first, &second);
     let data = |id: u64| cluster.dir.path().join(format!("data{id}"));
     let mut fourth = stranger(&cluster, &data(4), 4, "host4", &first);
-    let quiet = fourth.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null());
-    let _fourth = Ended(quiet.stderr(std::process::Stdio::null()).spawn().unwrap());
+    fourth
+        .stdin(std::process::Stdio::null())
+        .stdout(std::process::Stdio::null())
+        .stderr(std::process::Stdio::null());
+    let _fourth = Service::start(fourth).unwrap();
     let up = || admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
     wait_until("four nodes", || up() == 4);
     let said = failure(stranger(&cluster, &data(5), 5, "host5", &second));

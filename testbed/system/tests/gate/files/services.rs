@@ -11,40 +11,24 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
-use support_os::process::last_lines;
+use testbed_rig::Service;
 use testbed_rig::lan::{self, SWITCH_MAC};
 use testbed_system::disk_rig::log_file;
 use testbed_system::files::mounted::Mounted;
 use testbed_system::hosts::{Host, assert_says, create_lan, in_network, isolated, lan_host, plug_in, run};
 use testbed_system::{TestCluster, libfaketime, wait_until};
 
-/// A `drystone serve`. Dropping it kills it.
-struct Service {
-    child: Child,
-    log: PathBuf,
-}
-
-impl Service {
-    fn start(mut command: Command, log: PathBuf) -> Self {
-        command.args(["-v", "--portmap", "none", "--s3-threads", "1"]);
-        Self { child: command.stdout(Stdio::null()).stderr(log_file(&log)).spawn().unwrap(), log }
-    }
-}
-
-impl Drop for Service {
-    fn drop(&mut self) {
-        let _ = self.child.kill().and_then(|()| self.child.wait());
-        if std::thread::panicking() {
-            eprintln!("{}", last_lines(&self.log));
-        }
-    }
-}
-
 /// The indexes of the two hosts. Their services are called s1 and s2.
 const FIRST: usize = 0;
 const SECOND: usize = 1;
+
+fn start_service(mut command: Command, log: PathBuf) -> Service {
+    command.args(["-v", "--portmap", "none", "--s3-threads", "1"]);
+    command.stdout(Stdio::null()).stderr(log_file(&log));
+    Service::start(command).unwrap()
+}
 
 /// Waits until the problems in the status, one on each line, are as expected.
 fn wait_for_problems(admin: &mut Cluster, what: &str, holds: impl Fn(&str) -> bool) {
@@ -138,7 +122,7 @@ fn serve_on(node: &Host, host: usize, flags: &str) -> Service {
     let number = host + 1;
     let command = node.command(&format!("serve --host s{number} --api none{flags}"));
     let log = node.path(&format!("serve{number}.log"));
-    in_network(host, || Service::start(command, log))
+    in_network(host, || start_service(command, log))
 }
 
 #[test]
@@ -232,7 +216,7 @@ fn parts_start_when_they_can(cluster: &TestCluster) -> Service {
         "serve --host s --nfs 127.0.0.1:2049 --metrics 127.0.0.1:9100 --s3 127.0.0.9 --s3-cert {cert} --s3-cert-key {key} \
          --api-cert {cert} --api-cert-key {key}"
     );
-    let service = Service::start(cluster.command(&words(&line)), cluster.dir.path().join("serve.log"));
+    let service = start_service(cluster.command(&words(&line)), cluster.dir.path().join("serve.log"));
     for part in ["NFS", "S3", "API", "metrics"] {
         wait_for_problem(admin, &format!("the service on s has no {part}: cannot"));
     }
@@ -266,7 +250,7 @@ fn the_clusters_ports_are_refused(cluster: &TestCluster) {
     assert!(TcpStream::connect(("127.0.0.9", control)).is_err());
 
     let line = format!("serve --host clash --nfs {} --s3 none --api none", cluster.fleet.controls()[0]);
-    let _clash = Service::start(cluster.command(&words(&line)), cluster.dir.path().join("clash.log"));
+    let _clash = start_service(cluster.command(&words(&line)), cluster.dir.path().join("clash.log"));
     wait_for_problem(admin, "node 1 needs that port");
 }
 
@@ -295,7 +279,7 @@ fn status_names_what_does_not_work_and_the_rest_is_served() {
 
         let foreign =
             cluster.command(&words("serve --listen 192.0.2.9:7800 --nfs none --s3 none --api none"));
-        let foreign = Service::start(foreign, cluster.dir.path().join("foreign.log"));
+        let foreign = start_service(foreign, cluster.dir.path().join("foreign.log"));
         wait_for_problem(admin, "cannot listen at 192.0.2.9");
         drop(foreign);
 
@@ -303,7 +287,7 @@ fn status_names_what_does_not_work_and_the_rest_is_served() {
         command
             .env("LD_PRELOAD", libfaketime())
             .envs([("FAKETIME", "+30d"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
-        let _service = Service::start(command, cluster.dir.path().join("late.log"));
+        let _service = start_service(command, cluster.dir.path().join("late.log"));
         wait_for_problem(admin, "store main: lifecycle waits for the clocks, because on late");
         drop(mount);
     });

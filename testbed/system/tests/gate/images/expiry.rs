@@ -305,7 +305,7 @@ fn an_image_in_the_trash_outlasts_its_export() {
 #[test]
 #[allow(clippy::disallowed_methods, reason = "as a client would")]
 fn after_a_night_without_power_no_expired_link_serves_and_no_right_request_is_refused() {
-    use testbed_system::api::Service;
+    use testbed_system::api::ApiServer;
     use testbed_system::s3::http_client::S3;
 
     let mut clocks = Clocks::start(3);
@@ -315,7 +315,7 @@ fn after_a_night_without_power_no_expired_link_serves_and_no_right_request_is_re
         cluster.command_of(&program, &Vec::from_iter(line.split(' ')))
     };
 
-    let service = Service::start(serve(&clocks.cluster));
+    let service = ApiServer::start(serve(&clocks.cluster));
     let address = support_os::ports::free_ports(1).unwrap()[0];
     clocks.json(&format!("s3 create main --port {}", address.port()));
     let made = clocks.json("s3 key create ann");
@@ -336,7 +336,7 @@ fn after_a_night_without_power_no_expired_link_serves_and_no_right_request_is_re
 
     // The service is there before the nodes, and so meets the moment in which they have not compared their clocks yet.
     let command = serve(&clocks.cluster);
-    let starting = std::thread::spawn(move || Service::start(command));
+    let starting = std::thread::spawn(move || ApiServer::start(command));
     clocks.cluster.fleet.start_all().unwrap();
     let _service = starting.join().unwrap();
 

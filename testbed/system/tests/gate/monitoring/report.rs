@@ -5,7 +5,7 @@ use base64::prelude::{BASE64_STANDARD_NO_PAD, BASE64_URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use testbed_system::api::{Client, Service};
+use testbed_system::api::{ApiServer, Client};
 use testbed_system::hosts::{Host, assert_says, isolated, run};
 use testbed_system::{said, use_short_leases, wait_until};
 
@@ -85,7 +85,7 @@ fn a_report_has_none_of_the_secrets_of_its_cluster_even_if_they_were_logged() {
         );
         serve
             .stderr(std::fs::File::options().append(true).create(true).open(host.path("serve.log")).unwrap());
-        let service = Service::start(serve);
+        let service = ApiServer::start(serve);
 
         host.ok("pool create p --copies 1 --pgs 4");
         host.ok("status --wait-clean 1m");

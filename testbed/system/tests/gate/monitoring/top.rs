@@ -8,9 +8,8 @@ use meta::clock::{CLOCK, ClusterTime};
 use meta::rates::CAPACITY_HISTORY;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use testbed_system::api::{ApiServer, Client};
 use testbed_system::{TestCluster, pattern, said, use_short_leases, wait_until};
 
 fn words(line: &str) -> Vec<&str> {
@@ -218,53 +217,31 @@ fn used_space_is_recorded_once_an_hour_outside_the_audit_trail() {
     assert!(admin.value::<Value>(CAPACITY_HISTORY).unwrap().unwrap().is_object());
 }
 
-/// A service, and the address of its API.
-struct Service(Child, String);
-
-impl Service {
-    fn start(cluster: &TestCluster, key: &Path) -> Self {
-        let mut command =
-            cluster.command(&words("serve --nfs none --portmap none --listen 127.0.0.1:0 --api 127.0.0.1:0"));
-        let mut child = command.env("DRYSTONE_KEY_FILE", key).stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines().map(Result::unwrap);
-        let at =
-            lines.find_map(|line| Some(line.split_once("http://")?.1.split(['/', ';']).next()?.to_owned()));
-        Self(child, at.unwrap())
-    }
-
-    /// The status and the body.
-    #[allow(clippy::disallowed_methods, reason = "HTTP")]
-    fn get(&self, key: &Path, route: &str) -> (u16, Value) {
-        let (mut stream, mut answer) = (std::net::TcpStream::connect(&self.1).unwrap(), String::new());
-        let key = std::fs::read_to_string(key).unwrap();
-        let head = format!("Host: localhost\r\nAuthorization: Bearer {}\r\nConnection: close", key.trim());
-        write!(stream, "GET /api/v1/{route} HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
-        stream.read_to_string(&mut answer).unwrap();
-        (
-            answer[9..12].parse().unwrap(),
-            serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap(),
-        )
-    }
+fn start_service(cluster: &TestCluster, key: &Path) -> ApiServer {
+    let mut command =
+        cluster.command(&words("serve --nfs none --portmap none --listen 127.0.0.1:0 --api 127.0.0.1:0"));
+    command.env("DRYSTONE_KEY_FILE", key);
+    ApiServer::start(command)
 }
 
-impl Drop for Service {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// The status and the body.
+fn get(service: &ApiServer, key: &Path, route: &str) -> (u16, Value) {
+    let key = std::fs::read_to_string(key).unwrap().trim().to_owned();
+    let answer = Client { address: service.address, key }.get(route);
+    (answer.status, answer.json())
 }
 
 #[test]
 fn a_service_shows_each_key_its_part_of_the_rates_and_a_gap_for_a_lost_cluster() {
     use_short_leases();
     let Closed { mut cluster, secret, own, monitor, mut admin } = closed();
-    let (service, of_user) = (Service::start(&cluster, &secret), Service::start(&cluster, &own));
+    let (service, of_user) = (start_service(&cluster, &secret), start_service(&cluster, &own));
     let vm = admin.open("vm", OpenMode::ReadOnly).unwrap();
     let mut names = |key: &Path, query: &str, count: usize| {
         let mut names = Vec::new();
         wait_until("a sample with load", || {
             read(&mut admin, vm);
-            let (_, answer) = service.get(key, &format!("rates/images{query}"));
+            let (_, answer) = get(&service, key, &format!("rates/images{query}"));
             names =
                 answer["items"].as_array().into_iter().flatten().map(|one| one["image"].clone()).collect();
             names.len() >= count
@@ -277,27 +254,27 @@ fn a_service_shows_each_key_its_part_of_the_rates_and_a_gap_for_a_lost_cluster()
     assert_eq!(names(&monitor, "?limit=1", 1).len(), 1);
     assert_eq!(names(&own, "", 1), ["vm"]);
     for route in ["rates", "rates/history", "capacity/history"] {
-        assert_eq!([&own, &monitor].map(|key| service.get(key, route).0), [403, 200], "{route}");
+        assert_eq!([&own, &monitor].map(|key| get(&service, key, route).0), [403, 200], "{route}");
     }
     for query in ["limit=0", "sort=name", "limit=x"] {
-        assert_eq!(service.get(&monitor, &format!("rates/images?{query}")).0, 400, "{query}");
+        assert_eq!(get(&service, &monitor, &format!("rates/images?{query}")).0, 400, "{query}");
     }
     wait_until("a service with a user's key says so", || {
-        of_user.get(&monitor, "rates").1["error"]["message"]
+        get(&of_user, &monitor, "rates").1["error"]["message"]
             .as_str()
             .is_some_and(|why| why.contains("a user's key"))
     });
     wait_until("the used space is recorded", || admin.value::<Value>(CAPACITY_HISTORY).unwrap().is_some());
 
-    let (_, first) = service.get(&monitor, "rates/history");
+    let (_, first) = get(&service, &monitor, "rates/history");
     let points = |answer: &Value| answer["points"].as_array().unwrap().clone();
     assert!(points(&first).iter().any(|point| point["reads"]["operations"].as_f64() > Some(0.0)), "{first}");
     cluster.fleet.kill(0).unwrap();
-    wait_until("the cluster is lost", || service.get(&monitor, "rates").0 == 503);
+    wait_until("the cluster is lost", || get(&service, &monitor, "rates").0 == 503);
     cluster.start_node(0);
     let since = format!("rates/history?since={}", first["next"].as_str().unwrap());
     wait_until("a gap, and rates after it", || {
-        let (status, later) = service.get(&monitor, &since);
+        let (status, later) = get(&service, &monitor, &since);
         let has_rates = || Vec::from_iter(points(&later).iter().map(|point| point["reads"].is_object()));
         status == 200 && later["reset"] == false && has_rates().windows(2).any(|two| two == [false, true])
     });

@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use s3_protocol::AccessKey;
 use serde_json::{Value, json};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use testbed_system::api::Service;
+use testbed_system::api::ApiServer;
 use testbed_system::hosts::assert_says;
 use testbed_system::s3::http_client::{Request, S3};
 use testbed_system::wait_until;
@@ -64,7 +64,7 @@ fn visit(address: SocketAddr, host: &str, target: &str) -> Request {
     S3 { address, key: None }.get(target).with("host", host)
 }
 
-fn start_shared(rig: &Tenants) -> (Service, SocketAddr) {
+fn start_shared(rig: &Tenants) -> (ApiServer, SocketAddr) {
     let service = rig.serve();
     let address = free_address();
     rig.ok("root", &format!("s3 endpoint set --port {} --domain S3.test --proxy https", address.port()));
@@ -126,9 +126,9 @@ fn traffic_is_billed_once_across_restarts_and_after_its_store_is_gone() {
     let rig = with_tenants();
     let (service, address) = start_shared(&rig);
     let [acme, _] = ["acme", "zeta"].map(|tenant| Site::create(&rig, tenant, address));
-    let stop = |mut service: Service| {
-        kill_process(Pid::from_child(&service.child), Signal::TERM).unwrap();
-        assert!(service.child.wait().unwrap().success());
+    let stop = |mut service: ApiServer| {
+        kill_process(Pid::from_child(&service.process.child), Signal::TERM).unwrap();
+        assert!(service.process.child.wait().unwrap().success());
     };
     stop(service);
 

@@ -12,7 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use testbed_nfs_client::v4::Session;
 use testbed_nfs_client::{Connection, Error, Status, v3};
-use testbed_system::api::Service;
+use testbed_system::api::ApiServer;
 use testbed_system::files::mounted::Mounted;
 use testbed_system::hosts::assert_says;
 use testbed_system::nbd::{self, Attached, Raw};
@@ -44,10 +44,10 @@ impl Tenants {
         problems.filter(|it| it["subject"]["name"] == image).map(|it| it["severity"].clone()).collect()
     }
 
-    fn serve_nfs(&self, nfs: SocketAddr) -> Service {
+    fn serve_nfs(&self, nfs: SocketAddr) -> ApiServer {
         let line =
             format!("serve --nfs {nfs} --portmap none --s3 127.0.0.1 --s3-threads 1 --api 127.0.0.1:0");
-        Service::start(self.command("root", &line))
+        ApiServer::start(self.command("root", &line))
     }
 
     /// An NBD service with the cluster's secret, as on a node's host.

@@ -5,7 +5,7 @@ use drystone::{KeySource, OpenMode, Options, blocking};
 use meta::usage::{AccountUsage, UsageReport};
 use std::path::PathBuf;
 use std::process::Command;
-use testbed_system::api::{Service, serve};
+use testbed_system::api::{ApiServer, serve};
 use testbed_system::hosts::assert_says;
 use testbed_system::{TestCluster, said, wait_until};
 
@@ -35,10 +35,10 @@ impl Tenants {
         Self::start(1, "--copies 1")
     }
 
-    pub fn serve(&self) -> Service {
+    pub fn serve(&self) -> ApiServer {
         let mut command = serve(&self.cluster, "--api 127.0.0.1:0");
         command.env("DRYSTONE_KEY_FILE", &self.secret);
-        Service::start(command)
+        ApiServer::start(command)
     }
 
     pub fn file(&self, who: &str) -> PathBuf {

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::cell::Cell;
 use std::fs;
 use std::path::Path;
-use testbed_system::api::{ApiRig, Client, Service, serve};
+use testbed_system::api::{ApiRig, ApiServer, Client, serve};
 use testbed_system::files::mounted::Mounted;
 use testbed_system::s3::http_client::S3;
 use testbed_system::{TestCluster, pattern, use_one_disk, wait_until};
@@ -72,7 +72,7 @@ impl Stage {
         cluster.ok(&["s3", "master-key", "create", &master_key]);
         let mut command = serve(&cluster, &format!("--api 127.0.0.1:0 --s3-master-key {master_key}"));
         command.env("DRYSTONE_KEY_FILE", &secret);
-        let rig = ApiRig { service: Service::start(command), cluster, secret };
+        let rig = ApiRig { service: ApiServer::start(command), cluster, secret };
 
         wait_until("the disks' classes", || {
             rig.json("disk ls").as_array().unwrap().iter().filter(|disk| disk["class"].is_string()).count()
