@@ -1,58 +1,40 @@
-//! Administration of a cluster, as a library. The command line, nodes and the services of a host are built on it.
-//!
-//! Nothing here prints, prompts or catches signals. A [`context::Context`] receives progress and notes, and can cancel an
-//! operation. Every error has a [`Kind`].
-//!
-//! - [`operations`] lists all changes to a cluster. Start reading there.
-//! - [`cluster`] is the connection to a cluster.
-//! - [`state`] is the metadata at one moment. [`health`], [`explain`], [`tasks`] and [`listings`] report on it.
-//! - [`data`] moves the contents of images.
+//! The former paths of the crates in this folder, until their dependents name those crates.
 
-#![forbid(unsafe_code)]
-#![deny(clippy::print_stdout, clippy::print_stderr)]
+pub use admin_cluster::{
+    Error, Failure, Kind, THIS_PROGRAM, access, cluster, cluster_lock, context, disk_status, error, family,
+    files, formats, own_snapshots, periodic, plan, quotas, scrape, secret_files, standalone, state, units,
+    users, words,
+};
+pub use admin_operations::{headroom, present_access, repair_lock, retirement, salvage};
+pub use admin_reports::{
+    audit, bench, explain, health, layout, links, rates, s3_traffic, tasks, tree, usage,
+};
 
-pub mod access;
-pub mod audit;
-pub mod bench;
-pub mod cluster;
-pub mod cluster_lock;
-pub mod context;
-pub mod data;
-pub mod error;
-pub mod explain;
-pub mod family;
-pub mod files;
-pub mod formats;
-pub mod headroom;
-pub mod health;
-pub mod layout;
-pub mod links;
-pub mod listings;
-pub mod operations;
-pub mod own_snapshots;
-pub mod periodic;
-mod pg_capacity;
-pub mod plan;
-pub mod present_access;
-pub mod quotas;
-pub mod rates;
-pub mod repair_lock;
-pub mod retirement;
-pub mod s3_traffic;
-pub mod salvage;
-pub mod scrape;
-pub mod secret_files;
-pub mod standalone;
-pub mod state;
-pub mod tasks;
-pub mod tree;
-pub mod units;
-pub mod usage;
-pub mod users;
-pub mod words;
+pub mod listings {
+    pub use admin_cluster::operation::fields::parse_pg;
+    pub use admin_reports::listings::*;
+}
 
-pub use error::{Error, Failure, Kind};
-pub use meta::disk_status;
+pub mod operations {
+    pub use admin_cluster::operation::*;
+    pub use admin_operations::{
+        clone, cluster_name, cost, definitions, disk, files, join, key, late, layout, names_pool, node,
+        object_lock, pool, quota_settings, raw, repair, resize, s3_endpoint, scrub, secure, settings,
+        snapshot, split, stores, tenant_trash, trash, voters,
+    };
+    pub use admin_transfer::operations::*;
 
-/// This program, also when a newer one has taken its place since it was started.
-pub const THIS_PROGRAM: &str = "/proc/self/exe";
+    pub mod image {
+        pub use admin_cluster::quotas::describe_limits;
+        pub use admin_operations::image::*;
+    }
+}
+
+pub mod data {
+    pub use admin_cluster::data::{footprint, shrink, transfer};
+
+    pub mod stream {
+        pub use admin_cluster::data::{changes, lost, source};
+        pub use admin_transfer::stream::*;
+    }
+}

@@ -75,14 +75,26 @@ fn rooms() -> Vec<String> {
 
 #[test]
 fn no_import_cycle_runs_through_the_folders_of_a_crate() {
-    assert!(!imports(&code(&root().join("admin/src"))).is_empty(), "no import was found");
+    const ACYCLIC_IN_FILES: [&str; 11] = [
+        "cli",
+        "api",
+        "admin/cluster",
+        "admin/reports",
+        "admin/operations",
+        "admin/transfer",
+        "node",
+        "attach/service",
+        "demo",
+        "meta",
+        "client",
+    ];
+
+    assert!(!imports(&code(&root().join("admin/cluster/src"))).is_empty(), "no import was found");
     let mut found = Vec::new();
     for room in rooms() {
         let mut cyclic = cyclic(&room);
         // Elsewhere the methods of one state machine are spread over files, which may know each other.
-        if !["cli", "api", "admin", "node", "attach/service", "demo", "meta", "client"]
-            .contains(&room.as_str())
-        {
+        if !ACYCLIC_IN_FILES.contains(&room.as_str()) {
             cyclic.retain(|module, _| root().join(&room).join("src").join(module).is_dir());
         }
         found.extend((!cyclic.is_empty()).then_some((room, cyclic)));
@@ -223,9 +235,19 @@ fn a_private_crate_is_named_after_its_path() {
 #[test]
 fn administration_and_services_do_not_link_the_engine() {
     let graph = crate_graph();
-    for folder in ["admin/volumes", "admin/backup", "serve", "attach/service"] {
+    for folder in ["admin/volumes", "admin/transfer", "serve", "attach/service"] {
         let linked = reachable(&graph, folder);
         assert!(linked.contains("meta"));
         assert!(!linked.iter().any(|other| other.starts_with("engine")), "{folder} links {linked:?}");
+    }
+}
+
+/// The attach service uses little but the connection, so its build does not wait for the rest of administration.
+#[test]
+fn the_attach_service_links_neither_operations_nor_transfers() {
+    let linked = reachable(&crate_graph(), "attach/service");
+    assert!(linked.contains("admin/cluster"));
+    for folder in ["admin/operations", "admin/transfer"] {
+        assert!(!linked.contains(folder), "it links {linked:?}");
     }
 }

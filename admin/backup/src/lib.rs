@@ -1,35 +1,4 @@
-//! `admin_backup`: the job that pulls all images of another cluster, and the ways back from it (`docs/internals/backups.md`).
-//!
-//! The rules of its records are in `meta::txn::backup`, and its streams are those of `image send`.
-//!
-//! - [`operations`] has the commands. [`run`] is one run of a job, and [`promotion`] finishes a promotion: services call both, too.
-//! - `site` lists a cluster's images, `source` connects to a job's source, and `accounts` follows its keys. Between runs a
-//!   service calls [`watch`].
-//! - `request` finds the copies that a person asks for, `points` chooses among their backups, and `retention` says which of those stay.
-//! - [`get`] reads one file from a point, `takeover` foresees what would not work, and `commit` packs the transactions of many images.
+//! The former paths of `admin_transfer::backup`, until its dependents name that crate.
 
-#![forbid(unsafe_code)]
-#![deny(clippy::print_stdout, clippy::print_stderr)]
-
-mod accounts;
-mod commit;
-pub mod get;
-pub mod listing;
-pub mod operations;
-mod points;
-pub mod promotion;
-mod request;
-mod retention;
-pub mod run;
-mod scans;
-mod site;
-mod source;
-mod takeover;
-pub mod watch;
-
-use admin::operations::Definition;
-
-/// All operations: those of `admin`, of `admin_volumes`, and of this crate.
-pub fn all_operations() -> impl Iterator<Item = &'static Definition> {
-    admin_volumes::all_operations().chain(operations::OPERATIONS)
-}
+pub use admin_transfer::all_operations;
+pub use admin_transfer::backup::*;

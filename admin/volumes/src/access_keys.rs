@@ -2,15 +2,15 @@
 
 use crate::leader::audit;
 use crate::store::Store;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::files::StoreDetails;
-use admin::operations::fields::SecretText;
-use admin::operations::{
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::files::StoreDetails;
+use admin_cluster::operation::fields::SecretText;
+use admin_cluster::operation::{
     ApplyResult, Definition, Done, Fields, Operation, Outcome, PlanResult, Planned, RequiredRole, done,
 };
-use admin::plan::Plan;
+use admin_cluster::plan::Plan;
 use clap::Args;
 use meta::note::{Note, NoteAction};
 use meta::txn::{counted, quoted, some_of};

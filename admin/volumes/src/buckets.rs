@@ -4,16 +4,16 @@ use crate::grants::{self, GrantSummary, PolicySummary};
 use crate::leader::{audit, printable};
 use crate::master_key::MasterKeySource;
 use crate::store::Store;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::files::describe_quota;
-use admin::operations::fields::{OrNone, QuotaChange};
-use admin::operations::{
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::files::describe_quota;
+use admin_cluster::operation::fields::{OrNone, QuotaChange};
+use admin_cluster::operation::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
 };
-use admin::plan::Plan;
-use admin::units::{ByteSize, Count};
+use admin_cluster::plan::Plan;
+use admin_cluster::units::{ByteSize, Count};
 use clap::{ArgGroup, Args, ValueEnum};
 use meta::note::{Note, NoteAction};
 use meta::txn::{AdminError, counted};

@@ -2,20 +2,20 @@
 
 use crate::leader::{CALL_LIMIT, Leader, audit, client_config, gateway_error, require_leader};
 use crate::store::Store;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::data::stream::changes::ImageView;
-use admin::data::stream::lost::LossFinder;
-use admin::data::stream::source::hold_number;
-use admin::files::{display_name, strip_volume_prefix, volume_image_name};
-use admin::operations::{
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::data::changes::ImageView;
+use admin_cluster::data::lost::LossFinder;
+use admin_cluster::data::source::hold_number;
+use admin_cluster::files::{display_name, strip_volume_prefix, volume_image_name};
+use admin_cluster::operation::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, fields,
     require,
 };
-use admin::own_snapshots::take_temporary;
-use admin::plan::Plan;
-use admin::units::ByteSize;
-use admin::{Error, Failure as _};
+use admin_cluster::own_snapshots::take_temporary;
+use admin_cluster::plan::Plan;
+use admin_cluster::units::ByteSize;
+use admin_cluster::{Error, Failure as _};
 use clap::Args;
 use client::OpenMode;
 use collections::SortedSet;
@@ -308,7 +308,7 @@ impl VolumeCheck {
         // A key at its share of the metadata gets none either.
         let allows_none = |error: &Error| {
             matches!(error, Error::Plan(AdminError::Layers(LayerError::Restored)))
-                || error.kind() == admin::Kind::Full
+                || error.kind() == admin_cluster::Kind::Full
         };
         let refusal = match take_temporary(cluster, image.id, "check") {
             Err(refusal) if allows_none(&refusal) && !self.free => refusal,

@@ -1,10 +1,10 @@
 //! Tells a leader's housekeeping in a file system or a store from the changes of its clients.
 
 use crate::leader::{client_config, gateway_error};
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::data::stream::changes::{ChangedBlocks, ImageView};
-use admin::files::display_name;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::data::changes::{ChangedBlocks, ImageView};
+use admin_cluster::files::display_name;
 use client::OpenMode;
 use placement::Image;
 use placement::files::{DATA_AT, Kind, VOLUME_BYTES};

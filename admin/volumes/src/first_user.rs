@@ -3,13 +3,13 @@
 use crate::access_keys::{self, NewKey, check_user_name};
 use crate::buckets::{self, check_bucket_name};
 use crate::leader::wait_for_service;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::files::StoreDetails;
-use admin::operations::stores::{self, NewStore};
-use admin::operations::{ApplyResult, Operation, Outcome, PlanResult, Planned, RequiredRole};
-use admin::words::START_SERVE;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::files::StoreDetails;
+use admin_cluster::operation::{ApplyResult, Operation, Outcome, PlanResult, Planned, RequiredRole};
+use admin_cluster::words::START_SERVE;
+use admin_operations::stores::{self, NewStore};
 use collections::SortedSet;
 use serde::Serialize;
 

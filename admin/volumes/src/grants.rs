@@ -3,13 +3,13 @@
 
 use crate::leader::{audit, printable};
 use crate::store::Store;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::operations::{
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::operation::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
 };
-use admin::plan::Plan;
+use admin_cluster::plan::Plan;
 use clap::{ArgGroup, Args};
 use meta::note::{Note, NoteAction};
 use meta::txn::{counted, some_of};

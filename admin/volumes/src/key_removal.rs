@@ -1,16 +1,16 @@
 //! Removes a client's key. The exports and access keys of its volumes outlive it unless they are revoked too: see `revocation`.
 
 use crate::revocation::{self, LISTING_LIMIT, OwnedVolume, Remainder, owned_volumes};
-use admin::Error;
-use admin::access::{ConnectedClients, summarize_clients};
-use admin::audit::escape_controls;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::operations::key::{read_key, tenant};
-use admin::operations::{
+use admin_cluster::Error;
+use admin_cluster::access::{ConnectedClients, summarize_clients};
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::operation::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
 };
-use admin::plan::{Plan, warning};
+use admin_cluster::plan::{Plan, warning};
+use admin_operations::key::{read_key, tenant};
+use admin_reports::audit::escape_controls;
 use clap::Args;
 use meta::txn::access::{self, find_key, reads_key};
 use meta::txn::some_of;

@@ -1,16 +1,16 @@
 //! Finishes the rotation of a key's secret. If the old one was stolen, the exports and access keys that were made with it have to end, too.
 
 use crate::revocation::{self, OwnedVolume, Remainder, owned_volumes};
-use admin::Error;
-use admin::access::{ConnectedClients, KEY_RELOAD_TIMEOUT, summarize_clients};
-use admin::audit::escape_controls;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::operations::key::read_key;
-use admin::operations::{
+use admin_cluster::Error;
+use admin_cluster::access::{ConnectedClients, KEY_RELOAD_TIMEOUT, summarize_clients};
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::operation::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
 };
-use admin::plan::{Plan, warning};
+use admin_cluster::plan::{Plan, warning};
+use admin_operations::key::read_key;
+use admin_reports::audit::escape_controls;
 use clap::Args;
 use meta::backup::PULLERS;
 use meta::txn::access::{self, AccessRefusal, find_key, reads_key};

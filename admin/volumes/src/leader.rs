@@ -1,9 +1,11 @@
 //! Blocking calls to the leader of one file system.
 
-use admin::Error;
-use admin::cluster::{Cluster, Contact};
-use admin::context::Context;
-use admin::files::{FsDetails, Services, VolumeState, display_name, start_command, strip_volume_prefix};
+use admin_cluster::Error;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::context::Context;
+use admin_cluster::files::{
+    FsDetails, Services, VolumeState, display_name, start_command, strip_volume_prefix,
+};
 use files_gateway::{ClientConfig, Gateway};
 use files_protocol::{Credentials, Error as Refusal, Files, Handle, Op, Reply};
 use meta::note::Note;
@@ -87,7 +89,7 @@ pub(crate) fn leader_timeout(what: String, limit: Duration) -> Error {
 pub(crate) fn limit_met(contact: &Contact, volume: ImageId) -> Option<String> {
     let mut cluster = contact.connect().ok()?;
     let image = cluster.image_by_id(volume).ok()?;
-    admin::quotas::limit_met(&mut cluster, &image).ok()?
+    admin_cluster::quotas::limit_met(&mut cluster, &image).ok()?
 }
 
 /// A connection to the leader of a file system.
@@ -165,5 +167,5 @@ impl Leader {
 
 /// Bytes that anybody may have chosen, as text that is safe for a terminal.
 pub(crate) fn printable(bytes: &[u8]) -> String {
-    admin::audit::escape_controls(&String::from_utf8_lossy(bytes))
+    admin_reports::audit::escape_controls(&String::from_utf8_lossy(bytes))
 }

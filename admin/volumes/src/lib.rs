@@ -1,6 +1,6 @@
 //! `admin_volumes`: administration of what lies inside a volume, not in the cluster's metadata: a file system's quotas and locks, a
-//! store's access keys, buckets, objects and rights, and the check and repair of both. It asks the volume's leader, as root, so `admin` itself needs
-//! no gateway. Each change is an `admin::operations::Operation`.
+//! store's access keys, buckets, objects and rights, and the check and repair of both. It asks the volume's leader, as root, so the crates
+//! below need no gateway. Each change is an `admin_cluster::operation::Operation`.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -24,9 +24,9 @@ mod revocation;
 pub mod snapshot_files;
 mod store;
 
-use admin::operations::Definition;
+use admin_cluster::operation::Definition;
 
-/// All operations: those of `admin`, and those of this crate.
+/// All operations: those of `admin_operations`, and those of this crate.
 pub fn all_operations() -> impl Iterator<Item = &'static Definition> {
     let modules = [
         quota::OPERATIONS,
@@ -41,5 +41,5 @@ pub fn all_operations() -> impl Iterator<Item = &'static Definition> {
         key_rotation::OPERATIONS,
         key_removal::OPERATIONS,
     ];
-    admin::operations::definitions().chain(modules.into_iter().flatten())
+    admin_operations::definitions().chain(modules.into_iter().flatten())
 }

@@ -1,13 +1,13 @@
 //! Who holds locks in a file system, how a client loses them before its lease ends, and who was evicted.
 
 use crate::leader::{CALL_LIMIT, Leader, audit, printable};
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::operations::{
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::operation::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, fields,
 };
-use admin::plan::Plan;
+use admin_cluster::plan::Plan;
 use clap::Args;
 use files_protocol::{Body, ClientId, EvictionCause, HeldLock, LockKind, Op, Reply};
 use meta::note::{Note, NoteAction};

@@ -9,12 +9,14 @@ pub use rollback::RollBack;
 
 use crate::leader::audit;
 use crate::store::Store;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::error::at;
-use admin::operations::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole};
-use admin::plan::Plan;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::error::at;
+use admin_cluster::operation::{
+    ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole,
+};
+use admin_cluster::plan::Plan;
 use clap::Args;
 use gateways::KeyCoverage;
 use meta::note::{Note, NoteAction};

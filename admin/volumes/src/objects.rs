@@ -19,8 +19,8 @@ pub use transfer::{Get, Put};
 use crate::buckets::bucket_name;
 use crate::leader::printable;
 use crate::store::Store;
-use admin::Error;
-use admin::operations::{Definition, Flow};
+use admin_cluster::Error;
+use admin_cluster::operation::{Definition, Flow};
 use clap::Args;
 use s3_protocol::{
     BeginReply, BeginRequest, Bucket, ENCRYPTION, Entry, Error as Refusal, KEY_BYTES_MAX, Object, ObjectName,

@@ -1,16 +1,16 @@
 //! Quotas of users, groups and trees.
 
 use crate::leader::{CALL_LIMIT, Leader, audit, printable};
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::files::describe_fs_quota;
-use admin::operations::fields::{self, OrNone, QuotaChange};
-use admin::operations::{
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::files::describe_fs_quota;
+use admin_cluster::operation::fields::{self, OrNone, QuotaChange};
+use admin_cluster::operation::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require,
 };
-use admin::plan::{Plan, warning};
-use admin::units::{ByteSize, Count};
+use admin_cluster::plan::{Plan, warning};
+use admin_cluster::units::{ByteSize, Count};
 use clap::{ArgGroup, Args};
 use files_protocol::{Account, Body, FileKind, Handle, Op, Quota, Reply};
 use meta::note::{Note, NoteAction};

@@ -8,24 +8,24 @@
 use crate::check::VolumeCheck;
 use crate::leader::{client_config, gateway_error};
 use crate::repair_space::{PoolWatch, require_room};
-use admin::cluster::Cluster;
-use admin::context::{Context, ProgressEvent};
-use admin::data::stream::lost::mark_losses;
-use admin::data::stream::source::hold_number;
-use admin::files::repairs::{SNAPSHOT_PREFIX, is_repair_snapshot};
-use admin::files::{display_name, start_command, strip_volume_prefix};
-use admin::operations::files::{BACKUP_CHANGES, stop};
-use admin::operations::{
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::{Context, ProgressEvent};
+use admin_cluster::data::lost::mark_losses;
+use admin_cluster::data::source::hold_number;
+use admin_cluster::files::repairs::{SNAPSHOT_PREFIX, is_repair_snapshot};
+use admin_cluster::files::{display_name, start_command, strip_volume_prefix};
+use admin_cluster::operation::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, fields, require,
 };
-use admin::own_snapshots::{take_snapshot_for, take_temporary};
-use admin::plan::Plan;
-use admin::present_access::{self, PlannedAccess};
-use admin::repair_lock::RepairLock;
-use admin::state::ClusterState;
-use admin::units::ByteSize;
-use admin::words::dated_name;
-use admin::{Error, Failure as _};
+use admin_cluster::own_snapshots::{take_snapshot_for, take_temporary};
+use admin_cluster::plan::Plan;
+use admin_cluster::state::ClusterState;
+use admin_cluster::units::ByteSize;
+use admin_cluster::words::dated_name;
+use admin_cluster::{Error, Failure as _};
+use admin_operations::files::{BACKUP_CHANGES, stop};
+use admin_operations::present_access::{self, PlannedAccess};
+use admin_operations::repair_lock::RepairLock;
 use clap::Args;
 use files_gateway::repair::{Damage, Progress, RepairRequest, Repairer, Report};
 use meta::txn::edit::{Edit, SnapshotPurpose};
@@ -88,7 +88,7 @@ pub struct RepairStore {
     pub retain_days: Option<u32>,
     /// Let the retentions that this or an earlier repair has found lost end after this time, like 365d, rounded up to days. No
     /// known retention is shortened.
-    #[arg(long, value_name = "TIME", conflicts_with = "finish", value_parser = admin::units::whole_days)]
+    #[arg(long, value_name = "TIME", conflicts_with = "finish", value_parser = admin_cluster::units::whole_days)]
     #[serde(skip)]
     pub retain: Option<u32>,
 }
@@ -428,7 +428,7 @@ impl VolumeRepair {
         // A repair that was cut off before its first write has left a snapshot, but no mark in the header.
         let is_damaged = match self.survey(cluster, context) {
             // Removing the snapshots may be the only way to make room.
-            Err(error) if error.kind() == admin::Kind::Full => false,
+            Err(error) if error.kind() == admin_cluster::Kind::Full => false,
             damage => !damage?.is_empty(),
         };
         let why = format!("the names are still damaged; {} rebuilds them", self.command("repair"));

@@ -1,9 +1,9 @@
 //! The space that a repair needs. Nodes take a volume's names even in a full pool and above a quota, so the repair has to stop itself.
 
-use admin::Error;
-use admin::cluster::{Cluster, Contact};
-use admin::headroom::JobTarget;
-use admin::periodic::PeriodicThread;
+use admin_cluster::Error;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::periodic::PeriodicThread;
+use admin_operations::headroom::JobTarget;
 use placement::{Image, Pool, key};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -6,14 +6,14 @@
 
 use crate::access_keys;
 use crate::store::Store;
-use admin::Error;
-use admin::access::growth::owns_more;
-use admin::audit::escape_controls;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::files::{FsDetails, VolumeState, display_name};
-use admin::operations::key::read_key;
-use admin::present_access::{self, PlannedAccess};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::files::{FsDetails, VolumeState, display_name};
+use admin_operations::key::growth::owns_more;
+use admin_operations::key::read_key;
+use admin_operations::present_access::{self, PlannedAccess};
+use admin_reports::audit::escape_controls;
 use meta::selection::owners_of;
 use meta::txn::edit::Edit;
 use meta::txn::files::FsChange;

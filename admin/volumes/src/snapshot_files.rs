@@ -2,14 +2,14 @@
 
 use crate::leader::printable;
 use crate::master_key::MasterKeySource;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::{Bar, Context, ProgressEvent};
-use admin::data::stream::lost::LossFinder;
-use admin::data::stream::source::ExportSource;
-use admin::data::transfer::{TransferOptions, read_range};
-use admin::error::{at, doing};
-use admin::files::offline::{self, LOOKUP_LIMIT};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::{Bar, Context, ProgressEvent};
+use admin_cluster::data::lost::LossFinder;
+use admin_cluster::data::source::ExportSource;
+use admin_cluster::data::transfer::{TransferOptions, read_range};
+use admin_cluster::error::{at, doing};
+use admin_operations::offline::{self, LOOKUP_LIMIT};
 use files_gateway::lookup::{DirectoryEntry, ENTRIES_MAX, FileMap, Found, LookUp, Piece};
 use placement::Image;
 use placement::files::Kind;

@@ -1,9 +1,9 @@
 //! Blocking calls to the leader of one store.
 
 use crate::leader::{CALL_LIMIT, client_config, gateway_error, leader_timeout, limit_met, require_leader};
-use admin::Error;
-use admin::cluster::{Cluster, Contact};
-use admin::files::strip_volume_prefix;
+use admin_cluster::Error;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::files::strip_volume_prefix;
 use futures_util::future::try_join_all;
 use meta::txn::AdminError;
 use placement::files::Kind;

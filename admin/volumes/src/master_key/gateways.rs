@@ -1,8 +1,8 @@
 //! Whether the gateways of a store have the master key that a change will make it need.
 
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::plan::Plan;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::plan::Plan;
 use meta::txn::some_of;
 use placement::files::SERVICES;
 use s3_protocol::KeyId;

@@ -1,9 +1,9 @@
 //! Which master keys a store and its snapshots need. Only their databases say so.
 
 use crate::leader::{client_config, gateway_error};
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::files::{StoreDetails, display_name};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::files::{StoreDetails, display_name};
 use meta::txn::some_of;
 use placement::files::Kind;
 use placement::layers::Snapshot;

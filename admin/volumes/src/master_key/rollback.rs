@@ -3,11 +3,12 @@
 use super::gateways::KeyCoverage;
 use super::needs::KeyReader;
 use crate::leader::CALL_LIMIT;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::operations::{ApplyResult, Operation, PlanResult, Planned, RequiredRole, snapshot};
-use admin::plan::Plan;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::operation::{ApplyResult, Operation, PlanResult, Planned, RequiredRole};
+use admin_cluster::plan::Plan;
+use admin_operations::snapshot;
 use clap::Args;
 use placement::Image;
 use placement::files::Kind;

@@ -3,11 +3,11 @@
 use super::ObjectPath;
 use crate::leader::printable;
 use crate::store::Store;
-use admin::Error;
-use admin::context::Context;
-use admin::operations::require;
-use admin::plan::Plan;
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::context::Context;
+use admin_cluster::operation::require;
+use admin_cluster::plan::Plan;
+use admin_cluster::units::ByteSize;
 use collections::SortedMap;
 use futures_util::future::join_all;
 use meta::txn::{counted, some_of};

@@ -3,9 +3,9 @@
 use super::ObjectSummary;
 use crate::buckets::bucket_name;
 use crate::store::Store;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::operations::require;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::operation::require;
 use clap::Args;
 use s3_protocol::{ListPage, ListQuery, ListScope, Op, PAGE_MAX, VersionId};
 use schemars::JsonSchema;

@@ -3,12 +3,14 @@
 use super::batch::{Batch, unless_replaced};
 use super::{ObjectLookup, ObjectPath};
 use crate::store::Store;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
-use admin::plan::Plan;
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::operation::{
+    ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
+};
+use admin_cluster::plan::Plan;
+use admin_cluster::units::ByteSize;
 use clap::Args;
 use meta::date::date;
 use s3_protocol::{DeletedVersion, Error as Refusal, Op, Versioning};

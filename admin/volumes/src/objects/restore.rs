@@ -6,12 +6,14 @@ use super::batch::{unless_present, unless_replaced};
 use super::undelete::{DeletedObjects, Selection};
 use super::{ObjectLookup, ObjectPath};
 use crate::store::Store;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
-use admin::plan::Plan;
-use admin::units::{ByteSize, Seconds};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::operation::{
+    ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
+};
+use admin_cluster::plan::Plan;
+use admin_cluster::units::{ByteSize, Seconds};
 use clap::Args;
 use meta::date::date;
 use s3_protocol::{

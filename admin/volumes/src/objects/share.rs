@@ -2,13 +2,13 @@
 
 use super::{ObjectLookup, ObjectPath};
 use crate::store::Store;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::files::StoreDetails;
-use admin::operations::{ApplyResult, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
-use admin::plan::Plan;
-use admin::units::Seconds;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::files::StoreDetails;
+use admin_cluster::operation::{ApplyResult, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
+use admin_cluster::plan::Plan;
+use admin_cluster::units::Seconds;
 use clap::Args;
 use meta::date::date;
 use s3_http::{PRESIGNED_S_MAX, PresignedGet};
