@@ -82,12 +82,10 @@ pub struct Pool {
     pub copies: u8,
     pub code: Option<Code>,
     pub min_copies: u8,
-    pub failure_domain: String,
     pub pg_count: u32,
-    /// The failure domain, also where it is above hosts. An older program says none of these.
-    pub domain: Option<String>,
-    pub per_domain: Option<u8>,
-    #[serde(default)]
+    /// The failure domain, also where it is above hosts.
+    pub domain: String,
+    pub per_domain: u8,
     pub classes: std::collections::BTreeSet<String>,
     pub primary_class: Option<String>,
 }
@@ -105,17 +103,11 @@ pub struct Health {
     pub nodes: Vec<Member>,
     pub voters: Vec<u64>,
     pub pools: Vec<PoolHealth>,
-    /// A program without keys does not say it.
     #[serde(default)]
     pub access: Access,
     #[serde(default)]
     pub disks: Vec<DiskHealth>,
-    /// All problems. A program before 0.8.0 has only `problems`.
-    #[serde(default)]
-    pub problem_list: Option<Vec<Problem>>,
-    /// The first warnings, as sentences.
-    #[serde(default)]
-    pub problems: Vec<String>,
+    pub problem_list: Vec<Problem>,
     #[serde(default)]
     pub files: FilesHealth,
 }
@@ -201,7 +193,7 @@ pub struct PoolHealth {
 /// What `drystone explain node` says.
 #[derive(Deserialize)]
 pub struct NodeExplanation {
-    /// It is absent for a node that is down, and from a program before 0.13.0.
+    /// It is absent for a node that is down.
     stop: Option<StopVerdict>,
 }
 
@@ -234,12 +226,8 @@ impl Health {
 
     /// The warning about a part of this host's service that does not work, such as S3 with a bad certificate.
     pub fn service_problem(&self, host: &str) -> Option<&String> {
-        let Some(problems) = &self.problem_list else {
-            let subject = format!("the service on {host} ");
-            return self.problems.iter().find(|problem| problem.starts_with(&subject));
-        };
-
-        let mut failures = problems.iter().filter(|problem| problem.kind == ProblemKind::ServicePartFailed);
+        let mut failures =
+            self.problem_list.iter().filter(|problem| problem.kind == ProblemKind::ServicePartFailed);
         failures.find(|problem| problem.subject.name == host).map(|problem| &problem.sentence)
     }
 

@@ -450,8 +450,7 @@ impl Round<'_> {
                 "create"
             }
             Some(now)
-                if (&kind_of(now), now.domain.as_ref().unwrap_or(&now.failure_domain))
-                    != (&kind, &spec.failure_domain)
+                if (&kind_of(now), &now.domain) != (&kind, &spec.failure_domain)
                     || !spread.is_empty()
                     || min_copies.is_some_and(|wanted| wanted != now.min_copies) =>
             {

@@ -45,7 +45,7 @@ spec:
           readinessProbe: {httpGet: {path: /healthz, port: {{ . }}}, timeoutSeconds: 5}
           {{- end }}
           {{- if eq $name "map" }}
-          # Ready while every device serves. The image may be older than this chart, so the probe uses no new flag.
+          # Ready while every device serves.
           readinessProbe:
             exec:
               command:
@@ -59,9 +59,8 @@ spec:
           {{- end }}
           {{- $command := prepend $args "drystone" }}
           {{- if eq $name "shared" }}
-          # Cluster file systems need --at-most-once. An image before 0.11.0 would not start with it.
-          {{- $script := `if drystone attach --help | grep -q -e --at-most-once; then exec "$@" --at-most-once; fi; exec "$@"` }}
-          {{- $command = concat (list "sh" "-c" $script "sh") $command }}
+          # Cluster file systems need --at-most-once.
+          {{- $command = append $command "--at-most-once" }}
           {{- end }}
           command: {{ toJson $command }}
           {{- include "drystone.privileged" (list $ $name $.Values.node.attachImage) | nindent 10 }}

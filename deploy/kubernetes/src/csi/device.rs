@@ -78,12 +78,12 @@ impl Local {
         let mut lines: Vec<Line> = wait(self.clusters.default().drystone.ask(&list))?;
         lines.retain(|line| line.path.is_some());
 
-        // Releases up to 0.13.0 named no owner, and had only plain volumes of the default cluster.
+        // A device stays mapped through upgrades, so one may have no owner. That is a plain volume of the default cluster.
         let owner = self.owner();
-        let may_be_older = self.id.cluster.is_none() && !self.id.encrypted;
-        let is_older = |line: &&Line| may_be_older && line.owners.is_empty() && !line.on_demand;
+        let may_lack_owner = self.id.cluster.is_none() && !self.id.encrypted;
+        let lacks_owner = |line: &&Line| may_lack_owner && line.owners.is_empty() && !line.on_demand;
         let own =
-            lines.iter().find(|line| line.owners.contains(&owner)).or_else(|| lines.iter().find(is_older));
+            lines.iter().find(|line| line.owners.contains(&owner)).or_else(|| lines.iter().find(lacks_owner));
         Ok(own.and_then(|line| {
             let has_other_owners = line.owners.iter().any(|other| *other != owner);
             Some(Mapping { path: line.path.clone()?, problem: line.problem.clone(), has_other_owners })

@@ -33,8 +33,7 @@ pub async fn apply(
     let number = id.to_string();
     if !location_flags(labels, &Value::Null).is_empty() {
         let nodes: Vec<Value> = drystone.ask(&["node", "ls"]).await?;
-        // An older program says nothing of locations.
-        let location = nodes.iter().find(|node| node["id"] == id).and_then(|node| node.get("location"));
+        let location = nodes.iter().find(|node| node["id"] == id).map(|node| &node["location"]);
         let flags = location.map(|location| location_flags(labels, location)).unwrap_or_default();
         if !flags.is_empty() {
             drystone.run_with(&["node", "set", &number], &flags).await?;
@@ -65,7 +64,7 @@ pub fn pool_flags(spec: &PoolSpec, now: Option<&Pool>) -> Vec<String> {
         Some(&spec.classes).filter(|all| !all.is_empty() && now.is_none_or(|now| now.classes != **all));
     let primary =
         spec.primary_class.as_ref().filter(|_| now.is_none_or(|now| now.primary_class != spec.primary_class));
-    let most = spec.per_domain.filter(|_| now.is_none_or(|now| now.per_domain != spec.per_domain));
+    let most = spec.per_domain.filter(|most| now.is_none_or(|now| now.per_domain != *most));
     let flags = [
         classes.map(|all| format!("--class={}", Vec::from_iter(all.iter().cloned()).join(","))),
         primary.map(|class| format!("--primary-class={class}")),

@@ -62,7 +62,7 @@ fn metadata(cluster: &Cluster, name: String, annotations: Value) -> Value {
 pub fn inputs(Cluster { spec: all, .. }: &Cluster, Node { spec: own, .. }: &Node) -> String {
     let mut inputs =
         json!([all.image, all.config, all.resources, all.tolerations, own.config, own.disks, own.claims]);
-    // Only where there are any: the pods of an older operator have the same inputs.
+    // Only where there are any: running pods carry this text, and any other would restart every node.
     inputs.as_array_mut().into_iter().for_each(|inputs| inputs.extend(all.image_pull_secrets.clone()));
     inputs
         .as_array_mut()

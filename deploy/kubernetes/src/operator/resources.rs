@@ -27,7 +27,6 @@ pub struct ClusterSpec {
     pub config: BTreeMap<String, Value>,
     pub resources: Value,
     pub tolerations: Vec<Value>,
-    /// An older definition of the resource has no such field.
     #[serde(default)]
     pub image_pull_secrets: Vec<Value>,
     /// Unset, a new cluster is closed, and one that exists stays as it is.
@@ -65,7 +64,6 @@ pub struct NodeSpec {
     pub disks: Vec<String>,
     pub claims: Vec<String>,
     pub config: BTreeMap<String, Value>,
-    /// An older definition of the resource has neither of these.
     #[serde(default)]
     pub fast: Vec<Fast>,
     #[serde(default)]

@@ -5,8 +5,6 @@ use serde_json::Value;
 
 /// The code with which `drystone cluster join` fails without a token, only on a host that is no node.
 const BLANK_HOST: &str = "blank_host";
-/// The words for the same. Images before 0.8.0 have no codes, and pods of an older operator print no JSON.
-const LEGACY_BLANK_HOST: &str = "it needs --token";
 
 /// The message of the first container that has failed.
 pub fn message(pod: &Pod) -> Option<&str> {
@@ -23,10 +21,7 @@ fn error_in(line: &str) -> Option<Value> {
 
 pub fn is_blank_host(message: &str) -> bool {
     let error = message.lines().rev().find_map(error_in);
-    match error.as_ref().and_then(|error| error.get("code")) {
-        Some(code) => code.as_str() == Some(BLANK_HOST),
-        None => message.contains(LEGACY_BLANK_HOST),
-    }
+    error.is_some_and(|error| error["code"] == BLANK_HOST)
 }
 
 /// The message without the line for programs, which repeats the others.
@@ -39,17 +34,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wording_counts_only_where_there_are_no_codes() {
+    fn the_code_counts_and_the_wording_does_not() {
         for (last_line, is_blank) in [
             (r#"{"error":{"code":"blank_host","message":"other words"}}"#, true),
             (r#"{"error":{"code":null,"message":"it needs --token"}}"#, false),
-            (r#"{"error":{"message":"it needs --token"}}"#, true),
-            (r#"{"error":{"message":"other words"}}"#, false),
         ] {
             let message = format!("error: why\n{last_line}\n");
             assert_eq!(is_blank_host(&message), is_blank, "{message}");
             assert_eq!(for_people(&message), "error: why\n");
         }
-        assert!(is_blank_host("error: cannot set this host up: it needs --token"));
+        assert!(!is_blank_host("error: cannot set this host up: it needs --token"));
     }
 }

@@ -66,14 +66,14 @@ fn an_upgrade_can_leave_the_attach_pods_alone() {
 }
 
 #[test]
-fn values_of_an_older_chart_give_attach_pods_no_ports_and_devices_no_time_limit() {
-    let older = "--set node.metricsPorts=null,node.reconnectTimeout=null";
+fn values_that_are_unset_give_attach_pods_no_ports_and_devices_no_time_limit() {
+    let unset = "--set node.metricsPorts=null,node.reconnectTimeout=null";
     assert!(pod("", "drystone-attach").to_string().contains("--metrics="));
-    assert!(!pod(older, "drystone-attach").to_string().contains("--metrics="));
+    assert!(!pod(unset, "drystone-attach").to_string().contains("--metrics="));
 
     let setting = json!({"name": "DRYSTONE_MAP_RECONNECT_TIMEOUT", "value": "none"});
     for (name, container) in [("drystone-node", "driver"), ("drystone-attach", "map")] {
-        let pod = pod(older, name);
+        let pod = pod(unset, name);
         assert!(named(&pod["containers"], &json!(container))["env"].as_array().unwrap().contains(&setting));
     }
 }
@@ -176,22 +176,9 @@ fn the_attacher_lists_volumes_in_pages() {
 }
 
 #[test]
-fn the_shared_service_applies_writes_at_most_once_unless_its_image_is_too_old() {
+fn the_shared_service_applies_writes_at_most_once() {
     let pod = pod("--set node.metricsPorts=null", "drystone-attach");
     let words = named(&pod["containers"], &json!("shared"))["command"].as_array().unwrap();
     let words: Vec<&str> = words.iter().map(|word| word.as_str().unwrap()).collect();
-
-    let plain = "attach --shared --socket=/run/drystone/shared.sock";
-    let current_help = format!("{} attach --help", drystone_program());
-    for (help, expected) in
-        [(&*current_help, format!("{plain} --at-most-once")), ("echo --shared", plain.to_owned())]
-    {
-        let files = Files::new();
-        let script = format!("#!/bin/sh\nif [ $2 = --help ]; then {help}; else echo \"$*\"; fi\n");
-        std::fs::write(files.path("script"), script).unwrap();
-        sh(&format!("install {} {}", files.path("script"), files.path("drystone")));
-
-        let path = format!("{}:/usr/bin:/bin", files.path(""));
-        assert_eq!(output(Command::new(words[0]).args(&words[1..]).env("PATH", path)).unwrap(), expected);
-    }
+    assert_eq!(words.join(" "), "drystone attach --shared --socket=/run/drystone/shared.sock --at-most-once");
 }
