@@ -92,17 +92,17 @@ pub const FLAG_BACKGROUND: u8 = 8;
 /// `SubPush` with those blocks only in which the member's copy differs. `SubZero`: the blocks of `block_mask` leave
 /// their layer. `Read`: the answer may leave out the blocks that are not wanted or are inherited.
 pub const FLAG_PART: u8 = 16;
-/// A client's request or a node's `Hello`: the sender knows snapshots and clones.
+/// A client's request or a `Hello`: the sender knows snapshots and clones. Only nodes of 0.14.0 read it. Drop in 0.16.0.
 pub const FLAG_LAYERS: u8 = 32;
 /// `Hello`: the sender knows erasure-coded pools.
 pub const FLAG_CODES: u8 = 1;
-/// A node's `Hello`: it knows racks, classes and weights.
+/// `Hello`: the sender knows racks, classes and weights.
 pub const FLAG_LAYOUT: u8 = 4;
 /// `Hello`: the sender follows a split of placement groups.
 pub const FLAG_SPLITS: u8 = 8;
 /// `Hello`: the sender knows volumes whose names have a pool of their own.
 pub const FLAG_NAMES_POOLS: u8 = 16;
-/// A node's `Hello`: it takes long subscriptions, and answers `subscription::ASK_DIFFERENCE`.
+/// `Hello`: a node takes long subscriptions, and answers `subscription::ASK_DIFFERENCE`.
 pub const FLAG_DIFFERENCES: u8 = 2;
 /// The flags of every `Hello`. Without them, 0.14.0 locks a node out, refuses a client's requests, or falls back to slower ways.
 /// Its own control cores set all of them, and those before 0.12.0 do not.
