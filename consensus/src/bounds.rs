@@ -41,11 +41,6 @@ pub const WAIT_FAST_TICKS: u64 = 100;
 pub const WAIT_TICKS: u64 = 20;
 /// Ticks for which a voter's offer to found a group counts: it is repeated twice in that time.
 pub const FOUND_FRESH_TICKS: u64 = 2 * WAIT_TICKS;
-/// Ticks after which a leader that does not answer a waiting node is taken for one of a version that cannot. One that cannot
-/// prove that it leads steps down earlier.
-pub const OLD_LEADER_TICKS: u64 = 60;
-/// Ticks of a leader's silence after which the count to `OLD_LEADER_TICKS` starts over: heartbeats come every second tick.
-pub const LEADER_SILENT_TICKS: u64 = 10;
 /// Peers that a waiting node tracks: voters before and after a change of all, and some that never vote.
 pub const WAITING_PEERS_MAX: usize = 4 * VOTERS_MAX;
 

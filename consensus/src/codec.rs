@@ -142,7 +142,7 @@ pub enum Body {
         /// The sender has heard of no leader since it was started.
         started: bool,
     },
-    /// Entries for a candidate that lacks them, in the form of an append. The sender does not lead. Releases before 0.11.0 drop it.
+    /// Entries for a candidate that lacks them, in the form of an append. The sender does not lead.
     CatchUp(RaftMsg),
 }
 

@@ -10,8 +10,6 @@
 //! - A waiting node neither votes, nor stands for election, nor answers a heartbeat.
 //! - It founds a group only on a blank region and free disks, and only when all other founders have offered the same.
 
-mod compat;
-
 use crate::bounds::{FOUND_FRESH_TICKS, RESEND_TICKS, WAIT_FAST_TICKS, WAIT_TICKS, WAITING_PEERS_MAX};
 use crate::codec::Body;
 use crate::context::{Ctx, MetaConfig};
@@ -23,7 +21,6 @@ use crate::members::KnownVoters;
 use crate::planted::Bug;
 use crate::region::Bootstrap;
 use collections::{SortedMap, SortedSet};
-use compat::LeaderSpell;
 use reactor::invariant::holds;
 use reactor::{Env, Token};
 use wire::control::VoterAddress;
@@ -40,7 +37,6 @@ struct Peer {
     offer: Option<FoundingOffer>,
     /// The tick of the last announcement to it.
     announced_at: Option<u64>,
-    spell: Option<LeaderSpell>,
 }
 
 #[derive(Debug)]
@@ -161,7 +157,6 @@ impl Waiting {
     fn on_leader_message(&mut self, ctx: &mut Ctx<'_>, leader: NodeId) {
         self.successors = None;
         self.announce(ctx, leader);
-        self.accept_old_leader(leader);
     }
 
     fn has_offered(&self, node: NodeId, founders: &[NodeId]) -> bool {

@@ -37,13 +37,13 @@ pub struct RegionConfig {
 }
 
 /// A leader's permission to start over with an empty region, which it then fills.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct FillGrant {
     /// The leader's term. The vote of that term is the leader's, whatever this node once promised.
     pub hard: HardState,
     /// See `Superblock::owes`.
     pub owes: u64,
-    /// The number with which this node has asked for it, or 0 for a leader of an older version, which grants nothing.
+    /// The number with which this node has asked for it.
     pub nonce: u64,
 }
 

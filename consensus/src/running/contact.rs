@@ -4,7 +4,7 @@
 //! sent its request. One of that majority also votes for the next leader. So no owner counts from a later time than the last contact
 //! that any of the electors had with a leader.
 //!
-//! A vote says in its context how long ago that contact was. The vote of a program that does not say so counts as a contact now.
+//! A vote says in its context how long ago that contact was. A vote that does not say so counts as a contact now.
 
 use crate::codec::{Body, RaftMsg};
 use raft::eraftpb::MessageType;
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_vote_of_an_older_program_counts_as_a_contact_now() {
+    fn a_vote_without_a_context_counts_as_a_contact_now() {
         let mut candidate = LeaderContact::new(Mono(100));
         candidate.on_message(&Body::Raft(vote()), Mono(1_000));
         assert_eq!(candidate.latest(), Mono(1_000));

@@ -93,12 +93,11 @@ impl Running {
             return !self.may_vote(ctx);
         }
 
-        // A log alone does not name the members, so the voter asks for the snapshot again. A leader of an older version,
-        // whose nonce is 0, would not understand that.
+        // A log alone does not name the members, so the voter asks for the snapshot again.
         if matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat)
             && self.is_stateless()
             && self.installing.is_none()
-            && let Some(nonce @ 1..) = self.fills.own_nonce
+            && let Some(nonce) = self.fills.own_nonce
         {
             ctx.send(from, Body::Empty { nonce });
             return true;

@@ -158,7 +158,7 @@ impl Running {
             return;
         }
 
-        // A leader of an older version leaves the members out. They are then the founders, whom only a founder knows.
+        // A state that release 0.1.0 has stored may name no members. They are then the founders, whom only a founder knows.
         let members = image.members.as_ref().unwrap_or(self.members());
         if members.voters.is_empty() {
             ctx.counters.refused += 1;

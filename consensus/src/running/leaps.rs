@@ -7,7 +7,6 @@
 //! - The leader appends `LEAP_ENTRIES` entries, which are empty but for the last: the `Leap`. So revisions go on above the lost ones.
 //!
 //! A voter that finds one of its committed entries skipped has *diverged*. It hands its keys to its owner, and is filled again.
-//! All of this is ordinary Raft to older releases.
 
 use super::Running;
 use crate::bounds::{LEAP_ENTRIES, LEAP_TERMS, LEAPS_MAX};

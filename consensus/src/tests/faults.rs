@@ -168,7 +168,6 @@ fn run_disturbed(
         doubled: setup.below(3) * 30,
         delay_us: [200, 2_000, 30_000][setup.below(3) as usize],
         disk_us: [100, 3_000, 30_000][setup.below(3) as usize],
-        older: false,
         planted,
     };
     let mut w = World::new(seed, options);

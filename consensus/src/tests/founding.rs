@@ -307,18 +307,6 @@ fn a_region_of_another_node_is_refused_by_name() {
 }
 
 #[test]
-fn a_leader_of_an_older_version_takes_a_new_voter_as_ever() {
-    let mut w = World::new(1_000, Options { spares: 1, region: 4 << 20, ..Options::default() });
-    let leader = w.elect();
-    w.put(leader, "/a", "1");
-    w.converge();
-    w.options.older = true;
-    assert!(matches!(w.change(leader, &[3], &[(leader + 1) % 3]), MetaReply::Applied { .. }));
-    assert!(w.run_until(15_000, |w| w.node(3).standing() == Standing::Voter), "{}", w.describe());
-    w.put(3, "/a", "2");
-}
-
-#[test]
 fn a_group_of_an_older_version_gets_a_name() {
     let mut w = world(1_100, 1);
     let first = one_group(&mut w);

@@ -6,7 +6,7 @@
 //! term has one leader, and replicas at the same index are equal.
 
 use crate::bounds::{META_TICK_MS, REQUEST_DEADLINE_MS};
-use crate::codec::{Body, Packet};
+use crate::codec::Packet;
 use crate::planted::Planted;
 use crate::{Item, MetaConfig, MetaError, MetaNode, MetaOutput, Standing, WaitReason};
 use collections::{SortedMap, SortedSet};
@@ -155,8 +155,6 @@ pub struct Options {
     pub delay_us: u64,
     /// Longest disk operation.
     pub disk_us: u64,
-    /// Nobody understands what older versions do not say.
-    pub older: bool,
     /// Bugs.
     pub planted: Planted,
 }
@@ -171,7 +169,6 @@ impl Default for Options {
             doubled: 0,
             delay_us: 500,
             disk_us: 300,
-            older: false,
             planted: Planted::none(),
         }
     }
@@ -381,15 +378,7 @@ impl World {
             MetaOutput::Send { to, bytes } => {
                 assert!(bytes.len() <= crate::bounds::MESSAGE_BYTES_MAX);
                 let to = to.0 as usize - 1;
-                let body = Packet::decode(&bytes).expect("own bytes").body;
-                if self.options.older
-                    && matches!(
-                        body,
-                        Body::Waits { .. } | Body::Fill { .. } | Body::Empty { .. } | Body::Here { .. }
-                    )
-                {
-                    return;
-                }
+                Packet::decode(&bytes).expect("own bytes");
                 if self.cut.contains(&(node, to)) || self.random.chance(self.options.loss) {
                     return;
                 }
