@@ -19,7 +19,7 @@ use placement::tree::{difference, flattened, sources};
 use reactor::invariant::OrBug;
 use reactor::{Env, IoBuf};
 use wire::crc::ZERO_BLOCK_CRC;
-use wire::frame::{FLAG_LAYERS, FLAG_PART};
+use wire::frame::FLAG_PART;
 use wire::layers::{Level, Referral, blocks, runs};
 use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, OBJECT_BLOCKS, ObjectId, Status};
 
@@ -180,10 +180,10 @@ impl ReadPlan {
 
     /// Whether the answer is put together from several runs, or has holes.
     #[inline]
-    fn is_composite(&self, read: &Header, sent: u32) -> bool {
+    fn is_composite(&self, sent: u32) -> bool {
         let is_one_run = self.holes & sent == 0 && self.runs.count_ones() <= 1;
-        // A client that knows layers takes a bare referral for a range without data.
-        let is_bare_referral = self.runs == 0 && read.flags & FLAG_LAYERS != 0;
+        // A client takes a bare referral for a range without data.
+        let is_bare_referral = self.runs == 0;
         !is_one_run && !is_bare_referral
     }
 
@@ -263,7 +263,7 @@ impl Shared {
             sent = op.mask;
         }
 
-        let is_composite = plan.is_composite(&header, sent);
+        let is_composite = plan.is_composite(sent);
         let is_read_at_once = is_composite && plan.runs != 0 && from == GatherFrom::OwnCopy;
         let data = if is_composite && !is_read_at_once { Some(plan.alloc_answer(env, sent)?) } else { None };
         let id = self.gathers.insert(Gather {

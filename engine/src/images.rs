@@ -44,8 +44,6 @@ pub(crate) struct Images {
     pub(crate) has_names_pools: bool,
     /// See `ToData::OverQuota`.
     pub(crate) over_quota: Option<Arc<SortedSet<ImageId>>>,
-    /// The volumes that may have lost data.
-    pub(crate) with_losses: SortedSet<ImageId>,
 }
 
 impl Images {

@@ -173,11 +173,6 @@ pub enum ToData {
     Full(FullSlices),
     /// The images that are at a quota, and get no more space. `None` while the cluster has no quota of bytes.
     OverQuota(Option<Arc<SortedSet<ImageId>>>),
-    /// The volumes that may have lost data.
-    Losses {
-        /// The whole set, which replaces the previous one.
-        volumes: SortedSet<ImageId>,
-    },
     /// Who may change an image.
     Hold {
         /// The image.
@@ -294,13 +289,6 @@ pub enum ToData {
         node: NodeId,
         /// Its present session.
         session: Option<SessionId>,
-    },
-    /// A primary is cut off from its members, in a cluster whose older nodes allow no verdict. Answered with `GivesAway`.
-    GiveAway {
-        /// The PG.
-        pg: PgId,
-        /// The epoch for which the message holds.
-        epoch: Epoch,
     },
     /// Somebody asks for the rates: hand over what was counted. Answered with `Load`.
     TakeLoad,

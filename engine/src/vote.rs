@@ -42,7 +42,7 @@ pub(crate) struct ContentVote {
 }
 
 impl ContentVote {
-    /// Counts each member's `block_hashes` of the blocks in `mask`. Members before 0.9.0 send none, and abstain.
+    /// Counts each member's `block_hashes` of the blocks in `mask`. A member that has not sent all of them abstains.
     pub(crate) fn count<'a>(mask: u32, copies: impl Iterator<Item = (usize, &'a [u8])>) -> Self {
         let (members, ballots): (Vec<usize>, Vec<&[BlockHash]>) = copies
             .map(|(member, hashes)| (member, hashes.as_chunks().0))
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_earlier_releases_abstain() {
+    fn members_without_hashes_abstain() {
         assert_eq!(vote(&[Some(1), None, None]).dissenters().count(), 0);
         assert_eq!(vote(&[Some(1), None, Some(2)]).dissenters().count(), 2);
         assert!(vote(&[Some(1), None, Some(2), Some(1)]).dissenters().eq([(2, 1 << 3)]));

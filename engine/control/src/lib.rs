@@ -45,7 +45,6 @@
 //! | `route` | the way to the metadata store: the node's own voter, or another |
 //! | `server` | the connections of untrusted peers, and their rights |
 //! | `write` | the lease, the parts that write, and the messages to the data cores |
-//! | `compat` | what runs only beside older releases |
 //! | `report` | the HTTP pages, the metrics, and the log of outages |
 //! | `core` | the loop that joins them. Start with `core::drive` |
 //!
@@ -54,7 +53,6 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 mod config;
 mod core;
 mod decide;

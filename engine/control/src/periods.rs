@@ -130,17 +130,12 @@ pub const HAND_OVER_PAUSE: Backoff = Backoff { min_ms: 5_000, max_ms: 10 * MINUT
 /// hundredth of the time in the long run.
 pub const HOLD_DOWN: ProbationRule =
     ProbationRule { term: Backoff { min_ms: 5_000, max_ms: MINUTE_MS }, forgiven_after_ms: MINUTE_MS };
-/// How long a node without a verdict keeps a PG whose members it misses, so that new connections and joining members can make a
-/// hand-over needless.
-pub const GIVE_AWAY_MS: u64 = 400;
 /// How long primaries may take to stop for a split, and one more for each PG.
 pub const SPLIT_PAUSE_MS: u64 = 3_000;
 /// Time until such a pause is tried again that was given up.
 pub const SPLIT_RETRY: Backoff = Backoff { min_ms: 5_000, max_ms: 10 * MINUTE_MS };
 /// Time between two checks of a split that has begun.
 pub const SPLIT_POLL_MS: u64 = 10;
-/// How long a split still waits for the last older client after it has gone: it may be on its way to another node.
-pub const OLD_CLIENT_LINGER_MS: u64 = 3_000;
 /// How much longer the director waits between two looks at the space of an impaired cluster, for each node that it has to read.
 pub const SPACE_POLL_PER_NODE_MS: u64 = 100;
 /// The time in which a slice that has given copies up begins to erase them, and reports that.
@@ -165,7 +160,7 @@ pub const EXCLUDED_DOWN_MS: u64 = 30_000;
 pub const VERDICT_REVIEW_MS: u64 = 15_000;
 /// How often the routes of all PGs are summed up.
 pub const ROUTE_SUMMARY_MS: u64 = 1_000;
-/// The verdict's lease outlasts an election, and ends the verdict under an older leader.
+/// The verdict's lease outlasts an election.
 pub const VERDICT_TTL_MS: u64 = 30_000;
 /// Time between two renewals of that lease.
 pub const VERDICT_RENEW_MS: u64 = 5_000;

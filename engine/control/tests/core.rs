@@ -778,7 +778,7 @@ fn a_node_says_who_is_connected_to_it_and_has_an_image_open() {
     };
     assert_eq!(users(&mut rig, &mut admin), []);
 
-    // What every client follows while it has an image open; older ones say nothing else.
+    // What every client follows while it has an image open; one without an introduction says nothing else.
     let subscribe = |prefixes: &[&str]| ControlMsg::Subscribe {
         prefixes: prefixes.iter().map(|prefix| (*prefix).to_owned()).collect(),
     };

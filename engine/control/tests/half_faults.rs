@@ -4,7 +4,6 @@ use crate::rig::*;
 use engine::{ToControl, ToData};
 use engine_control::Phase;
 use placement::layers::{Seen, seen_key};
-use placement::{Announcement, Live, key};
 use wire::control::{ControlMsg, MetaReply, MetaRequest, Write};
 use wire::{NodeId, Revision, SessionId};
 
@@ -90,28 +89,6 @@ fn two_rooms_that_reach_the_witness_keep_their_leases_and_the_metadata() {
         cluster.rig.cut(2, true);
         cluster.put(1, "/test", 1);
     }
-}
-
-#[test]
-fn beside_an_older_node_a_voter_that_misses_the_leader_is_down_until_the_repair() {
-    let mut cluster = Cluster::new(3, 4);
-    let live = cluster.rig.core(2).view().live()[&NodeId(4)].clone();
-    cluster.rig.kill(3);
-    cluster.rig.run(2_000);
-
-    let value = serde_json::to_string(&Live { announcement: Announcement::default(), ..live }).unwrap();
-    let writes = vec![Write::Put { key: key::live(NodeId(4)), value, lease: None }];
-    let reply = cluster.client(0).ask(&mut cluster.rig, MetaRequest::Txn { compares: Vec::new(), writes });
-    assert!(matches!(reply, MetaReply::Applied { .. }), "{reply:?}");
-    cluster.rig.run(200);
-
-    cluster.rig.part(&[0], &[1]);
-    cluster.rig.until(1_200, "down", |rig| !is_live(rig, 1));
-    cluster.rig.run(3_000);
-    assert!(!is_live(&cluster.rig, 1));
-
-    cluster.rig.repair_links();
-    cluster.rig.until(3_000, "back", |rig| is_live(rig, 1));
 }
 
 #[test]

@@ -20,7 +20,7 @@ use crate::session::Conn;
 use crate::share::BackgroundTurn;
 use crate::slab::Key;
 use crate::stripe::ALL_BLOCKS;
-use placement::{Feature, pg_of};
+use placement::pg_of;
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame, IoBuf, Mono};
 use wire::frame::FLAG_BACKGROUND;
@@ -207,7 +207,8 @@ impl DataCore {
 
         let update = pg.update.as_ref().ok_or(Status::NotPrimary)?;
         if pg_of(header.object, update.pool.pg_count) != pg.id {
-            return Err(self.wrong_pg_status(conn, admission));
+            // The pool was split after the client had chosen the PG.
+            return Err(Status::StaleEpoch);
         }
         Ok((key, admission))
     }
@@ -248,17 +249,6 @@ impl DataCore {
         }
         self.shared.share.spend(now, CLIENT_OP_COST_BYTES + u64::from(request.payload_len));
         Ok(())
-    }
-
-    /// The answer to a request whose object is not of its PG: the pool was split. A client of an earlier release that has the new
-    /// map would ask the same PG for ever.
-    #[cold]
-    fn wrong_pg_status(&self, conn: ConnId, admission: Admission) -> Status {
-        let knows_splits = match self.shared.conns.get(&conn) {
-            Some(Conn::Inbound(inbound)) => inbound.accepted.knows(Feature::Splits.hello_bit()),
-            _ => false,
-        };
-        if knows_splits || admission != Admission::Start { Status::StaleEpoch } else { Status::Invalid }
     }
 
     /// Whether an operation sent under `epoch` may start now.

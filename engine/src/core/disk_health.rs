@@ -4,7 +4,7 @@ use super::DataCore;
 use crate::disk_health::{DeviceUse, Fault, NO_CHECKPOINTS, SliceFault};
 use crate::msg::ToControl;
 use crate::slices::SliceLife;
-use placement::{DiskFailure, FailureReason, PgRecord, compat};
+use placement::{DiskFailure, FailureReason, PgRecord};
 use reactor::Env;
 use reactor::invariant::OrBug;
 use wire::SliceId;
@@ -214,5 +214,9 @@ impl DataCore {
 
 /// Makes a reason that of the SSD. One that another slice of the disk has passed on may be so already.
 pub(super) fn blame_ssd(why: FailureReason) -> FailureReason {
-    if why.code.is_of_ssd() { why } else { DiskFailure::Ssd.with_text(format!("{}: {why}", compat::SSD)) }
+    if why.code.is_of_ssd() {
+        why
+    } else {
+        DiskFailure::Ssd.with_text(format!("the SSD in front of it: {why}"))
+    }
 }

@@ -1,4 +1,4 @@
-//! A primary that cannot go on gives its placement group away.
+//! A primary whose slice has failed gives its placement group away.
 
 use super::DataCore;
 use crate::msg::ToControl;
@@ -6,24 +6,11 @@ use crate::primary::PgEvent;
 use crate::slab::Key;
 use reactor::Env;
 use reactor::invariant::OrBug;
-use wire::{Epoch, PgId, Status};
-
-/// Why it does.
-pub(super) const SLICE_FAILED: &str = "its slice has failed";
-const CUT_OFF: &str = "it is cut off from the other members";
+use wire::Status;
 
 impl DataCore {
-    /// Takes `ToData::GiveAway`.
-    pub(super) fn on_cut_off(&mut self, env: &mut dyn Env, pg: PgId, epoch: Epoch) {
-        if let Some(key) = self.pg_key(pg)
-            && self.primary(key).is_some_and(|primary| primary.epoch == epoch)
-        {
-            self.give_away(env, key, CUT_OFF);
-        }
-    }
-
     /// Steps down as primary for the rest of the epoch, and reports it, so that others may take over at once.
-    pub(crate) fn give_away(&mut self, env: &mut dyn Env, key: Key, why: &str) {
+    pub(crate) fn give_away(&mut self, env: &mut dyn Env, key: Key) {
         let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
         // A failed change is reported after its slice has failed, and by then the primary has gone.
         let Some(primary) = pg.primary.as_deref() else { return };
@@ -32,7 +19,7 @@ impl DataCore {
         pg.gave_away = epoch;
         let id = pg.id;
 
-        tracing::warn!(pg = %id, %slice, why, "the primary gives its placement group away");
+        tracing::warn!(pg = %id, %slice, why = "its slice has failed", "the primary gives its placement group away");
         self.step(env, key, PgEvent::GiveAway);
         self.step_down(env, key, Status::NotActive);
         self.shared.send_control(ToControl::GivesAway { pg: id, epoch, slice });

@@ -212,7 +212,6 @@ impl DataCore {
             ToData::Names(names) => self.shared.update_names(&names),
             ToData::Settings(settings) => self.shared.cluster_settings.settings = settings,
             ToData::RecoveryRate(rate) => self.shared.rounds.recovery_rate.set(rate),
-            ToData::Losses { volumes } => self.shared.cluster_settings.images.with_losses = volumes,
             ToData::OverQuota(images) => self.shared.cluster_settings.images.over_quota = images,
             ToData::Full(full) => self.shared.cluster_settings.full = full,
             ToData::Hold { image, hold } => self.shared.cluster_settings.holds.update(image, hold),
@@ -249,7 +248,6 @@ impl DataCore {
             ToData::Splits(counts) => self.expect_splits(counts),
             ToData::Traffic(traffic) => self.shared.network.traffic = traffic,
             ToData::PeerSession { node, session } => self.shared.on_peer_session(node, session),
-            ToData::GiveAway { pg, epoch } => self.on_cut_off(env, pg, epoch),
             ToData::TakeLoad => {
                 let load = self.shared.meter.get_or_insert_with(|| Box::new(LoadMeter::new())).take();
                 self.shared.send_control(ToControl::Load(Box::new(load)));

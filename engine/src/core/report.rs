@@ -1,7 +1,6 @@
 //! What the core tells the control core about its PGs and members, and the gauges.
 
 use super::DataCore;
-use super::give_away::SLICE_FAILED;
 use crate::msg::ToControl;
 use crate::op::OpStage;
 use crate::pg_state::{PG_FLAGS, PG_STATES};
@@ -60,7 +59,7 @@ impl DataCore {
     /// A slice has stopped: its PGs need other primaries.
     pub(crate) fn on_slice_failed(&mut self, env: &mut dyn Env, at: usize) {
         for key in self.primaries(|primary| primary.at == at) {
-            self.give_away(env, key, SLICE_FAILED);
+            self.give_away(env, key);
         }
 
         // What waits for this slice's store would wait for ever.

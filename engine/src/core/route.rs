@@ -4,7 +4,6 @@
 //! stepped down, or has given that work up. Changes in the own store are the exception, as their entries stay until they end.
 
 use super::DataCore;
-use super::give_away::SLICE_FAILED;
 use crate::member_set::MemberSet;
 use crate::op::{Op, OpStage};
 use crate::peer::request;
@@ -252,7 +251,7 @@ impl DataCore {
                     op.pending -= MemberSet::LOCAL;
                 }
                 self.on_change_ended(env, pg, at);
-                self.give_away(env, pg, SLICE_FAILED);
+                self.give_away(env, pg);
             }
         }
     }

@@ -145,9 +145,6 @@ impl Primary {
         member.link = MemberLink::Up;
         member.process = Some(process);
         member.seals = SentSeals::at_promise(self.last_seq);
-        member.knows_fence = frame.header.knows_fence();
-        member.takes_lost_blocks = frame.header.takes_lost_blocks();
-        member.lists_in_order = frame.header.lists_in_order();
 
         if was_compared && needs_comparison {
             self.compare_restarted(cx, index);

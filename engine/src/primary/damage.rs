@@ -2,7 +2,7 @@
 //!
 //! The primary keeps them in memory. Lost blocks are also on record in the metadata (`placement::trouble`): the primary tells the
 //! control core whenever its list differs from the record, and the next primary begins with that record. It reads those objects
-//! once, because its predecessor may have written them just before it ended, or may have been of a version that keeps no record.
+//! once, because its predecessor may have written them just before it ended.
 //!
 //! *Limit:* bad copies that can be repaired are not on record. After a failover the next scrub or read finds them again.
 

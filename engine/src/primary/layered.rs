@@ -18,7 +18,7 @@ use engine_store::SliceStore;
 use placement::layers::Lineage;
 use placement::tree::{flattened, sources};
 use reactor::invariant::OrBug;
-use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
+use wire::frame::{FLAG_BACKGROUND, FLAG_OVER_PARENT, FLAG_RESENT};
 use wire::layers::{Level, Referral};
 use wire::{Layer, OBJECT_BLOCKS, ObjectId, Status};
 
@@ -251,10 +251,7 @@ impl Primary {
         };
         let view = layered.view(header.snapshot())?;
 
-        // A client that knows no layers would take what a clone inherits for zeroes.
-        let misreads_clone =
-            header.flags & FLAG_LAYERS == 0 && layered.record().is_some_and(|record| record.parent.is_some());
-        if misreads_clone || (is_change && !is_on_head) {
+        if is_change && !is_on_head {
             return Err(Status::Invalid);
         }
 

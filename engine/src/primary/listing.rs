@@ -129,13 +129,12 @@ impl Primary {
         let member = &self.members[reply.index];
 
         match member.comparison {
-            Comparison::Listing(page) if member.lists_in_order => self.compare_window(cx, &reply, page),
-            Comparison::Listing(page) => self.compare_unordered_page(cx, &reply, page),
+            Comparison::Listing(page) => self.compare_window(cx, &reply, page),
             _ => self.compare_their_history(cx, &reply),
         }
     }
 
-    pub(super) fn finish_listing(&mut self, cx: &mut PgContext, index: usize) {
+    fn finish_listing(&mut self, cx: &mut PgContext, index: usize) {
         let Some(member) = self.members.get(index).or_bug() else { return };
         if member.unexplained_buckets() != 0 {
             tracing::error!(slice = %member.slice, "digests differ by more than the lists");

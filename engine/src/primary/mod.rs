@@ -8,7 +8,7 @@
 //! |---|---|
 //! | the data path | `objects`, `order`, `append`, `commit`, `read`, `merge`, `dedup`, `stripe_query` |
 //! | snapshots and clones | `layered`, `seal`, `compact`, `exempt` |
-//! | from a record to serving | `epoch`, `activate`, `peering`, `listing`, `compat`, `reach`, `report` |
+//! | from a record to serving | `epoch`, `activate`, `peering`, `listing`, `reach`, `report` |
 //! | copies that differ or are bad | `newest`, `late`, `late_verdict`, `decision`, `fetch`, `damage`, `former` |
 //! | the background | `backfill`, `recovery`, `push`, `priority`, `purge`, `scrub` |
 //! | what erasure codes add to all of that | `coded` |
@@ -35,7 +35,6 @@ mod backfill;
 mod coded;
 mod commit;
 mod compact;
-mod compat;
 mod confirm;
 mod context;
 mod damage;

@@ -109,14 +109,12 @@ impl Primary {
         }
 
         let request = self.key.tagged(request::LIST);
-        let lookup = |number| {
-            let header = self.header_for(member, FrameKind::SubLookup, request).with_cursor(number);
-            attach(header, &encode_lookup(&member.lookups))
-        };
         let frame = match member.comparison {
             Comparison::Digests => attach(self.header_for(member, FrameKind::SubDigests, request), &[]),
-            Comparison::Lookup { next } => lookup(next as u32),
-            Comparison::OwnLookup { number, .. } => lookup(number),
+            Comparison::Lookup { next } => {
+                let header = self.header_for(member, FrameKind::SubLookup, request).with_cursor(next as u32);
+                attach(header, &encode_lookup(&member.lookups))
+            }
             Comparison::History => {
                 let header = self.header_for(member, FrameKind::List, request).with_cursor(HISTORY_CURSOR);
                 let header = header.with_list_order(ListOrder::History);
@@ -219,13 +217,8 @@ impl Primary {
             next += 1;
         }
 
-        if !member.lookups.is_empty() {
-            member.comparison = Comparison::Lookup { next };
-        } else if member.lists_in_order {
-            member.comparison = Comparison::History;
-        } else {
-            return self.list_unexplained(cx, index);
-        }
+        member.comparison =
+            if member.lookups.is_empty() { Comparison::History } else { Comparison::Lookup { next } };
         self.send_comparison_request(cx, index);
     }
 
@@ -242,7 +235,6 @@ impl Primary {
 
         let member = &self.members[index];
         match member.comparison {
-            Comparison::OwnLookup { number, next } => self.look_up_own_page(cx, index, number + 1, next),
             Comparison::Lookup { next } if member.unexplained_buckets() != 0 => {
                 self.look_up_history(cx, index, next);
             }
@@ -283,7 +275,7 @@ impl Primary {
         cx.shared.metrics.compared_by_list.add(1);
 
         let Some(member) = self.members.get(index).or_bug() else { return };
-        if member.lists_in_order && self.can_serve_without(cx, member) {
+        if self.can_serve_without(cx, member) {
             return self.start_backfill(cx, index);
         }
 

@@ -16,7 +16,6 @@ use crate::ticket;
 use engine_store::{ReadData, ResolvedAt, StoreError};
 use reactor::IoBuf;
 use reactor::invariant::OrBug;
-use wire::frame::FLAG_LAYERS;
 use wire::{BlockCrcs, Header, ObjectId, Status};
 
 /// How often one read may ask for a repair before it gives up.
@@ -40,11 +39,11 @@ impl Primary {
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         op.stage = OpStage::Started;
         op.entry = Key::NONE;
-        let Header { object, block, blocks, flags, .. } = op.header;
+        let Header { object, block, blocks, .. } = op.header;
         let verifier = verifier_of(&op.header);
 
         // What is left of a removed image is zeroes, or a base layer that was overwritten long ago.
-        if flags & FLAG_LAYERS != 0 && cx.shared.cluster_settings.images.was_removed(object.image) {
+        if cx.shared.cluster_settings.images.was_removed(object.image) {
             return self.conclude(cx, key, Status::NotFound);
         }
         if op.header.is_block_query() {

@@ -44,7 +44,7 @@ use wire::{
 const CHECK_COST_BYTES: u64 = BLOCK_BYTES as u64;
 /// The pause after a piece that some copy was too busy to read.
 const BUSY_PAUSE_MS: u64 = 10;
-/// The seed that asks for no sums or hashes. Primaries before 0.9.0 send it in replicated pools.
+/// The seed that asks for no sums or hashes.
 const NO_SEED: u64 = 0;
 
 /// What a scrub compares of one copy.

@@ -83,12 +83,10 @@ impl Primary {
     /// Seals the members in sync whose last seal is out of date.
     pub(super) fn send_seals(&mut self, cx: &mut PgContext) {
         let settled = cx.shared.cluster_settings.layers.settled;
-        // Members may answer for more than snapshots only if whoever is the next primary will fence them.
-        let covers_heads = self.members.iter().all(|member| member.knows_fence);
 
-        let outdated = self.members.select(|member| {
-            member.seals.revision() != settled || (covers_heads && !member.seals.is_quiet_at(self.last_seq))
-        });
+        let outdated = self
+            .members
+            .select(|member| member.seals.revision() != settled || !member.seals.is_quiet_at(self.last_seq));
         if outdated.is_empty() || !self.are_snapshots_final(cx.shared) {
             return;
         }
@@ -103,7 +101,7 @@ impl Primary {
         let sealable = self.members.select(|member| member.in_sync && member.is_up());
         for index in (outdated & sealable).iter() {
             let member = &self.members[index];
-            let ended = if covers_heads { member.seals.ended(oldest) } else { None };
+            let ended = member.seals.ended(oldest);
             let header = self
                 .header_for(member, FrameKind::SubSeal, NO_REPLY)
                 .with_sealed_revision(settled)

@@ -374,24 +374,6 @@ fn a_backfill_survives_broken_connections_and_new_epochs() {
     recover(&mut c);
 }
 
-#[test]
-fn a_member_of_an_earlier_release_is_compared_before_the_pg_serves() {
-    let (mut c, conn) = outdated(Planted::none(), WINDOW);
-    c.put(conn, OBJECTS, 0, NEW);
-    c.world.borrow_mut().lists_in_no_order.push(2);
-    c.set_all(Settings { norecover: true, ..Settings::default() });
-
-    c.decide(0, &ALL, &[0, 1]);
-    c.wait_state(0, PgState::Recovering);
-    assert_eq!(c.member(2).unwrap().missing.len() as u64, OBJECTS + 1);
-    recover(&mut c);
-
-    c.world.borrow_mut().sent.clear();
-    c.tell(0, ToData::Scrub { pg: PG, depth: placement::ScrubDepth::Light });
-    c.wait("scrubbed", |c| c.told().iter().any(|(_, msg)| matches!(msg, ToControl::Scrubbed(_))));
-    assert!(c.world.borrow().sent.contains(&(2, FrameKind::ListReply)));
-}
-
 #[cfg(feature = "planted")]
 #[test]
 fn each_planted_bug_is_seen_by_its_case() {

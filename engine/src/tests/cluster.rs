@@ -576,8 +576,18 @@ impl Cluster {
     /// Reads a block and returns its first byte; the whole block must be of that byte.
     pub(super) fn get(&mut self, conn: ConnId, index: u64, block: u32) -> u8 {
         let request = self.read(conn, index, block);
+        if self.finds_only_holes(request) {
+            return 0;
+        }
         assert_eq!(self.status(request), Status::Ok);
         self.byte_of(request)
+    }
+
+    /// Whether a read of an image with layers is answered with a bare referral, which a client takes for zeroes.
+    pub(super) fn finds_only_holes(&mut self, request: u64) -> bool {
+        let status = self.status(request);
+        let reply = &self.replies[&request];
+        status == Status::Inherited && reply.payload.is_none() && reply.header.referral().blocks == 0
     }
 
     pub(super) fn byte_of(&self, request: u64) -> u8 {

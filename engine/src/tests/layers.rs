@@ -7,7 +7,6 @@ use crate::planted::Planted;
 use engine_store::Presence;
 use placement::layers::{Layers, Lineage, Parent};
 use reactor::ConnId;
-use wire::frame::FLAG_LAYERS;
 use wire::layers::Question;
 use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, Layer, Revision, SliceId, Status};
 
@@ -80,7 +79,6 @@ pub(super) fn read_snapshot(c: &mut Cluster, conn: ConnId, slice: SliceId) -> Re
     let header = Header {
         object: object(0),
         blocks: 1,
-        flags: FLAG_LAYERS,
         slice,
         ..Header::new(FrameKind::Read, 0).with_wanted_blocks(1)
     };
@@ -207,8 +205,7 @@ fn a_removed_image_does_not_read_as_what_is_left_of_it() {
     );
     settle(&mut c, 21);
     for blocks in [0, 1] {
-        let header =
-            Header { object: object(0), blocks, flags: FLAG_LAYERS, ..Header::new(FrameKind::Read, 0) };
+        let header = Header { object: object(0), blocks, ..Header::new(FrameKind::Read, 0) };
         let read = c.request(conn, header, None);
         assert_eq!(c.status(read), Status::NotFound);
     }
@@ -225,7 +222,7 @@ fn only_zeroes_become_whiteouts() {
 }
 
 #[test]
-fn an_older_client_is_refused_a_clone_also_one_that_the_primary_has_not_heard_of() {
+fn a_read_is_referred_to_the_parent_or_waits_until_the_primary_has_heard_of_the_image() {
     let (mut c, conn) = written();
     tell_layers(
         &mut c,
@@ -239,11 +236,10 @@ fn an_older_client_is_refused_a_clone_also_one_that_the_primary_has_not_heard_of
         }))],
     );
     settle(&mut c, 20);
-    let cases = [(1, 0, Status::Invalid), (1, FLAG_LAYERS, Status::Inherited), (2, 0, Status::NotActive)];
-    for (image, flags, status) in cases {
+    let cases = [(1, Status::Inherited), (2, Status::NotActive)];
+    for (image, status) in cases {
         let object = wire::ObjectId { image: ImageId(image), ..object(7) };
-        let read =
-            c.request(conn, Header { object, blocks: 1, flags, ..Header::new(FrameKind::Read, 0) }, None);
+        let read = c.request(conn, Header { object, blocks: 1, ..Header::new(FrameKind::Read, 0) }, None);
         assert_eq!(c.status(read), status);
     }
 }

@@ -120,18 +120,6 @@ fn epoch_ends(planted: Planted) {
 }
 
 #[test]
-fn no_member_is_sealed_for_images_while_one_of_an_older_version_could_become_primary() {
-    let (mut c, _, member) = sealed(Planted::none());
-    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
-    c.wait_state(0, PgState::Clean);
-    for (_, pg) in c.nodes.get_mut(&0).unwrap().core.pgs.iter_mut() {
-        pg.primary.as_mut().unwrap().members[1].knows_fence = false;
-    }
-    c.pass(2_100);
-    assert_eq!(read(&mut c, member), REFUSED);
-}
-
-#[test]
 fn an_epoch_serves_nothing_until_a_dropped_member_knows() {
     member_dropped(Planted::none());
 }

@@ -3,7 +3,7 @@
 use super::cluster::*;
 use crate::disk_health::PROBES_MAX;
 use crate::{DISK_PROBE_S, DISK_TIMEOUT_S, ToControl};
-use placement::{DiskFailure, SliceStat, compat};
+use placement::{DiskFailure, SliceStat};
 use reactor::{ConnId, DiskError};
 use wire::{FrameKind, Header, OBJECT_BLOCKS, OBJECT_BYTES, Status};
 
@@ -42,7 +42,7 @@ fn last_stat(cluster: &Cluster) -> SliceStat {
 fn assert_has_failed(cluster: &Cluster, blames_ssd: bool) {
     let stat = last_stat(cluster);
     let why = stat.state().failure().unwrap_or_else(|| panic!("the slice is {}", stat.state));
-    assert_eq!(why.matches(compat::SSD).count(), usize::from(blames_ssd), "{why}");
+    assert_eq!(why.matches("the SSD in front of it").count(), usize::from(blames_ssd), "{why}");
     assert_eq!(stat.code == Some(DiskFailure::Ssd), blames_ssd, "{why}");
 }
 

@@ -1,8 +1,8 @@
 //! Members that are alive and cannot be reached: the link between two nodes is cut, in one direction or both.
 
 use super::cluster::*;
-use crate::{PgState, ToControl, ToData};
-use wire::{Epoch, NodeId, Status};
+use crate::{ToControl, ToData};
+use wire::{NodeId, Status};
 
 /// The silent nodes in each report of the first node.
 fn reports(c: &Cluster) -> Vec<Vec<NodeId>> {
@@ -125,7 +125,6 @@ fn a_primary_that_is_cut_off_decides_nothing_and_goes_on_after_the_repair() {
     let (mut c, conn) = serving(47);
     cut(&c, &[(0, 1), (0, 2)]);
     let write = c.write(conn, 1, 0, 2);
-    c.tell(0, ToData::GiveAway { pg: PG, epoch: Epoch(0) });
     c.pass(5_000);
     assert!(gifts(&c) == 0 && !c.replies.contains_key(&write));
 
@@ -133,30 +132,4 @@ fn a_primary_that_is_cut_off_decides_nothing_and_goes_on_after_the_repair() {
     repair(&c, 0, 2);
     assert_eq!(c.status(write), Status::Ok);
     assert!(c.equal(&[0, 1, 2]));
-}
-
-#[test]
-fn a_primary_that_has_given_its_pg_away_never_serves_that_epoch_again() {
-    let (mut c, conn) = serving(46);
-    cut(&c, &[(0, 1), (0, 2)]);
-    let write = c.write(conn, 1, 0, 2);
-    c.pass(2_000);
-    c.tell(0, ToData::GiveAway { pg: PG, epoch: c.record.epoch });
-    c.wait_state(0, PgState::Stopping);
-    assert_ne!(c.status(write), Status::Ok);
-
-    let read = c.read(conn, 1, 0);
-    repair(&c, 0, 1);
-    repair(&c, 0, 2);
-    c.announce();
-    c.pass(3_000);
-    let before = gifts(&c);
-    c.wait("said again", |c| gifts(c) > before);
-    assert!(c.replies.get(&read).is_none_or(|reply| reply.header.status != Status::Ok));
-
-    c.decide(1, &[1, 2], &[1, 2]);
-    let second = c.dial(1, 1);
-    assert!([1, 2].contains(&c.get(second, 1, 0)));
-    c.put(second, 1, 0, 3);
-    assert_eq!(c.get(second, 1, 0), 3);
 }

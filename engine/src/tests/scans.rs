@@ -62,7 +62,7 @@ fn request(pg: PgId, question: Question, cursor: u32) -> Header {
         .with_cursor(cursor)
 }
 
-/// All pages from a cursor on, as a client of any release asks for them.
+/// All pages from a cursor on, as a client asks for them.
 pub(super) fn scan(
     c: &mut Cluster,
     conn: ConnId,

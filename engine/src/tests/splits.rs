@@ -76,7 +76,7 @@ fn a_parent_serves_nothing_of_its_children() {
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(0, 1);
     c.put(conn, moved(), 0, 1);
-    // An older client has heard of the split before this core, and keeps the PG of its request.
+    // The request names the epoch of the split, which this core has not heard of yet.
     let (before, after) = (c.record.epoch, Epoch(c.record.epoch.0 + 1));
     let early = read(&mut c, conn, PG, after);
     c.pass(5);
@@ -84,7 +84,7 @@ fn a_parent_serves_nothing_of_its_children() {
     assert_eq!(c.status(early), Status::StaleEpoch);
     c.pass(100);
     for (pg, epoch, status) in
-        [(PG, before, Status::StaleEpoch), (PG, after, Status::Invalid), (CHILD, after, Status::Ok)]
+        [(PG, before, Status::StaleEpoch), (PG, after, Status::StaleEpoch), (CHILD, after, Status::Ok)]
     {
         let request = read(&mut c, conn, pg, epoch);
         assert_eq!(c.status(request), status);

@@ -7,7 +7,6 @@ use crate::ToData;
 use placement::absentee::Absentee;
 use placement::layers::Parent;
 use reactor::ConnId;
-use wire::frame::FLAG_LAYERS;
 use wire::stripe_query::FLAG_STRIPE_QUERY;
 use wire::{FrameKind, Header, HoldNumber, ImageId, Layer, OBJECT_BYTES, Status};
 
@@ -23,7 +22,7 @@ fn serving() -> (Cluster, ConnId) {
 }
 
 fn query(kind: FrameKind) -> Header {
-    Header { object: object(7), flags: FLAG_LAYERS | FLAG_STRIPE_QUERY, ..Header::new(kind, 0) }
+    Header { object: object(7), flags: FLAG_STRIPE_QUERY, ..Header::new(kind, 0) }
 }
 
 fn answer(c: &mut Cluster, conn: ConnId, query: Header) -> Header {

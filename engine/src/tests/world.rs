@@ -91,8 +91,6 @@ pub(super) struct World {
     held_conns: SortedMap<ConnId, Vec<Frame>>,
     /// Directions in which a frame of a block or more never arrives, nor what follows it on its connection.
     pub(super) black_holes: Vec<(usize, usize)>,
-    /// Nodes that compare their copies as releases before 0.13.0 do.
-    pub(super) lists_in_no_order: Vec<usize>,
     pub(super) told: Vec<(usize, ToControl)>,
     /// Frames sent, by kind: for asserting what did not happen.
     pub(super) sent: Vec<(usize, wire::FrameKind)>,
@@ -116,7 +114,6 @@ impl World {
             held: SortedMap::new(),
             held_conns: SortedMap::new(),
             black_holes: Vec::new(),
-            lists_in_no_order: Vec::new(),
             told: Vec::new(),
             sent: Vec::new(),
         }))
@@ -234,7 +231,7 @@ impl World {
         }
     }
 
-    pub(super) fn send(&mut self, conn: ConnId, mut frame: Frame) {
+    pub(super) fn send(&mut self, conn: ConnId, frame: Frame) {
         let Some(end) = self.ends.get(&conn) else { return };
         let (from, peer, open) = (end.node, end.peer, end.open);
         let Some(to) = self.ends.get(&peer).map(|end| end.node) else { return };
@@ -242,15 +239,6 @@ impl World {
             return;
         }
         self.sent.push((from, frame.header.kind));
-        match frame.header.kind {
-            wire::FrameKind::ActivateReply if self.lists_in_no_order.contains(&from) => {
-                frame.header.flags = 0
-            }
-            wire::FrameKind::List if self.lists_in_no_order.contains(&to) => {
-                frame.header = frame.header.with_list_order(wire::ListOrder::Slots);
-            }
-            _ => {}
-        }
         if frame.header.payload_len as usize >= wire::BLOCK_BYTES && self.black_holes.contains(&(from, to)) {
             self.held_conns.entry(conn).or_default();
         }

@@ -436,7 +436,7 @@ impl<'a> Run<'a> {
     }
 
     /// Waits until the disks of all nodes that run know the present images: the last seconds are lost by design. Where catalogues
-    /// follow every change, they have to know them too, as older releases read nothing else.
+    /// follow every change, they have to know them too, as a journal may be unreadable.
     fn wait_for_catalogues(&mut self) -> Result<(), Over> {
         let bounds = self.world.cluster.options.thresholds;
         let is_prompt =

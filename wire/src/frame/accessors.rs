@@ -13,7 +13,7 @@
 //! | `SubWrite`, `SubZero`, `SubDelete` | `origin` | `block_mask` with `FLAG_PART` | | |
 //! | `SubPush`, `SubShard` | `origin`; in recovery `base_digest` | `block_mask` | its population | |
 //! | `Activate` | | | `wants_origins` | |
-//! | `ActivateReply` | `member_process` | `knows_fence` | `has_all_origins` | `takes_lost_blocks`, `lists_in_order` |
+//! | `ActivateReply` | `member_process` | `with_member_capabilities` | `has_all_origins` | `with_member_capabilities` |
 //! | `List` | `buckets` | `cursor` | `question`, `list_order` | |
 //! | `ListReply` | `scanned_to` | `next_cursor` | `next_cursor` | `answered_cursor` |
 //! | `SubLookup`, its reply | | `cursor` | | `answered_cursor` |
@@ -27,7 +27,7 @@
 //! | `Link` | | | `step` | |
 //! | `Proof` | `secret_id` | `cluster_tag` | `step` | |
 //! | `ProofReply` | | `denial` | `step` | |
-//! | `Hello` | | `is_restricted` | `denial` | |
+//! | `Hello` | `release` | `is_restricted` | `denial` | |
 //!
 //! `version.epoch` is a client's `hold`, or the `stamped_epoch` of a `SubDigestsReply`. The `object` of a `Hello` is its `group`.
 //! The `slice` of a `Write` or `Zero` is its `generation`.
@@ -393,25 +393,8 @@ impl Header {
         self
     }
 
-    /// Whether the sender of an `ActivateReply` would, as a primary, wait for the leases of dropped members.
-    #[inline]
-    pub fn knows_fence(&self) -> bool {
-        self.block == 1
-    }
-
-    /// Whether the sender of an `ActivateReply` accepts shards with lost blocks.
-    #[inline]
-    pub fn takes_lost_blocks(&self) -> bool {
-        self.version.counter >= 1
-    }
-
-    /// Whether the sender of an `ActivateReply` follows the `list_order` of a `List`.
-    #[inline]
-    pub fn lists_in_order(&self) -> bool {
-        self.flags & super::FLAG_ORDERED_LISTS != 0
-    }
-
-    /// Announces what this release can do as a member: `knows_fence`, `takes_lost_blocks` and `lists_in_order`.
+    /// Marks an `ActivateReply` for a primary of 0.14.0, which otherwise takes the member for one that knows no fence, takes no
+    /// shard with lost blocks, and lists in no order. Drop in 0.16.0.
     #[inline]
     #[must_use]
     pub fn with_member_capabilities(mut self) -> Self {
@@ -458,8 +441,6 @@ impl Header {
 /// What a primary's `List` asks of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ListOrder {
-    /// The objects of the PG in a page of the slice's slots. Releases before 0.13.0 know no other.
-    Slots = 0,
     /// A page in the order of keys, from the request's `object` on. The reply's `object` begins the next page.
     Keys = 1,
     /// The objects that changed last.
@@ -468,12 +449,12 @@ pub enum ListOrder {
 
 /// Listings, and the comparison of copies.
 impl Header {
-    /// What a primary's `List` asks for.
+    /// What a primary's `List` asks for; `None` if it names no known order.
     #[inline]
-    pub fn list_order(&self) -> ListOrder {
+    pub fn list_order(&self) -> Option<ListOrder> {
         expect_kind!(self, List);
         let known = [ListOrder::Keys, ListOrder::History];
-        known.into_iter().find(|order| *order as u16 == self.blocks).unwrap_or(ListOrder::Slots)
+        known.into_iter().find(|order| *order as u16 == self.blocks)
     }
 
     /// Sets `list_order`.

@@ -56,7 +56,7 @@ pub struct MetaRegion {
     pub offset: u64,
     /// Length in bytes, see `consensus::REGION_BYTES_DEFAULT`.
     pub len: u64,
-    /// The length that is assumed for a voter of a release that does not state its own.
+    /// The length that is assumed for a voter whose record does not state its own, as those stored by early releases.
     pub assumed_len: u64,
 }
 

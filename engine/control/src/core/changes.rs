@@ -128,7 +128,6 @@ impl ControlCore {
                 self.parts.scrubs.reschedule();
                 self.node.feed.set_recovery_rate(rate_per_core(&self.node.view));
                 self.node.feed.set_settings(*self.node.view.settings());
-                self.node.feed.set_losses(self.node.view.files.losses.barred_volumes());
                 self.node.update_full_slices();
             }
             ViewChange::Disk(disk) => {

@@ -10,7 +10,6 @@ mod stop;
 mod store_output;
 mod tick;
 
-use crate::compat::cut_links::CutLinks;
 use crate::config::{ControlConfig, ControlError};
 use crate::decide::laggards::Laggards;
 use crate::decide::spindles::Spindles;
@@ -66,7 +65,6 @@ pub struct ControlCore {
     laggards: Laggards,
     suspects: Suspects,
     spindles: Spindles,
-    cut_links: CutLinks,
 
     pages: Pages,
     outages: OutageLog,
@@ -86,7 +84,6 @@ impl ControlCore {
             laggards: Laggards::default(),
             suspects: Suspects::default(),
             spindles: Spindles::default(),
-            cut_links: CutLinks::default(),
             pages: Pages::new(&config),
             outages: OutageLog::default(),
             timers: Timers::default(),

@@ -80,10 +80,6 @@ impl ControlCore {
         if let Some(traffic) = node.probes.on_tick(env, &node.view, node.config.node) {
             node.feed.replace(|| ToData::Traffic(traffic));
         }
-
-        if node.registrar.is_registered() && node.has_lease(env.now()) && self.incoming.is_empty() {
-            self.cut_links.on_tick(env, node, &mut self.parts.pg_requests);
-        }
     }
 
     /// Announces whether this node can vote.

@@ -29,7 +29,7 @@ use crate::view::{PgEntry, View};
 use collections::{SortedMap, SortedSet};
 use engine::msg::generation;
 use meta::txn::disks::dead_host_advice;
-use placement::{Disk, DiskFailure, DiskRecord, FailureReason, LogMark, PgRecord, SliceMark, compat, key};
+use placement::{Disk, DiskFailure, DiskRecord, FailureReason, LogMark, PgRecord, SliceMark, key};
 use reactor::invariant::holds;
 use thiserror::Error;
 use wire::control::{Compare, Write};
@@ -61,7 +61,7 @@ impl SliceProgress {
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum DiskRefusal {
     /// An administrator has taken it out for good.
-    #[error("disk {disk} {}: prepare it again to reuse it (`disk prepare --overwrite`)", compat::RETIRED)]
+    #[error("disk {disk} has been retired: prepare it again to reuse it (`disk prepare --overwrite`)")]
     Retired {
         /// The disk.
         disk: DiskUuid,
@@ -84,10 +84,10 @@ pub enum DiskRefusal {
     },
     /// The cluster has seen a later state of it.
     #[error(
-        "disk {disk} {}, and no other has everything that it held: slice {slice} comes with \
+        "disk {disk} is an older copy of itself, and no other has everything that it held: slice {slice} comes with \
          generation {}, the cluster has seen {} (`drystone disk accept {disk} --dry-run` says what is lost if it is \
          merged with the other copies)",
-        compat::OLD_COPY, display_generation(*found), display_generation(*known)
+        display_generation(*found), display_generation(*known)
     )]
     OldCopy {
         /// The disk.
@@ -101,9 +101,9 @@ pub enum DiskRefusal {
     },
     /// The cluster has seen a later state of it, within one generation.
     #[error(
-        "disk {disk} {}, and no other has everything that it held: slice {slice} has lost commit {commit}, which the drive had \
-         reported as durable (`drystone disk accept {disk} --dry-run` says what is lost if it is merged with the other copies)",
-        compat::OLD_COPY
+        "disk {disk} is an older copy of itself, and no other has everything that it held: slice {slice} has lost commit \
+         {commit}, which the drive had reported as durable (`drystone disk accept {disk} --dry-run` says what is lost if it is \
+         merged with the other copies)"
     )]
     LostCommit {
         /// The disk.
@@ -114,7 +114,7 @@ pub enum DiskRefusal {
         commit: u64,
     },
     /// It was there, and the node was started without it.
-    #[error("disk {disk} ({path}) {}: it was when the node last ran", compat::MISSING)]
+    #[error("disk {disk} ({path}) is not there, or not in node.disks: it was when the node last ran")]
     Missing {
         /// The disk.
         disk: DiskUuid,

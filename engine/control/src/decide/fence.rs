@@ -2,8 +2,8 @@
 //!
 //! Each node says in `/seen/N` up to which revision all its data cores know the records of placement groups. A primary waits until
 //! the nodes of dropped members have said so of its record, or are no longer live. Where this node has not seen every epoch, it does
-//! not know who was dropped, and waits for all. A node that says nothing is not waited for: it is of an older version, or has just
-//! come, and its members answer only once it has heard its own word.
+//! not know who was dropped, and waits for all. A node that says nothing is not waited for: it has just come, and its members
+//! answer only once it has heard its own word.
 //!
 //! *Limit:* a member that is dropped in the moment in which its node hangs makes the pause as long as the rest of its lease.
 //! One that lives and does not answer loses its lease (`staleness`, `laggards`).

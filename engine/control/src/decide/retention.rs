@@ -312,12 +312,7 @@ fn take(
     }
 
     let new = NewSnapshot { image, name, period_s: Some(period.seconds) };
-    // The view knows what the nodes support, which spares parsing all their records for each image.
-    if !view.supports(placement::Feature::Snapshots) {
-        return None;
-    }
-    let mut reads = snapshots::reads_create(std::slice::from_ref(&new));
-    reads.retain(|prefix| prefix != key::NODES);
+    let reads = snapshots::reads_create(std::slice::from_ref(&new));
 
     let keys = Keys::of(mirror, &reads);
     let mark = |snapshot: &mut Snapshot| snapshot.running_ms = Some(time.running_ms);

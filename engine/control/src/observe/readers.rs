@@ -10,7 +10,6 @@ use crate::txn::{Keys, snapshots};
 use crate::view::LayerMap;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
-use placement::Feature;
 use placement::layers::Snapshot;
 use reactor::Mono;
 use wire::control::MetaRequest;
@@ -73,12 +72,8 @@ impl SnapshotReaders {
                 .is_some_and(|(at, then)| is_recent(&at) && mirror.revision_of(&snapshot.key()) <= then)
     }
 
-    /// The removals of temporary snapshots that are due. Nodes before 0.4.0 do not list their readers.
+    /// The removals of temporary snapshots that are due.
     pub(crate) fn abandoned(&self, view: &View, mirror: &Mirror) -> Vec<MetaRequest> {
-        if !view.supports(Feature::SnapshotReaders) {
-            return Vec::new();
-        }
-
         let known = self.last_read.keys().filter_map(|id| view.layers().snapshot(*id));
         let due = known.filter(|snapshot| is_temporary(snapshot) && !self.may_be_read(mirror, snapshot));
         let remove = |snapshot: &Snapshot| {

@@ -23,6 +23,8 @@ use wire::{DiskUuid, NodeId, PgId, PoolId, SessionId, SliceId};
 
 /// The part that also holds the slices and the wall clock.
 const FIRST_PART: u32 = 0;
+/// Every node gets the first part, so the PGs are kept out of it.
+const FIRST_PG_PART: u32 = FIRST_PART + 1;
 /// Large values are written less often: this many bytes add a millisecond to the pause.
 const BYTES_PER_PAUSE_MS: u64 = 1024;
 /// The voters receive what all write, and every node the first parts. So in a cluster with more nodes than this, they share a rate that does not grow with it.
@@ -51,7 +53,7 @@ impl DiskAssessment {
     }
 }
 
-/// The PGs are published in order, in parts of `Thresholds::pgs_per_report`, from `first_pg_part` on.
+/// The PGs are published in order, in parts of `Thresholds::pgs_per_report`, from `FIRST_PG_PART` on.
 #[derive(Default)]
 pub struct Stats {
     thresholds: Thresholds,
@@ -78,7 +80,6 @@ pub struct Stats {
     news: SortedSet<u32>,
     /// The part that was written last. They take turns, so that one that always changes holds up no other.
     last_part: Option<u32>,
-    first_pg_part: u32,
     copy_gaps: Option<CopyGaps>,
     /// When the wall clock was reported last, and what it showed.
     reported: Option<(Mono, WallMs)>,
@@ -90,15 +91,7 @@ impl Stats {
     }
 
     fn part_of(&self, pg: PgId) -> u32 {
-        self.first_pg_part + (self.pgs.range(..pg).count() / self.thresholds.pgs_per_report) as u32
-    }
-
-    /// Sets whether the first part, which every node gets, is to be without PGs.
-    pub(crate) fn set_separate_pgs(&mut self, is_separate: bool) {
-        let first = FIRST_PART + u32::from(is_separate);
-        if std::mem::replace(&mut self.first_pg_part, first) != first {
-            self.mark_all_dirty();
-        }
+        FIRST_PG_PART + (self.pgs.range(..pg).count() / self.thresholds.pgs_per_report) as u32
     }
 
     fn mark_news(&mut self, part: u32) {
@@ -119,8 +112,8 @@ impl Stats {
     /// To be called when the PGs have shifted between the parts.
     fn mark_pgs_dirty(&mut self) {
         let parts = self.pgs.len().div_ceil(self.thresholds.pgs_per_report) as u32;
-        let written = Vec::from_iter(self.written.range(self.first_pg_part..).copied());
-        for part in (self.first_pg_part..self.first_pg_part + parts).chain(written) {
+        let written = Vec::from_iter(self.written.range(FIRST_PG_PART..).copied());
+        for part in (FIRST_PG_PART..FIRST_PG_PART + parts).chain(written) {
             self.mark_news(part);
         }
     }
@@ -359,7 +352,7 @@ impl Stats {
 
     fn record(&self, part: u32, wall: WallMs) -> NodeStats {
         let skipped = part
-            .checked_sub(self.first_pg_part)
+            .checked_sub(FIRST_PG_PART)
             .map_or(self.pgs.len(), |nth| nth as usize * self.thresholds.pgs_per_report);
         let pgs = self.pgs.iter().skip(skipped).take(self.thresholds.pgs_per_report);
         let pgs = pgs.map(|(pg, stat)| (pg.to_string(), stat.clone())).collect();
@@ -423,7 +416,6 @@ mod tests {
     #[test]
     fn a_first_part_that_always_changes_does_not_hold_up_the_separate_pgs() {
         let mut stats = Stats::default();
-        stats.set_separate_pgs(true);
         let stat =
             PgStat { state: "active".into(), epoch: wire::Epoch(1), objects: 0, bytes: None, missing: 0 };
         stats.pgs.insert(PgId { pool: PoolId(1), index: 0 }, stat);

@@ -18,7 +18,6 @@ use crate::observe::mirror::Mirror;
 use crate::txn::votes::Roster;
 use consensus::bounds::VOTERS_MAX;
 use consensus::{Kv, MetaConfig, MetaError, MetaNode, Standing, VOTERS_KEY};
-use placement::Feature;
 use reactor::invariant::{OrBug, holds, impossible};
 use reactor::{Env, OUTAGE_LOG};
 use serde::Deserialize;
@@ -251,11 +250,6 @@ impl MetaRoute {
     pub(super) fn hedge_own_voter(&mut self, env: &mut dyn Env, facts: NodeFacts<'_>) {
         let Source::Voter(own) = &self.source else { return };
         if !self.detour.needs_hedging(own) || own.standing() != Standing::Voter {
-            return;
-        }
-
-        // Without a verdict, losing the lease is the quicker way out of the PGs, and back into them after the repair.
-        if !facts.view.supports(Feature::NetworkVerdicts) {
             return;
         }
 

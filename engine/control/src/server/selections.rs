@@ -15,7 +15,7 @@ use wire::access::{Caller, Right};
 use wire::control::MetaReply;
 use wire::subscription::tombstone;
 
-/// An answer without keys, as from a node that knows no selections. Its caller reads the whole tables.
+/// An answer without keys, for what this node cannot or may not answer. Its caller reads the whole tables.
 pub(super) fn declined(context: &RequestContext<'_>) -> MetaReply {
     MetaReply::Range { revision: context.mirror.revision(), items: Vec::new(), more: false }
 }
@@ -75,7 +75,7 @@ pub(super) enum SumsReply {
 pub(super) fn sums(context: &RequestContext<'_>, session: &Session, prefix: &str) -> SumsReply {
     // Problems name the keys that are near their quotas.
     let may_ask = [key::STATS, KEY_QUOTAS].iter().all(|key| sees(&session.accepted, context.view, key));
-    let Some(query) = SumsQuery::parse(prefix).filter(|_| may_ask && context.view.offers_sums()) else {
+    let Some(query) = SumsQuery::parse(prefix).filter(|_| may_ask) else {
         return SumsReply::Final(declined(context));
     };
     let Some(health) = context.health else { return SumsReply::Forward };

@@ -86,7 +86,7 @@ impl Session {
     }
 
     fn whole_snapshot(&mut self, mirror: &Mirror, view: &View) -> Records {
-        // Nodes and backups ask for all keys, and older clients for whole tables. Those are sorted out as they are sent.
+        // Nodes and backups ask for all keys, and some clients for whole tables. Those are sorted out as they are sent.
         if let Some(visibility) =
             Visibility::of(&self.accepted, view).filter(|_| !hides_disks(&self.prefixes))
         {
@@ -219,10 +219,6 @@ impl Server {
     fn queue_snapshot(&mut self, mirror: &Mirror, view: &View, conn: ConnId, base: Option<&[String]>) {
         let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
         if self.lacks_pg_reports && session.watches_pg_reports {
-            return;
-        }
-        // A client that could not follow a split gets its snapshot after the pause.
-        if view.splits.all().any(|(pool, ..)| view.splits.is_pausing(pool) && session.cannot_follow(pool)) {
             return;
         }
 

@@ -1,5 +1,5 @@
-//! Who has images open, as far as the connections to this node show. Clients say it; older ones follow the keys of their
-//! open images for as long as they have them open.
+//! Who has images open, as far as the connections to this node show. A client that has been given a `Program` says it
+//! in its introduction. Any other shows it by following the keys of its images for as long as it has them open.
 
 use super::{Server, Session};
 use crate::observe::mirror::Mirror;
@@ -38,7 +38,7 @@ pub(super) struct ImageUses {
     access: SortedMap<ImageId, Access>,
     /// The snapshots that it says it has open.
     snapshots: SortedSet<(ImageId, Layer)>,
-    /// The snapshots whose keys it follows: all that is known of a client before 0.4.0.
+    /// The snapshots whose keys it follows: all that is known of a client without an introduction.
     followed: SortedSet<(ImageId, Layer)>,
 }
 

@@ -31,7 +31,7 @@ struct DamagedSlice {
 #[derive(Default)]
 pub(crate) struct DamagedSlices {
     slices: SortedMap<SliceId, DamagedSlice>,
-    /// Copies that are marked as `untrusted`. Releases before 0.10.0 drop that mark, so a deep scrub follows their recovery.
+    /// Copies that are marked as `untrusted`. A deep scrub follows their recovery, which checks them without relying on that mark.
     unscrubbed: SortedSet<(PgId, SliceId)>,
     retry: Retry,
 }

@@ -76,8 +76,6 @@ pub struct Feed {
     full: FullSlices,
     /// The content of the last `ToData::RecoveryRate`.
     recovery_rate: Option<NonZeroU64>,
-    /// The content of the last `ToData::Losses`.
-    with_losses: SortedSet<ImageId>,
     /// The content of the last `ToData::AllImages`.
     images_below: ImageId,
     /// The content of the last `ToData::Skips`.
@@ -138,14 +136,6 @@ impl Feed {
         if full != self.full {
             self.replace(|| ToData::Full(full.clone()));
             self.full = full;
-        }
-    }
-
-    /// The volumes that may have lost data.
-    pub fn set_losses(&mut self, volumes: SortedSet<ImageId>) {
-        if volumes != self.with_losses {
-            self.broadcast(|| ToData::Losses { volumes: volumes.clone() });
-            self.with_losses = volumes;
         }
     }
 

@@ -6,7 +6,6 @@
 pub(crate) mod awaited;
 mod barrier;
 mod clients;
-mod compat;
 mod damaged;
 mod feed;
 mod leader;

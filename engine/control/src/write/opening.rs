@@ -6,8 +6,7 @@
 //! A disk that turns out to have gone back in time has to leave the in-sync sets first, which is part of a registration. So the node
 //! lets its lease run out, and registers again.
 //!
-//! *Limits:* the node waits for all disks while restored metadata is unconfirmed, as that goes by what all slices hold, and while
-//! a node is up that does not know `opening`, as its director would move their copies away.
+//! *Limits:* the node waits for all disks while restored metadata is unconfirmed, as that goes by what all slices hold.
 //!
 //! # Invariants
 //!
@@ -17,7 +16,7 @@
 use super::{Answer, NodeState, Part, Turn};
 use crate::decide::admission::{Admission, admission};
 use crate::periods::{OPENING_WAIT_MS, RETRY_MS};
-use placement::{Disk, Feature};
+use placement::Disk;
 use reactor::{Mono, Retry};
 
 /// When the node registers without some disks, and when it claims the next one.
@@ -40,9 +39,7 @@ impl OpeningDisks {
             return;
         }
 
-        let mut others = node.view.live().iter().filter(|(other, _)| **other != node.config.node);
-        node.defers_slow_disks = !node.view.holdings().are_hints()
-            && others.all(|(_, live)| live.supports(Feature::OpeningSlices));
+        node.defers_slow_disks = !node.view.holdings().are_hints();
         node.update_node_record();
     }
 }

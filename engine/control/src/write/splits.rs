@@ -1,7 +1,6 @@
-//! A node's part in a split (`director::split`): it has its cores count their objects for the new PGs before the pause, names the
-//! clients that the split has to wait for (`compat`), and says when its disks know the count.
+//! A node's part in a split (`director::split`): it has its cores count their objects for the new PGs before the pause, and says
+//! when its disks know the count.
 
-use super::compat::OldClients;
 use super::{Answer, NodeState, Part, Turn};
 use crate::periods::{POLL_MS, SPLIT_POLL_MS};
 use crate::records::{put_leased, while_live};
@@ -12,12 +11,11 @@ use engine::ToData;
 use placement::split::{Report, Split, Stage, report_key, split_key};
 use reactor::{Mono, Retry};
 use wire::control::{Compare, MetaRequest};
-use wire::{CoreId, PoolId, Revision};
+use wire::{CoreId, PoolId};
 
 #[derive(Default)]
 pub(crate) struct SplitReporter {
     retry: Retry,
-    old_clients: OldClients,
     /// The content of the last `ToData::Splits`.
     counts: SortedMap<PoolId, u32>,
     /// The cores that are prepared for those.
@@ -50,7 +48,6 @@ impl Part for SplitReporter {
         let splits = Vec::from_iter(node.view.splits.all());
         let all_wait = splits.iter().all(|(_, split, _)| split.stage == Stage::Waiting);
         self.retry.schedule(now.plus_ms(if all_wait { POLL_MS } else { SPLIT_POLL_MS }));
-        self.old_clients.expire(now);
 
         let counts = SortedMap::from_iter(splits.iter().map(|(pool, split, _)| (*pool, split.to)));
         if counts != self.counts {
@@ -64,14 +61,11 @@ impl Part for SplitReporter {
             if split.stage == Stage::Dividing {
                 report.has_count = node.config.status.get().kept >= of;
             } else {
-                report.old_clients = self.old_clients.update(node, pool, now);
                 report.lacks_room = lacks_room(&node.view, pool, split, turn.route.free_bytes());
             }
 
             if split.stage == Stage::Waiting && self.prepared.len() < node.feed.core_count() {
                 report.is_counting = true;
-                // Directors before 0.13.0 know no such field, but wait for a report that is up to date.
-                report.of = Revision(0);
             }
 
             if node.view.splits.report(pool, id) == Some(&report) {

@@ -1,7 +1,7 @@
 //! Who gets the reports on PGs, and where the problems and figures come from that follow from them (`meta::sums`).
 //!
 //! A node that does not vote subscribes without those reports, and asks its voter for the sums when it is scraped.
-//! It gets the reports only while a subscriber of its own watches them, or its voter has no sums.
+//! It gets the reports only while a subscriber of its own watches them, or its voter declines to answer.
 //!
 //! # Invariant
 //!
@@ -45,15 +45,12 @@ impl Sums {
 
     /// Subscribes again when the reports are needed, or no longer.
     pub(crate) fn on_tick(&mut self, env: &mut dyn Env, node: &mut NodeState, route: &mut MetaRoute) {
-        let is_separate = node.view.offers_sums();
-        node.stats.set_separate_pgs(is_separate);
-
         let Some(uplink) = route.uplink_mut() else { return };
-        if is_separate && node.server.needs_pg_reports() {
+        if node.server.needs_pg_reports() {
             self.needs_reports_until = env.now().plus_ms(PG_REPORTS_LINGER_MS);
         }
 
-        let omits = is_separate && env.now() >= self.needs_reports_until;
+        let omits = env.now() >= self.needs_reports_until;
         uplink.set_position(node.mirror.history.position());
         uplink.omit_pg_reports(env, omits);
         node.server.lacks_pg_reports |= uplink.lacks_pg_reports();

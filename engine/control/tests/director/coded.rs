@@ -129,12 +129,10 @@ fn a_member_that_cannot_be_spared_stays_in_sync() {
     world.ask(others[2], PgRequest::OutOfSync);
     world.ask(primary, PgRequest::Behind);
     assert_eq!(*world.record(PG), PgRecord { epoch: Epoch(before.epoch.0 + 4), ..before.clone() });
-    for request in [PgRequest::Unreachable, PgRequest::Failed] {
-        world.ask(others[2], request);
-        assert_eq!((world.record(PG).primary, &world.record(PG).in_sync), (None, &before.in_sync));
-        world.advance(6000);
-        assert_eq!(world.record(PG).primary, Some(primary), "it is back");
-    }
+    world.ask(others[2], PgRequest::Failed);
+    assert_eq!((world.record(PG).primary, &world.record(PG).in_sync), (None, &before.in_sync));
+    world.advance(6000);
+    assert_eq!(world.record(PG).primary, Some(primary), "it is back");
 }
 
 #[test]

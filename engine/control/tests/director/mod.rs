@@ -2,10 +2,10 @@
 mod absentees;
 mod admin;
 mod coded;
+mod hold_down;
 mod loss;
 mod network;
 mod random;
-mod reach;
 mod restored;
 mod space;
 mod suspects;

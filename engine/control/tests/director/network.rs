@@ -12,7 +12,7 @@ use engine_control::view::PgEntry;
 use placement::connectivity::*;
 use placement::layout::{self, Level, Location};
 use placement::stalls::client_stalls_key;
-use placement::{Announcement, DrainScope, Live, PgRecord, Settings, key};
+use placement::{DrainScope, Live, PgRecord, Settings, key};
 use serde_json::json;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{NodeId, SessionId, SliceId};
@@ -539,26 +539,6 @@ fn primaries_leave_a_node_that_a_client_misses_unless_another_client_would_lose(
         network.run(3_000);
         assert!(network.is_clean());
     }
-}
-
-#[test]
-fn there_is_no_verdict_while_an_older_node_is_up() {
-    let mut network = Network::new(World::new(4, 3, 2));
-    network.report(&[(1, 2)], SILENT);
-    network.miss(&[3]);
-    network.run(UNCONFIRMED_REACTION_MS);
-    assert_eq!(network.excluded(), [2]);
-
-    let older =
-        Live { announcement: Announcement::default(), ..network.world.view.live()[&NodeId(4)].clone() };
-    network.world.put(&key::live(NodeId(4)), &older);
-    network.run(4_000);
-    assert!(network.excluded().is_empty() && network.acts(2));
-
-    // The client still misses its node, and no primary has moved for that.
-    network.report(&[], SILENT);
-    network.run(4_000);
-    assert!(network.is_clean());
 }
 
 #[test]

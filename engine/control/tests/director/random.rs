@@ -32,13 +32,8 @@ enum Step {
     Readmit,
 }
 
-const PG_REQUESTS: [PgRequest; 5] = [
-    PgRequest::InSync,
-    PgRequest::OutOfSync,
-    PgRequest::Failed,
-    PgRequest::Unreachable,
-    PgRequest::GivesAway,
-];
+const PG_REQUESTS: [PgRequest; 4] =
+    [PgRequest::InSync, PgRequest::OutOfSync, PgRequest::Failed, PgRequest::GivesAway];
 
 fn steps(nodes: u64) -> impl Strategy<Value = Vec<Step>> {
     let node = 1..=nodes;

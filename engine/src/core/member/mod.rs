@@ -12,7 +12,6 @@
 
 mod activation;
 mod changes;
-mod compat;
 mod pacing;
 mod queries;
 

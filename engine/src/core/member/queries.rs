@@ -73,16 +73,16 @@ impl DataCore {
         let mut reply =
             request.reply(FrameKind::ListReply, Status::Ok).with_answered_cursor(request.cursor());
         let next_cursor = match request.list_order() {
-            ListOrder::Keys => {
+            Some(ListOrder::Keys) => {
                 let next = self.shared.list_page(at, request.pg, request.object);
                 reply.object = next.unwrap_or_default();
                 next.map(|_| request.cursor().wrapping_add(1))
             }
-            ListOrder::History => {
+            Some(ListOrder::History) => {
                 self.shared.list_history(at, request.pg);
                 None
             }
-            ListOrder::Slots => self.list_slots(at, request),
+            None => return self.shared.answer_status(env, conn, request, Status::Invalid),
         };
 
         let listed = self.shared.list_scratch.iter().filter(|entry| is_in(entry.object, request.buckets()));

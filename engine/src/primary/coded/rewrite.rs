@@ -129,9 +129,7 @@ impl Primary {
 
     /// Whether recovery can go on without marking blocks as lost that a former member may yet supply.
     fn may_leave_unmarked(&self, cx: &PgContext, object: ObjectId) -> bool {
-        let lacking = self.members.known_to_lack(object);
-        let mut targets = self.members.among(lacking);
-        Self::misses_former(cx) && !lacking.is_empty() && targets.all(|member| member.takes_lost_blocks)
+        Self::misses_former(cx) && !self.members.known_to_lack(object).is_empty()
     }
 
     /// All shards, with lost blocks where they cannot be computed. Returns `None` if there is no memory.

@@ -46,8 +46,6 @@ pub(crate) enum Comparison {
     History,
     /// It is asked for a page of its objects.
     Listing(PagePosition),
-    /// It lists in no order, and is asked for a page of the primary's objects (`compat`). Those continue at `next`.
-    OwnLookup { number: u32, next: Option<ObjectId> },
     /// The PG need not wait for it. Its `backfill` may have objects left to compare.
     Done,
 }
@@ -64,7 +62,6 @@ impl Comparison {
             Self::Lookup { next } => (FrameKind::SubLookupReply, next as u32),
             Self::History => (FrameKind::ListReply, HISTORY_CURSOR),
             Self::Listing(page) => (FrameKind::ListReply, page.cursor),
-            Self::OwnLookup { number, .. } => (FrameKind::SubLookupReply, number),
         };
 
         // A refusal does not repeat the cursor.
@@ -172,12 +169,6 @@ pub(crate) struct MemberState {
     // From its last promise.
     pub(crate) link: MemberLink,
     pub(crate) process: Option<SessionId>,
-    /// As a primary it would wait for the leases of members that are dropped.
-    pub(crate) knows_fence: bool,
-    /// It takes a shard with blocks that fail their checksums.
-    pub(crate) takes_lost_blocks: bool,
-    /// It lists in the order of keys, and tells its history.
-    pub(crate) lists_in_order: bool,
     pub(crate) seals: SentSeals,
     pub(crate) dedup: DedupSync,
     /// In a coded pool, its dedup log, until it has been compared.
@@ -193,7 +184,7 @@ pub(crate) struct MemberState {
     pub(crate) is_empty_copy: bool,
     /// Its digests XOR the primary's, without what is known to be missing.
     digest_diff: Vec<u64>,
-    /// The objects of `Comparison::Lookup` or `Comparison::OwnLookup`.
+    /// The objects of `Comparison::Lookup`.
     pub(crate) lookups: Vec<ObjectId>,
     /// The mask of digest buckets for `Comparison::Listing`.
     pub(crate) listed_buckets: u64,

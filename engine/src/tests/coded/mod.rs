@@ -84,6 +84,9 @@ impl Cluster {
         for _ in 0..50 {
             let header = Header { object: object(index), block, blocks, ..Header::new(FrameKind::Read, 0) };
             let read = self.request(conn, header, None);
+            if self.finds_only_holes(read) {
+                return Ok(vec![0; blocks.into()]);
+            }
             match self.status(read) {
                 Status::Ok => {
                     let bytes = self.replies.remove(&read).unwrap().payload.unwrap();

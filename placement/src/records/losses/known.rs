@@ -126,13 +126,6 @@ impl KnownLosses {
         index
     }
 
-    /// The volumes in which a program that knows no ledger might read zeroes for lost data. A clean check ends that for an
-    /// accepted loss, which counts for all volumes of a pool whether or not it has touched them.
-    pub fn barred_volumes(&self) -> SortedSet<ImageId> {
-        let LossIndex { hit, marked } = self.index();
-        hit.into_values().flatten().filter(|volume| self.verdict(*volume).is_some()).chain(marked).collect()
-    }
-
     /// The volumes that any loss is on record for.
     pub fn volumes(&self) -> SortedSet<ImageId> {
         let LossIndex { hit, marked } = self.index();

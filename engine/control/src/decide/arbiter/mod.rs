@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - Safety does not depend on the verdict. Epochs and leases fence whatever it says.
-//! - A sound cluster has no verdict, and neither has one in which an older node is up.
+//! - A sound cluster has no verdict.
 //! - At most one request is in flight. The verdict is written until the view shows it, so no failure needs handling.
 
 mod choice;
@@ -22,7 +22,6 @@ use crate::records::put_leased;
 use crate::view::View;
 use exclusions::Exclusions;
 use flapping::LostLeases;
-use placement::Feature;
 use placement::connectivity::{NETWORK_VERDICT, NetworkVerdict};
 use reactor::{Mono, Retry};
 use survey::Survey;
@@ -77,12 +76,8 @@ impl Arbiter {
             exclusions.set_routes(routes);
         }
 
-        if view.supports(Feature::NetworkVerdicts) {
-            let survey = Survey { view, lost_leases: &self.lost_leases, leader: own, voters };
-            exclusions.advance(&survey, &reregistered, now);
-        } else {
-            *exclusions = Exclusions::new(NetworkVerdict::default(), now);
-        }
+        let survey = Survey { view, lost_leases: &self.lost_leases, leader: own, voters };
+        exclusions.advance(&survey, &reregistered, now);
 
         let request = publication(view, exclusions.verdict(), self.renewal.is_due(now))?;
         self.poll.started();

@@ -1,18 +1,15 @@
 //! Live members that a primary has dropped stay out for a while: taken back at once, they would be dropped
-//! again at once, and each time stops the PG's I/O. They are members whose store has failed and, only beside older nodes, those
-//! out of reach. Otherwise the network is the arbiter's business, and a member that a route omits is not held down.
+//! again at once, and each time stops the PG's I/O. They are members whose store has failed. The network is the arbiter's
+//! business, and a member that a route omits is not held down.
 //!
-//! A member that is dropped again soon after it was taken back stays out for twice as long. A member that its
-//! primary could not reach may be fine for another one: what one primary held against it does not bind the next. Where
-//! nobody serves there is nothing to stop, and the pause stays short. So it does once the nodes report that a cut link is repaired.
+//! A member that is dropped again soon after it was taken back stays out for twice as long. What one primary held against it does
+//! not bind the next. Where nobody serves there is nothing to stop, and the pause stays short.
 
 use crate::periods::HOLD_DOWN;
-use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use placement::PgRecord;
-use placement::connectivity::LinkFault;
 use reactor::{Mono, Probation};
-use wire::{NodeId, PgId, SliceId};
+use wire::{PgId, SliceId};
 
 #[derive(Clone, Copy, Debug)]
 struct HoldDown {
@@ -46,22 +43,6 @@ pub struct HoldDowns {
     holds: SortedMap<(PgId, SliceId), HoldDown>,
     /// When something about a hold changes.
     deadlines: SortedSet<(Mono, PgId, SliceId)>,
-    /// The result of `interrupted_links`, and the generation of the reports that it was computed from.
-    interrupted: SortedSet<[NodeId; 2]>,
-    generation: u64,
-}
-
-/// The links that are reported as cut or flapping, in both directions.
-fn interrupted_links(view: &View) -> SortedSet<[NodeId; 2]> {
-    let mut links = SortedSet::new();
-    for (&reporter, report) in view.connectivity.reports() {
-        for (&peer, entry) in &report.peers {
-            if entry.fault.is_cut() || entry.fault == LinkFault::Flapping {
-                links.extend([[reporter, peer], [peer, reporter]]);
-            }
-        }
-    }
-    links
 }
 
 impl HoldDowns {
@@ -88,27 +69,6 @@ impl HoldDowns {
         // A member that was taken back because nobody served without it stays: the PG would stop and start without end.
         let serving = record.filter(|record| record.primary.is_some());
         bound.filter(|slice| serving.is_none_or(|record| !record.acting.contains(slice))).collect()
-    }
-
-    /// Gives the shortest pause to the members whose links have been repaired since the last call.
-    pub fn follow_links(&mut self, view: &View) {
-        let generation = view.connectivity.generation();
-        if std::mem::replace(&mut self.generation, generation) == generation {
-            return;
-        }
-
-        let before = std::mem::replace(&mut self.interrupted, interrupted_links(view));
-        let repaired = &before - &self.interrupted;
-        let ends: SortedSet<NodeId> = repaired.iter().flatten().copied().collect();
-
-        for (&(pg, slice), hold) in &mut self.holds {
-            let Some(member) = view.home(slice).filter(|home| ends.contains(&home.node)) else { continue };
-            let primary = hold.by.and_then(|primary| view.home(primary));
-            if primary.is_none_or(|primary| repaired.contains(&[primary.node, member.node])) {
-                hold.probation.set_end(hold.until_unserved);
-                self.deadlines.insert((hold.until_unserved, pg, slice));
-            }
-        }
     }
 
     /// The PGs to decide again: a hold of theirs is over, or would be if nobody served.

@@ -295,7 +295,6 @@ impl Director {
             leading.dirty.extend(view.pgs().keys());
         }
 
-        leading.hold_downs.follow_links(view);
         leading.dirty.extend(leading.hand_overs.due(now));
         leading.dirty.extend(leading.hold_downs.due(now));
         leading.dirty.append(&mut leading.routes.follow(view));

@@ -427,9 +427,7 @@ pub enum PgRequest {
     OutOfSync,
     /// Its store cannot serve.
     Failed,
-    /// The primary cannot reach it. This is asked only beside older nodes, where there is no verdict.
-    Unreachable,
-    /// It is the primary itself, which has stopped: it cannot reach enough of the others.
+    /// It is the primary itself, which has stopped because its slice has failed.
     GivesAway,
     /// It is the primary itself, which does not serve: its disk has gone back in time, and another one has everything.
     Behind,
@@ -499,9 +497,7 @@ fn fulfil_for_primary(record: &PgRecord, primary: SliceId, request: PgRequest) -
         PgRequest::Failed | PgRequest::GivesAway => {}
         PgRequest::Behind if new.in_sync.iter().any(is_other) => new.in_sync.retain(is_other),
         // Members are measured against the primary, and the last one in sync stays so.
-        PgRequest::Behind | PgRequest::OutOfSync | PgRequest::Unreachable | PgRequest::Absentee(_) => {
-            return None;
-        }
+        PgRequest::Behind | PgRequest::OutOfSync | PgRequest::Absentee(_) => return None,
     }
 
     // The request is the consent: the primary's core has stopped serving.
@@ -524,15 +520,10 @@ fn fulfil_for_member(
         PgRequest::InSync => return with_in_sync(record, member),
         // The member goes on acting, and is recovered.
         PgRequest::OutOfSync => {}
-        PgRequest::Failed | PgRequest::Unreachable => acting.retain(is_other),
+        PgRequest::Failed => acting.retain(is_other),
         PgRequest::GivesAway | PgRequest::Behind | PgRequest::Renew { .. } | PgRequest::Absentee(_) => {
             return None;
         }
-    }
-
-    // It may be the primary that is cut off, so that must not end the PG's service.
-    if request == PgRequest::Unreachable && !has_minimum(&acting, record, pool, pool.scheme()) {
-        return None;
     }
 
     let mut new = PgRecord { epoch: Epoch(record.epoch.0 + 1), ..record.clone() };

@@ -14,7 +14,7 @@ use collections::SortedSet;
 use meta::membership::Shortfall;
 use meta::pg::may_serve;
 use placement::connectivity::LinkFault;
-use placement::{Feature, PgRecord, Pool};
+use placement::{PgRecord, Pool};
 use wire::{NodeId, SliceId};
 
 /// What the network means for a PG.
@@ -64,11 +64,9 @@ pub(super) struct Router<'a> {
     pub minimum: usize,
 }
 
-/// Whether any PG may need a route. Older nodes would not finish its hand-overs.
+/// Whether any PG may need a route.
 pub(super) fn is_in_force(view: &View) -> bool {
-    let is_sound =
-        view.connectivity.verdict().excluded.is_empty() && view.troubles().missed_nodes().is_empty();
-    !is_sound && view.supports(Feature::NetworkVerdicts)
+    !view.connectivity.verdict().excluded.is_empty() || !view.troubles().missed_nodes().is_empty()
 }
 
 impl Router<'_> {

@@ -1,7 +1,6 @@
 //! The steps of a split (`placement::split`). Its record says how far it is, so any leader continues it.
 //!
-//! 1. *Waiting*, until no PG lacks a copy, no node has a client that could not follow, and all have counted their objects for the
-//!    new PGs.
+//! 1. *Waiting*, until no PG lacks a copy, and all nodes have counted their objects for the new PGs.
 //! 2. *Pausing*: every primary stops, by consent or with its lease. The transaction that begins this rewrites `/guard`, so
 //!    nobody who has not seen it can name a primary. A pause that takes too long is given up, and tried again later.
 //! 3. One transaction changes the count. From here on there is no way back.

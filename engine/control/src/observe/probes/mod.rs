@@ -103,11 +103,6 @@ impl Probes {
         live.map(|peer| peer.prober.round_trip_ns()).max().unwrap_or_default()
     }
 
-    /// Whether a peer has answered a probe since then.
-    pub(crate) fn has_answered(&self, node: NodeId, since: Mono) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.prober.answered_at() >= Some(since))
-    }
-
     pub(crate) fn set_port_traffic(&mut self, bytes_per_second: u64) {
         self.port_bytes_per_second = bytes_per_second;
     }
@@ -151,7 +146,7 @@ impl Probes {
     }
 
     /// Probes all peers at once.
-    pub(crate) fn expedite(&mut self, env: &mut dyn Env) {
+    fn expedite(&mut self, env: &mut dyn Env) {
         for peer in self.peers.values_mut() {
             peer.prober.expedite(env);
         }
@@ -297,7 +292,7 @@ fn is_same_report(one: Option<LinkFault>, other: Option<LinkFault>) -> bool {
     }
 }
 
-/// Probes greet as a data core does, so every release answers them.
+/// Probes greet as a data core does, so any data core answers them.
 fn data_identity(me: &NodeIdentity) -> Identity<'static> {
     Identity { key: me.key, ..Identity::new(Some(me.cluster), Role::Node(me.node), me.session) }
 }

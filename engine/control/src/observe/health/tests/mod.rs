@@ -5,7 +5,7 @@ use super::{ASSESSMENT_REUSE_MS, COSTLY_RECORDS};
 use cases::{VOLUME, provoke};
 use meta::problems::ProblemKind::{self, *};
 use meta::problems::Severity;
-use placement::{Announcement, key};
+use placement::key;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -260,16 +260,9 @@ fn an_exclusion_has_its_evidence_and_explains_what_follows() {
 }
 
 #[test]
-fn no_move_of_primaries_is_claimed_beside_an_older_node() {
-    for upgraded in [2, 3] {
-        let mut world = provoked(ClientLinkFaulty);
-        for node in 1..=upgraded {
-            world.patch(key::live(NodeId(node)), json!(Announcement::of_this_build()));
-        }
-
-        let sentence = world.assess().problems[0].sentence.clone();
-        assert_eq!(sentence.contains("other members are the primaries"), upgraded == 3, "{sentence}");
-    }
+fn a_node_that_clients_miss_is_said_to_have_lost_its_primaries() {
+    let sentence = provoked(ClientLinkFaulty).assess().problems[0].sentence.clone();
+    assert!(sentence.contains("other members are the primaries"), "{sentence}");
 }
 
 #[test]
