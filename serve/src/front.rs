@@ -24,7 +24,6 @@ pub(crate) struct Admission {
     pub keyring: Arc<Keyring>,
     pub pool: String,
     pub image: String,
-    pub has_names_pool: bool,
     /// The volume's tenant is suspended or removed, so only administrators are served.
     pub is_suspended: bool,
 }

@@ -557,7 +557,6 @@ impl Supervisor {
             keyring: self.keyring.clone()?,
             pool,
             image: image.name.clone(),
-            has_names_pool: image.names_pool.is_some(),
             is_suspended: self.view.is_suspended(volume),
         };
 
