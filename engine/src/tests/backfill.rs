@@ -10,7 +10,7 @@ use crate::{PgState, ToControl, ToData};
 use engine_store::Presence;
 use placement::Settings;
 use reactor::ConnId;
-use wire::{FrameKind, Status};
+use wire::Status;
 
 const ALL: [usize; 3] = [0, 1, 2];
 const OBJECTS: u64 = 120;

@@ -9,7 +9,7 @@ use placement::key;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::{Command, Stdio};
-use wire::{ImageId, NodeId};
+use wire::ImageId;
 use world::{IMAGE, NODE, PG, POOL, SLICE, World, slices};
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
