@@ -90,7 +90,7 @@ pub fn plan(
 }
 
 impl Count<'_> {
-    /// Returns `None` if the nodes are too old to count, or if advice takes too long.
+    /// Returns `None` if the count fails, or if advice takes too long.
     fn run(
         self,
         cluster: &Cluster,

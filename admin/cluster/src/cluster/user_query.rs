@@ -110,9 +110,9 @@ fn query_node(
     let mut pending = vec![prefix.to_owned()];
     while let Some(prefix) = pending.pop() {
         let page = connection.first_page(&prefix).map_err(classify_error)?;
-        // A node that knows this query marks its reply with the bare key.
+        // A node marks its answer with the bare key. Any other reply must not pass for an empty list.
         if !page.items.iter().any(|item| item.key == USERS) {
-            return Err(NoReplyReason::Old);
+            return Err(NoReplyReason::Unreachable);
         }
 
         // A range that is too long for one reply is split by its next digit. For a single image, the first thousands of users

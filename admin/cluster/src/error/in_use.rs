@@ -20,8 +20,6 @@ pub enum NoReplyReason {
     Down,
     /// The node is up, but does not answer this host.
     Unreachable,
-    /// The node's version does not support the query.
-    Old,
     /// The node was not asked.
     Skipped,
 }
@@ -39,7 +37,7 @@ pub struct SilentNode {
 impl SilentNode {
     /// Whether the node may have clients that no other node reports.
     pub fn may_hide_users(&self) -> bool {
-        matches!(self.why, NoReplyReason::Unreachable | NoReplyReason::Old | NoReplyReason::Skipped)
+        matches!(self.why, NoReplyReason::Unreachable | NoReplyReason::Skipped)
     }
 }
 
@@ -50,7 +48,6 @@ impl fmt::Display for SilentNode {
             NoReplyReason::Skipped => "was not asked",
             NoReplyReason::Down => "is down and could not be asked",
             NoReplyReason::Unreachable => "could not be asked: it does not answer",
-            NoReplyReason::Old => "could not be asked: its version does not know who has images open",
         };
         write!(f, "node {} {why}", self.node)
     }
