@@ -90,7 +90,7 @@ pub fn plan(
 }
 
 impl Count<'_> {
-    /// Returns `None` if the count fails, or if advice takes too long.
+    /// Returns `None` if the nodes refuse the scan or keep missing its snapshot, or if advice takes too long.
     fn run(
         self,
         cluster: &Cluster,
