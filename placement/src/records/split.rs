@@ -72,7 +72,7 @@ impl Split {
 /// What a node says to a split.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// The revision of the [`Split`] that it has seen; zero while it `is_counting`.
+    /// The revision of the [`Split`] that it has seen.
     pub of: Revision,
     /// Its metadata region has no room for the new records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
