@@ -83,7 +83,7 @@ fn add_node(admin: &mut Cluster, node: u64, like: &Node) {
     writes.extend([
         put(key::node(id), &Node { id, host: format!("host{node}"), disks, ..like.clone() }).unwrap(),
         put(layout::node_key(id), &json!({"rack": format!("rack{}", node % 10)})).unwrap(),
-        leased(node, key::live(id), &json!({"session": session(node)})),
+        leased(node, key::live(id), &json!({"session": session(node), "features": ["backup_jobs"]})),
         leased(node, format!("{}{node:010}", layers::SEEN), &json!({"revision": 1u64 << 60})),
     ]);
     keep_lease(admin, node);
