@@ -3,6 +3,7 @@
 use crate::TestCluster;
 use crate::trees::{BLOCK, becomes};
 use demo::fleet::FleetNode;
+use meta::problems::ProblemKind;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -81,6 +82,14 @@ pub fn flip_back(cluster: &TestCluster, contents: &[u8]) {
 /// Spoils the block that these bytes begin with, in a cluster of one node.
 pub fn spoil(cluster: &TestCluster, contents: &[u8]) {
     flip(&cluster.fleet.nodes[0], contents);
+}
+
+/// The entries of `status` that are about images, in the order of their kinds.
+pub fn problems_of_images(cluster: &TestCluster) -> Value {
+    let mut problems = cluster.data("status")["problem_list"].as_array().unwrap().clone();
+    problems.retain(|problem| problem["subject"]["scope"] == "image");
+    problems.sort_by_key(|problem| ProblemKind::ALL.iter().position(|kind| problem["kind"] == kind.name()));
+    Value::Array(problems)
 }
 
 /// Waits until `status` lists just these kinds of problems of these images; returns the problems.

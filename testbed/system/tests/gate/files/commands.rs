@@ -125,25 +125,6 @@ fn a_file_system_is_made_limited_exported_and_removed() {
 }
 
 #[test]
-fn no_file_system_is_made_while_a_node_is_old() {
-    let cluster = &with_home();
-    run(cluster, "snap create fs/home@s");
-    let mut admin = cluster.admin();
-    let own = admin.list::<placement::Node>(placement::key::NODES).unwrap().remove(0);
-    let old = placement::Node { id: wire::NodeId(9), version: "0.4.0".into(), disks: Vec::new(), ..own };
-    admin.txn(Vec::new(), vec![meta::txn::put(placement::key::node(old.id), &old).unwrap()]).unwrap();
-    let stream = cluster.dir.path().join("stream");
-    run(cluster, &format!("image export fs/home@s {} --stream", stream.display()));
-    for line in [
-        "fs create new",
-        "fs clone home@s new",
-        &format!("image import {} fs/new --pool p", stream.display()),
-    ] {
-        refused(cluster, line, "old_node", "node 9 has version 0.4.0");
-    }
-}
-
-#[test]
 fn a_file_system_never_becomes_a_disk_nor_a_disk_one() {
     let cluster = &with_home();
     let file = |name: &str| cluster.dir.path().join(name).display().to_string();

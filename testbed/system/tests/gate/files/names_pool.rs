@@ -1,7 +1,5 @@
 //! Volumes whose names have a pool of their own. Most tests write to the image itself, across the border of names and data.
 
-mod older;
-
 use super::commands::{column, json, refused, run, words};
 use drystone::{KeySource, OpenMode, blocking};
 use placement::files::DATA_AT;
@@ -298,4 +296,10 @@ fn the_objects_tell_both_pools_where_no_record_is_left() {
     cluster.fleet.start_all().unwrap();
     confirm(&cluster);
     assert!(has(&cluster.client(), "recovered-1", 1));
+}
+
+#[test]
+fn a_metadata_backup_has_the_second_version_only_with_a_names_pool() {
+    assert!(run(&two_pools(), "meta backup -").starts_with(r#"{"drystone":"metadata","version":1,"#));
+    assert!(run(&with_home(), "meta backup -").starts_with(r#"{"drystone":"metadata","version":2,"#));
 }

@@ -1,14 +1,9 @@
 //! File systems beyond the services' warm leaders.
 
 use admin::health::{ClusterStatus, Health};
-use meta::txn::put;
-use placement::{Node, key};
-use serde_json::json;
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::{LIMIT, TestCluster, pattern, use_short_leases};
-use wire::NodeId;
-use wire::control::{MetaRequest, Write};
 
 const REMOVED_FILES: usize = 16;
 /// A larger write would go directly to the nodes, under a client's lease that outlasts the test.
@@ -58,8 +53,7 @@ fn an_idle_file_system_is_led_on_first_use_and_let_go_again() {
 }
 
 #[test]
-fn all_volumes_are_led_while_an_older_node_is_in_the_cluster() {
-    const LEASE: u64 = 0x01d;
+fn without_warm_leaders_no_unused_volume_is_led() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     cluster.run("fs create home");
     cluster.run("s3 create main");
@@ -67,32 +61,10 @@ fn all_volumes_are_led_while_an_older_node_is_in_the_cluster() {
     rig.services[0].flags = ["--warm-leaders=0", "--idle-after=1s", "--s3=none"].map(str::to_owned).to_vec();
     rig.start_service(0);
 
-    let mut admin = rig.cluster.admin();
-    let wait_for_all_led = |are_led: bool| {
-        let led = usize::from(are_led);
-        let idle = usize::from(!are_led);
-        let has_counts = |ClusterStatus { files, .. }: &ClusterStatus| {
-            (files.served, files.stores_served, files.idle, files.stores_idle) == (led, led, idle, idle)
-        };
-        ClusterStatus::wait_for(&mut rig.cluster.admin(), "the leaders", LIMIT, has_counts).unwrap();
+    let are_idle = |ClusterStatus { files, .. }: &ClusterStatus| {
+        (files.served, files.stores_served, files.idle, files.stores_idle) == (0, 0, 1, 1)
     };
-    wait_for_all_led(false);
-
-    // The records of a node without disks that announces no feature. Its addresses are those of the real node.
-    let id = NodeId(9);
-    let real: Node = admin.list(key::NODES).unwrap().remove(0);
-    let older = Node { id, host: "older".into(), version: "0.11.0".into(), disks: Vec::new(), ..real };
-    let live = Write::Put {
-        key: key::live(id),
-        value: json!({"session": wire::SessionId(LEASE)}).to_string(),
-        lease: Some(LEASE),
-    };
-    admin.attempt(MetaRequest::LeaseKeep { lease: LEASE, ttl_ms: 600_000 }).unwrap();
-    admin.txn(Vec::new(), vec![put(key::node(id), &older).unwrap(), live]).unwrap();
-    wait_for_all_led(true);
-
-    admin.txn(Vec::new(), [key::node(id), key::live(id)].map(|key| Write::Delete { key }).to_vec()).unwrap();
-    wait_for_all_led(false);
+    ClusterStatus::wait_for(&mut rig.cluster.admin(), "the idle volumes", LIMIT, are_idle).unwrap();
 }
 
 #[test]

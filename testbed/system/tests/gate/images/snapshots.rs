@@ -224,17 +224,6 @@ fn a_pool_that_is_down_holds_up_neither_info_nor_the_flattening_of_others() {
     assert_eq!((&info["space"], &info["ancestors"]), (&Value::Null, &json!(1)));
     assert_says(&info["space_error"].to_string(), "not all placement groups serve");
 
-    // The record that an older node would have left.
-    let key = placement::key::node(cluster.fleet.nodes[2].id);
-    let (mut node, _) = cluster.admin().get::<Value>(&key).unwrap().unwrap();
-    node["version"] = json!("0.2.0");
-    cluster
-        .admin()
-        .txn(Vec::new(), vec![wire::control::Write::Put { key, value: node.to_string(), lease: None }])
-        .unwrap();
-    cluster.refuses("snap create i@t", "old_node", "node 3 has version 0.2.0");
-    assert_says(&cluster.run("image info i"), "node 3 has version 0.2.0");
-
     cluster.start_node(2);
     cluster.run("image flatten stuck --wait");
     cluster.assert_holds("stuck", &pattern(1, MIB));

@@ -1,7 +1,6 @@
 //! Pools whose placement groups are split, on real nodes.
 
 use serde_json::Value;
-use std::io::{Read, Write};
 use std::process::Stdio;
 use testbed_system::clients::{Clients, verify};
 use testbed_system::restoring::*;
@@ -55,30 +54,10 @@ fn a_pool_grows_from_three_hosts_to_nine_under_load() {
     assert!(cluster.export("i@before") == frozen && cluster.export("clone") == frozen);
 }
 
-/// A connection that greets as clients before 0.6.0 do, and follows the PGs of all pools.
-#[allow(clippy::disallowed_methods, reason = "a stranger knows nothing of the seam")]
-fn old_client(cluster: &TestCluster) -> std::net::TcpStream {
-    use wire::control::{ControlMsg, Hello, Role};
-    let mut stream = std::net::TcpStream::connect(cluster.fleet.controls()[0]).unwrap();
-    let hello =
-        Hello { cluster: None, role: Role::Client, session: wire::SessionId(7), incarnation: 1, refused: 0 };
-    let json = r#"{"host":"vmhost","pid":42,"program":"qemu","images":[1]}"#.to_owned();
-    let messages =
-        [ControlMsg::Stats { json }, ControlMsg::Subscribe { prefixes: vec![placement::key::PGS.into()] }];
-    let hello = reactor::session::hello_frame(&hello, 0);
-    for frame in [hello].into_iter().chain(messages.iter().map(reactor::frames::control)).map(Option::unwrap)
-    {
-        let mut head = Vec::new();
-        frame.header.encode_into(&frame.crcs, &mut head);
-        stream.write_all(&[&head[..], frame.payload.unwrap().as_slice()].concat()).unwrap();
-    }
-    stream.read_exact(&mut [0; 1]).unwrap();
-    stream
-}
-
 #[test]
-fn a_split_waits_for_older_clients_can_be_called_off_and_outlives_its_command() {
-    let cluster = TestCluster::with_image(3, IMAGE_BYTES);
+fn a_split_waits_for_missing_copies_can_be_called_off_and_outlives_its_command() {
+    use_short_leases();
+    let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     for (pgs, hint) in
         [("4", "can only rise"), ("20", "choose 16 or 24"), ("9", "choose 16"), ("1024", "at most 512")]
     {
@@ -89,10 +68,10 @@ fn a_split_waits_for_older_clients_can_be_called_off_and_outlives_its_command() 
         cluster.fails(&["pool", "set", "p", "--pgs", "16", "--copies", "2", "--yes"]).contains("by itself")
     );
 
-    let old = old_client(&cluster);
-    let named = "qemu (process 42) on vmhost with image i";
+    cluster.fleet.stop(2).unwrap();
+    let named = "to have all their copies";
     run(&cluster, "pool set p --pgs 16 --no-wait --yes");
-    wait_until("the client to be named", || run(&cluster, "tasks").contains(named));
+    wait_until("the degraded PGs to be named", || run(&cluster, "tasks").contains(named));
     assert!(run(&cluster, "explain pg").contains(named));
     assert!(
         String::from_utf8(cluster.command(&["status"]).output().unwrap().stdout).unwrap().contains(named)
@@ -103,11 +82,11 @@ fn a_split_waits_for_older_clients_can_be_called_off_and_outlives_its_command() 
 
     let mut command = cluster.command(&["pool", "set", "p", "--pgs", "32", "--yes"]);
     let mut command = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    wait_until("the client to be named again", || run(&cluster, "tasks").contains(named));
+    wait_until("the degraded PGs to be named again", || run(&cluster, "tasks").contains(named));
     command.kill().unwrap();
     command.wait().unwrap();
     assert_eq!(number(&cluster, "pg_count"), 8);
-    drop(old);
+    cluster.start_node(2);
     wait_until("the split to end", || !run(&cluster, "tasks").contains("split"));
     assert_eq!(cluster.settle().pgs.total, 32);
     let log = run(&cluster, "log --json");

@@ -188,7 +188,7 @@ fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
 }
 
 #[test]
-fn too_few_pgs_are_a_warning_that_changes_nothing_and_older_nodes_are_named() {
+fn too_few_pgs_are_a_warning_that_changes_nothing() {
     use_short_leases();
     let mut cluster = TestCluster::start(1);
     assert_eq!(run(&cluster, "pool create usual --copies 1")["pg_count"], 128);
@@ -202,13 +202,6 @@ fn too_few_pgs_are_a_warning_that_changes_nothing_and_older_nodes_are_named() {
     cluster.fleet.stop(0).unwrap();
     cluster.start_node(0);
     assert_eq!(Vec::from_iter(cluster.settle().pools.iter().map(|pool| pool.pgs)), [128, 1]);
-
-    let old = json!({"id": 9, "host": "old", "control": "127.0.0.1:1", "cores": [], "disks": [], "version": "0.5.0"});
-    cluster.ok(&["meta", "put", &placement::key::node(wire::NodeId(9)), &old.to_string()]);
-    let weight = format!("disk set {} --weight 2", column(&cluster, "disk ls", "disk")[0].as_str().unwrap());
-    for line in ["node set 1 --rack r", &weight, "pool create q --copies 1 --class ssd"] {
-        assert_says(&cluster.fails(&words(&format!("{line} --json"))), "\"kind\":\"old_node\"");
-    }
 }
 
 #[test]

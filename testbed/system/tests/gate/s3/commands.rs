@@ -150,17 +150,8 @@ fn a_store_never_becomes_a_disk_or_a_file_system_and_outlives_a_rebuild() {
     confirm(&cluster);
     assert_eq!(cluster.data("s3 ls"), before);
 
-    // Records as the last release writes them.
-    cluster.ok(&["meta", "put", "/services/1", r#"{"host":"old","version":"0.5.0","may_lead":true}"#]);
-    assert_tells(&cluster, "explain image s3/a", "too old for stores");
-    cluster.refuses("cluster secure --dry-run", "invalid", "no service (old) runs on a node's host");
-    let mut node = cluster.admin().list::<placement::Node>(placement::key::NODES).unwrap().remove(0);
-    (node.id, node.version) = (wire::NodeId(9), "0.5.0".into());
-    cluster.ok(&["meta", "put", &placement::key::node(node.id), &json!(node).to_string()]);
-    for line in ["s3 create b", "s3 clone a@s b"] {
-        cluster.refuses(line, "old_node", "knows no stores");
-    }
-    cluster.run("fs create b");
+    cluster.ok(&["meta", "put", "/services/1", r#"{"host":"far","version":"","may_lead":true,"s3":{}}"#]);
+    cluster.refuses("cluster secure --dry-run", "invalid", "no service (far) runs on a node's host");
 }
 
 #[test]

@@ -9,7 +9,6 @@ use testbed_system::files::user::User;
 use testbed_system::hosts::assert_says;
 use testbed_system::s3::rig as s3;
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
-use wire::query::Query;
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4096;
