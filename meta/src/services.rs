@@ -1,7 +1,7 @@
-//! The record at `/services/SESSION`: that of `placement::files`, and the field `details`, which releases up to 0.7.0 lack and ignore.
+//! The record at `/services/SESSION`: the fields of `placement::files`, and `details`.
 
 use collections::SortedMap;
-use placement::files::{FsOptions, Kind, LEADS_MAX, S3Service, Service, ServiceRecord, WARM_LEADERS};
+use placement::files::{FsOptions, Kind, S3Service, Service, ServiceRecord};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use wire::ImageId;
@@ -34,7 +34,7 @@ pub struct PartFailure {
     pub is_optional: bool,
 }
 
-/// What services say of themselves since release 0.8.0.
+/// What a service says of itself for the election and for `status`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceDetails {
@@ -60,13 +60,12 @@ pub struct ServiceDetails {
     /// The node on its host is excluded, or its own links to most nodes are faulty.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_excluded: bool,
-    /// Whether it leaves volumes without a leader until they are needed: see `wanted`. `None` before release 0.12.0.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub leads_on_demand: Option<bool>,
-    /// The IDs of the master keys that its S3 has. `None` before release 0.12.0, without S3, and above [`LISTED_MASTER_KEYS_MAX`].
+    /// Whether it leaves volumes without a leader until they are needed: see `wanted`.
+    pub leads_on_demand: bool,
+    /// The IDs of the master keys that its S3 has. `None` without S3, and above [`LISTED_MASTER_KEYS_MAX`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub master_keys: Option<Vec<String>>,
-    /// The ports of its S3. `None` without S3, and in releases that have no shared port.
+    /// The ports of its S3. `None` without S3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub s3_ports: Option<S3Ports>,
 }
@@ -89,14 +88,11 @@ pub struct S3Ports {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "serde_json::Value")]
 pub struct Record {
-    /// The fields that every release writes.
     #[serde(flatten)]
     pub service: Service,
-    /// `None`: its release knows no stores.
+    /// A service without this part leads no stores.
     pub s3: Option<S3Service>,
-    /// `None`: its release is 0.7.0 or older.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub details: Option<ServiceDetails>,
+    pub details: ServiceDetails,
 }
 
 // A flattened struct cannot read numbers that are keys.
@@ -104,7 +100,7 @@ impl TryFrom<serde_json::Value> for Record {
     type Error = serde_json::Error;
 
     fn try_from(value: serde_json::Value) -> Result<Self, serde_json::Error> {
-        let details = Deserialize::deserialize(&value["details"])?;
+        let details = Option::<ServiceDetails>::deserialize(&value["details"])?.unwrap_or_default();
         let ServiceRecord { service, s3, .. } = value.try_into()?;
         Ok(Self { service, s3, details })
     }
@@ -135,19 +131,13 @@ fn covers(bound: IpAddr, address: IpAddr) -> bool {
 }
 
 impl Record {
-    /// The most volumes that it leads.
-    pub fn leads_max(&self) -> usize {
-        let knows_demand = self.details.as_ref().is_some_and(|details| details.leads_on_demand.is_some());
-        if knows_demand { LEADS_MAX } else { WARM_LEADERS }
-    }
-
     /// Whether it answers S3 for a store.
     pub fn serves_store(&self, store: ImageId) -> bool {
         self.shared_port().is_some() || self.s3.as_ref().is_some_and(|s3| s3.stores.contains(&store))
     }
 
     pub fn s3_ports(&self) -> Option<&S3Ports> {
-        self.details.as_ref()?.s3_ports.as_ref()
+        self.details.s3_ports.as_ref()
     }
 
     /// The shared port, if it listens there.
@@ -157,7 +147,7 @@ impl Record {
 
     /// The IDs of its master keys, if it says which it has.
     pub fn master_keys(&self) -> Option<&[String]> {
-        self.details.as_ref()?.master_keys.as_deref()
+        self.details.master_keys.as_deref()
     }
 
     /// Whether it competes for volumes of a kind.
@@ -167,7 +157,7 @@ impl Record {
 
     /// The newest format of a kind that it can lead.
     pub fn format(&self, kind: Kind) -> u32 {
-        let formats = self.details.as_ref().map(|details| details.formats).unwrap_or_default();
+        let formats = self.details.formats;
         if kind == Kind::Store { formats.s3 } else { formats.files }
     }
 
@@ -180,20 +170,14 @@ impl Record {
         self.service.nfs.is_some() || self.has_s3()
     }
 
-    /// Whether NFS listens at an address. An older service does not say, and is taken to have the default, the wildcard.
+    /// Whether NFS listens at an address.
     pub fn has_nfs_at(&self, address: IpAddr) -> bool {
-        match &self.details {
-            Some(details) => details.nfs_bound.is_some_and(|bound| covers(bound, address)),
-            None => self.service.nfs.is_some(),
-        }
+        self.details.nfs_bound.is_some_and(|bound| covers(bound, address))
     }
 
     /// Like [`Self::has_nfs_at`], for S3.
     pub fn has_s3_at(&self, address: IpAddr) -> bool {
-        match &self.details {
-            Some(details) => details.s3_bound.is_some_and(|bound| covers(bound, address)),
-            None => self.has_s3(),
-        }
+        self.details.s3_bound.is_some_and(|bound| covers(bound, address))
     }
 
     /// What the clients of these volumes would miss if this service had the address.
@@ -219,13 +203,12 @@ impl Record {
         gaps
     }
 
-    /// A service before 0.11.0 does not say.
     pub fn is_excluded(&self) -> bool {
-        self.details.as_ref().is_some_and(|details| details.is_excluded)
+        self.details.is_excluded
     }
 
     pub fn is_candidate_for(&self, address: IpAddr) -> bool {
-        self.details.as_ref().is_some_and(|details| details.candidate_for == Some(address))
+        self.details.candidate_for == Some(address)
     }
 }
 
@@ -234,18 +217,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_releases_read_each_others_records() {
-        let text = r#"{"host":"a","version":"0.7.0","may_lead":true,"failures":{"7":"why"},"s3":{}}"#;
+    fn a_record_survives_json_and_its_details_can_be_ignored() {
+        let text = r#"{"host":"a","version":"0.14.0","may_lead":true,"failures":{"7":"why"},"s3":{}}"#;
         let mut record: Record = serde_json::from_str(text).unwrap();
         assert_eq!([Kind::FileSystem, Kind::Store].map(|kind| record.format(kind)), [1, 1]);
 
-        record.details = Some(ServiceDetails {
+        record.details = ServiceDetails {
             formats: Formats { files: 2, s3: 3 },
             clock_waits: [(ImageId(7), "why".to_owned())].into(),
             ..ServiceDetails::default()
-        });
+        };
         let new_text = serde_json::to_string(&record).unwrap();
         assert_eq!([Kind::FileSystem, Kind::Store].map(|kind| record.format(kind)), [2, 3]);
+        // 0.14.0 gives fewer volumes to a service that leaves this field out.
+        assert!(new_text.contains(r#""leads_on_demand":false"#));
         assert_eq!(serde_json::from_str::<Record>(&new_text).unwrap(), record);
         assert_eq!(
             serde_json::from_str::<ServiceRecord>(&new_text).unwrap(),

@@ -18,13 +18,6 @@ use wire::subscription::tombstone;
 /// The pause before a query is repeated, in milliseconds.
 pub const SUMS_POLL_MS: u64 = 20;
 
-impl crate::view::View {
-    /// Always true.
-    pub fn offers_sums(&self) -> bool {
-        true
-    }
-}
-
 /// Where a further page begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SumsCursor {

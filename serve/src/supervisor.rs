@@ -452,7 +452,7 @@ impl Supervisor {
             repeated_key_buckets: s3.map(|server| server.repeated_key_buckets()).unwrap_or_default(),
             source_ip_buckets: s3.map(|server| server.source_ip_buckets()).unwrap_or_default(),
             is_excluded: self.is_excluded(),
-            leads_on_demand: None,
+            leads_on_demand: false,
             master_keys: s3.and_then(|server| server.master_key_ids()),
             s3_ports: s3.map(|server| server.port_details()),
         };
@@ -462,7 +462,7 @@ impl Supervisor {
             Some(server) => server.record(self.advertised_ip(server.ip)),
             None => S3Service::default(),
         };
-        Record { service, s3: Some(s3), details: Some(details) }
+        Record { service, s3: Some(s3), details }
     }
 
     /// A service on a host without a node learns by its own probes that it is on the wrong side of a fault.

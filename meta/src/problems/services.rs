@@ -25,7 +25,7 @@ fn subject_of(record: &Record) -> Subject {
 }
 
 fn of_service(view: &View, record: &Record) -> Vec<Problem> {
-    let Some(details) = &record.details else { return Vec::new() };
+    let details = &record.details;
     let host = &record.service.host;
 
     let mut problems = Vec::new();

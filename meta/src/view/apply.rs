@@ -172,7 +172,7 @@ impl View {
     fn apply_live(&mut self, node: NodeId, item: Option<&KeyValue>) -> ViewChange {
         let before = self.live.remove(&node).map(|live| live.session);
         if let Some(mut live) = item.and_then(parse::<Live>) {
-            // Slices that are being opened count as failed only for older programs.
+            // The record also lists the slices that are being opened as failed, for the clients, which read only that list.
             live.failed.retain(|slice| !live.opening.contains(slice));
             self.live.insert(node, live);
         }

@@ -23,7 +23,7 @@ pub struct FileMap {
     flush_requests: SortedMap<(ImageId, FlushRequester), Revision>,
     /// The services that run, by their session as keys have it.
     pub services: SortedMap<String, Service>,
-    /// How the services that know stores answer S3, by their session.
+    /// How the services answer S3, by their session.
     pub s3: SortedMap<String, S3Service>,
     /// The whole records of the services, by their session.
     pub records: SortedMap<String, Record>,
@@ -92,9 +92,7 @@ impl FileMap {
     /// For each service that may lead, whether it takes further volumes only on demand.
     pub fn leads_on_demand(&self) -> impl Iterator<Item = bool> {
         let leading = self.records.values().filter(|record| record.service.may_lead);
-        leading.map(|record| {
-            record.details.as_ref().is_some_and(|details| details.leads_on_demand == Some(true))
-        })
+        leading.map(|record| record.details.leads_on_demand)
     }
 
     /// The services that answer S3.

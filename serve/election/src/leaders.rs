@@ -8,7 +8,7 @@ use crate::standing::{Cost, Standing};
 use crate::visits::{Leadership, Visits};
 use crate::{Bounds, Bug, Host, Record, STEP_MS, StepContext, Volume};
 use collections::SortedMap;
-use placement::files::{Kind, service_key};
+use placement::files::{Kind, LEADS_MAX, service_key};
 use reactor::{Backoff, Mono, Retry};
 use wire::ImageId;
 
@@ -208,7 +208,7 @@ impl LeaderElection {
         let has_failed = self.failures.contains_key(&image);
         peers.others.values().any(|rival| {
             rival.may_lead(kind)
-                && rival.details.as_ref().is_some_and(|details| details.leads_on_demand == Some(true))
+                && rival.details.leads_on_demand
                 && (has_failed || !rival.service.failures.contains_key(&image))
                 && Standing::of(rival, image, peers).cost < own_cost
         })
@@ -234,7 +234,7 @@ impl LeaderElection {
         let can_lead = |rival: &&Record| {
             rival.may_lead(kind)
                 && rival.format(kind) >= own.format(kind)
-                && peers.volumes_led(&rival.service.host) < rival.leads_max()
+                && peers.volumes_led(&rival.service.host) < LEADS_MAX
         };
         let mut rivals = peers.others.values().filter(can_lead);
         if let Some(rival) = rivals.find(|rival| standing.gives_way_to(&Standing::of(rival, image, peers))) {

@@ -265,10 +265,8 @@ impl Election {
     fn publish(&self, mut own: Record, host: &mut dyn Host) {
         own.service.failures = self.leaders.failures.clone();
         own.service.address_failure = self.address.failure().cloned();
-        if let Some(details) = &mut own.details {
-            details.candidate_for = self.address.candidate_for();
-            details.leads_on_demand = Some(self.leaders.waits_for_demand());
-        }
+        own.details.candidate_for = self.address.candidate_for();
+        own.details.leads_on_demand = self.leaders.waits_for_demand();
 
         if self.peers.published.as_ref() != Some(&own)
             && let Ok(value) = serde_json::to_string(&own)

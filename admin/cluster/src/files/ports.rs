@@ -43,8 +43,7 @@ impl ReservedPorts {
 pub fn check_store_port(cluster: &mut Cluster, port: u16) -> Result<(), Error> {
     let nodes: Vec<Node> = cluster.list(key::NODES)?;
     let services: Vec<Record> = cluster.list(SERVICES)?;
-    let service_ports =
-        services.into_iter().filter_map(|record| record.details).flat_map(|details| details.ports);
+    let service_ports = services.into_iter().flat_map(|record| record.details.ports);
 
     let is_default = DEFAULT_PORTS.contains(&port) || port == PORTMAPPER_PORT || port == NFS_PORT;
     let reason = match ReservedPorts::new(&nodes, service_ports).conflict(port) {

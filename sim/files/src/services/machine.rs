@@ -145,7 +145,7 @@ impl Machine {
             is_excluded: self.is_excluded,
             ..ServiceDetails::default()
         };
-        Record { service, s3: Some(s3), details: Some(details) }
+        Record { service, s3: Some(s3), details }
     }
 
     pub fn add(&mut self, address: IpAddr, now: Mono) {

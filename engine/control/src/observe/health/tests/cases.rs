@@ -271,8 +271,8 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         }
         ServicesDiffer => {
             provoke(world, FsAddressUnheld);
-            add_service(world, 1, json!({"nfs": "10.0.0.1:2049"}));
-            add_service(world, 2, json!({"nfs": "10.0.0.2:2050"}));
+            add_service(world, 1, json!({"nfs": "10.0.0.1:2049", "details": {"nfs_bound": "0.0.0.0"}}));
+            add_service(world, 2, json!({"nfs": "10.0.0.2:2050", "details": {"nfs_bound": "0.0.0.0"}}));
         }
 
         AccessOpen => world.patch(access::ACCESS, json!({"clients": "both"})),
