@@ -583,6 +583,28 @@ mod tests {
     }
 
     #[test]
+    fn an_old_volume_with_a_damaged_freelist_can_still_be_read() {
+        let image = Image::default();
+        let database = image.open(&FIRST).unwrap();
+        database.batch("CREATE TABLE dropped (a INT); DROP TABLE dropped").unwrap();
+        database.checkpoint().unwrap();
+        // This starts the log again, which then has no copy of the free page.
+        database.set("other", 1).unwrap();
+        drop(database);
+
+        // The only free page is the trunk. It now claims more leaves than a page can name.
+        let address = crate::disk::DATABASE_AT;
+        let first_page = image.0.borrow().blocks[&address].clone();
+        let trunk = crate::page::word_at(&first_page, crate::page::FIRST_TRUNK_OFFSET).unwrap();
+        let trunk_at = address + u64::from(trunk - 1) * BLOCK_BYTES as u64;
+        image.0.borrow_mut().blocks.insert(trunk_at, vec![0xff; BLOCK_BYTES]);
+        assert!(image.copy().open(&FOURTH).is_err_and(|error| error.is_damage()));
+
+        let read_only = Database::open_as(Box::new(image), &FOURTH, OpenMode::ReadOnly, None).unwrap();
+        assert_has_baseline(&read_only);
+    }
+
+    #[test]
     fn an_old_snapshot_is_shown_in_the_newest_format_and_stays_as_it_is() {
         let image = Image::default();
         image.open(&FIRST).unwrap();

@@ -117,7 +117,11 @@ impl Database {
                 self.write_header(contents, format)?;
             }
 
-            self.batch(&format!("BEGIN; {}", migration.sql))?;
+            // A table of the volume takes its first page from the freelist, and the loss of that may be why the volume is only read.
+            let create = if self.is_read_only() { "CREATE TEMP TABLE" } else { "CREATE TABLE" };
+            let sql = migration.sql.replace("CREATE TABLE", create);
+
+            self.batch(&format!("BEGIN; {sql}"))?;
             self.set(FORMAT_SETTING, format.into())?;
             self.commit()?;
             self.format = format;
