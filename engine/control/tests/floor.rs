@@ -122,6 +122,25 @@ fn a_new_node_does_not_register_beside_a_running_older_one_and_says_why() {
 }
 
 #[test]
+fn a_forgotten_older_node_keeps_no_node_out_of_an_upgraded_cluster() {
+    let (mut rig, _) = cluster(&[1]);
+    let mut config = rig.config(2);
+    config.version = Release::CURRENT.to_string();
+    let upgraded = rig.start(config, None);
+    rig.until(5_000, "it registers", |rig| rig.status(upgraded).phase == Phase::Registered);
+
+    let mut client = open(&mut rig);
+    register(&mut rig, &mut client, NAMES_OF_0_13);
+
+    let newcomer = rig.start_node(3);
+    for _ in 0..10 {
+        rig.run(LEASE_RENEW_MS);
+        renew(&mut rig, &mut client);
+    }
+    assert_eq!(rig.status(newcomer).phase, Phase::Registered);
+}
+
+#[test]
 fn what_a_stopped_older_cluster_has_left_keeps_no_node_out() {
     let (mut rig, nodes) = cluster(&[1]);
     let mut client = open(&mut rig);

@@ -5,9 +5,11 @@
 //!
 //! - A new process does not register beside such a key, and fails if the key outlasts its lease (`FloorCheck`). The keys that a
 //!   stopped cluster has left behind expire before that.
+//! - Once any node has registered with a release above the floor, the older node is the latecomer, and keeps nobody out. Otherwise a
+//!   forgotten node would register through each voter that restarts, and make it fail.
 //! - A registered node cuts the older one off, so that its lease runs out (`OlderNodes`). Meanwhile the leader gives it no PG.
 //!
-//! The versions in `/nodes` are never consulted, since they outlive the processes that wrote them.
+//! The versions in `/nodes` never count against a node, since they outlive the processes that wrote them.
 //!
 //! Drop in 0.16.0, where the hello alone decides.
 
@@ -16,7 +18,7 @@ use crate::periods::RETRY_MS;
 use crate::view::View;
 use collections::SortedMap;
 use reactor::Mono;
-use wire::{NodeId, SessionId};
+use wire::{NodeId, Release, SessionId};
 
 /// After this many lease periods, a key in `/live` belongs to a running process. A new leader starts all leases afresh.
 const RUNNING_LEASES: u64 = 6;
@@ -30,6 +32,11 @@ struct OlderProcess {
     session: SessionId,
 }
 
+/// Whether a node has registered with a release above the floor, which the first can do only while no older node runs.
+fn has_passed_floor(view: &View) -> bool {
+    view.nodes().values().any(|node| Release::parse(&node.version) > Some(Release::FLOOR))
+}
+
 /// Decides whether a process may register for the first time.
 #[derive(Default)]
 pub(crate) struct FloorCheck {
@@ -41,6 +48,7 @@ pub(crate) struct FloorCheck {
 impl FloorCheck {
     pub(crate) fn follow_view(&mut self, view: &View, own: NodeId) {
         let found = view.live().iter().find(|(node, live)| **node != own && live.is_below_floor());
+        let found = found.filter(|_| !has_passed_floor(view));
         let older = found.map(|(node, live)| OlderProcess { node: *node, session: live.session });
 
         if older != self.older {
