@@ -8,6 +8,9 @@
 //! | `image move` | `relocate` streams each snapshot into a staging image, through a `pipe` |
 //!
 //! [`admin_cluster::data`] holds the source at one instant, and finds changed and lost blocks.
+//!
+//! [`crate::backup`] is built on this module, which imports nothing from it. A backup job pulls each changed image by a run of
+//! `replicate`, and shares `retention` and `prune` with `image send`.
 
 pub mod bandwidth;
 mod channel;

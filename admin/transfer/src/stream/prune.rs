@@ -1,8 +1,17 @@
 //! What has to hold before a target prunes the backups of an image. The receiver of `image send` and a backup job both ask here, and
 //! both remove by `meta::txn::backups::prune`.
 //!
-//! Backups share blocks, so a new one inherits what the target has lost. Invariant: a backup goes only if the newest has all that it
-//! could give back. That takes [`lost_in`], and for a file system or store also [`last_copies`].
+//! Backups share blocks, so a new one inherits what the target has lost, and an old one may have the only good copy. Invariants:
+//!
+//! 1. The backup that is verified is never among those to be pruned. The callers check this, because the receiver gets both from its peer.
+//! 2. A backup is pruned for its age only if the newest has all that it could give back. That takes [`lost_in`], and for a file
+//!    system or store also [`last_copies`].
+//! 3. The newest backup and protected ones stay. The transaction enforces this, whatever a caller has chosen.
+//! 4. A backup that a client is reading is left to a later run.
+//!
+//! Each caller chooses its own candidates by `super::retention`, since the two see different things. `image send` knows one image's
+//! backups from the receiver's answers (`replicate::surplus`). A job reads the records of many standbys, and keeps the same points for
+//! all members of a group (`backup::run::prune`).
 
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;

@@ -36,6 +36,7 @@ use meta::txn::AdminError;
 use meta::txn::edit::SnapshotPurpose;
 use placement::Image;
 use placement::layers::{ImageOptions, Snapshot, Stage};
+use reactor::invariant::holds;
 use wire::ClusterId;
 
 /// How the names of the snapshots that runs take begin.
@@ -442,6 +443,8 @@ impl<'a> SendSession<'a> {
         going: &[SnapshotRef],
         mode: VerifyMode,
     ) -> Result<Vec<LostRange>, Error> {
+        holds(going.iter().all(|snapshot| snapshot.id != backup.id));
+
         if self.job.dry_run {
             return Ok(Vec::new());
         }

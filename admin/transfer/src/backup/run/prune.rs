@@ -2,7 +2,12 @@
 //!
 //! Promoted images get no new points, so theirs expire by age.
 //!
-//! This module only chooses. Whether a point may go is decided as for `image send`, by `crate::stream::prune`.
+//! This module only chooses. Whether a standby's point may go is decided as for `image send`, by `crate::stream::prune`, whose
+//! invariants hold here too. A job adds these:
+//!
+//! - The source keeps the snapshot of each standby's last point, and those that an interrupted stream needs.
+//! - A standby loses no point while a loss of data at either site casts doubt on its last one.
+//! - A demoted image loses no snapshot until a point has arrived.
 
 use super::Run;
 use super::batch::{Outcome, Task, UnitWork};
@@ -31,6 +36,7 @@ use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys, images};
 use placement::Image;
 use placement::layers::Snapshot;
+use reactor::invariant::holds;
 use wire::control::MetaRequest;
 use wire::{ClusterId, ImageId, Layer};
 
@@ -224,6 +230,9 @@ impl Pruner<'_, '_> {
     fn verify(&mut self, copy: &Backups<'_>, expired: Vec<&Snapshot>) -> Result<Vec<Snapshot>, Error> {
         let points = points_in(&copy.snapshots);
         let Some(last_point) = points.last() else { return Ok(Vec::new()) };
+        holds(expired.iter().all(|point| point.lineage.layer != last_point.lineage.layer));
+        holds(expired.iter().all(|point| !point.protected));
+
         let bar = Bar::hidden();
         let timeout = Some(SendJob::DEFAULT_TIMEOUT);
         let pace = TransferOptions { timeout, ..TransferOptions::new(&bar, self.puller.run.stop) };

@@ -1,4 +1,6 @@
-//! Which snapshots a run removes on either side.
+//! Which snapshots a run of `image send` removes on either side. `crate::stream::prune` has the invariants for those of the target.
+//!
+//! Invariant: neither side loses the newest snapshot that both have, or one that an interrupted stream needs.
 
 use super::{PlannedStream, SNAPSHOT_PREFIX, SendSession};
 use crate::stream::format::SnapshotRef;
