@@ -4,7 +4,7 @@ use crate::proto::volume_capability::{AccessType, MountVolume};
 use crate::rig::*;
 use crate::worker::Worker;
 
-/// Takes the place of `drystone` for `map` and `unmap`, and notes those calls. Its devices have no owners, like an older release's.
+/// Takes the place of `drystone` for `map` and `unmap`, and notes those calls. Its devices have no owners, like those that a person has mapped.
 const WRAPPER: &str = r#"
 case $2 in map | unmap) ;; *) exec "$real" "$@" ;; esac
 cd "$files"; echo "$*" >>calls

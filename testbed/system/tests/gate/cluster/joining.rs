@@ -60,9 +60,7 @@ fn a_join_without_a_token_tells_programs_that_the_host_is_blank() {
 
         let blank = error_of("join 127.0.0.1 --disk a --json");
         assert!(blank["kind"] == "invalid" && blank["code"] == "blank_host", "{blank}");
-        assert!(blank["message"].to_string().contains("it needs --token"), "older operators search for this");
 
-        // The operator takes an absent code for a sign of an older program.
         let other = error_of("create --disk absent --json");
         assert_eq!(other.get("code"), Some(&serde_json::Value::Null));
     });
