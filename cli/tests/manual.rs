@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 const CONTENTS: &str = "docs/README.md";
 const TROUBLESHOOTING: &str = "docs/operate/troubleshooting.md";
 const PERFORMANCE: &str = "docs/reference/performance.md";
-const FOLDERS: [&str; 5] = ["docs/start", "docs/use", "docs/operate", "docs/reference", "docs/internals"];
+const FOLDERS: [&str; 6] =
+    ["docs/start", "docs/use", "docs/backup", "docs/operate", "docs/reference", "docs/internals"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")

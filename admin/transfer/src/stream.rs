@@ -1,4 +1,4 @@
-//! Streams: a snapshot, whole or as its difference from another, for files and pipes (`docs/use/backup.md`).
+//! Streams: a snapshot, whole or as its difference from another, for files and pipes (`docs/backup/export.md`).
 //!
 //! | | |
 //! |---|---|

@@ -80,14 +80,14 @@ pub enum MetaCommand {
     Backup(BackupArgs),
     /// All voters have lost the metadata: start over from a backup. To be run on one host, its node stopped
     ///
-    /// What the disks know of images, pools and sizes since then is added. docs/operate/restore.md has the whole way.
+    /// What the disks know of images, pools and sizes since then is added. docs/operate/restore-metadata.md has the whole way.
     #[command(after_help = "Examples:
   drystone meta restore drystone.json --config /etc/drystone/node.toml          says what it would do
   drystone meta restore drystone.json --config /etc/drystone/node.toml --yes")]
     Restore(Box<RestoreArgs>),
     /// All voters have lost the metadata: start over from what the disks say. To be run on one host, its node stopped
     ///
-    /// docs/operate/restore.md has the whole way.
+    /// docs/operate/restore-metadata.md has the whole way.
     #[command(after_help = "Examples:
   drystone meta rebuild --config /etc/drystone/node.toml          says what it would do
   drystone meta rebuild --config /etc/drystone/node.toml --yes")]

@@ -4,7 +4,7 @@
  * Start operations, call drystone_poll until their completions have come; nothing happens in between.
  * Overlapping operations of one client are performed in the order they were started in, others in any
  * order. A completed write is durable. */
-/* Generated from client/native/src/capi.rs by `make header`. Do not edit. */
+/* Generated from client/native/src/capi.rs by `make surface`. Do not edit. */
 
 
 #ifndef DRYSTONE_H

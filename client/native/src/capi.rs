@@ -1,4 +1,4 @@
-//! The C interface. `include/drystone.h` is generated from this file (`make header`, checked by a test).
+//! The C interface. `include/drystone.h` is generated from this file (`make surface`, checked by a test).
 //!
 //! Every function returns 0 or a count on success and a negative errno on failure, and never unwinds into
 //! the caller: a panic is caught, and the client it happened in answers `-EIO` from then on.

@@ -20,5 +20,5 @@ fn the_header_is_up_to_date() {
         std::fs::write(&path, &text).expect("written");
     }
     let stored = std::fs::read(&path).unwrap_or_default();
-    assert!(stored == text, "{} is old: run `make header`", path.display());
+    assert!(stored == text, "{} is old: run `make surface`", path.display());
 }

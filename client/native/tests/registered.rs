@@ -89,7 +89,7 @@ fn try_until(images: &mut Images, wanted: (u64, u64)) -> Vec<(u64, u64)> {
 }
 
 #[test]
-#[ignore = "needs a cluster and an RDMA device: `make guest-test FILTER=registered` has both"]
+#[ignore = "needs a cluster and an RDMA device: `target/debug/guest run --filter registered` has both"]
 fn large_payloads_are_copied_once_and_not_at_all_from_and_to_registered_memory() {
     let mut images = Images::open();
     try_until(&mut images, (PARTS, PARTS));

@@ -123,8 +123,10 @@ impl Programs {
         let exe = std::env::current_exe().map_err(ChaosError::io("find this program"))?;
         let beside = |name: &str| {
             let path = exe.with_file_name(name);
-            path.canonicalize()
-                .map_err(ChaosError::io(format!("find {} (`make chaos` builds it)", path.display())))
+            path.canonicalize().map_err(ChaosError::io(format!(
+                "find {} (`target/debug/chaos run` builds it)",
+                path.display()
+            )))
         };
         Ok(Self { drystone: beside("drystone")?, engine: beside("libdrystone_fio.so")? })
     }

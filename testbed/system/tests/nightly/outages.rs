@@ -127,7 +127,7 @@ fn judge_recovery(
 }
 
 #[test]
-#[ignore = "it takes a quarter of an hour, and boots the guest: `make nightly-outages` runs it"]
+#[ignore = "it takes a quarter of an hour, and boots the guest: `make nightly PARTS=outages` runs it"]
 fn postgres_waits_out_each_outage_on_every_way_in() {
     isolated(|| {
         let outages = chosen_outages();

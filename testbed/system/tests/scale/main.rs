@@ -1,4 +1,4 @@
-//! What a large cluster costs, with real processes: `make scale`. Bytes are those of the whole loopback interface, so the machine has
+//! What a large cluster costs, with real processes: `make bench OF=scale`. Bytes are those of the whole loopback interface, so the machine has
 //! to be quiet.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]

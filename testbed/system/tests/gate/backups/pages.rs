@@ -30,9 +30,9 @@ fn the_commands_of_the_manual_work() {
     let dir = main.dir.path();
     main.run(&format!("key create boss --role admin --output {}", dir.join("main-admin.key").display()));
     new.run(&format!("key create boss --role admin --output {}", dir.join("new-admin.key").display()));
-    follow(&read("docs/operate/backups.md"), dir, [&main, &backup, &new]);
+    follow(&read("docs/backup/jobs.md"), dir, [&main, &backup, &new]);
 
-    let restores = read("docs/use/restore.md");
+    let restores = read("docs/backup/restore.md");
     backup.run("backup run main");
     main.run("image rm vm1 --yes");
     backup.run("backup run main");
@@ -42,7 +42,7 @@ fn the_commands_of_the_manual_work() {
     }
     main.import("late", &contents);
 
-    let lost_site = read("docs/operate/lost-site.md");
+    let lost_site = read("docs/backup/lost-site.md");
     for (site, way_back) in
         [(&main, "When the main site returns"), (&rebuilt, "When the main site is gone for good")]
     {

@@ -1,4 +1,4 @@
-//! Three nodes: replication, the death of a node, its return. `make failover` has the limits on the pauses of clients.
+//! Three nodes: replication, the death of a node, its return. `make bench OF=failover` has the limits on the pauses of clients.
 
 use collections::{SortedMap, SortedSet};
 use drystone::OpenMode;

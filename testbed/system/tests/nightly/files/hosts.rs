@@ -16,7 +16,7 @@ const UPGRADE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Each host dies in its turn, so one of them leads the metadata too.
 #[test]
-#[ignore = "it measures time: `make nightly-files` runs it alone"]
+#[ignore = "it measures time: `make nightly PARTS=files` runs it alone"]
 fn clients_with_locks_pause_briefly_when_the_host_with_leader_and_address_dies() {
     isolated(|| {
         let mut network = Network::start();

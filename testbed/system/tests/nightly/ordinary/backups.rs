@@ -1,4 +1,4 @@
-//! A night's backups as in docs/use/backup.md, beside the running clients. Each is then restored on the second cluster, and read.
+//! A night's backups as in docs/backup/send.md, beside the running clients. Each is then restored on the second cluster, and read.
 
 use super::media::{Bucket, Database, Documents};
 use super::site::{IDLE_IMAGES, Site, connect};

@@ -99,8 +99,8 @@ fn follow(page: &str, heading: &str, dir: &Path, main: Option<&Site>, backup: &S
 #[test]
 #[ignore = "it needs root, FUSE, loop devices and PostgreSQL"]
 fn a_second_site_takes_over_from_an_erased_one_and_gives_everything_back() {
-    const BACKUPS: &str = "docs/operate/backups.md";
-    const LOST_SITE: &str = "docs/operate/lost-site.md";
+    const BACKUPS: &str = "docs/backup/jobs.md";
+    const LOST_SITE: &str = "docs/backup/lost-site.md";
 
     isolated(|| {
         run("mount -t tmpfs none /run");
