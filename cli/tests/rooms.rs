@@ -55,12 +55,37 @@ fn reachable(graph: &Graph, from: &str) -> BTreeSet<String> {
     found
 }
 
+/// `meta/src/backup` gathers one subject from several layers. Each of these parts counts as the top module of its name.
+const BACKUP_LAYERS: [&str; 5] = ["audit", "coverage", "problems", "txn", "view"];
+
+/// The files and folders of a crate, each with the top module that it counts as.
+fn modules(room: &str) -> Vec<(String, PathBuf)> {
+    let name_of = |path: &Path| path.file_stem().unwrap().to_str().unwrap().to_owned();
+
+    let mut modules = Vec::new();
+    for path in entries(&root().join(room).join("src")) {
+        if !path.ends_with("meta/src/backup") {
+            modules.push((name_of(&path), path));
+            continue;
+        }
+        for part in entries(&path) {
+            let is_layer = BACKUP_LAYERS.contains(&name_of(&part).as_str());
+            modules.push((name_of(if is_layer { &part } else { &path }), part));
+        }
+    }
+    modules
+}
+
 /// The modules of a crate that reach themselves through their imports.
 fn cyclic(room: &str) -> Graph {
     let mut graph = Graph::new();
-    for path in entries(&root().join(room).join("src")) {
-        let module = path.file_stem().unwrap().to_str().unwrap().to_owned();
-        let others = imports(&code(&path)).into_iter().filter(|other| *other != module);
+    for (module, path) in modules(room) {
+        let mut code = code(&path);
+        for layer in BACKUP_LAYERS {
+            code = code.replace(&format!("crate::backup::{layer}::"), &format!("crate::{layer}::"));
+        }
+
+        let others = imports(&code).into_iter().filter(|other| *other != module);
         graph.entry(module.clone()).or_default().extend(others);
     }
     graph.clone().into_iter().filter(|(module, _)| reachable(&graph, module).contains(module)).collect()

@@ -4,8 +4,7 @@
 //! What was done follows from the writes and the keys before them (`classifier`, `images`, `cluster`). Whatever is not recognised is
 //! recorded by the names of its keys. The leader keeps the log within its bound (`trim`).
 
-mod backups;
-mod classifier;
+pub(crate) mod classifier;
 mod cluster;
 mod images;
 mod layout;
@@ -161,7 +160,7 @@ fn classify(source: &impl Source, writes: &[Write]) -> Vec<AuditEvent> {
 }
 
 impl AuditEvent {
-    fn new(action: &str, kind: &str, name: impl ToString) -> Self {
+    pub(crate) fn new(action: &str, kind: &str, name: impl ToString) -> Self {
         Self {
             action: action.into(),
             kind: kind.into(),
@@ -172,7 +171,7 @@ impl AuditEvent {
     }
 
     /// Adds a detail, unless it is `None`.
-    fn with(mut self, name: &str, value: impl Serialize) -> Self {
+    pub(crate) fn with(mut self, name: &str, value: impl Serialize) -> Self {
         insert_detail(&mut self.details, name, value);
         self
     }

@@ -1,4 +1,8 @@
-//! The records of backup jobs, and of the images that they keep at two sites. `txn::backup` changes them, and `coverage` judges by them.
+//! Backups of images. This file has the records of backup jobs, and of the images that they keep at two sites. `sends` has those of
+//! `image send`.
+//!
+//! The folder repeats the layers of the crate: `view` parses the records, `txn` changes them, `audit` describes those changes,
+//! `coverage` judges the jobs, and `problems` reports what is wrong. Each part may import what the layer of its name may import.
 //!
 //! | key | value | in the cluster that |
 //! |---|---|---|
@@ -12,7 +16,13 @@
 //! | `/backups/role-changes` | how often images were promoted or demoted | promotes or demotes |
 //! | `/replicas/IMAGE` | [`Replica`] | has a standby, or an image that has been one. That of a promoted image outlasts it, as a tombstone |
 
+mod audit;
+pub mod coverage;
+pub(crate) mod problems;
 mod schedule;
+pub mod sends;
+pub mod txn;
+pub(crate) mod view;
 
 pub use schedule::{Cadence, SCHEDULES_MAX, Schedule, Timetable, fits, is_drill, is_excluded};
 

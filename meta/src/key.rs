@@ -15,7 +15,7 @@ pub const POOL_LOSSES: &str = "/losses/pools";
 /// Prefix of the keys that say who sends an image where. Each is bound to that command's lease.
 pub const SENDING: &str = "/sending/";
 
-/// Prefix of the keys that say how an image's last runs of `image send` have ended: see `txn::send_history`.
+/// Prefix of the keys that say how an image's last runs of `image send` have ended: see `backup::txn::send_history`.
 pub const SEND_HISTORY: &str = "/send-history/";
 
 /// Prefix of the keys that carry a `note::Note`. They are only ever deleted, so none exists.

@@ -5,8 +5,6 @@
 //! demand a case that provokes it, and a row in the manual.
 
 mod access;
-mod backup_jobs;
-mod backups;
 mod clients;
 mod clocks;
 mod damage;
@@ -34,9 +32,9 @@ mod services;
 mod transfer;
 mod work;
 
+pub use crate::backup::problems::jobs::missing_master_keys;
 pub use crate::names::name_of;
 pub use access::{SecretChangeWait, left_out_of_secret};
-pub use backup_jobs::missing_master_keys;
 pub use damage::{awaits_shards, bad_data_digest, may_heal};
 pub use disks::{MergeSource, merge_sources};
 pub use evaluation::{Assessment, Evaluation, list, of_images, of_keys};

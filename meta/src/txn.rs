@@ -7,8 +7,6 @@
 //! `Keys`, call the function, submit its transaction.
 
 pub mod access;
-pub mod backup;
-pub mod backups;
 mod builder;
 pub mod change;
 pub mod clones;
@@ -35,7 +33,6 @@ pub mod pg_count;
 pub mod pool_losses;
 mod pools;
 pub mod quotas;
-pub mod send_history;
 pub mod settings;
 pub mod single_copy;
 pub mod snapshots;
@@ -62,12 +59,14 @@ pub use text::{
     some_of,
 };
 
-pub(crate) use builder::unconditional;
+pub(crate) use builder::{TxnBuilder, unconditional};
+pub(crate) use image_record::{image_of, layers_of, require_ready};
+pub(crate) use pools::find_pool;
 
-use builder::{TxnBuilder, absent};
+use builder::absent;
 use error::KNOWN_LISTED_MAX;
-use image_record::{ImageSize, InitialState, image_of, layers_of, name_taken, new_image, require_ready};
-use pools::{check_copies, find_pool};
+use image_record::{ImageSize, InitialState, name_taken, new_image};
+use pools::check_copies;
 
 /// Longest name of a pool or image, in bytes: with its prefix it is a key of the metadata store.
 pub const NAME_BYTES_MAX: usize = 480;

@@ -2,7 +2,6 @@
 
 mod access;
 mod apply;
-mod backups;
 mod connectivity;
 mod demand;
 mod features;
@@ -15,8 +14,8 @@ mod slices;
 mod splits;
 mod troubles;
 
+pub use crate::backup::view::BackupMap;
 pub use access::AccessMap;
-pub use backups::BackupMap;
 pub use connectivity::Connectivity;
 pub use file_map::FileMap;
 pub use holdings::Holdings;
@@ -202,12 +201,12 @@ fn set_member<T: Ord>(members: &mut SortedSet<T>, member: T, is_member: bool) {
 }
 
 /// The identifier that follows a prefix in a key.
-fn id_after<T: std::str::FromStr>(name: &str, prefix: &str) -> Option<T> {
+pub(crate) fn id_after<T: std::str::FromStr>(name: &str, prefix: &str) -> Option<T> {
     name.strip_prefix(prefix)?.parse().ok()
 }
 
 /// Inserts an entry, or removes it if the value is `None`.
-fn set<K: Ord, V>(map: &mut SortedMap<K, V>, key: K, value: Option<V>) {
+pub(crate) fn set<K: Ord, V>(map: &mut SortedMap<K, V>, key: K, value: Option<V>) {
     match value {
         Some(value) => map.insert(key, value),
         None => map.remove(&key),

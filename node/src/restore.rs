@@ -1,8 +1,8 @@
 //! The way back when all voters of the metadata are lost. It works on the files of one stopped node and asks nobody.
 
-use crate::backup::{self, Backup, FoundJournal};
 use crate::config::NodeConfig;
 use crate::disks::{self, peek};
+use crate::metadata_backup::{self, Backup, FoundJournal};
 use crate::{Error, found, own_secret};
 use admin::access::new_secret;
 use admin::context::Context;
@@ -44,7 +44,7 @@ fn look(config: &NodeConfig) -> Result<DiskSurvey, Error> {
         // Locked as by a running node, which must not be there.
         let read = DiskFile::open(path).map_err(Error::from).and_then(|_held| {
             let superblock = peek(path)?;
-            Ok((superblock, backup::read_catalogue(path)?, FoundJournal::read(path)?))
+            Ok((superblock, metadata_backup::read_catalogue(path)?, FoundJournal::read(path)?))
         });
         match read {
             Ok((superblock, ..)) if superblock.cluster != config.cluster => {
@@ -82,7 +82,7 @@ pub struct Restore {
 
 /// From a backup's file, and from the disks. With `renew` the cluster gets a new secret.
 pub fn from_file(config: &NodeConfig, file: &Path, renew: bool) -> Result<Restore, Error> {
-    let base = backup::read_file(file)?;
+    let base = metadata_backup::read_file(file)?;
     if base.cluster != config.cluster {
         let why = format!("it is of cluster {}, this is cluster {}", base.cluster, config.cluster);
         return Err(Error::refused(format!("restore {}", file.display()), why));
@@ -298,7 +298,8 @@ fn set_region_aside(config: &NodeConfig) -> Result<Option<PathBuf>, Error> {
 /// the metadata was restored on two hosts, and the other one's group takes them.
 fn give_back(config: &NodeConfig) -> Result<(), Error> {
     for path in &config.disks {
-        let (Some(belongs), Some(state)) = (peek(path)?.belongs, backup::read_catalogue(path)?) else {
+        let (Some(belongs), Some(state)) = (peek(path)?.belongs, metadata_backup::read_catalogue(path)?)
+        else {
             continue;
         };
         let Some(known) = &state.group else { continue };

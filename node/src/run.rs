@@ -22,8 +22,8 @@ mod room;
 mod stamp;
 mod startup_disks;
 
-use crate::backup::{DivergedFiles, Keeper};
 use crate::config::NodeConfig;
+use crate::metadata_backup::{DivergedFiles, Keeper};
 use crate::{Error, check};
 use admin::context::Context;
 use admin::error::at;

@@ -1,8 +1,8 @@
 //! The node's file `secret`. The control core says what it is to hold.
 
 use crate::Error;
-use crate::backup::write_private;
 use crate::config::{self, ConfigFile};
+use crate::metadata_backup::write_private;
 use admin::cluster::addresses;
 use admin::error::at;
 use admin::scrape::{self, NodeToken};

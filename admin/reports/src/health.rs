@@ -270,11 +270,11 @@ pub struct ClusterStatus {
     /// File systems, S3 stores and the services that serve them.
     pub files: FilesStatus,
     /// This cluster's backup jobs, and those that pull from it.
-    pub backups: Vec<meta::coverage::BackupSummary>,
+    pub backups: Vec<meta::backup::coverage::BackupSummary>,
 }
 
 /// The backup jobs as [`ClusterStatus::backups`] has them, without the cost of the rest.
-pub fn backup_jobs(cluster: &mut Cluster) -> Result<Vec<meta::coverage::BackupSummary>, Error> {
+pub fn backup_jobs(cluster: &mut Cluster) -> Result<Vec<meta::backup::coverage::BackupSummary>, Error> {
     match cluster.sums()? {
         Some(sums) => Ok(sums.backups),
         None => Ok(Evaluation::run(&ClusterState::for_status(cluster)?.facts(), &|_| false).backups),

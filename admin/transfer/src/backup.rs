@@ -1,6 +1,6 @@
 //! The job that pulls all images of another cluster, and the ways back from it (`docs/internals/backups.md`).
 //!
-//! The rules of its records are in `meta::txn::backup`. Its data travels by [`crate::stream`], as that of `image send` does: each pull
+//! The rules of its records are in `meta::backup::txn`. Its data travels by [`crate::stream`], as that of `image send` does: each pull
 //! is a run of `stream::replicate` with a receiver in this process. Unlike `image send`, the job takes and prunes the snapshots itself,
 //! for many images at once. It does so by the same rules: `stream::retention` says which points expire, and `stream::prune` whether
 //! they may go.

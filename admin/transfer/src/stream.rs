@@ -37,7 +37,7 @@ pub mod settings;
 pub use original::find_original;
 pub use pipe::{is_backfillfull, room_in};
 
-use meta::txn::backups::identity;
+use meta::backup::txn::copies::identity;
 
 /// Whether two snapshot identities belong to the same image. An identity begins with `CLUSTER:IMAGE:`.
 fn is_same_image(one: &str, other: &str) -> bool {

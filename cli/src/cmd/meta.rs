@@ -12,7 +12,7 @@ use admin::operations::raw::{Delete, Put};
 use admin::operations::repair::ConfirmRestore;
 use clap::Subcommand;
 use meta::date::date;
-use node::backup::write_private;
+use node::metadata_backup::write_private;
 use serde::Serialize;
 use serde_json::Value;
 use std::io::Write;
@@ -205,7 +205,7 @@ pub struct BackupArgs {
 }
 
 fn backup(global: &Global, args: &BackupArgs) -> Result<(), node::Error> {
-    let backup = node::backup::take(&mut global.connect()?, global)?;
+    let backup = node::metadata_backup::take(&mut global.connect()?, global)?;
     let text = backup.encode();
     if args.file == Path::new("-") {
         let mut out = std::io::stdout().lock();

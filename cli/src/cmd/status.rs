@@ -126,7 +126,7 @@ fn text(status: &ClusterStatus) -> String {
     lines.join("\n")
 }
 
-fn backup_line(job: &meta::coverage::BackupSummary) -> String {
+fn backup_line(job: &meta::backup::coverage::BackupSummary) -> String {
     let mut parts = vec![meta::txn::counted(job.images, "image", "images")];
     if job.uncovered > 0 {
         parts.push(format!("{} without a backup yet", job.uncovered));

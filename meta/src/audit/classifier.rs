@@ -10,7 +10,7 @@ use std::ops::Bound;
 use wire::PoolId;
 use wire::control::Write;
 
-pub(super) struct Classifier<'a, S> {
+pub(crate) struct Classifier<'a, S> {
     source: &'a S,
     /// The last write of each key that is not claimed.
     unclaimed: SortedMap<&'a str, &'a Write>,

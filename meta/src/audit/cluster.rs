@@ -32,7 +32,7 @@ type Rule<'a, S> = fn(&mut Classifier<'a, S>, &str) -> Option<AuditEvent>;
 
 impl AuditEvent {
     /// Adds the fields of `new` that differ from those of `old`.
-    pub(super) fn with_changes(mut self, old: &impl Serialize, new: &impl Serialize) -> Self {
+    pub(crate) fn with_changes(mut self, old: &impl Serialize, new: &impl Serialize) -> Self {
         let Ok(old) = serde_json::to_value(old) else { return self };
         let Ok(Value::Object(new)) = serde_json::to_value(new) else { return self };
 

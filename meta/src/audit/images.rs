@@ -125,7 +125,7 @@ impl<S: Source> Classifier<'_, S> {
     }
 
     /// Changes of single keys are routine. The deletion of the whole prefix is not, and stays unclaimed.
-    pub(super) fn claim_each_below(&mut self, prefix: &str) {
+    pub(crate) fn claim_each_below(&mut self, prefix: &str) {
         for key in self.below(prefix) {
             self.claim(key);
         }

@@ -3,10 +3,11 @@
 use super::folding::fold;
 use super::healing::{Withheld, beyond_safe_level};
 use super::{
-    Facts, Problem, access, backup_jobs, backups, clients, clocks, damage, disks, files, late, layout,
-    limits, metadata, misses, network, nodes, pgs, pools, quotas, restore, services, work,
+    Facts, Problem, access, clients, clocks, damage, disks, files, late, layout, limits, metadata, misses,
+    network, nodes, pgs, pools, quotas, restore, services, work,
 };
-use crate::coverage::{BackupSummary, CoverageScan};
+use crate::backup::coverage::{BackupSummary, CoverageScan};
+use crate::backup::problems::{jobs as backup_jobs, sends};
 use crate::drains::Draining;
 use crate::healing::{Ledger, Occupancy, SafeFill, SafeLevel};
 use crate::pg_count::PgShortage;
@@ -58,7 +59,7 @@ const IMAGE_CHECKS: &[ImageCheck] = &[
     |view, _| late::restored(view),
     |view, _| damage::unavailable_parents(view),
     work::overdue_schedules,
-    |view, _| backups::failing(view).collect(),
+    |view, _| sends::failing(view).collect(),
     |view, _| backup_jobs::unsent(view),
     |view, _| work::stalled(view),
     |view, _| files::all(view),

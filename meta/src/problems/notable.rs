@@ -4,7 +4,8 @@
 //!
 //! A check that looks at further images has to add them here. The tests of `engine/control` compare both lists for every kind.
 
-use super::{backup_jobs, backups, work};
+use super::work;
+use crate::backup::problems::{jobs as backup_jobs, sends};
 use crate::view::View;
 use collections::SortedSet;
 use placement::ImagePools;
@@ -32,7 +33,7 @@ pub fn notable_images(view: &View, date_ms: u64) -> Option<SortedSet<ImageId>> {
         .chain(work::unfinished_images(view))
         .chain(work::overdue_images(view, date_ms))
         .chain(backup_jobs::unsent_images(view))
-        .chain(backups::failing_images(view));
+        .chain(sends::failing_images(view));
 
     let mut images = SortedSet::new();
     for image in found {

@@ -149,7 +149,7 @@ fn check_rights(keys: &Keys, rights: &Rights, former: &Rights) -> Result<(), Adm
     Ok(())
 }
 
-pub(super) fn check_pattern(pattern: &str) -> Result<(), AccessRefusal> {
+pub(crate) fn check_pattern(pattern: &str) -> Result<(), AccessRefusal> {
     let without_prefix = super::files::split_volume_name(pattern).map_or(pattern, |(_, name)| name);
     check_name(without_prefix).map_err(|_| AccessRefusal::Pattern(pattern.to_owned()))
 }

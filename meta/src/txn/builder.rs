@@ -23,7 +23,7 @@ pub fn put<T: Serialize>(key: String, value: &T) -> Result<Write, AdminError> {
 }
 
 /// Builds a transaction that holds only while each key that it puts is still as it was read.
-pub(super) struct TxnBuilder<'a> {
+pub(crate) struct TxnBuilder<'a> {
     pub keys: &'a Keys,
     pub compares: Vec<Compare>,
     pub writes: Vec<Write>,

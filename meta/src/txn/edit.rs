@@ -11,18 +11,18 @@ pub(crate) mod tests;
 pub use refusal::EditRefusal;
 pub use serve::{EditPlan, EditRequest, EditResponse, PlanSeal, Purpose, answer};
 
-use super::backup::pull::PullEdit;
-use super::backup::standby::{self, Upstream};
 use super::clones::NewClone;
 use super::files::{self, FsChange};
 use super::generations::{self, LiveHolder};
 use super::snapshots::{self, LayerError, NewSnapshot};
-use super::store_addresses;
 use super::{
-    AdminError, InitialState, Keys, TxnBuilder, backups, clones, create_image, finish_shrink, image_of,
-    images, import, limit_image, moves, names_pools, new_image, put, reads_create_image, reads_image_id,
-    resize_image, send_history, settings, unconditional,
+    AdminError, InitialState, Keys, TxnBuilder, clones, create_image, finish_shrink, image_of, images,
+    import, limit_image, moves, names_pools, new_image, put, reads_create_image, reads_image_id,
+    resize_image, settings, store_addresses, unconditional,
 };
+use crate::backup::txn::pull::PullEdit;
+use crate::backup::txn::standby::{self, Upstream};
+use crate::backup::txn::{copies, send_history};
 use crate::flushes::{FlushProgress, FlushRequester};
 use claim::{ImportStep, IncomingSnapshot, NewImage};
 use placement::files::{Kind, VOLUME_BYTES, leader_key};
@@ -149,9 +149,9 @@ pub enum Edit {
     RecordSend { image: ImageId, route: u32, description: String, event: send_history::SendEvent },
     /// Forgets all runs of `image send`.
     ForgetSends { image: ImageId },
-    /// Changes nothing: see `backups::damaged_objects`. A restricted key may not see those records, which name other images, too.
+    /// Changes nothing: see `copies::damaged_objects`. A restricted key may not see those records, which name other images, too.
     FindDamage { image: ImageId },
-    /// Changes nothing either: see `backups::has_undecided_objects`.
+    /// Changes nothing either: see `copies::has_undecided_objects`.
     FindUndecided { image: ImageId },
     /// Notes that a volume records losses of its own, so that nodes refuse the programs which would overlook them.
     MarkLosses { image: ImageId },
@@ -310,7 +310,7 @@ impl Edit {
             | Self::Protect { image, layer, .. }
             | Self::RollBack { image, layer, .. } => snapshots::reads(*image, *layer),
             Self::RenameSnapshot { image, layer, name } => snapshots::reads_rename(*image, *layer, name),
-            Self::Prune { image, layer, .. } => backups::reads_prune(*image, *layer),
+            Self::Prune { image, layer, .. } => copies::reads_prune(*image, *layer),
             Self::Clone { new, .. } => clones::reads_create(new),
             Self::Flatten { image, .. } | Self::CancelFlatten { image } => clones::reads_flatten(*image),
             Self::RequestFlush { image } => vec![leader_key(*image)],
@@ -318,7 +318,7 @@ impl Edit {
             Self::RecordSend { image, .. } | Self::ForgetSends { image } => send_history::reads(*image),
             Self::MarkLosses { .. } => super::losses::READS.map(str::to_owned).to_vec(),
             Self::ReportLosses { .. } => vec![VOLUME_LOSSES.to_owned()],
-            Self::FindDamage { image } | Self::FindUndecided { image } => backups::reads_damaged(*image),
+            Self::FindDamage { image } | Self::FindUndecided { image } => copies::reads_damaged(*image),
             Self::BeginMove { image, name, .. } => moves::reads_begin(*image, name),
             Self::FinishMove { image, staging, .. } => moves::reads_finish(*image, *staging),
             Self::CreateClaimed { pool, names_pool, name, parent, .. } => {
@@ -429,7 +429,7 @@ impl Edit {
                 no_result(generations::roll_back(keys, *image, *layer, holder)?)
             }
             Self::Prune { image, layer, source } => {
-                with_result(backups::prune(keys, *image, &[*layer], source)?)
+                with_result(copies::prune(keys, *image, &[*layer], source)?)
             }
             Self::Clone { new, labels, flatten, remove_snapshot } => {
                 let (image, creation) = clones::create(keys, new, now_ms)?;
@@ -458,8 +458,8 @@ impl Edit {
             Self::ReportLosses { image, verdict } => {
                 no_result(super::losses::report(keys, *image, *verdict)?)
             }
-            Self::FindUndecided { .. } => with_result((backups::has_undecided_objects(keys)?, empty_txn())),
-            Self::FindDamage { image } => with_result((backups::damaged_objects(keys, *image)?, empty_txn())),
+            Self::FindUndecided { .. } => with_result((copies::has_undecided_objects(keys)?, empty_txn())),
+            Self::FindDamage { image } => with_result((copies::damaged_objects(keys, *image)?, empty_txn())),
             Self::BeginMove { image, pool, names_pool, name } => {
                 with_result(moves::begin(keys, *image, pool, names_pool.as_deref(), name)?)
             }

@@ -1,9 +1,10 @@
 //! Why a transaction is refused.
 
 use super::{
-    COPIES_MAX, NAME_BYTES_MAX, access, backup, codes, counted, edit, files, join, layout, listed, plural,
-    snapshots, some_of, split,
+    COPIES_MAX, NAME_BYTES_MAX, access, codes, counted, edit, files, join, layout, listed, plural, snapshots,
+    some_of, split,
 };
+use crate::backup::txn::BackupRefusal;
 use placement::{PlacementError, Unsupported};
 use serde::{Deserialize, Deserializer, Serialize};
 use thiserror::Error;
@@ -127,7 +128,7 @@ pub enum AdminError {
     /// A backup job or a standby does not allow it.
     #[error(transparent)]
     #[serde(skip)]
-    Backup(#[from] backup::BackupRefusal),
+    Backup(#[from] BackupRefusal),
     /// A file system does not allow it.
     #[error(transparent)]
     Files(#[from] files::FilesRefusal),

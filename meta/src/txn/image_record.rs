@@ -130,12 +130,12 @@ fn find_image(keys: &Keys, name: &str) -> Result<Image, AdminError> {
 }
 
 /// An image by its number, in any state.
-pub(super) fn image_of(keys: &Keys, id: ImageId) -> Result<Image, AdminError> {
+pub(crate) fn image_of(keys: &Keys, id: ImageId) -> Result<Image, AdminError> {
     keys.get(&key::image(id))?.ok_or_else(|| AdminError::not_found("image", format!("number {id}")))
 }
 
 /// The image, if it can be opened.
-pub(super) fn require_ready(image: Image) -> Result<Image, AdminError> {
+pub(crate) fn require_ready(image: Image) -> Result<Image, AdminError> {
     match image.state() {
         ImageState::Ready => Ok(image),
         ImageState::Importing if image.standby => Err(snapshots::LayerError::Standby(image.name).into()),
@@ -146,7 +146,7 @@ pub(super) fn require_ready(image: Image) -> Result<Image, AdminError> {
     }
 }
 
-pub(super) fn layers_of(keys: &Keys, image: ImageId) -> Result<Option<Layers>, AdminError> {
+pub(crate) fn layers_of(keys: &Keys, image: ImageId) -> Result<Option<Layers>, AdminError> {
     keys.get(&layers::key_of(layers::LAYERS, image))
 }
 

@@ -67,7 +67,7 @@ pub trait Source {
 /// What was read, by key.
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
-    pub(super) items: SortedMap<String, KeyValue>,
+    pub(crate) items: SortedMap<String, KeyValue>,
     /// A deliberate bug of the transactions that are made from it.
     pub planted: Planted,
 }
@@ -106,7 +106,7 @@ impl Keys {
         self.items.extend(items.into_iter().map(|item| (item.key.clone(), item)));
     }
 
-    pub(super) fn contains(&self, key: &str) -> bool {
+    pub(crate) fn contains(&self, key: &str) -> bool {
         self.items.contains_key(key)
     }
 
@@ -123,7 +123,7 @@ impl Keys {
     }
 
     /// The keys below a prefix, in order.
-    pub(super) fn names<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a String> {
+    pub(crate) fn names<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a String> {
         self.items
             .range(prefix.to_owned()..)
             .map(|(key, _)| key)
@@ -183,7 +183,7 @@ impl Keys {
     }
 
     /// The transaction that gives one key a value, unless somebody else has written it.
-    pub(super) fn compare_and_put(
+    pub(crate) fn compare_and_put(
         &self,
         key: String,
         value: &impl Serialize,

@@ -3,11 +3,11 @@
 //! An object's place follows from its image's pool, so an image moves by being copied. The copy is a *staging image*, which is
 //! `importing` until one transaction gives it the name and the settings of its source, and removes the source.
 
-use super::backups::identity;
 use super::{
     AdminError, Keys, TxnBuilder, image_of, images, import, names_pools, put, reads_create_image,
     require_ready,
 };
+use crate::backup::txn::copies::identity;
 use crate::backup::{Replica, replica_key};
 use crate::key::{LOSSES, SEND_HISTORY};
 use collections::SortedMap;

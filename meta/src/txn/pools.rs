@@ -131,7 +131,7 @@ pub fn reads_remove_pool() -> Vec<String> {
     [key::NEXT_ID, key::POOLS, key::IMAGES, layers::LAYERS].map(str::to_owned).to_vec()
 }
 
-pub(super) fn find_pool(keys: &Keys, name: &str) -> Result<Pool, AdminError> {
+pub(crate) fn find_pool(keys: &Keys, name: &str) -> Result<Pool, AdminError> {
     let pools: Vec<Pool> = keys.all(key::POOLS)?;
     let known = pools.iter().map(|pool| format!("{:?}", pool.name)).take(KNOWN_LISTED_MAX).collect();
     let found = pools.into_iter().find(|pool| pool.name == name);

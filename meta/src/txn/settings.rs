@@ -43,7 +43,7 @@ pub(super) fn store(keys: &Keys, id: ImageId, settings: &ImageSettings) -> Resul
 }
 
 /// Refuses settings that no command could have given to this image.
-pub(super) fn check(keys: &Keys, image: &Image, settings: &ImageSettings) -> Result<(), AdminError> {
+pub(crate) fn check(keys: &Keys, image: &Image, settings: &ImageSettings) -> Result<(), AdminError> {
     change_options(keys, image.id, |options| {
         options.labels = settings.labels.clone();
         options.schedule = settings.schedule.iter().copied().collect();

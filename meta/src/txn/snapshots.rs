@@ -169,7 +169,7 @@ pub fn create_marked(
     Ok((snapshot, request))
 }
 
-pub(super) fn check_snapshot_name(name: &str) -> Result<(), LayerError> {
+pub(crate) fn check_snapshot_name(name: &str) -> Result<(), LayerError> {
     if name.len() > SNAPSHOT_NAME_BYTES_MAX || check_name(name).is_err() {
         return Err(LayerError::Name(name.to_owned()));
     }
@@ -238,7 +238,7 @@ pub fn reads(image: ImageId, layer: Layer) -> Vec<String> {
     ]
 }
 
-pub(super) fn find(keys: &Keys, image: ImageId, layer: Layer) -> Result<Snapshot, AdminError> {
+pub(crate) fn find(keys: &Keys, image: ImageId, layer: Layer) -> Result<Snapshot, AdminError> {
     match keys.get::<Snapshot>(&layers::snapshot_key(image, layer))? {
         Some(snapshot) if !snapshot.hidden => Ok(snapshot),
         _ => Err(AdminError::not_found("snapshot", format!("number {layer}"))),

@@ -1,9 +1,9 @@
 //! Lost blocks, background work, backups and stalled requests: a part of the `View`.
 
 use super::{id_after, parse, set, track_presence};
+use crate::backup::sends::Destination;
 use crate::client_misses::missed_nodes;
 use crate::key::{LEFT_OUT, SEND_HISTORY, SENDING};
-use crate::sends::Destination;
 use collections::{SortedMap, SortedSet};
 use placement::absentee::Absence;
 use placement::late::{LateCopies, LateCopy, parse_late_key};

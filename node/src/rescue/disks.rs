@@ -1,8 +1,8 @@
 //! The disks of a rescue, and the newest metadata that any of them has.
 
 use crate::Error;
-use crate::backup::{Backup, FoundJournal, read_catalogue, unpack, unpack_newest};
 use crate::disks::{Device, offline, pairs};
+use crate::metadata_backup::{Backup, FoundJournal, read_catalogue, unpack, unpack_newest};
 use engine_control::restored::newest_of;
 use engine_rescue::{Disk, Records};
 use engine_store::Joined;

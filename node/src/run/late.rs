@@ -30,7 +30,7 @@ pub struct LatePlan {
     /// Gets each disk's copy of the metadata.
     pub status: Arc<engine_control::ControlStatus>,
     /// Is told where each disk is.
-    pub opened: crate::backup::OpenedAt,
+    pub opened: crate::metadata_backup::OpenedAt,
 }
 
 impl LatePlan {
@@ -45,7 +45,7 @@ impl LatePlan {
         super::ballast::keep_for_disk(&disk);
         super::disk_watch::watch(&disk, control);
         self.opened.note(&disk);
-        crate::backup::offer(path, &self.status);
+        crate::metadata_backup::offer(path, &self.status);
         crate::disks::class::offer(&disk, &self.status);
         let entries = &disk.superblock.slices;
         let drive = Drive::of(path, &disk.superblock);

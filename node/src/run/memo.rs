@@ -1,7 +1,7 @@
 //! What a node remembers in its directory, for a start without the disks that it had: that it is a member, and who votes.
 
-use crate::backup::write_private;
 use crate::config::NodeConfig;
+use crate::metadata_backup::write_private;
 use engine_control::{DiskLabel, Voter};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

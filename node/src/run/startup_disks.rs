@@ -132,7 +132,7 @@ impl StartupDisks {
             check::distinct(&names)?;
             let disk = disks::open_for_node(&path, cluster, id)?;
 
-            crate::backup::offer(&path, &status);
+            crate::metadata_backup::offer(&path, &status);
             disks::class::offer(&disk, &status);
             let drive = Drive::of(&path, &disk.superblock);
             Ok((disk, drive))

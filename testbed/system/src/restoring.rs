@@ -7,7 +7,7 @@ use drystone::OpenMode;
 use engine_control::Thresholds;
 use engine_store::superblock::FIRST_SLICE_BYTES;
 use engine_store::{CATALOG_OFFSETS, JournalMaps, SliceSuper};
-use node::backup::{Backup, pack, read_catalogue, read_disk};
+use node::metadata_backup::{Backup, pack, read_catalogue, read_disk};
 use placement::losses::{VOLUME_LOSSES, VolumeLosses};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;

@@ -119,7 +119,7 @@ fn of_plan(refusal: &PlanError) -> Kind {
         PlanError::Access(AccessRefusal::TooManyKeys | AccessRefusal::TooManySuspended) => Kind::Full,
         PlanError::Layout(LayoutRefusal::TooFull { .. }) => Kind::Full,
         PlanError::Split(SplitRefusal::Busy { .. } | SplitRefusal::Restored) => Kind::Busy,
-        PlanError::Backup(meta::txn::backup::BackupRefusal::Promoting) => Kind::Busy,
+        PlanError::Backup(meta::backup::txn::BackupRefusal::Promoting) => Kind::Busy,
         PlanError::Store(_) => Kind::Unreachable,
         PlanError::Damaged(_) | PlanError::Unreadable(_) => Kind::Failed,
         _ => Kind::Invalid,

@@ -1,4 +1,4 @@
-//! Follows a source's keys, tenants, suspensions and quotas, and activates them. `meta::txn::backup::accounts` has the rules.
+//! Follows a source's keys, tenants, suspensions and quotas, and activates them. `meta::backup::txn::accounts` has the rules.
 
 use super::commit::commit_each;
 use super::site::Entry;
@@ -6,7 +6,7 @@ use super::source::JobSource;
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use collections::SortedMap;
-use meta::txn::backup::accounts::{self, AccountState, Activation, DormantAccount};
+use meta::backup::txn::accounts::{self, AccountState, Activation, DormantAccount};
 use meta::txn::{AdminError, Keys, some_of};
 use placement::tenants::tenant_in;
 use wire::access::Right;

@@ -4,7 +4,7 @@ use super::site::Entry;
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use collections::SortedSet;
-use meta::txn::backup::{BackupRefusal, Batch, standby, user_snapshots};
+use meta::backup::txn::{BackupRefusal, Batch, standby, user_snapshots};
 use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys, store_addresses};
 use placement::files::Kind;

@@ -136,7 +136,7 @@ pub(crate) fn time_of(cluster: &mut Cluster, at: Option<Since>) -> Result<Option
 
 /// Those of the entries that match the patterns. A pattern that matches none is a mistake.
 fn matching<'a>(entries: &[&'a Entry], patterns: &[String], verb: &str) -> Result<Vec<&'a Entry>, Error> {
-    meta::txn::backup::jobs::check_patterns(patterns).map_err(meta::txn::AdminError::from)?;
+    meta::backup::txn::jobs::check_patterns(patterns).map_err(meta::txn::AdminError::from)?;
     for pattern in patterns {
         if !entries.iter().any(|entry| entry.matches(std::slice::from_ref(pattern))) {
             let why =

@@ -9,7 +9,7 @@ use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use collections::{SortedMap, SortedSet};
 use meta::backup::fits;
-use meta::txn::backup::jobs;
+use meta::backup::txn::jobs;
 use meta::txn::{AdminError, last_word, some_of};
 use placement::layers::{Snapshot, TRASH};
 use wire::ImageId;

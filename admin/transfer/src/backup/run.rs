@@ -23,7 +23,7 @@ use admin_cluster::cluster_lock::ClusterLock;
 use admin_cluster::{Error, Failure as _, Kind};
 use collections::SortedSet;
 use meta::backup::Timetable;
-use meta::txn::send_history::printable;
+use meta::backup::txn::send_history::printable;
 use meta::txn::snapshots::GROUP_MAX;
 use placement::layers::ALL_IMAGES;
 use placement::trouble::LOST;

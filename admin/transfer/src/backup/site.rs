@@ -5,9 +5,9 @@ use crate::stream::replicate::source_identity;
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use collections::{SortedMap, SortedSet};
+use meta::backup::txn::standby::{self, Original};
 use meta::backup::{GROUP_LABEL, Job, REPLICAS, ROLE_CHANGES, Replica, fits, is_drill, is_excluded};
 use meta::selection::{NUMBERS_MAX, of_numbers};
-use meta::txn::backup::standby::{self, Original};
 use meta::txn::disks::LOSSES;
 use meta::txn::snapshots::LayerError;
 use meta::txn::{AdminError, Keys, last_word};
@@ -248,7 +248,7 @@ impl Site {
     /// The group that an image's label names. Each tenant has groups of its own, so that none can hold up another's backups.
     pub fn group_of(&self, entry: &Entry) -> Option<String> {
         let label = entry.options.labels.get(GROUP_LABEL).filter(|label| !label.is_empty())?;
-        let label = meta::txn::send_history::printable(label);
+        let label = meta::backup::txn::send_history::printable(label);
         match tenant_in(entry.name()).filter(|tenant| self.tenants.contains(*tenant)) {
             Some(tenant) => Some(format!("{tenant}/{label}")),
             None => Some(format!("/{label}")),

@@ -3,9 +3,9 @@
 use admin_cluster::cluster::{Cluster, Contact};
 use admin_cluster::{Error, Failure as _, Kind};
 use drystone::KeySource;
+use meta::backup::txn::jobs;
+use meta::backup::txn::pull::PullEdit;
 use meta::backup::{Job, JobStatus, PullerReport, puller_name, source_key_key};
-use meta::txn::backup::jobs;
-use meta::txn::backup::pull::PullEdit;
 use meta::txn::edit::Edit;
 use wire::ClusterId;
 use wire::access::{Denial, Key, KeyRole};

@@ -6,7 +6,7 @@ use super::receive::{Preparation, SendInfo, StreamTarget, Takeover};
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_cluster::users::check_importable;
-use meta::txn::backup::standby::Upstream;
+use meta::backup::txn::standby::Upstream;
 use meta::txn::edit::Edit;
 use meta::txn::edit::claim::{ClaimedImage, ImportStep, IncomingSnapshot};
 use placement::layers::{self, Layers, Receiving, Stage, key_of};

@@ -5,14 +5,14 @@ use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_cluster::cluster_lock::ClusterLock;
 use admin_cluster::error::StreamError;
+use meta::backup::txn::send_history::{SendEvent, printable};
 use meta::txn::edit::{Edit, target_checksum};
-use meta::txn::send_history::{SendEvent, printable};
 use wire::ImageId;
 
 /// A run's lease, which it acquires once it knows its target.
 pub(super) struct SendLease {
     image: ImageId,
-    /// A checksum of the route and the target's name, which is stored as `meta::sends::Destination::route`.
+    /// A checksum of the route and the target's name, which is stored as `meta::backup::sends::Destination::route`.
     route: u32,
     description: String,
     lock: Option<ClusterLock>,

@@ -1,5 +1,5 @@
 //! What has to hold before a target prunes the backups of an image. The receiver of `image send` and a backup job both ask here, and
-//! both remove by `meta::txn::backups::prune`.
+//! both remove by `meta::backup::txn::copies::prune`.
 //!
 //! Backups share blocks, so a new one inherits what the target has lost, and an old one may have the only good copy. Invariants:
 //!

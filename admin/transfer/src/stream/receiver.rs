@@ -76,7 +76,7 @@ pub(super) struct Hello {
     pub restore: bool,
     /// See `SendJob::upstream`.
     #[serde(default)]
-    pub upstream: Option<Box<meta::txn::backup::standby::Upstream>>,
+    pub upstream: Option<Box<meta::backup::txn::standby::Upstream>>,
     /// See `SendJob::ignore_limits`.
     #[serde(default)]
     pub ignore_limits: bool,

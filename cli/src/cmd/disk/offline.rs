@@ -9,7 +9,7 @@ use node::config::Voter;
 use node::disks::info::{DeviceView, DiskView, FastView, SsdView, View};
 use node::disks::offline::{self, Checked, severity};
 use node::note::{self, DiskLabel, Owner};
-use node::{Error, backup, rescue};
+use node::{Error, metadata_backup, rescue};
 use std::path::{Path, PathBuf};
 use support_os::signatures::describe_signatures;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision};
@@ -286,9 +286,9 @@ pub fn note(args: &NoteArgs) -> Result<(), Error> {
         note::label(&args.disk, &DiskLabel { group, revision, voters }, &owner)?;
     }
     if let Some(uuid) = args.backup_for {
-        let packed = support_os::paths::bytes_of(std::io::stdin().lock(), backup::BYTES_MAX);
+        let packed = support_os::paths::bytes_of(std::io::stdin().lock(), metadata_backup::BYTES_MAX);
         let packed = packed.map_err(|source| Error::io("read a backup", source))?;
-        backup::write_disk(&args.disk, uuid, &packed)?;
+        metadata_backup::write_disk(&args.disk, uuid, &packed)?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The list of problems for Prometheus. Every node shows all of it.
 
 use collections::{SortedMap, SortedSet};
-use meta::coverage::BackupSummary;
+use meta::backup::coverage::BackupSummary;
 use meta::problems::{Assessment, Problem, ProblemKind, Scope, Severity};
 use prometheus::proto::{Metric, MetricFamily, MetricType};
 use support_metrics::family::{family, gauge, label};

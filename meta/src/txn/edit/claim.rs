@@ -4,13 +4,14 @@
 //! The command writes under the number of the image's free hold. Taking its claim over raises that number, so primaries refuse what
 //! it still has queued.
 
+use crate::backup::txn::copies;
+use crate::backup::txn::standby::{self, Upstream};
 use crate::backup::{PROMOTION, replica_key};
-use crate::txn::backup::standby::{self, Upstream};
 use crate::txn::clones::NewClone;
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::txn::{
-    AdminError, InitialState, Keys, TxnBuilder, backups, clones, generations, image_of, images, import,
-    names_pools, put, reads_create_image, resize_image, unconditional,
+    AdminError, InitialState, Keys, TxnBuilder, clones, generations, image_of, images, import, names_pools,
+    put, reads_create_image, resize_image, unconditional,
 };
 use collections::SortedMap;
 use placement::files::is_volume;
@@ -225,7 +226,7 @@ impl TxnChain {
         let created_ms = point.map_or(arrival.created_ms, |point| point.created_ms);
 
         self.open(Some(arrival.disk_bytes))?;
-        self.push(backups::make_room(&self.keys, self.id, &arrival.name)?);
+        self.push(copies::make_room(&self.keys, self.id, &arrival.name)?);
 
         let snapshot = self.take_snapshot(&arrival.name, created_ms)?;
         let layer = snapshot.lineage.layer;

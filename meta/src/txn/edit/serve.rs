@@ -5,9 +5,9 @@
 
 use super::check::RightsChecker;
 use super::{Edit, unreadable};
+use crate::backup::txn::pull::PullEdit;
 use crate::date::OFF_MAX_MS;
 use crate::rights::sees;
-use crate::txn::backup::pull::PullEdit;
 use crate::txn::files::FsChange;
 use crate::txn::store_addresses::RELEASED_PORTS;
 use crate::txn::{AdminError, Keys, Source};

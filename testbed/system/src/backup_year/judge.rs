@@ -6,7 +6,7 @@ use super::disk::Disk;
 use super::rules::Schedule;
 use super::site::{Site, read, text};
 use collections::{SortedMap, SortedSet};
-use meta::coverage::Side;
+use meta::backup::coverage::Side;
 use meta::date::date;
 use support_os::process::parallel_map;
 

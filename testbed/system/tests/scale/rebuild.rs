@@ -2,7 +2,7 @@
 
 use crate::{CONFIRM_LIMIT, MB, report};
 use admin::health::ClusterStatus;
-use node::backup::FoundJournal;
+use node::metadata_backup::FoundJournal;
 use placement::layers::{ImageOptions, OPTIONS, key_of};
 use std::ops::Range;
 use support_os::deadline::Stopwatch;

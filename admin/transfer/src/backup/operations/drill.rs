@@ -14,7 +14,7 @@ use admin_operations::present_access::{self, PlannedAccess};
 use admin_reports::audit::Since;
 use clap::Args;
 use meta::backup::DRILL_LABEL;
-use meta::txn::backup::user_snapshots;
+use meta::backup::txn::user_snapshots;
 use meta::txn::clones::NewClone;
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::GROUP_MAX;

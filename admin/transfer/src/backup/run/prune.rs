@@ -25,12 +25,11 @@ use admin_cluster::context::Bar;
 use admin_cluster::data::transfer::TransferOptions;
 use admin_cluster::{Error, users};
 use collections::{SortedMap, SortedSet};
+use meta::backup::txn::copies::{self, identity};
+use meta::backup::txn::pull::{PullEdit, snapshot_owner};
+use meta::backup::txn::standby::{self, Standby};
+use meta::backup::txn::{roles, user_snapshots};
 use meta::backup::{POINT_PREFIX, Replica};
-use meta::txn::backup::pull::{PullEdit, snapshot_owner};
-use meta::txn::backup::roles;
-use meta::txn::backup::standby::{self, Standby};
-use meta::txn::backup::user_snapshots;
-use meta::txn::backups::{self, identity};
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys, images};
@@ -198,7 +197,7 @@ impl Pruner<'_, '_> {
 
         remove(run, &mut self.puller.local, going, |keys, image, layers| {
             let source = Standby::read(keys, image)?.replica.identity;
-            Ok(backups::prune(keys, image, layers, &source)?.1)
+            Ok(copies::prune(keys, image, layers, &source)?.1)
         })
     }
 

@@ -1,5 +1,5 @@
 //! What a run records at both sites: that it is at work, what the source's list has, and how it has ended. Whether the images are
-//! covered is not its to say: `meta::coverage::CoverageScan` finds that out.
+//! covered is not its to say: `meta::backup::coverage::CoverageScan` finds that out.
 
 use super::selection::Selection;
 use super::{RETRY_IMAGES_MS, Run, RunReport, RunScope};
@@ -9,8 +9,8 @@ use admin_cluster::cluster::{Cluster, Contact};
 use admin_cluster::periodic::PeriodicThread;
 use admin_cluster::{Error, Failure as _, Kind};
 use collections::SortedSet;
+use meta::backup::txn::send_history::printable;
 use meta::backup::{EXCERPT_MAX, Excerpt, JobStatus, SourceListing};
-use meta::txn::send_history::printable;
 use meta::txn::store_addresses;
 use placement::files::SERVICES;
 use std::time::Duration;

@@ -3,9 +3,9 @@
 use super::{Run, RunScope};
 use crate::backup::promotion::is_unowned;
 use crate::backup::site::{Entry, Site, grouped};
+use meta::backup::txn::BackupRefusal;
+use meta::backup::txn::standby::Upstream;
 use meta::backup::{Cadence, Job, Schedule, SourceImage};
-use meta::txn::backup::BackupRefusal;
-use meta::txn::backup::standby::Upstream;
 use placement::ImageState;
 
 /// An image that the job pulls.

@@ -1,5 +1,5 @@
 //! Copies the snapshots that users have taken at the source, ahead of the point that includes them.
-//! `meta::txn::backup::user_snapshots` has the rules.
+//! `meta::backup::txn::user_snapshots` has the rules.
 
 use super::Run;
 use super::batch::UnitWork;
@@ -10,10 +10,10 @@ use crate::backup::site::Snapshots;
 use crate::stream::receive::find_image;
 use admin_cluster::{Error, Failure as _, Kind};
 use collections::{SortedMap, SortedSet};
-use meta::txn::backup::standby::Standby;
-use meta::txn::backup::user_snapshots::{self, COPIED_MAX};
-use meta::txn::backups::identity;
-use meta::txn::send_history::printable;
+use meta::backup::txn::copies::identity;
+use meta::backup::txn::send_history::printable;
+use meta::backup::txn::standby::Standby;
+use meta::backup::txn::user_snapshots::{self, COPIED_MAX};
 use placement::layers::{Snapshot, UserSnapshot};
 use wire::{ClusterId, ImageId, Layer};
 

@@ -5,7 +5,7 @@ use crate::stream::remote::Route;
 use crate::stream::retention::RetentionPolicy;
 use admin_cluster::data::transfer::{DEFAULT_DEPTH, LostRange};
 use collections::SortedMap;
-use meta::txn::backup::standby::Upstream;
+use meta::backup::txn::standby::Upstream;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Promotion, demotion and the way back.
 
 use drystone::OpenMode;
+use meta::backup::txn::{roles, standby};
 use meta::backup::{PROMOTION, Promotion, REPLICAS};
 use meta::problems::ProblemKind;
-use meta::txn::backup::{roles, standby};
 use placement::layers::BackupMark;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;

@@ -119,7 +119,7 @@ fn pairs_lose_nothing_to_kills_and_an_older_hard_disk_does_not_serve() {
         }
         assert_holds(&host, &bytes);
         wait_until("the catalogue", || {
-            let catalogue = node::backup::read_catalogue(&host.path("a")).unwrap();
+            let catalogue = node::metadata_backup::read_catalogue(&host.path("a")).unwrap();
             let is_whole = |image: placement::Image| image.state() == placement::ImageState::Ready;
             catalogue.is_some_and(|it| {
                 it.keys.values().any(|value| serde_json::from_str(value).is_ok_and(is_whole))
@@ -365,7 +365,7 @@ fn the_metadata_is_copied_to_a_disk_whose_recorded_name_is_now_that_of_its_ssd()
         host.ok("pool create p --copies 1 --pgs 8");
         wait_until("the pool on the disk", || {
             assert!(!host.text("log").contains("no new copy"));
-            let copy = node::backup::read_catalogue(&host.path("a")).unwrap();
+            let copy = node::metadata_backup::read_catalogue(&host.path("a")).unwrap();
             copy.is_some_and(|copy| copy.keys.keys().any(|key| key.starts_with(placement::key::POOLS)))
         });
     });

@@ -3,7 +3,7 @@
 use collections::SortedSet;
 use engine_store::SliceSuper;
 use engine_store::superblock::FIRST_SLICE_BYTES;
-use node::backup::{Backup, FoundJournal, read_catalogue, read_disk};
+use node::metadata_backup::{Backup, FoundJournal, read_catalogue, read_disk};
 use placement::key;
 use placement::layers::{ImageOptions, LAYERS, OPTIONS, SNAPSHOTS, key_of};
 use std::os::unix::fs::FileExt;

@@ -1,7 +1,7 @@
 //! Two drives forget their last writes at a power cut, and the third host boots late.
 
 use super::damage::{assert_has, await_health, read_block};
-use node::backup::read_disk;
+use node::metadata_backup::read_disk;
 use placement::files::DATA_AT;
 use placement::key;
 use placement::late::{LATE, late_key};

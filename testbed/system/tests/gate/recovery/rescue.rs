@@ -125,7 +125,7 @@ fn a_disk_without_its_first_mib_is_rescued_by_name_and_repaired() {
     let disk = Device(std::fs::File::options().read(true).write(true).open(&path).unwrap());
     wait_until("the spare catalogue has the image", || {
         let spare = engine_store::check::spare_catalog(&disk, path.metadata().unwrap().len());
-        let backup = spare.and_then(|spare| node::backup::unpack(&spare.contents));
+        let backup = spare.and_then(|spare| node::metadata_backup::unpack(&spare.contents));
         backup.is_some_and(|backup| backup.below(placement::key::IMAGES).next().is_some())
     });
     cluster.fleet.stop_all().unwrap();
@@ -134,7 +134,7 @@ fn a_disk_without_its_first_mib_is_rescued_by_name_and_repaired() {
     assert!(exported(&cluster, &[0], "kept").1 == bytes);
 
     run(&cluster, &format!("disk check --repair {}", path.display()));
-    assert!(node::backup::read_catalogue(&path).unwrap().is_some());
+    assert!(node::metadata_backup::read_catalogue(&path).unwrap().is_some());
     cluster.fleet.start_all().unwrap();
     cluster.settle();
 }

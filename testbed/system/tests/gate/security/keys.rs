@@ -359,7 +359,7 @@ fn restored_metadata_keeps_the_cluster_closed_and_removed_keys_out() {
         host.ok("cluster secure --finish");
         host.ok(&format!("key create kept --all-images --output {}", client.file("kept")));
         wait_until("the disk to know the key", || {
-            node::backup::read_disk(&host.path("a"))
+            node::metadata_backup::read_disk(&host.path("a"))
                 .unwrap()
                 .is_some_and(|state| state.keys.contains_key("/keys/kept"))
         });

@@ -1,8 +1,8 @@
 //! All that a backup job changes at its source: its own snapshots, and its report. These are the edits of the role `backup`.
 
 use super::Batch;
+use super::send_history::printable;
 use crate::backup::{EXCERPT_MAX, JOBS_MAX, POINT_PREFIX, PULLERS, PullerReport, SCHEDULES_MAX};
-use crate::txn::send_history::printable;
 use crate::txn::snapshots::{self, GROUP_MAX, LayerError, NewSnapshot};
 use crate::txn::{AdminError, Keys, TxnBuilder, put};
 use placement::layers::{self, JOB_TARGET, Snapshot};
@@ -48,7 +48,7 @@ impl PullEdit {
     }
 
     /// Refuses an edit that no job would send. It comes before `reads`, whose cost it bounds.
-    pub(in crate::txn) fn check(&self) -> Result<(), AdminError> {
+    pub(crate) fn check(&self) -> Result<(), AdminError> {
         if self.count() > GROUP_MAX {
             return Err(LayerError::Group.into());
         }
@@ -65,7 +65,7 @@ impl PullEdit {
         }
     }
 
-    pub(in crate::txn) fn reads(&self) -> Vec<String> {
+    pub(crate) fn reads(&self) -> Vec<String> {
         match self {
             Self::TakeSnapshots { images, name, .. } => snapshots::reads_create(&new_snapshots(images, name)),
             Self::ConfirmSnapshots { snapshots, .. } | Self::RemoveSnapshots { snapshots, .. } => {
@@ -82,7 +82,7 @@ impl PullEdit {
         }
     }
 
-    pub(in crate::txn) fn plan(&self, keys: &Keys, now_ms: u64) -> Result<(Value, MetaRequest), AdminError> {
+    pub(crate) fn plan(&self, keys: &Keys, now_ms: u64) -> Result<(Value, MetaRequest), AdminError> {
         self.check()?;
 
         match self {

@@ -172,9 +172,9 @@ impl Keeper {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::Backup;
-    use crate::backup::daily::files;
-    use crate::backup::daily::tests::sample;
+    use crate::metadata_backup::Backup;
+    use crate::metadata_backup::daily::files;
+    use crate::metadata_backup::daily::tests::sample;
     use engine_control::{CopyPart, PartKind};
     use placement::key;
     use wire::Revision;

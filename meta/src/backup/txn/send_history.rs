@@ -2,10 +2,10 @@
 //!
 //! An image has one key, with a [`Destination`] for each route. Runs are counted and never timed, so no clock raises a warning.
 
-use super::{AdminError, Keys, TxnBuilder, image_of};
+use crate::backup::sends::{Destination, KILLED};
 use crate::key::SEND_HISTORY;
 use crate::note::truncate;
-use crate::sends::{Destination, KILLED};
+use crate::txn::{AdminError, Keys, TxnBuilder, image_of};
 use placement::key;
 use placement::layers::key_of;
 use serde::{Deserialize, Serialize};

@@ -1,14 +1,14 @@
 //! What a transaction does to backup jobs and standbys. The source's key and the dormant accounts are never recorded.
 
-use super::AuditEvent;
-use super::classifier::Classifier;
+use crate::audit::AuditEvent;
+use crate::audit::classifier::Classifier;
 use crate::backup::{
     BACKUP_SECRETS, JOBS, Job, PROMOTION, PULLERS, REPLICAS, ROLE_CHANGES, STATUSES, accounts_of,
 };
 use crate::txn::Source;
 
 impl<S: Source> Classifier<'_, S> {
-    pub(super) fn classify_backups(&mut self) {
+    pub(crate) fn classify_backups(&mut self) {
         for key in self.below(JOBS) {
             let name = key.trim_start_matches(JOBS);
             let event = |action| AuditEvent::new(action, "backup_job", name);

@@ -1,8 +1,8 @@
-//! Backups that keep failing.
+//! Runs of `image send` that keep failing.
 
-use super::{Problem, ProblemKind};
+use crate::backup::sends::{Destination, KILLED};
 use crate::date::date;
-use crate::sends::{Destination, KILLED};
+use crate::problems::{Problem, ProblemKind};
 use crate::txn::edit::turn_key;
 use crate::txn::last_word;
 use crate::view::View;
@@ -13,7 +13,7 @@ use wire::ImageId;
 const FAILURES_MIN: u32 = 2;
 
 /// One problem for each image, however many of its targets fail. In the trash no backups are expected.
-pub(super) fn failing(view: &View) -> impl Iterator<Item = Problem> {
+pub(crate) fn failing(view: &View) -> impl Iterator<Item = Problem> {
     view.troubles().sends.iter().filter_map(|(id, destinations)| {
         let image = view.image_records().get(id).filter(|image| image.state() != ImageState::Trashed)?;
         let failures: Vec<String> = destinations.iter().filter_map(|to| describe(view, *id, to)).collect();
@@ -31,7 +31,7 @@ pub(super) fn failing(view: &View) -> impl Iterator<Item = Problem> {
 }
 
 /// The images that [`failing`] may name.
-pub(super) fn failing_images(view: &View) -> impl Iterator<Item = ImageId> {
+pub(crate) fn failing_images(view: &View) -> impl Iterator<Item = ImageId> {
     let fails = |image: ImageId, to: &Destination| failures(view, image, to).0 >= FAILURES_MIN;
     let sends = view.troubles().sends.iter();
     sends.filter(move |(image, targets)| targets.iter().any(|to| fails(**image, to))).map(|(image, _)| *image)

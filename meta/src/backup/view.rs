@@ -1,9 +1,9 @@
 //! The records below `backup::BACKUPS` and `backup::REPLICAS`, parsed: a part of the `View`.
 
-use super::{ViewChange, id_after, parse, set};
 use crate::backup::{
     BACKUPS, JOBS, Job, JobStatus, PROMOTION, PULLERS, PullerReport, REPLICAS, Replica, STATUSES,
 };
+use crate::view::{ViewChange, id_after, parse, set};
 use collections::SortedMap;
 use wire::ImageId;
 use wire::control::KeyValue;

@@ -1,9 +1,9 @@
 //! The snapshots that imports, `image send` and backup jobs recognise, make room for, verify and remove.
 
-use super::backup::BackupRefusal;
-use super::backup::standby::snapshots_of;
-use super::{AdminError, Keys, TxnBuilder, image_of, images, layers_of, snapshots};
+use super::BackupRefusal;
+use super::standby::snapshots_of;
 use crate::backup::PROMOTION;
+use crate::txn::{AdminError, Keys, TxnBuilder, image_of, images, layers_of, snapshots};
 use collections::SortedSet;
 use placement::layers::{self, Snapshot, key_of};
 use placement::trouble::{self, LostBlocks};

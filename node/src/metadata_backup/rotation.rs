@@ -35,7 +35,7 @@ pub(super) fn surplus(mut files: Vec<(u64, PathBuf)>, new: &Backup) -> Vec<PathB
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::daily::tests::sample;
+    use crate::metadata_backup::daily::tests::sample;
 
     #[test]
     fn a_clock_that_jumps_pushes_no_copy_out() {

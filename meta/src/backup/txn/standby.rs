@@ -10,13 +10,13 @@
 //! - The last point is never removed, and no point is added or removed during a promotion.
 //! - Only a standby receives, from the image of its own identity, and never from a lower term.
 
+use super::copies::identity;
+use super::send_history::printable;
 use super::{BackupRefusal, Batch};
 use crate::backup::{PROMOTION, REPLICAS, Replica, SourceImage, replica_key};
 use crate::key::{LOSSES, SEND_HISTORY};
 use crate::selection::{ALL_TABLES, NUMBERS_MAX, of_numbers};
-use crate::txn::backups::identity;
 use crate::txn::images::options_of;
-use crate::txn::send_history::printable;
 use crate::txn::snapshots::{self, LayerError, NewSnapshot};
 use crate::txn::{AdminError, Keys, TxnBuilder, generations, image_of, images, layers_of, put, settings};
 use placement::files::FsOptions;
@@ -105,7 +105,7 @@ pub(super) fn next_hold(last: Option<Hold>, free: bool) -> Hold {
 }
 
 /// The record of a standby that a first stream creates.
-pub(in crate::txn) fn new_replica(image: ImageId, upstream: &Upstream) -> Replica {
+pub(crate) fn new_replica(image: ImageId, upstream: &Upstream) -> Replica {
     Replica {
         image,
         identity: upstream.identity.clone(),
@@ -118,7 +118,7 @@ pub(in crate::txn) fn new_replica(image: ImageId, upstream: &Upstream) -> Replic
 
 /// Refuses a stream from `upstream` unless the image is its standby, and any other stream if the image is a standby. Reads the
 /// image, its replica and the promotion. Returns the comparisons that keep this true.
-pub(in crate::txn) fn admit_stream(
+pub(crate) fn admit_stream(
     keys: &Keys,
     id: ImageId,
     upstream: Option<&Upstream>,
@@ -540,7 +540,7 @@ pub(super) fn end_handover(handover: &Snapshot, lives_on: bool) -> Snapshot {
 }
 
 /// Makes an image a standby, and fences whoever holds it.
-pub(in crate::txn) fn close(txn: &mut TxnBuilder<'_>, image: Image) -> Result<(), AdminError> {
+pub(crate) fn close(txn: &mut TxnBuilder<'_>, image: Image) -> Result<(), AdminError> {
     let id = image.id;
     txn.put(key::hold(id), &next_hold(txn.keys.get(&key::hold(id))?, false))?;
     txn.put(key::image(id), &Image { standby: true, importing: true, removing: true, ..image })

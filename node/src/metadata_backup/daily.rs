@@ -72,7 +72,7 @@ pub fn write_private(path: &Path, text: &str) -> Result<(), Error> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::backup::rotation::FILES_KEPT;
+    use crate::metadata_backup::rotation::FILES_KEPT;
     use consensus::Group;
     use std::os::unix::fs::PermissionsExt;
     use wire::{ClusterId, GroupId, Revision};

@@ -1,9 +1,9 @@
 //! Backup jobs that are late or failing, and sites that disagree about which of them has an image.
 
-use super::{Facts, Problem, ProblemKind, Scope, Subject};
+use crate::backup::coverage::{BackupSummary, Side};
 use crate::backup::{Excerpt, JobStatus};
-use crate::coverage::{BackupSummary, Side};
 use crate::date::date;
+use crate::problems::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::txn::{counted, last_word, plural, some_of};
 use crate::view::View;
 use placement::ImageState;
@@ -17,7 +17,7 @@ fn problem(kind: ProblemKind, job: &str, what: &str, remedy: impl Into<String>) 
     Problem::new(kind, Subject::new(Scope::Cluster, job), format!("backup job {job} {what}"), remedy)
 }
 
-pub(super) fn check(facts: &Facts) -> Vec<Problem> {
+pub(crate) fn check(facts: &Facts) -> Vec<Problem> {
     let backups = &facts.view.backups;
     let mut problems = Vec::new();
 
@@ -48,7 +48,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Problem> {
 }
 
 /// The problem of a job whose summary shows a failure, a late image or a missing run.
-pub(super) fn late(view: &View, summary: &BackupSummary) -> Option<Problem> {
+pub(crate) fn late(view: &View, summary: &BackupSummary) -> Option<Problem> {
     let BackupSummary { job, side, late_images, failures, .. } = summary;
 
     let mut findings = Vec::new();
@@ -130,7 +130,7 @@ fn unsent_snapshots(view: &View) -> impl Iterator<Item = &Snapshot> {
 }
 
 /// The snapshots with writes that the other site has never got.
-pub(super) fn unsent(view: &View) -> Vec<Problem> {
+pub(crate) fn unsent(view: &View) -> Vec<Problem> {
     let mut problems = Vec::new();
     for snapshot in unsent_snapshots(view) {
         let Some(image) = view.image_records().get(&snapshot.image) else { continue };
@@ -151,6 +151,6 @@ pub(super) fn unsent(view: &View) -> Vec<Problem> {
 }
 
 /// The images that [`unsent`] names.
-pub(super) fn unsent_images(view: &View) -> impl Iterator<Item = ImageId> {
+pub(crate) fn unsent_images(view: &View) -> impl Iterator<Item = ImageId> {
     unsent_snapshots(view).map(|snapshot| snapshot.image)
 }

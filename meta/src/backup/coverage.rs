@@ -10,11 +10,11 @@
 //!
 //! A last point that is known to have lost blocks counts as none. All times are compared by the target's clock, which dates the points.
 
+use crate::backup::txn::pull::snapshot_owner;
 use crate::backup::{
     Excerpt, Job, JobStatus, PullerReport, RunRecord, SourceListing, Timetable, fits, is_excluded,
 };
 use crate::date::Period;
-use crate::txn::backup::pull::snapshot_owner;
 use crate::view::View;
 use collections::{SortedMap, SortedSet};
 use placement::trouble::LostObject;

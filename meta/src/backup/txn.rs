@@ -1,4 +1,4 @@
-//! The transactions of backup jobs, on the records of `crate::backup`.
+//! The transactions of backup jobs and of `image send`, on the records of `crate::backup`.
 //!
 //! | | |
 //! |---|---|
@@ -8,11 +8,15 @@
 //! | `user_snapshots` | the copies of the snapshots that users have taken |
 //! | `roles` | demotion and promotion |
 //! | `accounts` | the dormant copies of keys, tenants and quotas |
+//! | `copies` | recognising, verifying and pruning the snapshots that were received |
+//! | `send_history` | how the last runs of `image send` have ended |
 
 pub mod accounts;
+pub mod copies;
 pub mod jobs;
 pub mod pull;
 pub mod roles;
+pub mod send_history;
 pub mod standby;
 pub mod user_snapshots;
 

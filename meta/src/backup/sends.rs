@@ -1,4 +1,4 @@
-//! The records below `key::SEND_HISTORY`, which `txn::send_history` writes and the `View` reads.
+//! The records below `key::SEND_HISTORY`, which `backup::txn::send_history` writes and the `View` reads.
 
 use serde::{Deserialize, Serialize};
 
