@@ -1,7 +1,7 @@
 //! The API's responses: JSON, files, streamed data and errors.
 
-use admin::error::ErrorReport;
-use admin::{Error, Kind};
+use admin_cluster::error::ErrorReport;
+use admin_cluster::{Error, Kind};
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::body::{Frame, SizeHint};
@@ -169,7 +169,7 @@ impl From<Error> for ApiError {
         }
 
         // A key that lacks a right is forbidden. Every other denial means that the key itself is not accepted.
-        match admin::access::denial_of(&error) {
+        match admin_cluster::access::denial_of(&error) {
             None | Some(Denial::NoRight | Denial::NoRightToParent | Denial::Suspended) => refusal,
             denial => Self { denial, ..refusal.status(StatusCode::UNAUTHORIZED) },
         }

@@ -1,7 +1,7 @@
 //! The command line that does what a request does. A request's fields are its command's arguments, so clap knows how each is typed.
 
 use crate::fields::Fields;
-use admin::operations::{Definition, Flow};
+use admin_cluster::operation::{Definition, Flow};
 use clap::{Arg, Command};
 use meta::txn::quoted;
 use serde_json::Value;
@@ -133,7 +133,7 @@ mod tests {
     /// The fields of all routes for whose argument something holds, sorted.
     fn fields_where(holds: fn(Option<&Arg>) -> bool) -> Vec<String> {
         let mut found = Vec::new();
-        for operation in admin_backup::all_operations() {
+        for operation in admin_transfer::all_operations() {
             let command = (operation.augment_args)(Command::new("drystone"));
             let schema = request_schema(operation.request_schema);
 
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn every_operation_refuses_unknown_fields() {
-        for operation in admin_backup::all_operations() {
+        for operation in admin_transfer::all_operations() {
             let schema = request_schema(operation.request_schema);
             assert_eq!(schema["additionalProperties"], false, "{}", operation.route);
         }

@@ -5,10 +5,10 @@ use crate::answer::ApiError;
 use crate::service::Service;
 use crate::sessions::{LINK_LIFETIME, TokenKind};
 use crate::viewer::MirrorScope;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::error::{ErrorReport, doing};
-use admin::words::START_SERVE;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::error::{ErrorReport, doing};
+use admin_cluster::words::START_SERVE;
 use collections::SortedSet;
 use placement::access::ACCESS;
 use serde::{Deserialize, Serialize};
@@ -149,7 +149,7 @@ pub fn request_link(cluster: &mut Cluster, api: Option<SocketAddr>) -> Result<Lo
 
     match serde_json::from_slice::<Result<LoginLink, ErrorReport>>(&reply) {
         Ok(Ok(link)) => Ok(link),
-        Ok(Err(error)) if error.kind == admin::Kind::Denied => {
+        Ok(Err(error)) if error.kind == admin_cluster::Kind::Denied => {
             let why = format!("log in at {api}, which may serve another cluster: {}", error.message);
             Err(meta::txn::AdminError::Denied(why).into())
         }

@@ -1,6 +1,6 @@
 //! The fields of a request, from its body or its query, and what is said when they are wrong.
 
-use admin::Error;
+use admin_cluster::Error;
 use percent_encoding::percent_decode_str;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};

@@ -2,7 +2,7 @@
 //! against cross-site requests.
 
 use crate::answer::ApiError;
-use admin::Kind;
+use admin_cluster::Kind;
 use hyper::header::{HOST, HeaderValue, ORIGIN};
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, StatusCode};

@@ -2,7 +2,7 @@
 //!
 //! One thread answers HTTP (`server`, `site`) and never waits for the cluster. Whatever calls the cluster runs on a thread of its
 //! own, with the caller's key: a `viewer` checks a key and follows the metadata for it, `answers` reads, and `tasks` changes.
-//! Start reading at `routes`, which joins `reads` and the operations of `admin` into one list; `openapi` describes that.
+//! Start reading at `routes`, which joins `reads` and the operations of `admin/` into one list; `openapi` describes that.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]

@@ -1,8 +1,8 @@
 //! What can be said about a cluster that has no quorum.
 
 use crate::workers::spawn_worker;
-use admin::cluster::Contact;
-use admin::health::sightings::NodeSightings;
+use admin_cluster::cluster::Contact;
+use admin_reports::health::sightings::NodeSightings;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;

@@ -3,7 +3,7 @@
 //! A cursor holds the sort keys of a page's last item, and not its index, so it stays valid when items come and go.
 
 use crate::answer::ApiError;
-use admin::Error;
+use admin_cluster::Error;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use collections::SortedMap;

@@ -3,10 +3,10 @@
 use crate::route::{NoFields, ReadContext, Route};
 use crate::service::Service;
 use crate::viewer::CallerIdentity;
-use admin::rates::capacity::CapacityHistory;
-use admin::rates::history::RateHistory;
-use admin::rates::{ImageRates, MissingNode, NodeRates, RateMetric, RateSample, Rates};
-use admin::{Error, Failure, Kind};
+use admin_cluster::{Error, Failure, Kind};
+use admin_reports::rates::capacity::CapacityHistory;
+use admin_reports::rates::history::RateHistory;
+use admin_reports::rates::{ImageRates, MissingNode, NodeRates, RateMetric, RateSample, Rates};
 use meta::txn::AdminError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -2,22 +2,22 @@
 
 use crate::paging::OtherPages;
 use crate::route::{NoFields, Route};
-use admin::Error;
-use admin::audit::{self, LogFilter};
-use admin::cluster::Cluster;
-use admin::context::Unattended;
-use admin::explain::{self, Subject};
-use admin::files::{FsDetails, Services, StoreDetails};
-use admin::health::ClusterStatus;
-use admin::listings::images::{ImageFilter, ListedImage};
-use admin::listings::{self, images};
-use admin::operations::{key, pool, trash};
-use admin::quotas::{self, KeyScope};
-use admin::s3_traffic::{self, Bill};
-use admin::state::ClusterState;
-use admin::units::Seconds;
-use admin::usage::{self, SpaceUsage};
-use admin::users::QueryScope;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Unattended;
+use admin_cluster::files::{FsDetails, Services, StoreDetails};
+use admin_cluster::quotas::{self, KeyScope};
+use admin_cluster::state::ClusterState;
+use admin_cluster::units::Seconds;
+use admin_cluster::users::QueryScope;
+use admin_operations::{key, pool, trash};
+use admin_reports::audit::{self, LogFilter};
+use admin_reports::explain::{self, Subject};
+use admin_reports::health::ClusterStatus;
+use admin_reports::listings::images::{ImageFilter, ListedImage};
+use admin_reports::listings::{self, images};
+use admin_reports::s3_traffic::{self, Bill};
+use admin_reports::usage::{self, SpaceUsage};
 use admin_volumes::{access_keys, buckets, locks, objects, quota};
 use meta::image_order::{FoundImages, ImageSearch};
 use schemars::JsonSchema;
@@ -196,7 +196,9 @@ impl ExplainQuery {
 
         Ok(match (self.subject, self.name) {
             (Topic::Pg, None) => Subject::Pg(None),
-            (Topic::Pg, Some(name)) => Subject::Pg(Some(listings::parse_pg(&name).map_err(refused)?)),
+            (Topic::Pg, Some(name)) => {
+                Subject::Pg(Some(admin_cluster::operation::fields::parse_pg(&name).map_err(refused)?))
+            }
             (Topic::Pool, name) => Subject::Pool(name),
             (Topic::Image, Some(name)) => Subject::Image(name),
             (Topic::Node, Some(name)) => Subject::Node(name),
@@ -220,7 +222,7 @@ fn cluster_routes() -> Vec<Route> {
         )
         .costly(),
         Route::read("tree", "Sites, rooms, racks, hosts and disks.", |context, NoFields {}| {
-            Ok(admin::tree::tree(&ClusterState::of_hardware(context.cluster)?))
+            Ok(admin_reports::tree::tree(&ClusterState::of_hardware(context.cluster)?))
         }),
         Route::list(
             "nodes",
@@ -247,7 +249,7 @@ fn cluster_routes() -> Vec<Route> {
             "tasks",
             "What the cluster does in the background.",
             (&["kind", "subject"], &["kind", "subject"]),
-            |cluster, NoFields {}| admin::tasks::list(cluster),
+            |cluster, NoFields {}| admin_reports::tasks::list(cluster),
         ),
         Route::list(
             "log",

@@ -6,8 +6,8 @@ use crate::reads;
 use crate::route::{Action, NoFields, Route, ServiceRoute};
 use crate::tasks::TaskStatus;
 use crate::viewer::CallerIdentity;
-use admin::operations::Done;
-use admin::plan::Plan;
+use admin_cluster::operation::Done;
+use admin_cluster::plan::Plan;
 use admin_volumes::objects;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -106,13 +106,13 @@ pub(crate) fn all() -> Vec<Route> {
         ),
     ];
 
-    let changes = admin_backup::all_operations().map(Route::change).collect();
+    let changes = admin_transfer::all_operations().map(Route::change).collect();
     [own, reads::routes(), crate::rates::routes(), changes].into_iter().flatten().collect()
 }
 
 /// The command line that does what a request to this route does, if that is an operation's.
 pub fn command_of(path: &str, fields: &serde_json::Map<String, serde_json::Value>) -> Option<String> {
-    let operation = admin_backup::all_operations().find(|operation| operation.route == path)?;
+    let operation = admin_transfer::all_operations().find(|operation| operation.route == path)?;
     Some(crate::command::line(operation, fields))
 }
 

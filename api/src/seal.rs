@@ -5,9 +5,9 @@ use crate::route::Completion;
 use crate::service::Work;
 use crate::sessions::Digest;
 use crate::tasks::TaskContext;
-use admin::Error;
-use admin::cluster::ResolvedNames;
-use admin::plan::Plan;
+use admin_cluster::Error;
+use admin_cluster::cluster::ResolvedNames;
+use admin_cluster::plan::Plan;
 
 pub(crate) struct SealedPlan {
     pub plan: Plan,

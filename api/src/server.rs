@@ -3,9 +3,9 @@
 use crate::console;
 use crate::service::Service;
 use crate::site::Api;
-use admin::Error;
-use admin::cluster::Contact;
-use admin::error::doing;
+use admin_cluster::Error;
+use admin_cluster::cluster::Contact;
+use admin_cluster::error::doing;
 use futures_util::future::select;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -153,7 +153,7 @@ impl Server {
         let tls = settings.load_certificate()?;
         let listeners = Listeners::bind(settings)?;
         let url = listeners.page_url.clone();
-        let sampler = admin::rates::Sampler::start(contact.clone())?;
+        let sampler = admin_reports::rates::Sampler::start(contact.clone())?;
 
         let (shutdown, shutdown_signal) = watch::channel(());
         let contact = contact.clone();

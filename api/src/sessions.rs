@@ -1,6 +1,6 @@
 //! One service's sessions, the links that lead to them, and tickets for downloads. Each stands for a key, and lives in memory only.
 
-use admin::Error;
+use admin_cluster::Error;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use collections::{SortedMap, SortedSet};

@@ -1,11 +1,11 @@
 //! The cluster's status for a caller that polls it.
 
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::health::probes::{self, ProbeFindings};
-use admin::health::sightings::NodeSightings;
-use admin::health::{ClusterStatus, Health, RecentlyActivePgs};
-use admin::scrape::NodeToken;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::scrape::NodeToken;
+use admin_reports::health::probes::{self, ProbeFindings};
+use admin_reports::health::sightings::NodeSightings;
+use admin_reports::health::{ClusterStatus, Health, RecentlyActivePgs};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use support_os::deadline::Deadline;

@@ -2,7 +2,7 @@
 
 use crate::answer::{ApiError, Body, Response, with_content_type};
 use crate::tasks::Task;
-use admin::error::doing;
+use admin_cluster::error::doing;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::{Either, select};
 use hyper::StatusCode;

@@ -2,11 +2,11 @@
 
 use crate::answer::ApiError;
 use crate::sessions::Digest;
-use admin::cluster::Cluster;
-use admin::context::{Bar, Context, ProgressEvent};
-use admin::error::ErrorReport;
-use admin::plan::Plan;
-use admin::{Error, Kind};
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::{Bar, Context, ProgressEvent};
+use admin_cluster::error::ErrorReport;
+use admin_cluster::plan::Plan;
+use admin_cluster::{Error, Kind};
 use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -2,10 +2,10 @@
 //! whether the cluster replies. Once the key is used for a read, it also mirrors the metadata that reads need often.
 
 use crate::answer::ApiError;
-use admin::access::lacks_keys;
-use admin::cluster::{Cluster, Contact, Mirror, decode};
-use admin::operations::{Definition, RequiredRole};
-use admin::{Error, Kind};
+use admin_cluster::access::lacks_keys;
+use admin_cluster::cluster::{Cluster, Contact, Mirror, decode};
+use admin_cluster::operation::{Definition, RequiredRole};
+use admin_cluster::{Error, Kind};
 use meta::CLUSTER_NAME;
 use placement::access::{ACCESS, Connected};
 use placement::{Node, key};
@@ -248,7 +248,7 @@ fn allowed_operations(key: Option<Key>, rights: &Rights) -> Vec<&'static str> {
         };
         role.allows(rights)
     };
-    admin_backup::all_operations().filter(is_allowed).map(|operation| operation.route).collect()
+    admin_transfer::all_operations().filter(is_allowed).map(|operation| operation.route).collect()
 }
 
 /// Nodes let a caller without a key do nearly anything until a cluster is closed. The API requires a key as soon as the
@@ -279,7 +279,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
     let rights = cluster.rights()?;
 
     let mirror = match scope {
-        MirrorScope::Full => cluster.start_mirror_for_reads(&admin::state::reads_summary())?,
+        MirrorScope::Full => cluster.start_mirror_for_reads(&admin_cluster::state::reads_summary())?,
         MirrorScope::Minimal => cluster.start_mirror(&[ACCESS, CLUSTER_NAME, key::NODES, key::LIVE])?,
     };
     cluster.catch_up()?;

@@ -1,7 +1,7 @@
 //! The threads that call the cluster, and the permits that bound them.
 
 use crate::answer::ApiError;
-use admin::Error;
+use admin_cluster::Error;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};

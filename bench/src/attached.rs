@@ -3,7 +3,7 @@
 use crate::front::{self, Requests};
 use crate::rows::{Row, Way};
 use crate::setting::{Build, IMAGE, LIMIT, Setting, io};
-use admin::Error;
+use admin_cluster::Error;
 use demo::fio::{FioResult, Target};
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::fd::OwnedFd;

@@ -7,7 +7,7 @@ use crate::report::{Measured, Report};
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, IMAGE_BYTES, Setting, Shape, make_coded_pool};
 use crate::{Args, progress};
-use admin::Error;
+use admin_cluster::Error;
 use isal_sys as _;
 use std::ffi::c_int;
 use std::hint::black_box;

@@ -4,7 +4,7 @@ use crate::report::{Measured, median};
 use crate::rows::{ROWS, Row, Way};
 use crate::setting::{Build, IMAGE, IMAGE_BYTES, Setting, Shape, cpu_of};
 use crate::{Args, cores, guest, progress};
-use admin::Error;
+use admin_cluster::Error;
 use cli_output::{self as output, Table};
 use demo::fio::Target;
 use serde_json::{Map, Value, json};

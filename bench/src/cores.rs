@@ -7,7 +7,7 @@ use crate::on_cluster;
 use crate::report::Report;
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, Setting, Shape, io};
-use admin::Error;
+use admin_cluster::Error;
 use collections::{SortedMap, SortedSet};
 use std::path::Path;
 use support_os::procfs;
@@ -29,7 +29,7 @@ pub fn shape(cores: u16) -> Shape {
 /// The most cores of one other host to which a core has connected.
 fn partners(setting: &mut Setting) -> Result<f64, Error> {
     let mut peers: SortedMap<_, SortedSet<_>> = SortedMap::new();
-    for node in admin::links::read(&mut setting.cluster, None)? {
+    for node in admin_reports::links::read(&mut setting.cluster, None)? {
         for link in node.links.iter().filter(|link| link.row.outgoing && link.row.core != "control") {
             peers
                 .entry((node.node, link.row.core.clone(), link.peer_node))

@@ -5,7 +5,7 @@ use crate::layers::Effort;
 use crate::report::Report;
 use crate::rows::Reach;
 use crate::setting::{Build, Setting, Shape};
-use admin::Error;
+use admin_cluster::Error;
 use demo::fio::{FioJob, Target};
 use std::path::Path;
 use wire::BLOCK_BYTES;

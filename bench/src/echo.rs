@@ -4,7 +4,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "the yardstick is plain sockets, without the environment")]
 
-use admin::Error;
+use admin_cluster::Error;
 use std::hint::black_box;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -4,7 +4,7 @@ use crate::layers::Effort;
 use crate::report::Report;
 use crate::rows::Reach;
 use crate::setting::{Build, IMAGE, POOL, Setting, Shape, wait_for_fio};
-use admin::Error;
+use admin_cluster::Error;
 use demo::fio::FioJob;
 use std::path::Path;
 

@@ -5,7 +5,7 @@ use crate::report::Report;
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, IMAGE_BYTES, POOL, Setting, Shape, cpu_of, io, make_coded_pool};
 use crate::{Args, on_cluster, progress};
-use admin::Error;
+use admin_cluster::Error;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};

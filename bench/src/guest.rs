@@ -9,7 +9,7 @@ use crate::report::{Measured, Report};
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, IMAGE, Setting, Shape, cpu_of, io};
 use crate::{Args, progress};
-use admin::Error;
+use admin_cluster::Error;
 use demo::fio::FioResult;
 use serde_json::json;
 use std::path::Path;

@@ -4,7 +4,7 @@ use crate::report::{Measured, Report};
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, IMAGE_BYTES, Setting, Shape};
 use crate::{Args, on_cluster, progress};
-use admin::Error;
+use admin_cluster::Error;
 use wire::access::{Clients, Policy};
 
 pub const YARDSTICKS: &str = "R of keys-… and encrypted-…: an open cluster";

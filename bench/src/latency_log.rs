@@ -1,7 +1,7 @@
 //! fio's log of every operation, from which the figures of parts of a run are taken.
 
 use crate::setting::{Setting, io, wait_for_fio};
-use admin::Error;
+use admin_cluster::Error;
 use demo::fio::{FioJob, FioRun, Target};
 use std::ops::RangeInclusive;
 use std::time::SystemTime;

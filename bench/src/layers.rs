@@ -4,7 +4,7 @@ use crate::latency_log::{LatencyLog, now_ms};
 use crate::report::{Measured, Report};
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{LIMIT, POOL, Setting, io, make_pool};
-use admin::Error;
+use admin_cluster::Error;
 use demo::fio::FioJob;
 use engine_control::txn::clones;
 use placement::layers::{SEEN, Seen, Snapshot};

@@ -38,8 +38,8 @@ mod scans;
 mod setting;
 mod storm;
 
-use admin::Error;
-use admin::scrape::DataCoreCounters;
+use admin_cluster::Error;
+use admin_cluster::scrape::DataCoreCounters;
 use clap::Parser;
 use demo::fio::{FioResult, Target};
 use report::{Measured, Report};

@@ -4,7 +4,7 @@ use crate::layers::Effort;
 use crate::report::Report;
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, Setting, Shape, io};
-use admin::Error;
+use admin_cluster::Error;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use std::path::Path;

@@ -2,8 +2,8 @@
 
 use crate::echo::Yardstick;
 use crate::rows::{Reach, Row, Value};
-use admin::Error;
-use admin::scrape::DataCoreCounters;
+use admin_cluster::Error;
+use admin_cluster::scrape::DataCoreCounters;
 use cli_output::{self as output, Table};
 use demo::fio::FioResult;
 use serde_json::{Map, json};

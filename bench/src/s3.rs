@@ -10,7 +10,7 @@ use crate::report::median;
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{LIMIT, Shape, cpu_of, io};
 use crate::{Args, on_cluster, progress};
-use admin::Error;
+use admin_cluster::Error;
 use client::{Connection, From, Pattern};
 use collections::SortedMap;
 use floor::Route;

@@ -7,7 +7,7 @@ use crate::compare::EACH_IMAGE_BYTES;
 use crate::report::{Measured, Report};
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, IMAGE, LIMIT, Setting, Shape};
-use admin::Error;
+use admin_cluster::Error;
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
 use wire::BLOCK_BYTES;

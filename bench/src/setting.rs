@@ -2,10 +2,10 @@
 
 use crate::latency_log::now_ms;
 use crate::rows::Row;
-use admin::Error;
-use admin::cluster::{Cluster, Contact};
-use admin::health::ClusterStatus;
-use admin::scrape::{DataCoreCounters, data_core_sum, scrape};
+use admin_cluster::Error;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::scrape::{DataCoreCounters, data_core_sum, scrape};
+use admin_reports::health::ClusterStatus;
 use demo::fio::{FioJob, FioResult, FioRun, Target};
 use demo::fleet::fleet_counters;
 use demo::fleet::{Fleet, FleetPlan};

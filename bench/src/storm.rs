@@ -5,7 +5,7 @@
 
 use crate::report::Report;
 use crate::rows::Reach;
-use admin::Error;
+use admin_cluster::Error;
 use collections::SortedMap;
 use engine_control::txn::AdminError;
 use placement::{Disk, FailureDomain, Node, PG_STRIPE_OBJECTS, Rule, Slice, Topology, assign, pg_of};

@@ -1,7 +1,7 @@
 //! A command that moves or removes something says beforehand what it will do, and asks.
 
-use admin::Error;
-use admin::plan::Plan;
+use admin_cluster::Error;
+use admin_cluster::plan::Plan;
 use cli_output as output;
 use std::io::{IsTerminal, Write};
 use support_os::procfs;

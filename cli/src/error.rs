@@ -1,13 +1,13 @@
 //! Why a command failed. Every failure has exit code 1.
 
-use admin::Failure;
+use admin_cluster::Failure;
 use cli_output as output;
 
-/// The error of one of the rooms. What they have from `admin` is always `Admin`.
+/// The error of one of the rooms. What they have from `admin/` is always `Admin`.
 #[derive(Debug)]
 pub enum Error {
     /// The cluster, a file or a program.
-    Admin(admin::Error),
+    Admin(admin_cluster::Error),
     /// A node's configuration, disks or files.
     Node(node::Error),
     /// A device of this host.
@@ -16,12 +16,12 @@ pub enum Error {
 
 impl From<support_os::Error> for Error {
     fn from(error: support_os::Error) -> Self {
-        admin::Error::from(error).into()
+        admin_cluster::Error::from(error).into()
     }
 }
 
-impl From<admin::Error> for Error {
-    fn from(error: admin::Error) -> Self {
+impl From<admin_cluster::Error> for Error {
+    fn from(error: admin_cluster::Error) -> Self {
         Self::Admin(error)
     }
 }
@@ -42,7 +42,7 @@ impl Error {
     /// Says it on standard error, with `json` also as a last line for programs.
     pub fn report(&self, json: bool) {
         let (error, subject): (&dyn Failure, _) = match self {
-            Self::Admin(admin::Error::Reported) => return,
+            Self::Admin(admin_cluster::Error::Reported) => return,
             Self::Admin(error) => (error, error.subject()),
             Self::Node(error) => (error, None),
             Self::Host(error) => (error, None),
@@ -50,7 +50,7 @@ impl Error {
 
         output::failure(error);
         if json {
-            let line = serde_json::json!({ "error": admin::error::ErrorReport::of(error, subject) });
+            let line = serde_json::json!({ "error": admin_cluster::error::ErrorReport::of(error, subject) });
             output::aside(&line.to_string());
         }
     }

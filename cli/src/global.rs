@@ -1,11 +1,11 @@
 //! The flags of every command, and the terminal as the context of its work.
 
 use crate::consent::{Consent, WithConsent};
-use admin::Error;
-use admin::cluster::{Cluster, Contact};
-use admin::context::{Bar, Context, ProgressEvent};
-use admin::operations::{Operation, Outcome};
-use admin::plan::Plan;
+use admin_cluster::Error;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::context::{Bar, Context, ProgressEvent};
+use admin_cluster::operation::{Operation, Outcome};
+use admin_cluster::plan::Plan;
 use clap::Args;
 use cli_output as output;
 use cli_output::stop_on_signals;

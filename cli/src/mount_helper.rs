@@ -195,7 +195,7 @@ impl HelperArgs {
                 ("wait", _) => {
                     values.insert(
                         "--wait",
-                        check(value.parse::<admin::units::Wait>().is_ok(), "a time like 90s or 5m")?,
+                        check(value.parse::<admin_cluster::units::Wait>().is_ok(), "a time like 90s or 5m")?,
                     );
                 }
 

@@ -1,6 +1,6 @@
 //! Runs of fio, and what they measured.
 
-use admin::Error;
+use admin_cluster::Error;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 use std::os::unix::process::CommandExt;

@@ -5,9 +5,9 @@
 //! has printed its `ready` line. Dropping a `Fleet` kills what still runs; a node also ends when the
 //! process that started it does.
 
-use admin::Error;
-use admin::error::{at, doing};
-use admin::scrape::{DataCoreCounters, NodeAddresses, scrape};
+use admin_cluster::Error;
+use admin_cluster::error::{at, doing};
+use admin_cluster::scrape::{DataCoreCounters, NodeAddresses, scrape};
 use reactor::backend::Backend;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};

@@ -13,12 +13,12 @@ mod stored;
 
 use crate::fio::{self, FioJob, FioResult, FioRun, Target};
 use crate::fleet::{Fleet, FleetPlan};
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::error::{at, doing};
-use admin::health::ClusterStatus;
-use admin::scrape::{NodeAddresses, data_core_sum, scrape};
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::error::{at, doing};
+use admin_cluster::scrape::{NodeAddresses, data_core_sum, scrape};
+use admin_cluster::units::ByteSize;
+use admin_reports::health::ClusterStatus;
 use meta::txn::PoolSpec;
 use reactor::backend::{Backend, DiskFile, DiskOpenError};
 use serde::Serialize;

@@ -6,8 +6,8 @@ use crate::config::{
 use crate::disks::pairs::{self, Search};
 use crate::error::DiskProblem;
 use crate::{Error, disks};
-use admin::health::probes::{probe_all, wait_reason};
-use admin::scrape::PageClient;
+use admin_cluster::scrape::PageClient;
+use admin_reports::health::probes::{probe_all, wait_reason};
 use net_rdma::Plan;
 use reactor::backend::{Backend, allowed_cpus};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};

@@ -10,11 +10,11 @@ mod texts;
 
 pub use self::texts::{reference, starter};
 pub use crate::error::ConfigError;
-pub use admin::cluster::{DEFAULT_CONTROL_PORT, ip_address};
+pub use admin_cluster::cluster::{DEFAULT_CONTROL_PORT, ip_address};
 
 use self::texts::text_of;
-use admin::scrape;
-use admin::units::ByteSize;
+use admin_cluster::scrape;
+use admin_cluster::units::ByteSize;
 use engine_store::DefragOptions;
 use net_rdma::{Choice, ChoiceError};
 use placement::files::Network;
@@ -32,7 +32,7 @@ pub const DEFAULT_DATA_PORT: u16 = 7710;
 /// What the default data ports step over: the metrics of node, attach and services, the API, and the leaders of volumes.
 const SERVICE_PORTS: std::ops::Range<u16> = DEFAULT_HTTP_PORT..7900;
 /// Port of the metrics page when the configuration names none.
-pub use admin::cluster::DEFAULT_HTTP_PORT;
+pub use admin_cluster::cluster::DEFAULT_HTTP_PORT;
 /// Registered buffers of one data core: a client connection at full depth needs about 16 MiB, recovery
 /// as much again.
 pub const DEFAULT_BUFFER_BYTES: ByteSize = ByteSize(64 << 20);

@@ -433,7 +433,7 @@ fn random_slice() -> Result<SliceId, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use admin::Failure;
+    use admin_cluster::Failure;
     use std::path::PathBuf;
 
     const CLUSTER: ClusterId = ClusterId(7);

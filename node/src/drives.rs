@@ -7,17 +7,17 @@ use crate::config::{self, ConfigFile, edit, is_same_path};
 use crate::disks::pairs::{self, FastOptions, Pairing};
 use crate::disks::{self, Existing, Prepared, take_space};
 use crate::error::DiskProblem;
-use admin::cluster::Cluster;
-use admin::context::{Context, Unattended};
-use admin::disk_status::DiskStatus;
-use admin::error::at;
-use admin::layout::describe_backfill;
-use admin::operations::disk::{Add, Retire};
-use admin::operations::{Operation, require};
-use admin::plan::Plan;
-use admin::retirement::{self, ResolvedDisk, wait_for_salvage};
-use admin::state::ClusterState;
-use admin::units::ByteSize;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::{Context, Unattended};
+use admin_cluster::disk_status::DiskStatus;
+use admin_cluster::error::at;
+use admin_cluster::operation::{Operation, require};
+use admin_cluster::plan::Plan;
+use admin_cluster::state::ClusterState;
+use admin_cluster::units::ByteSize;
+use admin_operations::disk::{Add, Retire};
+use admin_operations::retirement::{self, ResolvedDisk, wait_for_salvage};
+use admin_reports::layout::describe_backfill;
 use consensus::{GROUP_KEY, Group};
 use engine_store::DiskSuper;
 use meta::txn::{counted, put};
@@ -268,9 +268,10 @@ pub fn add(
     if let Some(warning) = host_warning {
         plan.warn(warning);
     }
-    let known = admin::layout::placement_notes(&current);
-    plan.effects
-        .extend(admin::layout::placement_notes(&after).into_iter().filter(|note| !known.contains(note)));
+    let known = admin_reports::layout::placement_notes(&current);
+    plan.effects.extend(
+        admin_reports::layout::placement_notes(&after).into_iter().filter(|note| !known.contains(note)),
+    );
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
     let id = cluster.id()?;
     plan.effects.extend(args.hard_disk_note());
@@ -433,16 +434,16 @@ pub(crate) fn take_up(
     node: NodeId,
     disk: DiskUuid,
     path: &Path,
-) -> Result<(), admin::Error> {
+) -> Result<(), admin_cluster::Error> {
     let request = Add { node, disk, path: path.to_owned() };
     let Err(error) = request.run(cluster, &Unattended) else { return Ok(()) };
 
-    let is_taken = matches!(error, admin::Error::Refused { .. }) && is_served(cluster, &request)?;
+    let is_taken = matches!(error, admin_cluster::Error::Refused { .. }) && is_served(cluster, &request)?;
     if is_taken { Ok(()) } else { Err(error) }
 }
 
 /// Whether the node serves from this very drive, and not from another copy of the disk.
-fn is_served(cluster: &mut Cluster, request: &Add) -> Result<bool, admin::Error> {
+fn is_served(cluster: &mut Cluster, request: &Add) -> Result<bool, admin_cluster::Error> {
     let serves = |status: &DiskStatus| {
         let is_same = status.disk == request.disk && is_same_path(status.path.as_ref(), &request.path);
         is_same && status.node == request.node && status.up && status.slices_failed == 0
@@ -479,7 +480,7 @@ fn pretend(
 ) -> Result<MetaRequest, Error> {
     const SLICES_MAX: usize = 256;
     let record = current.view.nodes().get(&node).cloned();
-    let mut record = record.ok_or_else(|| Error::Admin(admin::Error::not_found("node", node)))?;
+    let mut record = record.ok_or_else(|| Error::Admin(admin_cluster::Error::not_found("node", node)))?;
     let (bytes, slices) = (args.file.bytes(&args.disk), slices.min(SLICES_MAX) as u64);
     let slices = (0..slices)
         .map(|at| Slice { id: SliceId(u64::MAX - at), core: 0, size_bytes: bytes / slices })

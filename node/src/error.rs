@@ -1,8 +1,8 @@
 //! What can go wrong with a node's configuration, disks and files.
 
-use admin::error::Code;
-use admin::words::shell_word;
-use admin::{Failure, Kind};
+use admin_cluster::error::Code;
+use admin_cluster::words::shell_word;
+use admin_cluster::{Failure, Kind};
 use meta::txn::counted;
 use std::path::PathBuf;
 use support_os::signatures::{Signature, describe_signatures};
@@ -13,7 +13,7 @@ use thiserror::Error;
 pub enum Error {
     /// The cluster, a file or a program.
     #[error(transparent)]
-    Admin(#[from] admin::Error),
+    Admin(#[from] admin_cluster::Error),
     /// `cluster join` has no token, and this host is no node yet.
     #[error(
         "cannot set this host up: it needs --token: `drystone cluster token` on a host of the cluster prints one"
@@ -67,7 +67,7 @@ pub enum Error {
 
 impl From<support_os::Error> for Error {
     fn from(error: support_os::Error) -> Self {
-        admin::Error::from(error).into()
+        admin_cluster::Error::from(error).into()
     }
 }
 
@@ -78,9 +78,9 @@ impl From<meta::txn::AdminError> for Error {
 }
 
 impl Error {
-    /// See [`admin::Error::Refused`].
+    /// See [`admin_cluster::Error::Refused`].
     pub fn refused(what: impl Into<String>, why: impl Into<String>) -> Self {
-        admin::Error::refused(what, why).into()
+        admin_cluster::Error::refused(what, why).into()
     }
 
     /// The same error of a disk that is to be added, where `--overwrite` is the way out.
@@ -101,14 +101,14 @@ impl Error {
         }
     }
 
-    /// See [`admin::Error::Io`].
+    /// See [`admin_cluster::Error::Io`].
     pub fn io(what: impl Into<String>, source: std::io::Error) -> Self {
-        admin::Error::io(what, source).into()
+        admin_cluster::Error::io(what, source).into()
     }
 
-    /// See [`admin::Error::Node`].
+    /// See [`admin_cluster::Error::Node`].
     pub fn cannot_run(node: wire::NodeId, why: impl Into<String>) -> Self {
-        admin::Error::Node { node, why: why.into() }.into()
+        admin_cluster::Error::Node { node, why: why.into() }.into()
     }
 }
 

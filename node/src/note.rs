@@ -44,7 +44,7 @@ impl Owner {
 
 /// Has a process write it, and waits for its end.
 pub fn write(disk: &Path, note: Note<'_>) -> Result<(), Error> {
-    let mut command = Command::new(admin::THIS_PROGRAM);
+    let mut command = Command::new(admin_cluster::THIS_PROGRAM);
     command.args(["disk", "note"]);
     let input = match note {
         Note::Label(belongs, owner) => {
@@ -77,7 +77,10 @@ pub fn label(disk: &Path, label: &DiskLabel, owner: &Owner) -> Result<(), Error>
 
 /// Has a process `probe` a disk, and waits for its end.
 pub(crate) fn probe_in_child(disk: &Path) -> Result<(), Error> {
-    run_with_input(Command::new(admin::THIS_PROGRAM).args(["disk", "note", "--probe", "--"]).arg(disk), &[])?;
+    run_with_input(
+        Command::new(admin_cluster::THIS_PROGRAM).args(["disk", "note", "--probe", "--"]).arg(disk),
+        &[],
+    )?;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use crate::config::NodeConfig;
 use crate::ownership::inherit_owner;
 use crate::{Error, secrets};
-use admin::error::at;
+use admin_cluster::error::at;
 use std::path::PathBuf;
 use wire::access::NodeSecrets;
 

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::config::NodeConfig;
-use admin::error::at;
+use admin_cluster::error::at;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 

@@ -11,9 +11,9 @@ mod host;
 mod logs;
 mod redact;
 
-use admin::audit::Since;
-use admin::cluster::{Cluster, Contact};
-use admin::error::at;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::error::at;
+use admin_reports::audit::Since;
 use meta::date::date;
 use redact::Redactor;
 use serde::Serialize;
@@ -90,9 +90,9 @@ impl Source {
 
 impl Options {
     /// Refuses what would break the bound on the report's size.
-    pub fn check(&self) -> Result<(), admin::Error> {
+    pub fn check(&self) -> Result<(), admin_cluster::Error> {
         if self.log_files.len() > LOG_FILES_MAX {
-            return Err(admin::Error::refused(
+            return Err(admin_cluster::Error::refused(
                 "write the report",
                 format!("give --log at most {LOG_FILES_MAX} times"),
             ));
@@ -137,7 +137,7 @@ impl Report {
 }
 
 /// Connects so that no request waits for longer than `timeout`.
-fn connect(contact: &Contact, timeout: Duration) -> Result<Cluster, admin::Error> {
+fn connect(contact: &Contact, timeout: Duration) -> Result<Cluster, admin_cluster::Error> {
     let mut limits = client::Options::default();
     limits.admin_timeout_ms = limits.admin_timeout_ms.min(timeout.as_millis() as u64);
 
@@ -170,12 +170,12 @@ pub fn default_file_name() -> PathBuf {
 }
 
 /// Creates the report's file, which only its owner may read.
-pub fn create_file(path: &Path, overwrite: bool) -> Result<File, admin::Error> {
+pub fn create_file(path: &Path, overwrite: bool) -> Result<File, admin_cluster::Error> {
     let mut open = OpenOptions::new();
     open.write(true).mode(PRIVATE_FILE).create(true).truncate(true).create_new(!overwrite);
 
     open.open(path).map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => admin::Error::refused(
+        ErrorKind::AlreadyExists => admin_cluster::Error::refused(
             format!("write {}", path.display()),
             "the file exists: --overwrite replaces it",
         ),

@@ -25,9 +25,9 @@ mod startup_disks;
 use crate::config::NodeConfig;
 use crate::metadata_backup::{DivergedFiles, Keeper};
 use crate::{Error, check};
-use admin::context::Context;
-use admin::error::at;
-use admin::scrape::NodeAddresses;
+use admin_cluster::context::Context;
+use admin_cluster::error::at;
+use admin_cluster::scrape::NodeAddresses;
 use assemble::Assembled;
 pub(crate) use assemble::{locked_besides_buffers, meta_file};
 use engine::ToControl;
@@ -185,7 +185,7 @@ fn announce(
         control: now.control.unwrap_or(config.control),
         http: now.http.unwrap_or(config.http),
     };
-    let text = serde_json::to_string(&addresses).map_err(admin::Error::from)?;
+    let text = serde_json::to_string(&addresses).map_err(admin_cluster::Error::from)?;
     if let Some(path) = port_file {
         write_atomically(path, text.as_bytes()).map_err(at("write", path))?;
     }

@@ -3,9 +3,9 @@
 use crate::Error;
 use crate::config::{self, ConfigFile};
 use crate::metadata_backup::write_private;
-use admin::cluster::addresses;
-use admin::error::at;
-use admin::scrape::{self, NodeToken};
+use admin_cluster::cluster::addresses;
+use admin_cluster::error::at;
+use admin_cluster::scrape::{self, NodeToken};
 use drystone::KeySource;
 use engine_control::{ControlStatus, StatusInner};
 use std::io::ErrorKind;
@@ -28,9 +28,10 @@ pub fn local_token() -> Option<NodeToken> {
 }
 
 /// That token itself.
-pub fn read_local_token() -> Result<BearerToken, admin::Error> {
+pub fn read_local_token() -> Result<BearerToken, admin_cluster::Error> {
     let why = "it takes root on a node of a closed cluster. The pages of an open one need no token";
-    let local = local_token().ok_or_else(|| admin::Error::refused("find the token for metrics", why))?;
+    let local =
+        local_token().ok_or_else(|| admin_cluster::Error::refused("find the token for metrics", why))?;
     scrape::read_token(&local.file)
 }
 
@@ -47,7 +48,7 @@ pub fn read(path: &Path) -> Result<Option<NodeSecrets>, Error> {
 
 /// Replaces it durably. Only its owner can read it.
 pub fn write(path: &Path, secrets: &NodeSecrets) -> Result<(), Error> {
-    write_private(path, &(serde_json::to_string_pretty(secrets).map_err(admin::Error::from)? + "\n"))
+    write_private(path, &(serde_json::to_string_pretty(secrets).map_err(admin_cluster::Error::from)? + "\n"))
 }
 
 /// The key of a command on a node's host, if it speaks to that node's cluster: at the addresses that it was given, or by default.

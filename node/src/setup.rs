@@ -13,15 +13,15 @@ mod steps;
 
 use crate::config::{self, ConfigFile, Voter};
 use crate::{Error, disks};
-use admin::access::new_secret;
-use admin::cluster::Cluster;
-use admin::context::{Context, Unattended};
-use admin::health::probes;
-use admin::operations::Operation;
-use admin::operations::fields::SecretText;
-use admin::operations::join::{Admit, IssueToken, TOKEN_TTL, join_line};
-use admin::state::ClusterState;
-use admin::units::Seconds;
+use admin_cluster::access::new_secret;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::{Context, Unattended};
+use admin_cluster::operation::Operation;
+use admin_cluster::operation::fields::SecretText;
+use admin_cluster::state::ClusterState;
+use admin_cluster::units::Seconds;
+use admin_operations::join::{Admit, IssueToken, TOKEN_TTL, join_line};
+use admin_reports::health::probes;
 pub use draft::Options;
 use drystone::KeySource;
 use meta::clock::OFF_MAX_MS;
@@ -49,7 +49,7 @@ fn live_nodes(current: &ClusterState) -> Vec<Node> {
 }
 
 /// Shows what is about to be done, and says whether to continue.
-pub type Agree<'a> = &'a dyn Fn(&Setup<'_>) -> Result<bool, admin::Error>;
+pub type Agree<'a> = &'a dyn Fn(&Setup<'_>) -> Result<bool, admin_cluster::Error>;
 
 /// What a new cluster is to be.
 #[derive(Clone, Copy, Debug)]

@@ -8,7 +8,10 @@ const UNIT: &str = "drystone.service";
 /// What a program prints.
 pub fn output_of(program: &str, args: &[&str]) -> Result<String, Error> {
     let failed = |why: String| {
-        Error::Admin(admin::Error::Program { program: format!("`{program} {}`", args.join(" ")), why })
+        Error::Admin(admin_cluster::Error::Program {
+            program: format!("`{program} {}`", args.join(" ")),
+            why,
+        })
     };
     let output = Command::new(program).args(args).stdin(Stdio::null()).output();
     let output = output.map_err(|error| failed(format!("cannot be started: {error}")))?;

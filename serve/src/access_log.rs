@@ -1,6 +1,6 @@
 //! Writes the access log of S3 on a thread of its own, so that a slow or full disk holds up no request.
 
-use admin::Error;
+use admin_cluster::Error;
 use s3_http::AccessLogSink;
 use std::fs::File;
 use std::io::{self, Write};

@@ -1,10 +1,10 @@
 //! Runs the cluster's backup jobs, and finishes a promotion whose command has died. Every service does; a lease admits one at a time.
 
-use admin::Error;
-use admin::cluster::Contact;
-use admin_backup::promotion;
-use admin_backup::run::{RunScope, run};
-use admin_backup::watch::watch;
+use admin_cluster::Error;
+use admin_cluster::cluster::Contact;
+use admin_transfer::backup::promotion;
+use admin_transfer::backup::run::{RunScope, run};
+use admin_transfer::backup::watch::watch;
 use collections::SortedMap;
 use meta::backup::Job;
 use meta::view::View;

@@ -111,7 +111,7 @@ impl LeaderThread {
         plan: LeaderOptions,
         state: SharedState,
         gateways: Vec<LocalGateway<L::Protocol>>,
-    ) -> Result<Self, admin::Error> {
+    ) -> Result<Self, admin_cluster::Error> {
         let board = Arc::new(Mutex::new(state));
         let stop = Stop::never();
         let admission = plan.admission.clone();

@@ -30,9 +30,9 @@ pub use s3_server::{BUFFER_BYTES as S3_BUFFER_BYTES, DEFAULT_WORKERS_MAX as S3_D
 
 pub use nfs::LocalUsers;
 
-use admin::Error;
-use admin::cluster::Contact;
-use admin::context::Context;
+use admin_cluster::Error;
+use admin_cluster::cluster::Contact;
+use admin_cluster::context::Context;
 use placement::files::Network;
 use serve_election::Bounds;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -126,7 +126,7 @@ pub fn check(settings: &Settings) -> Result<(), Error> {
     s3_server::load_tls(settings)?;
     let master_keys = s3_crypto::MasterKeyFile::new(settings.s3_master_key.clone());
     master_keys.reload().map_err(|why| Error::refused("load the master key", why.to_string()))?;
-    settings.metrics_token_file.as_deref().map(admin::scrape::read_token).transpose()?;
+    settings.metrics_token_file.as_deref().map(admin_cluster::scrape::read_token).transpose()?;
 
     let api = settings.api.as_ref().and_then(|api| api.listen);
     let addresses = [settings.nfs, settings.portmap, settings.listen, settings.metrics, api];
@@ -143,7 +143,7 @@ pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
     if let Err(why) = support_os::process::become_io_flusher() {
         tracing::info!("{why}");
     }
-    let mut setup = ClientConfig::new(contact.service_addresses()?, admin::files::SERVICE_PROGRAM);
+    let mut setup = ClientConfig::new(contact.service_addresses()?, admin_cluster::files::SERVICE_PROGRAM);
     setup.key = contact.key.clone();
     if let Some(transport) = contact.transport {
         setup.transport = transport;

@@ -111,18 +111,18 @@ impl NfsListener {
         nfs: SocketAddr,
         portmap: Option<SocketAddr>,
         local_users: LocalUsers,
-    ) -> Result<Self, admin::Error> {
+    ) -> Result<Self, admin_cluster::Error> {
         let address = listen(gateway, nfs).map_err(|error| {
             let why = format!(
                 "{error}; stop the host's own NFS server, or choose another address with --nfs \
                  (in serve.env: DRYSTONE_SERVE_NFS)"
             );
-            admin::Error::refused(format!("listen for NFS at {nfs}"), why)
+            admin_cluster::Error::refused(format!("listen for NFS at {nfs}"), why)
         })?;
         let registration = portmap.and_then(|portmap| start_portmapper(gateway, portmap, address));
 
         let Some(seed) = random_seed(gateway) else {
-            return Err(admin::Error::refused("serve NFS", "the kernel gives no random bytes"));
+            return Err(admin_cluster::Error::refused("serve NFS", "the kernel gives no random bytes"));
         };
         let server = Server::new(NfsHost::new(gateway.clone()), address.port(), seed);
 

@@ -5,7 +5,7 @@ use crate::nfs::LocalUsers;
 use crate::nfs::{NfsListener, NfsStats};
 use crate::parts::{PartThread, thread_error};
 use crate::{client_error, locked};
-use admin::Error;
+use admin_cluster::Error;
 use files_gateway::{FilesProtocol, Gateway};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, mpsc};

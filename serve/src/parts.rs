@@ -5,8 +5,8 @@ use crate::s3_meter::Meter;
 use crate::s3_ports::PortRules;
 use crate::s3_server::{S3Server, ServedStores};
 use crate::{Settings, client_error};
-use admin::Error;
-use admin::cluster::Contact;
+use admin_cluster::Error;
+use admin_cluster::cluster::Contact;
 use meta::view::View;
 use reactor::{Backoff, Framing, Mono, Token};
 use serve_election::PartFailure;
@@ -131,7 +131,7 @@ fn start_metrics(
     settings: &Settings,
 ) -> Result<Http, Error> {
     // The token comes first: without it the port must stay closed.
-    let token = settings.metrics_token_file.as_deref().map(admin::scrape::read_token).transpose()?;
+    let token = settings.metrics_token_file.as_deref().map(admin_cluster::scrape::read_token).transpose()?;
 
     let bound = event_loop.with(|_, env| env.listen(address, Framing::Raw, Token(0)));
     bound.map_err(|error| Error::refused(format!("listen at {address}"), error.to_string()))?;

@@ -1,7 +1,7 @@
 //! Checks the volumes with lost data that this service leads, so that their warnings follow what users replace or delete.
 
-use admin::Error;
-use admin::cluster::Contact;
+use admin_cluster::Error;
+use admin_cluster::cluster::Contact;
 use collections::SortedMap;
 use meta::problems::bad_data_digest;
 use meta::view::View;

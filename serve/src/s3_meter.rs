@@ -4,9 +4,9 @@
 //! cluster cannot be reached. A service that is killed loses what it has not written.
 
 use crate::locked;
-use admin::Error;
-use admin::cluster::Contact;
-use admin::s3_traffic::TrafficWriter;
+use admin_cluster::Error;
+use admin_cluster::cluster::Contact;
+use admin_reports::s3_traffic::TrafficWriter;
 use collections::SortedMap;
 use meta::s3_traffic::S3Traffic;
 use meta::view::View;
@@ -21,7 +21,7 @@ use wire::{ImageId, SessionId};
 /// The shortest pause between two rounds of writes.
 const PAUSE_MS: u64 = 10_000;
 /// The pause grows with the tenants that were written, so that a service makes at most about one transaction a second.
-const PAUSE_PER_TENANT_MS: u64 = 1_000 / admin::s3_traffic::TENANTS_PER_TXN as u64;
+const PAUSE_PER_TENANT_MS: u64 = 1_000 / admin_reports::s3_traffic::TENANTS_PER_TXN as u64;
 /// How long a round waits for each answer. A service that stops during an outage waits for its last round.
 const REQUEST_TIMEOUT_MS: u64 = 2_000;
 

@@ -1,7 +1,7 @@
 //! The sockets on which a service answers S3. A port that another program has is left to it, also while that program restarts.
 
 use crate::s3_routes::{PortTarget, Shutdown};
-use admin::files::ReservedPorts;
+use admin_cluster::files::ReservedPorts;
 use collections::SortedMap;
 use placement::files::ListenFailure;
 use reactor::Mono;

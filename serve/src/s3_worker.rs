@@ -5,8 +5,8 @@
 use crate::client_error;
 use crate::leader_thread::LocalGateway;
 use crate::s3_routes::{PortDirectory, PortTarget, RouteTable, Shutdown, StoreContext, WorkerRoutes};
-use admin::Error;
-use admin::error::doing;
+use admin_cluster::Error;
+use admin_cluster::error::doing;
 use futures_util::future::{Either, join, select};
 use s3_gateway::{Gateway, Store, StoreProtocol};
 use s3_http::Router;

@@ -11,10 +11,10 @@ use crate::rechecks::Rechecks;
 use crate::s3_meter::Meter;
 use crate::s3_ports::PortRules;
 use crate::{Settings, client_error, locked, master_key};
-use admin::Error;
-use admin::cluster::Contact;
-use admin::context::Context;
-use admin::files::ReservedPorts;
+use admin_cluster::Error;
+use admin_cluster::cluster::Contact;
+use admin_cluster::context::Context;
+use admin_cluster::files::ReservedPorts;
 use client::{AdminDone, AdminError, AdminTicket};
 use collections::{SortedMap, SortedSet};
 use meta::view::{View, ViewChange};
@@ -631,7 +631,7 @@ impl Supervisor {
 
     fn volume_name(&self, image: ImageId) -> Option<&str> {
         let record = self.view.image_records().get(&image)?;
-        Some(admin::files::strip_volume_prefix(&record.name))
+        Some(admin_cluster::files::strip_volume_prefix(&record.name))
     }
 
     fn collect_metrics(&self) -> MetricsSnapshot<'_> {

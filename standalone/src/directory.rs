@@ -1,9 +1,9 @@
 //! The cluster's directory: its layout, its lock, and what one start records for the next.
 
-use admin::Error;
-use admin::error::at;
-use admin::standalone::LOCK_FILE;
-use admin::words::shell_word;
+use admin_cluster::Error;
+use admin_cluster::error::at;
+use admin_cluster::standalone::LOCK_FILE;
+use admin_cluster::words::shell_word;
 use node::config::NodeConfig;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;

@@ -3,9 +3,9 @@
 use crate::directory::{Directory, RELEASE_POLL, RELEASE_TIMEOUT};
 use crate::options::{Options, check_address};
 use crate::{missing, ports, relocation, space};
-use admin::context::Context;
-use admin::units::ByteSize;
-use admin::words::shell_word;
+use admin_cluster::context::Context;
+use admin_cluster::units::ByteSize;
+use admin_cluster::words::shell_word;
 use node::Error;
 use node::config::{ConfigFile, DEFAULT_DATA_PORT, DEFAULT_HTTP_PORT, NodeConfig, edit, is_same_path};
 use node::setup::{self, Founding};
@@ -114,7 +114,7 @@ pub fn prepare_io_uring() -> Result<(), Error> {
         return Err(Error::refused("start the services", why));
     }
 
-    backend.map_err(|error| admin::Error::NoRing(error.to_string()))?;
+    backend.map_err(|error| admin_cluster::Error::NoRing(error.to_string()))?;
     Ok(())
 }
 

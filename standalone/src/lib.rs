@@ -21,8 +21,8 @@ mod s3_access;
 mod space;
 mod supervisor;
 
-use admin::cluster::Contact;
-use admin::context::Context;
+use admin_cluster::cluster::Contact;
+use admin_cluster::context::Context;
 use directory::Directory;
 use drystone::KeySource;
 use endpoints::Endpoints;
@@ -37,7 +37,7 @@ use supervisor::Supervisor;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Is called once, when clients can connect.
-pub type OnReady<'a> = &'a dyn Fn(&Endpoints) -> Result<(), admin::Error>;
+pub type OnReady<'a> = &'a dyn Fn(&Endpoints) -> Result<(), admin_cluster::Error>;
 
 /// Creates the cluster unless it exists, and runs it until the context stops it.
 pub fn run(options: &Options, context: &dyn Context, on_ready: OnReady<'_>) -> Result<(), Error> {

@@ -1,7 +1,7 @@
 //! Passes a service's messages on to the caller, and keeps the latest in files for `drystone report`.
 
 use crate::directory::{PRIVATE_FILE, create_private_directory};
-use admin::Error;
+use admin_cluster::Error;
 use std::fs::OpenOptions;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -29,7 +29,7 @@ pub struct ServiceLog {
 
 impl ServiceLog {
     pub fn new(directory: &Path, service: &str, show: fn(&[u8])) -> Self {
-        let [previous, current] = admin::standalone::log_files(directory, service);
+        let [previous, current] = admin_cluster::standalone::log_files(directory, service);
         Self { previous, current, show }
     }
 

@@ -2,9 +2,9 @@
 
 use crate::directory::Directory;
 use crate::host::LOOPBACK;
-use admin::Error;
-use admin::context::Context;
-use admin::words::shell_word;
+use admin_cluster::Error;
+use admin_cluster::context::Context;
+use admin_cluster::words::shell_word;
 use node::config::NodeConfig;
 
 /// Refuses a cluster that no other host can reach. Any other gets a warning, because its node may recover from its peers.

@@ -3,7 +3,7 @@
 pub use crate::directory::Credentials;
 
 use crate::space::DISK_SIZE_MIN;
-use admin::units::ByteSize;
+use admin_cluster::units::ByteSize;
 use admin_volumes::{access_keys, buckets};
 use collections::SortedSet;
 use node::Error;

@@ -2,7 +2,7 @@
 
 use crate::directory::{RELEASE_POLL, RELEASE_TIMEOUT};
 use crate::options::Options;
-use admin::Error;
+use admin_cluster::Error;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::linux::net::SocketAddrExt;

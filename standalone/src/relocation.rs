@@ -2,8 +2,8 @@
 //! other's metadata counts on.
 
 use crate::directory::Directory;
-use admin::standalone::LOCK_FILE;
-use admin::words::shell_word;
+use admin_cluster::standalone::LOCK_FILE;
+use admin_cluster::words::shell_word;
 use node::Error;
 use node::config::{ConfigFile, NodeConfig, edit, is_same_path};
 use node::disks::pairs::{self, Search};

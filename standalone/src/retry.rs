@@ -1,6 +1,6 @@
 //! Waiting for services that have only just started.
 
-use admin::Error;
+use admin_cluster::Error;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::Deadline;

@@ -6,8 +6,8 @@
 use crate::directory::{Credentials, Directory};
 use crate::options::Options;
 use crate::provision::{STORE, allow_existing, perform};
-use admin::Error;
-use admin::cluster::Cluster;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
 use admin_volumes::{access_keys, buckets};
 use serde_json::json;
 use support_os::random_bytes;

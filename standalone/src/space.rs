@@ -1,11 +1,11 @@
 //! The sparse file that serves as the disk, and the free space of the file system below it.
 
 use crate::directory::PRIVATE_FILE;
-use admin::Error;
-use admin::context::Context;
-use admin::error::at;
-use admin::units::ByteSize;
-use admin::words::shell_word;
+use admin_cluster::Error;
+use admin_cluster::context::Context;
+use admin_cluster::error::at;
+use admin_cluster::units::ByteSize;
+use admin_cluster::words::shell_word;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};

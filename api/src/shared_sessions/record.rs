@@ -3,8 +3,8 @@
 
 use crate::cipher::{decrypt, encrypt};
 use crate::sessions::{Digest, TokenKind};
-use admin::Error;
-use admin::cluster::Cluster;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
 use reactor::session::{LeaseHolder, LeaseTerms};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -41,7 +41,7 @@ fn ask<T: DeserializeOwned>(socket: &Path, request: &Request) -> Result<T, Error
         _ => Error::io(format!("ask the attach service at {}", socket.display()), error),
     })?;
 
-    let reply: Result<T, SocketError> = serde_json::from_slice(&reply).map_err(admin::Error::from)?;
+    let reply: Result<T, SocketError> = serde_json::from_slice(&reply).map_err(admin_cluster::Error::from)?;
     Ok(reply?)
 }
 

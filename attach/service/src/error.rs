@@ -2,8 +2,8 @@
 
 use crate::device::{Device, User};
 use crate::protocol::SocketError;
-use admin::words::shell_word;
-use admin::{Failure, Kind};
+use admin_cluster::words::shell_word;
+use admin_cluster::{Failure, Kind};
 use client::AdminError;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use thiserror::Error;
 pub enum Error {
     /// The cluster, a file or a program.
     #[error(transparent)]
-    Admin(#[from] admin::Error),
+    Admin(#[from] admin_cluster::Error),
     /// An image cannot be mapped or unmapped.
     #[error(transparent)]
     Map(#[from] MapError),
@@ -25,25 +25,25 @@ pub enum Error {
 
 impl From<support_os::Error> for Error {
     fn from(error: support_os::Error) -> Self {
-        admin::Error::from(error).into()
+        admin_cluster::Error::from(error).into()
     }
 }
 
 impl Error {
-    /// See [`admin::Error::Refused`].
+    /// See [`admin_cluster::Error::Refused`].
     pub fn refused(what: impl Into<String>, why: impl Into<String>) -> Self {
-        admin::Error::refused(what, why).into()
+        admin_cluster::Error::refused(what, why).into()
     }
 
-    /// See [`admin::Error::Io`].
+    /// See [`admin_cluster::Error::Io`].
     pub fn io(what: impl Into<String>, source: std::io::Error) -> Self {
-        admin::Error::io(what, source).into()
+        admin_cluster::Error::io(what, source).into()
     }
 
     /// Whether an image could not be opened only because the cluster, or its pool, does not serve.
     pub(crate) fn is_outage(&self) -> bool {
         match self {
-            Self::Admin(admin::Error::Admin { source, .. }) => {
+            Self::Admin(admin_cluster::Error::Admin { source, .. }) => {
                 matches!(
                     source,
                     AdminError::Unreachable { .. } | AdminError::NoAnswer { .. } | AdminError::PoolNotServing
@@ -224,7 +224,7 @@ impl MapError {
             Self::UnfitKernel => "`--driver nbd` works with this kernel".into(),
             Self::NoIoUring => "`--driver nbd` works without it; `drystone doctor` tells how to allow it".into(),
             Self::NobodyServes => "systemctl start drystone-map; `modprobe ublk_drv` must work".into(),
-            Self::NoService { .. } => match admin::standalone::start_command() {
+            Self::NoService { .. } => match admin_cluster::standalone::start_command() {
                 Some(command) => format!("`{command}` starts it; --socket names another place"),
                 None => "start it: systemctl start drystone-attach (docs/use/attach.md); --socket names another place"
                     .into(),

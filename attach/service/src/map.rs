@@ -32,10 +32,10 @@ use crate::device::{self, Backend, Device, Driver, ublk_on_this_kernel};
 use crate::error::MapError;
 use crate::own_image::refused_use;
 use crate::record::{DEFAULT_DRIVER, Idleness, OwnService, Owner, RECONNECT_TIMEOUT, Record, Store};
-use admin::cluster::{Cluster, Contact};
-use admin::context::Context;
-use admin::operations::fields::OrNone;
-use admin::units::Seconds;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::context::Context;
+use admin_cluster::operation::fields::OrNone;
+use admin_cluster::units::Seconds;
 use drystone::{KeySource, OpenMode};
 use kernel::{Kernel, ReconnectTimeout};
 use registration::Registration;
@@ -111,7 +111,7 @@ pub fn map(contact: &Contact, request: MapRequest<'_>, context: &dyn Context) ->
 
     let mut directory = Directory::connect(contact, store)?;
     asked.image = directory.cluster.without_pool(request.image)?;
-    admin::files::check_disk(&asked.image, "map")?;
+    admin_cluster::files::check_disk(&asked.image, "map")?;
     let mapped = directory.map(store, asked, key.as_deref())?;
 
     keep_lasting(store, &mapped, request.persist)?;

@@ -34,7 +34,7 @@ pub fn is_over(pid: Pid) -> bool {
 
 /// The cluster's refusal of an image.
 pub fn refused_use(name: &str, source: AdminError) -> Error {
-    admin::Error::Admin { what: format!("use image '{name}'"), source }.into()
+    admin_cluster::Error::Admin { what: format!("use image '{name}'"), source }.into()
 }
 
 /// Opens an image in this mode, or a snapshot for reading. Ends early when `stop` is set.

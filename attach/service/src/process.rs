@@ -24,5 +24,5 @@ pub fn replace(pid: Pid) -> Result<(), Error> {
             return Ok(());
         }
     }
-    Err(Error::Admin(admin::Error::TimedOut { what, seconds: 2 * END_LIMIT.as_secs() }))
+    Err(Error::Admin(admin_cluster::Error::TimedOut { what, seconds: 2 * END_LIMIT.as_secs() }))
 }

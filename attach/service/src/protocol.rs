@@ -3,8 +3,8 @@
 //! A connection to the *control socket*, which lies beside the service's socket, carries one request and one reply, both in JSON.
 //! Fields and variants may be added, but none may change: a command can be older or newer than the service.
 
-use admin::Kind;
-use admin::standalone::start_attach;
+use admin_cluster::Kind;
+use admin_cluster::standalone::start_attach;
 use meta::txn::last_word;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! NBD tells an image's size only to new connections, so a running QEMU is made to connect again.
 
-use admin::Error;
-use admin::standalone::start_attach;
+use admin_cluster::Error;
+use admin_cluster::standalone::start_attach;
 use attach_nbd::proto::{self, answer, option};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;

@@ -15,9 +15,9 @@ pub use tokens::TokenFiles;
 use crate::threading::Threading;
 use crate::tls::{KeyFile, PskServer};
 use crate::{Error, own_image, process};
-use admin::cluster::Contact;
-use admin::context::Context;
-use admin::scrape::read_token;
+use admin_cluster::cluster::Contact;
+use admin_cluster::context::Context;
+use admin_cluster::scrape::read_token;
 use attach_nbd::limits::ARENA_BYTES;
 use attach_nbd::{Attach, LISTENER};
 use client::{OpenMode, Options, Program};
@@ -87,7 +87,7 @@ pub struct Settings {
 }
 
 pub(crate) fn failed(error: &CoreError) -> Error {
-    admin::Error::Client(error.to_string()).into()
+    admin_cluster::Error::Client(error.to_string()).into()
 }
 
 /// This process, for people who ask who has an image open.
@@ -95,7 +95,7 @@ fn this_program() -> Program {
     Program {
         host: support_os::host_name(),
         pid: std::process::id(),
-        program: admin::users::ATTACH_PROGRAM.to_owned(),
+        program: admin_cluster::users::ATTACH_PROGRAM.to_owned(),
     }
 }
 
@@ -161,7 +161,7 @@ pub(crate) fn core_for<S: Service>(
 ) -> Result<ForeignCore<S>, Error> {
     let transport = Plan { choice, ..Plan::default() }
         .transport(TcpTransport::boxed, TcpTransport::beneath)
-        .map_err(|error| admin::Error::Client(error.to_string()))?;
+        .map_err(|error| admin_cluster::Error::Client(error.to_string()))?;
     let options = CoreOptions { arena_bytes, registered_bytes_max: 0, spin, ..CoreOptions::default() };
     ForeignCore::new(options, transport, service).map_err(|error| failed(&error))
 }
@@ -203,7 +203,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     let token = metrics_token(args)?;
 
     let key = drystone::KeySource::default();
-    key.check().map_err(|error| admin::Error::refused("use the key", error.to_string()))?;
+    key.check().map_err(|error| admin_cluster::Error::refused("use the key", error.to_string()))?;
     let key_of = move |cluster| key.now(cluster);
 
     let mut tokens = TokenFiles::beside(&args.socket).fence_addresses(args.fence_addresses);

@@ -5,7 +5,7 @@ pub mod names;
 pub mod qemu;
 
 use crate::service::{SOCKET_PATH_MAX, socket_of};
-use admin::Error;
+use admin_cluster::Error;
 use attach_devices::vhost::QUEUES;
 use client::Pin;
 pub use libvirt_version::check_libvirt;

@@ -1,9 +1,9 @@
 //! What is done with the images of this host, as its service counts it.
 
 use crate::service::pages_socket;
-use admin::rates::Rates;
-use admin::standalone::start_attach;
-use admin::{Error, scrape};
+use admin_cluster::standalone::start_attach;
+use admin_cluster::{Error, scrape};
+use admin_reports::rates::Rates;
 use client::ImageUsage;
 use serde::Serialize;
 use std::io::ErrorKind;

@@ -2,7 +2,7 @@
 
 use crate::systems::Drystone;
 use crate::work::{Row, Work};
-use admin::scrape::data_core_sum;
+use admin_cluster::scrape::data_core_sum;
 use cli_output::Table;
 use support_os::deadline::Stopwatch;
 use testbed_system::binary;

@@ -4,7 +4,7 @@ use super::client::{Connection, key_of};
 use super::{Load, MIB, Run, is_wanted, scattered};
 use crate::Args;
 use crate::setting::LIMIT;
-use admin::Error;
+use admin_cluster::Error;
 
 /// Scenes with objects of one kind. They share a bucket, which has the name of `put`.
 pub struct Workload {

@@ -3,7 +3,7 @@
 use super::objects::{COPY, ENCRYPTED, LARGE, SERIAL, SMALL, Workload};
 use super::servers::System;
 use super::{IMAGE, LIST, MEMORY, PAGES, Run};
-use admin::Error;
+use admin_cluster::Error;
 use cli_output::{self as output, Table};
 use collections::SortedMap;
 use serde_json::{Map, json};

@@ -3,7 +3,7 @@
 use super::client::{ACCESS_KEY, SECRET, key_of};
 use super::failed;
 use crate::setting::{Build, POOL, Setting, Shape, io};
-use admin::Error;
+use admin_cluster::Error;
 use s3_gateway::BlockingClient;
 use s3_protocol::{AccessKey, BeginReply, BeginRequest, DeletedVersion, ObjectName, Op, StoredVersion};
 use std::cell::RefCell;

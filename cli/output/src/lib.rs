@@ -6,7 +6,7 @@ mod signals;
 
 pub use signals::stop_on_signals;
 
-use admin::{Error, Failure};
+use admin_cluster::{Error, Failure};
 use serde::Serialize;
 use std::fmt::Display;
 use std::io::Write;

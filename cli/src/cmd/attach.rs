@@ -7,8 +7,8 @@ mod socket;
 use super::top::{Rounds, ms, with_rates};
 use super::{Global, Table, values};
 use crate::consent::WithConsent;
-use admin::operations::image::Admit;
-use admin::plan::Plan;
+use admin_cluster::plan::Plan;
+use admin_operations::image::Admit;
 use attach_service::Error;
 use attach_service::record::Store;
 use attach_service::service::{self, MACHINES, SOCKET, Settings};
@@ -61,7 +61,7 @@ pub struct AttachArgs {
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub metrics: Option<SocketAddr>,
     /// Requests to that address need the bearer token in this file
-    #[arg(long, env = admin::scrape::TOKEN_VARIABLE, value_name = "FILE")]
+    #[arg(long, env = admin_cluster::scrape::TOKEN_VARIABLE, value_name = "FILE")]
     pub metrics_token_file: Option<PathBuf>,
     /// Let nobody change images
     #[arg(long)]
@@ -216,7 +216,7 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
 }
 
 /// The name of an image that may be written with its pool. Only then is the cluster asked.
-fn without_pool(global: &Global, name: &str) -> Result<String, admin::Error> {
+fn without_pool(global: &Global, name: &str) -> Result<String, admin_cluster::Error> {
     if name.contains('/') { global.connect()?.without_pool(name) } else { Ok(name.to_owned()) }
 }
 
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn images_in_use_have_a_row_each() {
-        let mut rates = admin::rates::Rates::default();
+        let mut rates = admin_reports::rates::Rates::default();
         rates.reads.p99_ms = Some(1.024);
         let line =
             Line { image: "vm1".into(), connections: 1, rates, failures: 0, under_way: 0, oldest_ms: 0.0 };

@@ -1,9 +1,9 @@
 //! `drystone bench`: latency, operations and bandwidth of a pool, as this host gets them.
 
 use super::{Global, Table};
-use admin::Error;
-use admin::bench::{Bench, BenchReport, Breakdown};
-use admin::units::{ByteSize, Seconds};
+use admin_cluster::Error;
+use admin_cluster::units::{ByteSize, Seconds};
+use admin_reports::bench::{Bench, BenchReport, Breakdown};
 use clap::Args;
 use meta::date::DAY_S;
 use std::time::Duration;

@@ -3,13 +3,13 @@
 use super::disk::FastArgs;
 use super::{Consent, Global, output};
 use crate::consent::{WithConsent, is_person, offer};
-use admin::cluster::Cluster;
-use admin::operations::cluster_name::Rename;
-use admin::operations::files::SetAddress;
-use admin::operations::join::IssueToken;
-use admin::operations::layout::LocationArgs;
-use admin::operations::secure::{AllowKeyless, ChangeSecret, Close, Encrypt, Secure, Switch};
-use admin::plan::Plan;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::plan::Plan;
+use admin_operations::cluster_name::Rename;
+use admin_operations::files::SetAddress;
+use admin_operations::join::IssueToken;
+use admin_operations::layout::LocationArgs;
+use admin_operations::secure::{AllowKeyless, ChangeSecret, Close, Encrypt, Secure, Switch};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
 use meta::txn::join::Token;
@@ -70,7 +70,7 @@ fn service_address(
     global: &Global,
     cluster: &mut Cluster,
     change: WithConsent<SetAddress>,
-) -> Result<(), admin::Error> {
+) -> Result<(), admin_cluster::Error> {
     if change.request.address.is_none() {
         return super::fs::show::address(global, cluster);
     }
@@ -99,7 +99,7 @@ pub struct SecureArgs {
     consent: Consent,
 }
 
-fn secure(global: &Global, args: SecureArgs) -> Result<(), admin::Error> {
+fn secure(global: &Global, args: SecureArgs) -> Result<(), admin_cluster::Error> {
     let global = global.asking(args.consent);
     let cluster = &mut global.connect()?;
 
@@ -283,7 +283,7 @@ impl<'a> Dialogue<'a> {
     }
 
     /// Shows the plan, and returns whether it is to be carried out.
-    fn agrees(&self, setup: &Setup<'_>) -> Result<bool, admin::Error> {
+    fn agrees(&self, setup: &Setup<'_>) -> Result<bool, admin_cluster::Error> {
         if self.consent.dry_run && self.global.json {
             output::json(&self.summary(setup))?;
             return Ok(false);
@@ -311,7 +311,7 @@ impl<'a> Dialogue<'a> {
     }
 
     /// Only a person's answer opens further ports: `--yes` and scripts get the line that does it.
-    fn offer_services(&self) -> Result<bool, admin::Error> {
+    fn offer_services(&self) -> Result<bool, admin_cluster::Error> {
         if self.global.json || self.options.no_start || services::state() != ServicesState::Disabled {
             return Ok(false);
         }

@@ -1,9 +1,9 @@
 //! `drystone demo`: what Drystone does, shown on this machine in two minutes.
 
 use super::{Global, Table, output};
-use admin::Error;
-use admin::context::Context;
-use admin::units::{ByteSize, Wait};
+use admin_cluster::Error;
+use admin_cluster::context::Context;
+use admin_cluster::units::{ByteSize, Wait};
 use clap::Args;
 use demo::story::{self, Audience, Report, Run, Settings};
 use indicatif::{ProgressBar, ProgressStyle};

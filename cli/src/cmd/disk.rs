@@ -5,10 +5,10 @@ mod offline;
 
 use super::{Global, output};
 use crate::consent::WithConsent;
-use admin::operations::disk::Retire;
-use admin::operations::repair::AcceptDisk;
-use admin::plan::Plan;
-use admin::units::ByteSize;
+use admin_cluster::plan::Plan;
+use admin_cluster::units::ByteSize;
+use admin_operations::disk::Retire;
+use admin_operations::repair::AcceptDisk;
 use change::{AddArgs, ReplaceArgs};
 use clap::{Args, Subcommand};
 use meta::txn::counted;

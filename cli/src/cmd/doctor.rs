@@ -1,7 +1,7 @@
 //! `drystone doctor`: is this host set up for Drystone and RDMA?
 
 use super::{Global, Table};
-use admin::units::ByteSize;
+use admin_cluster::units::ByteSize;
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
 use node::Error;

@@ -1,7 +1,8 @@
 //! `drystone explain`: the state of the cluster in plain words, and what to do.
 
 use super::Global;
-use admin::{Error, explain};
+use admin_cluster::Error;
+use admin_reports::explain;
 use clap::Subcommand;
 
 /// What to explain.
@@ -13,7 +14,7 @@ pub enum Subject {
   drystone explain pg 1.7")]
     Pg {
         /// As POOL.INDEX, like 1.7
-        #[arg(value_parser = admin::listings::parse_pg)]
+        #[arg(value_parser = admin_cluster::operation::fields::parse_pg)]
         pg: Option<wire::PgId>,
     },
     /// Where an image lives, whether all of it serves, and what is wrong with it

@@ -5,11 +5,12 @@ mod transfer;
 
 use super::Global;
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::operations::export::Export;
-use admin::operations::resize::Resize;
-use admin::operations::{clone, image, relocate, send};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_operations::resize::Resize;
+use admin_operations::{clone, image};
+use admin_transfer::operations::export::Export;
+use admin_transfer::operations::{relocate, send};
 use clap::Subcommand;
 use transfer::{ImportArgs, SendArgs};
 
@@ -201,7 +202,7 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
 /// On the command line, POOL/NAME may stand for `--pool`.
 fn create(global: &Global, cluster: &mut Cluster, change: WithConsent<image::Create>) -> Result<(), Error> {
     let WithConsent { request, consent } = change;
-    let (pool, name) = admin::cluster::names::new_image(&request.name, request.pool.as_deref())?;
+    let (pool, name) = admin_cluster::cluster::names::new_image(&request.name, request.pool.as_deref())?;
     let pool = match cluster.pool_or_only(pool, &format!("make image {name}")) {
         // Programs know a missing pool by the exit code of wrong usage.
         Err(refusal @ Error::Refused { .. }) => {

@@ -2,9 +2,9 @@
 
 use super::{Global, Table, or_dash};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::operations::image::describe_limits;
-use admin::operations::key::{self, Change, Create, Edit, ListedKey, Set};
+use admin_cluster::Error;
+use admin_cluster::quotas::describe_limits;
+use admin_operations::key::{self, Change, Create, Edit, ListedKey, Set};
 use admin_volumes::key_removal::Remove;
 use admin_volumes::key_rotation::Finish;
 use clap::Subcommand;

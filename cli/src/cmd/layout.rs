@@ -2,11 +2,11 @@
 
 use super::{Global, Table, or_dash};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::operations::layout::{DrainDisks, SetDisks, UndrainDisks};
-use admin::state::ClusterState;
-use admin::tree::Branch;
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::state::ClusterState;
+use admin_cluster::units::ByteSize;
+use admin_operations::layout::{DrainDisks, SetDisks, UndrainDisks};
+use admin_reports::tree::Branch;
 use clap::Subcommand;
 
 /// What to do with the disks of a running cluster.
@@ -48,7 +48,7 @@ pub fn tree(global: &Global, current: &ClusterState) -> Result<(), Error> {
         }
     }
 
-    let roots = admin::tree::tree(current);
+    let roots = admin_reports::tree::tree(current);
     let mut rows = Vec::new();
     add(&mut rows, 0, &roots);
 

@@ -1,8 +1,8 @@
 //! `drystone log`: who did what, and when.
 
 use super::{Global, Table, or_dash};
-use admin::Error;
-use admin::audit::{self, LogEntry, LogFilter, Since};
+use admin_cluster::Error;
+use admin_reports::audit::{self, LogEntry, LogFilter, Since};
 use meta::date::date;
 
 /// Entries that are shown unless `-n` or `--since` says otherwise.

@@ -1,8 +1,8 @@
 //! `drystone completion` and `man`: both are made from the definition of the command line.
 
 use super::{Cli, Global, output};
-use admin::Error;
-use admin::error::at;
+use admin_cluster::Error;
+use admin_cluster::error::at;
 use clap::CommandFactory;
 use std::path::Path;
 

@@ -1,8 +1,8 @@
 //! `drystone map` and `unmap`: images as block devices of this host.
 
 use super::{Global, Table, or_dash, yes_no};
-use admin::plan::Plan;
-use admin::units::ByteSize;
+use admin_cluster::plan::Plan;
+use admin_cluster::units::ByteSize;
 use attach_service::Error;
 use attach_service::device::Driver;
 use attach_service::map::unmap::Condition;
@@ -169,9 +169,9 @@ pub fn run(global: &Global, args: &MapArgs) -> Result<(), Error> {
     }
 }
 
-fn plan_map(global: &Global, name: &str, args: &MapArgs) -> Result<Plan, admin::Error> {
+fn plan_map(global: &Global, name: &str, args: &MapArgs) -> Result<Plan, admin_cluster::Error> {
     let (image, _) = global.connect()?.resolve(name)?;
-    admin::files::check_disk(&image.name, "map")?;
+    admin_cluster::files::check_disk(&image.name, "map")?;
 
     let mut plan = Plan::with(format!("map {name}"), ["it is a block device of this host"]);
     if args.on_demand {

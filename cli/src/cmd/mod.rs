@@ -41,7 +41,7 @@ use crate::consent::{Consent, WithConsent};
 use crate::error::Error;
 use crate::global::Global;
 use ::node::config::{self, ConfigFile};
-use admin::operations::settings::{Set, Unset};
+use admin_operations::settings::{Set, Unset};
 use clap::{Parser, Subcommand};
 use cli_output::{self as output, Columns, Table, or_dash, or_unknown, yes_no};
 use deferred::Deferred;
@@ -232,7 +232,7 @@ fn service_key(command: &Command) -> Option<KeySource> {
 }
 
 /// Ends the program as the parser does, for wrong usage that it cannot see.
-fn usage_error(command: &str, why: &str) -> admin::Error {
+fn usage_error(command: &str, why: &str) -> admin_cluster::Error {
     let message = format!("{why}\n\nFor more information, try `drystone {command} --help`.\n");
     clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, message).exit()
 }
@@ -253,7 +253,7 @@ pub fn run(cli: Cli) -> Result<(), Error> {
 
     global.cluster = global.cluster.or_else(|| local?.contacts());
     dispatch(global.clone(), command).map_err(|error| match error {
-        Error::Admin(error) => admin::cluster::names::look_in_trash(&global.contact(), error).into(),
+        Error::Admin(error) => admin_cluster::cluster::names::look_in_trash(&global.contact(), error).into(),
         other => other,
     })
 }

@@ -3,8 +3,8 @@
 use super::meta::stopped::LocalNode;
 use super::nodes::{self, NodeCommand};
 use super::{Global, output};
-use admin::operations::fields::OrNone;
-use admin::units::{ByteRate, ByteSize, Wait};
+use admin_cluster::operation::fields::OrNone;
+use admin_cluster::units::{ByteRate, ByteSize, Wait};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::counted;
@@ -211,7 +211,7 @@ pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), Error> {
                 counted(config.disks.len(), "disk", "disks")
             ))?)
         } else {
-            Err(Error::Admin(admin::Error::Reported))
+            Err(Error::Admin(admin_cluster::Error::Reported))
         };
     }
 

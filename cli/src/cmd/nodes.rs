@@ -2,11 +2,11 @@
 
 use super::{Global, Table, layout, or_dash};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::operations::layout::{DrainDomain, LocationArgs, SetNodes, UndrainDomain};
-use admin::operations::node;
-use admin::state::ClusterState;
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::state::ClusterState;
+use admin_cluster::units::ByteSize;
+use admin_operations::layout::{DrainDomain, LocationArgs, SetNodes, UndrainDomain};
+use admin_operations::node;
 use clap::{Args, Subcommand};
 use placement::DrainScope;
 use placement::layout::Level;
@@ -97,7 +97,7 @@ pub(super) fn with_opening(state: &str, percent: Option<u8>) -> String {
 }
 
 fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
-    let lines = admin::listings::nodes(current);
+    let lines = admin_reports::listings::nodes(current);
     let mut table = Table::of(&lines).with("NODE", |line| line.node.id).with("HOST", |line| &line.node.host);
     for level in Level::ALL.iter().filter(|level| lines.iter().any(|line| line.location.contains_key(level)))
     {

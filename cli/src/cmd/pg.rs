@@ -2,13 +2,13 @@
 
 use super::{Global, Table};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::listings::{ListedPg, PgListing};
-use admin::operations::Operation;
-use admin::operations::late::ResolvePg;
-use admin::operations::repair::AcceptPg;
-use admin::operations::scrub::{Repair, Scrub};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::operation::Operation;
+use admin_operations::late::ResolvePg;
+use admin_operations::repair::AcceptPg;
+use admin_operations::scrub::{Repair, Scrub};
+use admin_reports::listings::{ListedPg, PgListing};
 use clap::Subcommand;
 use placement::PgRecord;
 
@@ -107,6 +107,9 @@ fn ago(at_ms: u64) -> String {
 
     format!(
         "{} ago",
-        admin::units::format_elapsed(support_os::deadline::wall_ms().saturating_sub(at_ms) / 1000, "d")
+        admin_cluster::units::format_elapsed(
+            support_os::deadline::wall_ms().saturating_sub(at_ms) / 1000,
+            "d"
+        )
     )
 }

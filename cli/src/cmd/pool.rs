@@ -3,11 +3,11 @@
 use super::volume::RenameArgs;
 use super::{Global, Table, or_dash};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::operations::pool::{self, Change, Create, ListedPool, Remove, interval};
-use admin::operations::split::Split;
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::units::ByteSize;
+use admin_operations::pool::{self, Change, Create, ListedPool, Remove, interval};
+use admin_operations::split::Split;
 use clap::{Args, Subcommand};
 
 /// What to do with pools.

@@ -1,11 +1,11 @@
 //! `drystone report`: one file for a bug report.
 
 use super::{Global, VERSION, output};
-use admin::Error;
-use admin::audit::Since;
-use admin::error::at;
-use admin::units::{ByteSize, Seconds};
-use admin::words::shell_word;
+use admin_cluster::Error;
+use admin_cluster::error::at;
+use admin_cluster::units::{ByteSize, Seconds};
+use admin_cluster::words::shell_word;
+use admin_reports::audit::Since;
 use meta::date::HOUR_S;
 use node::report::{self, MissingSection, Options, Report};
 use std::io::Write;

@@ -6,12 +6,12 @@ mod object;
 use super::volume::{self, CloneArgs, RenameArgs, Volumes};
 use super::{Consent, Global, or_dash, or_unknown};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::files::{StoreDetails, describe_quota};
-use admin::operations::s3_endpoint::{self, SharedEndpoint};
-use admin::operations::stores;
-use admin::units::{ByteSize, Seconds};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::files::{StoreDetails, describe_quota};
+use admin_cluster::units::{ByteSize, Seconds};
+use admin_operations::s3_endpoint::{self, SharedEndpoint};
+use admin_operations::stores;
 use admin_volumes::buckets::bucket_name;
 use admin_volumes::check::CheckStore;
 use admin_volumes::first_user::CreateWithUser;
@@ -120,7 +120,7 @@ It writes statements into the bucket's policy, and leaves the others there alone
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        locks: admin::operations::object_lock::LockOverride,
+        locks: admin_operations::object_lock::LockOverride,
         #[command(flatten)]
         consent: Consent,
     },

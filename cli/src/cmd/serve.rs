@@ -1,9 +1,9 @@
 //! `drystone serve`: file systems, NFS, S3 and the API, until told to stop. `console`: a link to its page.
 
 use super::{Global, values};
-use admin::Error;
-use admin::operations::fields::OrNone;
-use admin::units::Seconds;
+use admin_cluster::Error;
+use admin_cluster::operation::fields::OrNone;
+use admin_cluster::units::Seconds;
 use placement::files::Network;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
@@ -75,7 +75,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     metrics: Option<SocketAddr>,
     /// Requests to that address need the bearer token in this file
-    #[arg(long, env = admin::scrape::TOKEN_VARIABLE, value_name = "FILE")]
+    #[arg(long, env = admin_cluster::scrape::TOKEN_VARIABLE, value_name = "FILE")]
     metrics_token_file: Option<PathBuf>,
     /// Migrate volumes to a newer format once no older service was seen for this long [default: 10m]
     #[arg(long, env = "DRYSTONE_SERVE_MIGRATE_AFTER", value_name = "TIME")]

@@ -2,8 +2,8 @@
 
 use super::{Global, Table};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::operations::settings::{Set, values};
+use admin_cluster::Error;
+use admin_operations::settings::{Set, values};
 
 /// Changes a setting, or without a name shows all.
 pub fn set(global: &Global, change: WithConsent<Set>) -> Result<(), Error> {

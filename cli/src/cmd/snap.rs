@@ -4,10 +4,10 @@ mod tree;
 
 use super::{Global, Table};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::data::stream::diff;
-use admin::operations::snapshot::{Create, Protect, Purge, Remove, Rename, Schedule, Unprotect};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_operations::snapshot::{Create, Protect, Purge, Remove, Rename, Schedule, Unprotect};
+use admin_transfer::stream::diff;
 use admin_volumes::master_key::RollBack;
 use clap::{Args, Subcommand};
 

@@ -2,10 +2,10 @@
 
 use super::s3::inside::read_secret;
 use super::{Global, values};
-use admin::Error;
-use admin::error::doing;
-use admin::units::ByteSize;
-use admin::words::shell_word;
+use admin_cluster::Error;
+use admin_cluster::error::doing;
+use admin_cluster::units::ByteSize;
+use admin_cluster::words::shell_word;
 use clap::{Args, value_parser};
 use meta::txn::quoted;
 use standalone::endpoints::{Endpoints, NbdEndpoint, NfsEndpoint, S3Endpoint};

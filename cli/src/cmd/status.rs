@@ -2,11 +2,11 @@
 //! runs in the background.
 
 use super::{Global, Table, or_dash, output};
-use admin::Error;
-use admin::cluster::addresses;
-use admin::health::{ClusterStatus, Health, INACTIVE_GRACE, probes};
-use admin::links::{self, NodeLinks};
-use admin::units::{ByteSize, Wait};
+use admin_cluster::Error;
+use admin_cluster::cluster::addresses;
+use admin_cluster::units::{ByteSize, Wait};
+use admin_reports::health::{ClusterStatus, Health, INACTIVE_GRACE, probes};
+use admin_reports::links::{self, NodeLinks};
 use clap::Args;
 use meta::problems::{Abridged, abridge};
 use std::time::Duration;
@@ -187,7 +187,7 @@ fn links_text(nodes: &[NodeLinks]) -> String {
 
 /// Runs `tasks`.
 pub fn tasks(global: &Global) -> Result<(), Error> {
-    let tasks = admin::tasks::list(&mut global.connect()?)?;
+    let tasks = admin_reports::tasks::list(&mut global.connect()?)?;
     let table = Table::of(&tasks)
         .with("TASK", |task| task.kind)
         .with("OF", |task| &task.subject)

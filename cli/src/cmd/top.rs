@@ -1,9 +1,9 @@
 //! `drystone top`: what clients do with the cluster, again and again. `attach top` shares the loop and the columns.
 
 use super::{Columns, Global, Table, or_dash, output};
-use admin::Error;
-use admin::rates::{RateMeter, RateMetric, RateSample, Rates};
-use admin::units::{ByteSize, Seconds};
+use admin_cluster::Error;
+use admin_cluster::units::{ByteSize, Seconds};
+use admin_reports::rates::{RateMeter, RateMetric, RateSample, Rates};
 use clap::Args;
 use meta::date::HOUR_S;
 use serde::Serialize;

@@ -2,10 +2,10 @@
 
 use super::{Global, Table, or_dash, or_unknown};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::operations::tenant_trash::MoveTenant;
-use admin::operations::trash::{Move, Purge, Remove, Restore, entries, expires_ms, former_name};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_operations::tenant_trash::MoveTenant;
+use admin_operations::trash::{Move, Purge, Remove, Restore, entries, expires_ms, former_name};
 use engine_control::expiry;
 use meta::date::date;
 

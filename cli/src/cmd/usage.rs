@@ -1,10 +1,10 @@
 //! `drystone usage`: what each key and each pool uses, against its quotas.
 
 use super::{Global, Table};
-use admin::Error;
-use admin::quotas::{self, used_of_limit};
-use admin::s3_traffic::{Bill, TenantTraffic};
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::quotas::{self, used_of_limit};
+use admin_cluster::units::ByteSize;
+use admin_reports::s3_traffic::{Bill, TenantTraffic};
 use meta::usage::{AccountUsage, Resource};
 
 /// Which keys and pools.

@@ -1,6 +1,6 @@
 //! The values of flags as people write them, on the command line and in the environment files of the units.
 
-use admin::operations::fields::OrNone;
+use admin_cluster::operation::fields::OrNone;
 use clap::builder::{BoolishValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, Command};
@@ -92,7 +92,7 @@ pub(super) fn variable_notes(root: &Command, error: &clap::Error) -> Vec<String>
 /// Explains the error that a space before a size's unit gives.
 pub(super) fn unit_note(error: &clap::Error) -> Option<String> {
     let word = error.get(clap::error::ContextKind::InvalidArg)?.to_string();
-    let is_unit =
-        word.starts_with(char::is_alphabetic) && format!("1{word}").parse::<admin::units::ByteSize>().is_ok();
+    let is_unit = word.starts_with(char::is_alphabetic)
+        && format!("1{word}").parse::<admin_cluster::units::ByteSize>().is_ok();
     is_unit.then(|| format!("note: write a size without a space before its unit, like 10{word}"))
 }

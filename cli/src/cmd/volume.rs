@@ -2,13 +2,16 @@
 
 use super::{Columns, Consent, Global, Table, or_dash, or_unknown};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::family::{ImageDetails, ScheduleRule};
-use admin::files::{FsDetails, ImageAttributes, StoreDetails, VolumeState, VolumeStatus, volume_image_name};
-use admin::operations::object_lock::LockOverride;
-use admin::operations::{Operation, Outcome, clone, fields, image};
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::family::{ImageDetails, ScheduleRule};
+use admin_cluster::files::{
+    FsDetails, ImageAttributes, StoreDetails, VolumeState, VolumeStatus, volume_image_name,
+};
+use admin_cluster::operation::{Operation, Outcome, fields};
+use admin_cluster::units::ByteSize;
+use admin_operations::object_lock::LockOverride;
+use admin_operations::{clone, image};
 use admin_volumes::check::{CheckedStore, VolumeCheck};
 use meta::txn::counted;
 use placement::files::Kind;
@@ -83,19 +86,25 @@ impl Volumes<'_> {
         let verdict = if found.problems.is_empty() { "no problems" } else { "PROBLEMS:" };
         let mut lines = vec![format!("{name}: {things}, {holders}, {used}; {verdict}")];
         lines.extend(
-            found.problems.iter().map(|problem| format!("  - {}", admin::audit::escape_controls(problem))),
+            found
+                .problems
+                .iter()
+                .map(|problem| format!("  - {}", admin_reports::audit::escape_controls(problem))),
         );
         for damaged in &found.damaged {
-            lines.push(format!("      {}", admin::audit::escape_controls(&damaged.to_string())));
+            lines.push(format!("      {}", admin_reports::audit::escape_controls(&damaged.to_string())));
         }
         for path in &found.possibly_stale {
-            lines.push(format!("warning: {} may have earlier contents", admin::audit::escape_controls(path)));
+            lines.push(format!(
+                "warning: {} may have earlier contents",
+                admin_reports::audit::escape_controls(path)
+            ));
         }
         lines.extend(
             found
                 .warnings
                 .iter()
-                .map(|warning| format!("warning: {}", admin::audit::escape_controls(warning))),
+                .map(|warning| format!("warning: {}", admin_reports::audit::escape_controls(warning))),
         );
 
         let fate = if found.freed { "were freed" } else { "can be freed with --free" };

@@ -2,9 +2,9 @@
 
 use super::{Global, Table, yes_no};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::operations::voters::{Add, Cancel, Remove, Replace, list};
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_operations::voters::{Add, Cancel, Remove, Replace, list};
 use clap::Subcommand;
 
 /// What to do with the voters.
@@ -48,7 +48,7 @@ pub fn run(global: &Global, command: VotersCommand) -> Result<(), Error> {
 }
 
 fn ls(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
-    let shown = admin::listings::voters(cluster)?;
+    let shown = admin_reports::listings::voters(cluster)?;
     let table = Table::of(&shown.members)
         .with("NODE", |line| line.node)
         .with("ROLE", |line| line.role)

@@ -2,7 +2,7 @@
 
 use super::{Demo, POOL, nbd_target};
 use crate::fio::{FioJob, Target};
-use admin::Error;
+use admin_cluster::Error;
 use meta::txn::clones::{self, NewClone};
 use std::time::Duration;
 use support_os::deadline::{Stopwatch, wall_ms};

@@ -2,7 +2,7 @@
 
 use super::{Demo, PGS};
 use crate::fio::{FioJob, FioRun};
-use admin::Error;
+use admin_cluster::Error;
 use meta::txn::PoolSpec;
 use wire::shard::Code;
 

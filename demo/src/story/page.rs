@@ -3,9 +3,9 @@
 
 use super::served::said;
 use super::{Demo, REFRESH, STEP_LIMIT};
-use admin::Error;
-use admin::error::doing;
-use admin::words::shell_word;
+use admin_cluster::Error;
+use admin_cluster::error::doing;
+use admin_cluster::words::shell_word;
 use support_os::child::Child;
 use support_os::deadline::{Deadline, Stopwatch};
 use support_os::process::{last_lines, wait_for_exit};

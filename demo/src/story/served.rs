@@ -1,8 +1,8 @@
 //! A scene of the demonstration: an image for programs that know nothing of Drystone, here QEMU's own tools over NBD.
 
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
-use admin::Error;
-use admin::error::doing;
+use admin_cluster::Error;
+use admin_cluster::error::doing;
 use std::ffi::OsStr;
 use std::io::Read;
 use std::os::unix::net::UnixStream;

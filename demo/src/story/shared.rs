@@ -3,8 +3,8 @@
 
 use super::served::said;
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
-use admin::Error;
-use admin::files::FsDetails;
+use admin_cluster::Error;
+use admin_cluster::files::FsDetails;
 use files_gateway::{ClientConfig, Gateway};
 use files_protocol::{Create, Credentials, FileKind, Files, Handle, Op};
 use std::fmt::Display;

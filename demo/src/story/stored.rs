@@ -3,8 +3,8 @@
 
 use super::served::said;
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
-use admin::Error;
-use admin::files::StoreDetails;
+use admin_cluster::Error;
+use admin_cluster::files::StoreDetails;
 use s3_client::{Request, Signer};
 use serde::Deserialize;
 use std::fmt::Display;

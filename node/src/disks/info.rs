@@ -3,7 +3,7 @@
 use super::pairs::{self, Search};
 use crate::error::DiskProblem;
 use crate::{Error, disks};
-use admin::disk_status::unused_bytes;
+use admin_cluster::disk_status::unused_bytes;
 use engine_store::{DiskSuper, Share, SsdSuper};
 use reactor::backend::{Device, DiskFile};
 use serde::Serialize;

@@ -6,10 +6,10 @@
 use crate::Error;
 use crate::disks::{self, Existing, Prepared, open_as, problem};
 use crate::error::DiskProblem;
-use admin::cluster::Cluster;
-use admin::state::ClusterState;
-use admin::units::ByteSize;
-use admin::words::shell_word;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::state::ClusterState;
+use admin_cluster::units::ByteSize;
+use admin_cluster::words::shell_word;
 use engine_store::ssd::{Count, share_bytes};
 use engine_store::superblock::FIRST_SLICE_BYTES;
 use engine_store::{
@@ -215,7 +215,10 @@ pub(crate) fn retired(current: &ClusterState, ssd: &Path) -> Vec<DiskUuid> {
 }
 
 /// The same, once no process writes to their shares any more: the node says so of each slice, or nobody has the SSD.
-pub(crate) fn wait_for_retired(cluster: &mut Cluster, ssd: &Path) -> Result<Vec<DiskUuid>, admin::Error> {
+pub(crate) fn wait_for_retired(
+    cluster: &mut Cluster,
+    ssd: &Path,
+) -> Result<Vec<DiskUuid>, admin_cluster::Error> {
     cluster.wait_until(WAIT_LIMIT, |cluster, is_late| {
         let current = ClusterState::read(cluster)?;
         let (disks, mut holder) = (retired(&current, ssd), None);
@@ -238,7 +241,7 @@ pub(crate) fn wait_for_retired(cluster: &mut Cluster, ssd: &Path) -> Result<Vec<
                 let why = format!(
                     "node {node} has not let go of it: restart that node, then use `drystone disk add`"
                 );
-                Err(admin::Error::refused("use the share of a retired disk again", why))
+                Err(admin_cluster::Error::refused("use the share of a retired disk again", why))
             }
             _ => Ok(holder.is_none().then_some(disks)),
         }

@@ -2,7 +2,7 @@
 
 use super::drives::is_namespace;
 use super::{Finding, Host};
-use admin::units::ByteSize;
+use admin_cluster::units::ByteSize;
 use collections::SortedMap;
 use meta::txn::some_of;
 use reactor::backend::TransferLimits;

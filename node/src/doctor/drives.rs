@@ -2,7 +2,7 @@
 
 use super::{Finding, Host};
 use crate::disks;
-use admin::words::shell_word;
+use admin_cluster::words::shell_word;
 use meta::txn::counted;
 use support_os::signatures::describe_signatures;
 

@@ -2,7 +2,7 @@
 
 use super::{Finding, Host};
 use crate::run::locked_besides_buffers;
-use admin::units::ByteSize;
+use admin_cluster::units::ByteSize;
 use meta::txn::counted;
 use reactor::CORE_CONNECTIONS_MAX;
 use reactor::backend::open_files::WANTED_LIMIT;

@@ -1,7 +1,7 @@
 //! Whether the node's memory is enough for its disks when they are full.
 
 use super::{Finding, Host};
-use admin::units::ByteSize;
+use admin_cluster::units::ByteSize;
 use placement::{Memory, memory_budget};
 use std::path::Path;
 

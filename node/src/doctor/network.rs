@@ -31,7 +31,7 @@ pub(super) fn mtu(host: &Host) -> Option<Finding> {
         return Some(Finding::ok(CHECK, found));
     }
     let why = "one switch port without jumbo frames drops large packets silently: nodes look alive and writes stall";
-    let ping = admin::links::full_size_ping(largest, None);
+    let ping = admin_reports::links::full_size_ping(largest, None);
     let fix = format!(
         "try `{ping}` to each other node; `drystone status --links` names such paths. \
          tcp_mtu_probing is no substitute for the same MTU everywhere"

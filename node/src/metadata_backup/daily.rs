@@ -2,7 +2,7 @@
 
 use super::Backup;
 use crate::Error;
-use admin::error::at;
+use admin_cluster::error::at;
 use engine_control::restored::Journal;
 use std::path::{Path, PathBuf};
 use support_os::paths::write_durably;

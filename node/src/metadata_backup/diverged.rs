@@ -3,7 +3,7 @@
 use super::Backup;
 use super::daily::{kept_in, write_private};
 use crate::Error;
-use admin::error::at;
+use admin_cluster::error::at;
 use collections::SortedSet;
 use engine_control::{ControlStatus, MetaCopy};
 use std::path::{Path, PathBuf};

@@ -21,9 +21,9 @@ pub use engine_control::restored::{Backup, BackupError, pack, unpack, unpack_new
 pub use keeper::{Keeper, OpenedAt};
 
 use crate::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::error::at;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::error::at;
 use engine_control::MetaCopy;
 use placement::key;
 use std::path::Path;
@@ -40,13 +40,13 @@ pub(crate) fn read_file(path: &Path) -> Result<Backup, Error> {
 }
 
 /// A backup of a cluster as it is now.
-pub fn take(cluster: &mut Cluster, context: &dyn Context) -> Result<Backup, admin::Error> {
+pub fn take(cluster: &mut Cluster, context: &dyn Context) -> Result<Backup, admin_cluster::Error> {
     // Any other key sees only a part.
-    admin::operations::RequiredRole::Administrator.check(cluster)?;
+    admin_cluster::operation::RequiredRole::Administrator.check(cluster)?;
     let (revision, items) = cluster.copy_of("/")?;
-    let missing = || admin::Error::not_found("key", key::CLUSTER);
+    let missing = || admin_cluster::Error::not_found("key", key::CLUSTER);
     let backup = Backup::of(&MetaCopy { revision, items }, wall_ms()).ok_or_else(missing)?;
-    if admin::access::lacks_keys(cluster)? {
+    if admin_cluster::access::lacks_keys(cluster)? {
         context.note("WARNING: without a key, this backup lacks the clients' keys: run it as root on a node");
     }
     Ok(backup)

@@ -1,13 +1,13 @@
 //! The sections that need a quorum, and in a closed cluster the key of an administrator or a monitor.
 
 use super::{Content, Options, Source, json_lines};
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::health::{ClusterStatus, INACTIVE_GRACE, probes};
-use admin::links::{self, ResolvedLink};
-use admin::operations::{pool, settings};
-use admin::state::ClusterState;
-use admin::tree::Branch;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::state::ClusterState;
+use admin_operations::{pool, settings};
+use admin_reports::health::{ClusterStatus, INACTIVE_GRACE, probes};
+use admin_reports::links::{self, ResolvedLink};
+use admin_reports::tree::Branch;
 use serde_json::json;
 
 type Reader = fn(&mut Cluster, &ClusterStatus) -> Result<Content, Error>;
@@ -22,7 +22,7 @@ const SECTIONS: [(&str, Reader); 11] = [
     ("layout", layout),
     ("pools", |cluster, _| Ok(json_lines(pool::list(cluster)?))),
     ("settings", cluster_settings),
-    ("tasks", |cluster, _| Ok(json_lines(admin::tasks::list(cluster)?))),
+    ("tasks", |cluster, _| Ok(json_lines(admin_reports::tasks::list(cluster)?))),
     ("links between nodes", links_between_nodes),
     ("probes of the nodes", |cluster, status| Ok(Ok(probes::find(status, cluster)?.problems))),
 ];
@@ -59,7 +59,7 @@ fn summary(status: &ClusterStatus) -> Content {
 
 fn layout(cluster: &mut Cluster, _: &ClusterStatus) -> Result<Content, Error> {
     let mut lines = Vec::new();
-    draw(&admin::tree::tree(&ClusterState::of_hardware(cluster)?), 0, &mut lines);
+    draw(&admin_reports::tree::tree(&ClusterState::of_hardware(cluster)?), 0, &mut lines);
     Ok(Ok(lines))
 }
 

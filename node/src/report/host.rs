@@ -3,9 +3,9 @@
 use super::{Content, Options, Source, json_lines};
 use crate::config::{self, ClusterSection, ConfigFile, DEFAULT_BUFFER_BYTES, NodeSection};
 use crate::doctor;
-use admin::cluster::Contact;
-use admin::links::LinkRow;
-use admin::scrape::{PageClient, PageError};
+use admin_cluster::cluster::Contact;
+use admin_cluster::scrape::{PageClient, PageError};
+use admin_reports::links::LinkRow;
 use placement::{Node, key};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -98,10 +98,10 @@ impl OwnPages {
         Ok((address, PageClient::new(crate::secrets::local_token().as_ref(), Some(config.cluster))))
     }
 
-    fn registered_address(&self, id: NodeId) -> Result<SocketAddr, admin::Error> {
+    fn registered_address(&self, id: NodeId) -> Result<SocketAddr, admin_cluster::Error> {
         let mut cluster = super::connect(&self.contact, self.timeout)?;
         let record = cluster.get::<Node>(&key::node(id))?;
-        record.and_then(|(node, _)| node.http).ok_or_else(|| admin::Error::not_found("node", id))
+        record.and_then(|(node, _)| node.http).ok_or_else(|| admin_cluster::Error::not_found("node", id))
     }
 
     fn read(&self, path: &str) -> Result<String, String> {

@@ -1,7 +1,7 @@
 //! The ends of this host's logs: the journal's, those of `drystone start`, and files that the caller names.
 
 use super::{Content, Options, SECTION_BYTES_MAX, Source, redact};
-use admin::standalone::{self, SERVICES};
+use admin_cluster::standalone::{self, SERVICES};
 use meta::date::date;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};

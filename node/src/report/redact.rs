@@ -2,7 +2,7 @@
 //!
 //! Limit: a secret that a person has chosen has no shape. It is found only after a name like `secret=`, or if this process knows it.
 
-use admin::scrape::TOKEN_VARIABLE;
+use admin_cluster::scrape::TOKEN_VARIABLE;
 use std::path::PathBuf;
 use support_os::paths::read_text;
 

@@ -5,7 +5,7 @@
 use crate::disks::OwnDisk;
 use crate::disks::pairs::Watched;
 use crate::mapper::Block;
-use admin::disk_status::unused_bytes;
+use admin_cluster::disk_status::unused_bytes;
 use engine::{MeshMessage, ToControl};
 use placement::DiskFailure;
 use reactor::DiskError;

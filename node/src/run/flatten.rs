@@ -3,10 +3,10 @@
 
 use super::jobs::Work;
 use super::room::{Answer, Grant, Room};
-use admin::Error;
-use admin::cluster::{Cluster, OpenImage};
-use admin::data::footprint::{FootprintScan, bytes_of};
-use admin::family::Progress;
+use admin_cluster::Error;
+use admin_cluster::cluster::{Cluster, OpenImage};
+use admin_cluster::data::footprint::{FootprintScan, bytes_of};
+use admin_cluster::family::Progress;
 use client::{IoError, Op, OpenMode};
 use collections::SortedMap;
 use meta::txn::clones;

@@ -5,11 +5,11 @@
 use super::flatten;
 use super::room::Ledger;
 use crate::config::NodeConfig;
-use admin::Error;
-use admin::cluster::{Cluster, Contact};
-use admin::context::Bar;
-use admin::data::transfer::TransferOptions;
-use admin::users::{self, QueryScope};
+use admin_cluster::Error;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::context::Bar;
+use admin_cluster::data::transfer::TransferOptions;
+use admin_cluster::users::{self, QueryScope};
 use collections::SortedMap;
 use engine_control::StatusInner;
 use placement::trouble::{Job, Stall};
@@ -160,7 +160,7 @@ impl Work {
                 let bar = Bar::hidden();
                 let timeout = Some(self.timeout());
                 let pace = TransferOptions { depth: SHRINK_DEPTH, bar: &bar, stop: &self.stop, timeout };
-                admin::data::shrink::finish(cluster, self.image, pace).map(|()| None)
+                admin_cluster::data::shrink::finish(cluster, self.image, pace).map(|()| None)
             }
             (Some(_), Job::Import) => self.check_import(cluster),
         };
@@ -193,7 +193,7 @@ impl Work {
             if is_importing && is_open {
                 return Ok(None);
             }
-            if is_open || users.silent.iter().any(admin::error::SilentNode::may_hide_users) {
+            if is_open || users.silent.iter().any(admin_cluster::error::SilentNode::may_hide_users) {
                 return self.stall(cluster);
             }
         }

@@ -1,7 +1,7 @@
 //! Keeps the node's budget of memory within what its host and its cgroup allow, which may change while it runs.
 
 use crate::config::NodeConfig;
-use admin::units::ByteSize;
+use admin_cluster::units::ByteSize;
 use engine::MemoryBudget;
 use reactor::backend::{available_memory, release_free_memory};
 use std::path::Path;

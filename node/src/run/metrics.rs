@@ -1,6 +1,6 @@
 //! What the loops count about themselves, as Prometheus families.
 
-use admin::links::core_label;
+use admin_reports::links::core_label;
 use engine::metrics::{CoreMetrics, families};
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;

@@ -7,7 +7,7 @@ use crate::drives::take_up;
 use crate::error::DiskProblem;
 use crate::mapper::{is_drive_name, unclaimed_drives};
 use crate::{Error, disks};
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use collections::SortedMap;
 use placement::{Live, Node, key};
 use reactor::backend::{DiskFile, DiskOpenError};
@@ -85,7 +85,7 @@ impl Drives {
         let mut cluster = Cluster::at(&[control])?;
         let records = (cluster.get::<Node>(&key::node(node))?, cluster.get::<Live>(&key::live(node))?);
         let (Some((Node { mut disks, problems, .. }, _)), Some((live, _))) = records else {
-            return Err(Error::Admin(admin::Error::not_found("node", node)));
+            return Err(Error::Admin(admin_cluster::Error::not_found("node", node)));
         };
         // Once every configured disk is there, the others were taken out on purpose.
         disks.retain(|disk| {
@@ -141,7 +141,7 @@ fn may_pass(error: &Error) -> bool {
                 | DiskProblem::NotOpen
                 | DiskProblem::NoSsd { .. },
             ..
-        } | Error::Admin(admin::Error::Admin { .. })
-            | Error::Admin(admin::Error::Client(_) | admin::Error::NoRing(_))
+        } | Error::Admin(admin_cluster::Error::Admin { .. })
+            | Error::Admin(admin_cluster::Error::Client(_) | admin_cluster::Error::NoRing(_))
     )
 }

@@ -4,7 +4,7 @@ use super::meta_file;
 use crate::Error;
 use crate::config::NodeConfig;
 use crate::disks::take_space;
-use admin::units::ByteSize;
+use admin_cluster::units::ByteSize;
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::io::Errno;
 use std::fs::OpenOptions;
@@ -15,7 +15,7 @@ use support_os::in_place::is_copied_on_write;
 
 /// Whether a file system is full or has broken down, as opposed to a mistake in the configuration.
 fn cannot_write(error: &Error) -> bool {
-    let (Error::Admin(admin::Error::Io { source: error, .. })
+    let (Error::Admin(admin_cluster::Error::Io { source: error, .. })
     | Error::DiskOpen(DiskOpenError::Os { error, .. })) = error
     else {
         return false;

@@ -3,8 +3,8 @@
 //! Slices report their use a second or two late, which is enough for a few workers to fill them. So the workers of a leader enter
 //! what they write into one ledger, and add to each report what it may not show yet.
 
-use admin::Error;
-use admin::cluster::Cluster;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
 use collections::{SortedMap, SortedSet};
 use meta::txn::forecast::NodeReports;
 use placement::{Image, ImagePools, Settings, key, pg_of};

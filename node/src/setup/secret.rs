@@ -3,9 +3,9 @@
 use super::{ANSWER_MS, Options};
 use crate::config::NodeConfig;
 use crate::{Error, own_secret, secrets};
-use admin::access::denial_of;
-use admin::cluster::{Cluster, Contact};
-use admin::operations::join::{explained, fetch_secrets};
+use admin_cluster::access::denial_of;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_operations::join::{explained, fetch_secrets};
 use drystone::KeySource;
 use meta::txn::AdminError;
 use meta::txn::join::{JoinError, Token};
@@ -17,7 +17,7 @@ fn contact(nodes: &str, key: KeySource) -> Contact {
 }
 
 /// A client of nodes that may well be down.
-pub(super) fn impatient(nodes: &str, key: KeySource) -> Result<Cluster, admin::Error> {
+pub(super) fn impatient(nodes: &str, key: KeySource) -> Result<Cluster, admin_cluster::Error> {
     let contact = contact(nodes, key);
     contact.connect_with(
         &contact.addresses()?,
@@ -25,7 +25,7 @@ pub(super) fn impatient(nodes: &str, key: KeySource) -> Result<Cluster, admin::E
     )
 }
 
-fn fetch(nodes: &str, token: Key) -> Result<NodeSecrets, admin::Error> {
+fn fetch(nodes: &str, token: Key) -> Result<NodeSecrets, admin_cluster::Error> {
     fetch_secrets(&mut contact(nodes, KeySource::key(token)).connect()?)
 }
 
@@ -39,7 +39,7 @@ pub(super) fn enter(
         Token::Open { .. } => None,
         Token::Secret(key) => Some(match fetch(nodes, key) {
             // A join that was cut off may have used the token up, and has left the secret.
-            Err(error @ admin::Error::Plan(AdminError::Join(JoinError::UsedUp))) => {
+            Err(error @ admin_cluster::Error::Plan(AdminError::Join(JoinError::UsedUp))) => {
                 let left = secrets::read(&secrets::path(&host.directory())).ok().flatten();
                 left.filter(|left| token.is_of(left.cluster)).ok_or(error)?
             }

@@ -10,15 +10,15 @@ use crate::error::DiskProblem;
 use crate::layout::CoreSettings;
 use crate::run::memo::Memo;
 use crate::{Error, check, found, own_secret, systemd};
-use admin::cluster::Cluster;
-use admin::context::Unattended;
-use admin::error::at;
-use admin::operations::Operation;
-use admin::operations::layout::SetNodes;
-use admin::plan::Plan;
-use admin::state::ClusterState;
-use admin::units::ByteSize;
-use admin::words::shell_word;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Unattended;
+use admin_cluster::error::at;
+use admin_cluster::operation::Operation;
+use admin_cluster::plan::Plan;
+use admin_cluster::state::ClusterState;
+use admin_cluster::units::ByteSize;
+use admin_cluster::words::shell_word;
+use admin_operations::layout::SetNodes;
 use drystone::KeySource;
 use meta::txn::join::Token;
 use meta::txn::{counted, layout};
@@ -280,7 +280,7 @@ impl<'a> Setup<'a> {
         };
         let nodes = self.labels().nodes;
         if let Some(request) =
-            layout::set_nodes(&current.keys, &nodes, &self.args.labels).map_err(admin::Error::from)?
+            layout::set_nodes(&current.keys, &nodes, &self.args.labels).map_err(admin_cluster::Error::from)?
         {
             self.relabelling = Some(Plan::of(String::new(), &current, &request)?.0);
             self.changed = true;
@@ -448,7 +448,9 @@ impl<'a> Setup<'a> {
                 document = Document::read(&file)?;
                 self.args.apply(&mut document)?;
             }
-            _ => return Err(Error::Admin(admin::Error::Changed { what: file.display().to_string() })),
+            _ => {
+                return Err(Error::Admin(admin_cluster::Error::Changed { what: file.display().to_string() }));
+            }
         }
         if founding.is_some() {
             document.write(&self.args.pending_file())?;

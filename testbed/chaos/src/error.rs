@@ -1,7 +1,7 @@
 //! What ends a run: a part that does not work, a demand that was not met, or a history that cannot be.
 
 use crate::history::Violation;
-use admin::Error;
+use admin_cluster::Error;
 use thiserror::Error;
 
 /// Why a run failed.
@@ -23,7 +23,7 @@ pub enum ChaosError {
 
 impl From<support_os::Error> for ChaosError {
     fn from(error: support_os::Error) -> Self {
-        admin::Error::from(error).into()
+        admin_cluster::Error::from(error).into()
     }
 }
 

@@ -15,7 +15,7 @@ use crate::error::ChaosError;
 use crate::isolate::Isolation;
 use crate::rig::{LIMIT, POOL, Programs, Rig, RigPlan};
 use crate::rng::Rng;
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use clap::{Args, ValueEnum, value_parser};
 use client::Options;
 use figures::{Figures, Unit};

@@ -5,7 +5,7 @@
 //! and named.
 
 use crate::error::ChaosError;
-use admin::Error;
+use admin_cluster::Error;
 use rustix::process::geteuid;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};

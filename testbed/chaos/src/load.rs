@@ -6,8 +6,8 @@
 use crate::error::ChaosError;
 use crate::history::{Access, BLANK, Event, Stamp, UNKNOWN};
 use crate::rng::Rng;
-use admin::Error;
-use admin::cluster::{Cluster, OpenImage};
+use admin_cluster::Error;
+use admin_cluster::cluster::{Cluster, OpenImage};
 use client::{IoDone, IoError, Op, OpenMode, Options};
 use collections::SortedMap;
 use reactor::IoBuf;

@@ -33,7 +33,7 @@ mod verdict;
 mod verify;
 mod writer;
 
-use admin::Error;
+use admin_cluster::Error;
 use background::BackgroundPlan;
 use clap::{Args, Parser, Subcommand};
 use cli_output::{self as output, Table};

@@ -6,7 +6,7 @@
 
 use crate::error::ChaosError;
 use crate::isolate::Isolation;
-use admin::Error;
+use admin_cluster::Error;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::Command;
 use support_os::ports::free_ports;

@@ -10,7 +10,7 @@ use crate::rng::Rng;
 use crate::scenario::Scenario;
 use crate::stall_judge::StallJudge;
 use crate::verify::{self, Verify};
-use admin::Error;
+use admin_cluster::Error;
 use demo::fio::{FioJob, FioResult};
 use std::fmt::Write as _;
 use std::path::Path;

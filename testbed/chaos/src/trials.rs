@@ -1,7 +1,7 @@
 //! What failover trials measured: percentiles, what was demanded, and the file for programs.
 
 use crate::error::ChaosError;
-use admin::Error;
+use admin_cluster::Error;
 use clap::ValueEnum;
 use cli_output::Table;
 use collections::SortedMap;

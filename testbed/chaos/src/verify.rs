@@ -2,7 +2,7 @@
 //! back and verifies itself.
 
 use crate::error::ChaosError;
-use admin::Error;
+use admin_cluster::Error;
 use demo::fio::{FioJob, Target};
 use std::path::Path;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 
 use crate::error::ChaosError;
 use crate::rng::Rng;
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use client::{Op, OpenMode, Options};
 use reactor::IoBuf;
 use std::net::SocketAddr;

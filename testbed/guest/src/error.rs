@@ -1,6 +1,6 @@
 //! What ends a run: a part that does not work, or a demand that was not met.
 
-use admin::Error;
+use admin_cluster::Error;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 use thiserror::Error;
@@ -69,7 +69,7 @@ pub enum GuestError {
 
 impl From<support_os::Error> for GuestError {
     fn from(error: support_os::Error) -> Self {
-        admin::Error::from(error).into()
+        admin_cluster::Error::from(error).into()
     }
 }
 

@@ -4,7 +4,7 @@ use crate::error::GuestError;
 use crate::machine::{Running, start};
 use crate::manifest::{ANSWER, ORDER};
 use crate::program;
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use demo::fleet::{Fleet, FleetPlan};
 use placement::files::{Leader, image_name, leader_key};
 use rustix::process::{Pid, Signal, kill_process};

@@ -4,7 +4,7 @@
 
 use crate::pace::Pace;
 use crate::{LIMIT, TestCluster, pattern};
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use drystone::OpenMode;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

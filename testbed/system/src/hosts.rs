@@ -215,7 +215,7 @@ impl Host {
     /// Waits until its cluster, which must be open, has come to rest.
     pub fn settle(&self) {
         let control = format!("{}:7700", self.address).parse().unwrap();
-        settling::settle(&mut admin::cluster::Cluster::at(&[control]).unwrap(), &[]);
+        settling::settle(&mut admin_cluster::cluster::Cluster::at(&[control]).unwrap(), &[]);
     }
 
     pub fn wait_for_status(&self, words: &str) {

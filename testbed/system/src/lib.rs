@@ -40,9 +40,9 @@ pub use chance::use_short_leases;
 pub use disks::use_one_disk;
 pub use test_dir::{TestDir, temp_dir};
 
-use admin::cluster::Cluster;
-use admin::health::ClusterStatus;
-use admin::scrape::{NodeToken, PageClient};
+use admin_cluster::cluster::Cluster;
+use admin_cluster::scrape::{NodeToken, PageClient};
+use admin_reports::health::ClusterStatus;
 use demo::fleet::{Fleet, FleetPlan};
 use drystone::blocking;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Many empty images with a week of daily snapshots each. Their records are written directly: commands would take hours.
 
 use crate::TestCluster;
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use meta::date::Period;
 use meta::txn::put;
 use placement::layers::{self, Layers, Lineage, Snapshot, key_of};

@@ -1,7 +1,7 @@
 //! Many tenants' keys, each with a quota. Their records are written directly: commands would take minutes.
 
 use crate::many_images::commit;
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use meta::txn::put;
 use placement::access::{KeyRecord, KeySecret, key_of};
 use placement::quotas::{Account, Quota, QuotaRecord};

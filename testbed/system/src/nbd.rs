@@ -140,7 +140,7 @@ impl Attached {
     pub fn metric(&self, series: &str) -> Option<f64> {
         let pages = UnixStream::connect(self.socket.with_extension("sock.http")).unwrap();
         let (page, series) = (
-            admin::scrape::page_from_stream(pages, "x", "/metrics").unwrap(),
+            admin_cluster::scrape::page_from_stream(pages, "x", "/metrics").unwrap(),
             format!("drystone_attached_{series} "),
         );
         page.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok())

@@ -4,10 +4,10 @@
 //! after its PGs, and space is reported later than PGs are.
 
 use crate::LIMIT;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::health::ClusterStatus;
-use admin::state::ClusterState;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::state::ClusterState;
+use admin_reports::health::ClusterStatus;
 use wire::NodeId;
 
 /// `ended` are the nodes that the test has stopped or killed.

@@ -1,8 +1,8 @@
 //! Waiting for what `status` says of stalled requests.
 
 use crate::wait_until;
-use admin::cluster::Cluster;
-use admin::health::ClusterStatus;
+use admin_cluster::cluster::Cluster;
+use admin_reports::health::ClusterStatus;
 use meta::problems::{Problem, ProblemKind};
 use placement::stalls::CLIENT_STALLS;
 use std::path::Path;

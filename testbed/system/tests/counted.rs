@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
-use admin::scrape::DataCoreCounters;
+use admin_cluster::scrape::DataCoreCounters;
 use demo::fleet::fleet_counters;
 use drystone::{AdminDone, Client, ImageHandle, IoBuf, Op, OpenMode, Options};
 use std::time::Duration;

@@ -67,10 +67,10 @@ impl User {
     /// The command that ends the use, where there is one.
     pub fn how_to_end(&self) -> Option<String> {
         match self {
-            Self::Mount(at) => Some(format!("umount {}", admin::words::shell_word(Path::new(at)))),
+            Self::Mount(at) => Some(format!("umount {}", admin_cluster::words::shell_word(Path::new(at)))),
             Self::MountElsewhere { at, pid, .. } => Some(format!(
                 "restart that process, or unmount it there: nsenter --target {pid} --mount umount {}",
-                admin::words::shell_word(Path::new(at))
+                admin_cluster::words::shell_word(Path::new(at))
             )),
             Self::Swap(path) => Some(format!("swapoff {path}")),
             Self::DetachedMount | Self::Above(_) | Self::Process { .. } => None,

@@ -14,7 +14,7 @@ use crate::Error;
 use crate::device::{self, Backend, Device, Driver, Progress};
 use crate::error::MapError;
 use crate::record::{Idleness, Lock, Record, Store};
-use admin::cluster::Contact;
+use admin_cluster::cluster::Contact;
 use collections::SortedMap;
 use std::time::Duration;
 use support_os::Stop;

@@ -197,7 +197,7 @@ fn tell(store: &Store, backend: &Backend, tried_as: Idleness, error: &Error) -> 
 
     // The command adds these words itself.
     let why = match error {
-        Error::Admin(admin::Error::Admin { source, .. }) => source.to_string(),
+        Error::Admin(admin_cluster::Error::Admin { source, .. }) => source.to_string(),
         other => other.to_string(),
     };
     store.tell(backend, Some(&why))?;

@@ -4,7 +4,7 @@
 use crate::Error;
 use crate::device::Backend;
 use crate::record::Store;
-use admin::cluster::{Contact, service_addresses};
+use admin_cluster::cluster::{Contact, service_addresses};
 use collections::{SortedMap, SortedSet};
 use drystone::{AdminDone, AdminTicket, Change, Client, Hosting, Options};
 use placement::layers::{Snapshot, snapshot_key};

@@ -14,7 +14,7 @@ use crate::error::MapError;
 use crate::record::{Idleness, Record, Store};
 use crate::threading::Threading;
 use crate::{Error, own_image};
-use admin::cluster::{Cluster, Contact, service_addresses};
+use admin_cluster::cluster::{Cluster, Contact, service_addresses};
 use attach_devices::OpenImage;
 use attach_devices::ublk::{self, Control, DEPTH, Served, State, UblkError};
 use client::UserHistory;

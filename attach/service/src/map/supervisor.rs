@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::record::{OwnService, Store};
-use admin::cluster::Contact;
+use admin_cluster::cluster::Contact;
 use drystone::{KeySource, OpenMode};
 use reactor::{Backoff, Retry};
 use rustix::process::{Pid, Signal, kill_process};

@@ -29,7 +29,7 @@ pub struct ThreadPool {
 
 fn make_core(addresses: &NodeAddresses, spin: Duration) -> Result<ForeignCore<Attach>, Error> {
     let key = KeySource::default();
-    key.check().map_err(|error| admin::Error::Client(error.to_string()))?;
+    key.check().map_err(|error| admin_cluster::Error::Client(error.to_string()))?;
 
     let mut service = attach_for(addresses, OpenMode::Exclusive);
     service.client().set_program(drystone::this_program());

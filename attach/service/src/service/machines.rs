@@ -19,7 +19,7 @@ use super::tokens::TokenFiles;
 use crate::protocol::{Description, Request, SocketError};
 use crate::record::escaped;
 use crate::{Error, own_image};
-use admin::Kind;
+use admin_cluster::Kind;
 use attach_devices::vhost::{self, DiskOptions, End, VhostError};
 use attach_devices::{IoThreads, OpenImage};
 use attach_nbd::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User};

@@ -74,7 +74,7 @@ impl Loop {
         if let Err(source) =
             self.shared.rejections.update(self.place, self.io.core.service_mut().attach.client())
         {
-            return Err(admin::Error::Admin { what: "stay in the cluster".to_owned(), source }.into());
+            return Err(admin_cluster::Error::Admin { what: "stay in the cluster".to_owned(), source }.into());
         }
 
         while let Ok(command) = self.commands.try_recv() {

@@ -1,6 +1,6 @@
 //! Whether this host's libvirt passes `<reconnect>` on to QEMU. One that does not drops the element without a word.
 
-use admin::Error;
+use admin_cluster::Error;
 use std::process::Command;
 
 /// The first release that knows the element for NBD disks.

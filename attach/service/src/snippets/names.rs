@@ -1,8 +1,8 @@
 //! What the cluster says of a name before a program is told of it.
 
-use admin::Error;
-use admin::cluster::{Cluster, Contact};
-use admin::context::Context;
+use admin_cluster::Error;
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::context::Context;
 use client::{Options, Pin};
 use meta::txn::quoted;
 use placement::serial::{SERIAL_BYTES, SERIAL_LABEL};
@@ -38,7 +38,7 @@ pub fn check(
     let mut cluster = connect(contact)?;
     match cluster.resolve(image) {
         Ok((found, _)) if placement::files::is_volume(&found.name) => {
-            admin::files::check_disk(&found.name, "attach")
+            admin_cluster::files::check_disk(&found.name, "attach")
         }
         Ok((_, Some(snapshot))) if by_vhost_user && !snapshot.protected => Err(Error::refused(
             format!("serve {image} by vhost-user"),

@@ -1,8 +1,8 @@
 //! `drystone attach show`: what to paste so that a program uses an image.
 
 use crate::cmd::Global;
-use admin::standalone::start_attach;
-use admin::units::ByteSize;
+use admin_cluster::standalone::start_attach;
+use admin_cluster::units::ByteSize;
 use attach_service::Error;
 use attach_service::recipe::{self, SocketPlace, Wish};
 use attach_service::snippets::qemu::{Qemu, Version, version};
@@ -111,13 +111,13 @@ fn host_and_port(text: &str) -> Result<(String, u16), String> {
 }
 
 /// The export name that is printed.
-fn export(global: &Global, args: &ShowArgs, image: &str) -> Result<String, admin::Error> {
+fn export(global: &Global, args: &ShowArgs, image: &str) -> Result<String, admin_cluster::Error> {
     let reconnects =
         args.tcp.is_some() && matches!(args.program, None | Some(Program::Qemu | Program::Libvirt));
     match args.pin {
         Some(true) if args.names_vhost_user() => {
             let why = "vhost-user has no export names; the service recognises its machines without";
-            Err(admin::Error::refused(format!("pin {image}"), why))
+            Err(admin_cluster::Error::refused(format!("pin {image}"), why))
         }
         Some(true) => names::pinned(&global.contact(), image),
         None if reconnects => names::pinned(&global.contact(), image).or_else(|error| {

@@ -1,7 +1,7 @@
 //! `drystone attach socket`: which images have vhost-user sockets on this host.
 
 use crate::cmd::{Global, Table, yes_no};
-use admin::plan::Plan;
+use admin_cluster::plan::Plan;
 use attach_service::snippets::names;
 use attach_service::{Error, control};
 use clap::{Args, Subcommand};

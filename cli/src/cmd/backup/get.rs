@@ -1,10 +1,10 @@
 //! `drystone backup get`.
 
 use crate::cmd::{Global, Table, or_dash};
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::units::ByteSize;
-use admin_backup::get::GetFile;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::units::ByteSize;
+use admin_transfer::backup::get::GetFile;
 use admin_volumes::snapshot_files::{Fetched, ListedEntry};
 use meta::date::date;
 

@@ -3,9 +3,9 @@
 use super::{FastArgs, FileArgs};
 use crate::cmd::{Consent, Global, Table, or_dash};
 use crate::consent::WithConsent;
-use admin::health::ClusterStatus;
-use admin::operations::disk::Retire;
-use admin::units::{ByteSize, format_millis};
+use admin_cluster::units::{ByteSize, format_millis};
+use admin_operations::disk::Retire;
+use admin_reports::health::ClusterStatus;
 use clap::Args;
 use node::Error;
 use node::drives::{self, NewDisk};

@@ -1,9 +1,9 @@
 //! `drystone disk info`, `check`, `rescue` and `note`: what is read or written on a disk itself, without a cluster.
 
 use crate::cmd::{Global, Table, or_dash};
-use admin::disk_status;
-use admin::units::{ByteSize, disk_size};
-use admin::words::shell_word;
+use admin_cluster::disk_status;
+use admin_cluster::units::{ByteSize, disk_size};
+use admin_cluster::words::shell_word;
 use clap::Args;
 use node::config::Voter;
 use node::disks::info::{DeviceView, DiskView, FastView, SsdView, View};
@@ -201,7 +201,7 @@ pub fn rescue(global: &Global, args: &RescueArgs) -> Result<(), Error> {
     });
 
     global.either(&outcome, &lines.join("\n"))?;
-    if outcome.lost.is_empty() { Ok(()) } else { Err(Error::Admin(admin::Error::Reported)) }
+    if outcome.lost.is_empty() { Ok(()) } else { Err(Error::Admin(admin_cluster::Error::Reported)) }
 }
 
 fn rescue_tree(global: &Global, args: &RescueArgs, image: &str, to: &Path) -> Result<(), Error> {
@@ -225,7 +225,7 @@ fn rescue_tree(global: &Global, args: &RescueArgs, image: &str, to: &Path) -> Re
     lines.push(format!("the manifest is {}", outcome.manifest.display()));
 
     global.either(&outcome, &lines.join("\n"))?;
-    if outcome.is_complete() { Ok(()) } else { Err(Error::Admin(admin::Error::Reported)) }
+    if outcome.is_complete() { Ok(()) } else { Err(Error::Admin(admin_cluster::Error::Reported)) }
 }
 
 fn list_rescuable(global: &Global, disks: &[PathBuf]) -> Result<(), Error> {

@@ -2,9 +2,9 @@
 
 use crate::cmd::{Global, Table, or_dash};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::units::ByteSize;
 use admin_volumes::{locks, quota};
 use clap::Subcommand;
 use meta::date::date;

@@ -1,15 +1,15 @@
 //! `drystone fs mount` and `unmount`.
 
 use crate::cmd::Global;
-use admin::Error;
-use admin::cluster::Contact;
-use admin::context::Context;
-use admin::error::doing;
-use admin::files::{
+use admin_cluster::Error;
+use admin_cluster::cluster::Contact;
+use admin_cluster::context::Context;
+use admin_cluster::error::doing;
+use admin_cluster::files::{
     MOUNT_PROGRAM, advice_without_leader, fs_image_name, strip_volume_prefix, wait_until_served,
 };
-use admin::plan::Plan;
-use admin::units::Wait;
+use admin_cluster::plan::Plan;
+use admin_cluster::units::Wait;
 use files_fuse::{
     Caching, ClientConfig, LEADER_TIMEOUT, Mount, MountOptions, MountPoint, UnmountMode, split_source,
 };
@@ -218,7 +218,7 @@ fn from_fuse(error: files_fuse::Error) -> Error {
     }
 }
 
-/// Provides the `From` that `Mount::serve` needs. Neither `admin` nor `files_fuse` can, since neither knows the other.
+/// Provides the `From` that `Mount::serve` needs. Neither `admin_cluster` nor `files_fuse` can, since neither knows the other.
 struct ServeError(Error);
 
 impl From<files_fuse::Error> for ServeError {

@@ -1,11 +1,11 @@
 //! `drystone fs ls`, `info`, `exports` and `address`.
 
 use crate::cmd::{Global, Table, or_dash, or_unknown, volume, yes_no};
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::error::DisplayUser;
-use admin::files::{FsDetails, Services, describe_export, describe_fs_quota, export_flags};
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::error::DisplayUser;
+use admin_cluster::files::{FsDetails, Services, describe_export, describe_fs_quota, export_flags};
+use admin_cluster::units::ByteSize;
 use collections::SortedSet;
 use meta::txn::{counted, some_of};
 use placement::files::{Export, ExportPath, Kind};
@@ -27,7 +27,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> 
 }
 
 pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), Error> {
-    let info = admin::listings::file_system(cluster, name)?;
+    let info = admin_reports::listings::file_system(cluster, name)?;
     let about @ FsDetails { name, status, attributes: of_image, .. } = &info.details;
     let why = status.unserved_because.as_ref().map_or_else(String::new, |why| format!(": {why}"));
     let quota = format!("quota     {}", describe_fs_quota(about.quota_bytes, about.quota_files));
@@ -35,7 +35,8 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result
         .used_bytes
         .zip(about.files)
         .map(|(bytes, files)| format!("{} in {}", ByteSize(bytes), counted(files, "file", "files")));
-    let expired = format!("expired   clients are kept for {}", admin::units::Seconds(about.keep_expired_s));
+    let expired =
+        format!("expired   clients are kept for {}", admin_cluster::units::Seconds(about.keep_expired_s));
     let settings = [quota, expired];
     let mut lines = volume::info_lines((Kind::FileSystem, name), (status, of_image), &why, &settings, used);
     for (path, export) in about.all_exports() {

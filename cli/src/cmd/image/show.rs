@@ -1,16 +1,16 @@
 //! `drystone image ls`, `info`, `children` and `du`.
 
 use crate::cmd::{Global, Table, or_dash, or_unknown, output};
-use admin::cluster::Cluster;
-use admin::error::{DisplayUser, NoReplyReason, SilentNode};
-use admin::family::{CloneDepth, ImageDetails, ScheduleRule};
-use admin::listings::images::{
+use admin_cluster::cluster::Cluster;
+use admin_cluster::error::{DisplayUser, NoReplyReason, SilentNode};
+use admin_cluster::family::{CloneDepth, ImageDetails, ScheduleRule};
+use admin_cluster::quotas::describe_limits;
+use admin_cluster::units::{ByteSize, Seconds, disk_size};
+use admin_cluster::{Error, users};
+use admin_reports::listings::images::{
     self, CopySource, CountedSnapshot, ImageFilter, ImageInfo, ImageListing, ImagePage, ListedImage,
 };
-use admin::operations::image::describe_limits;
-use admin::units::{ByteSize, Seconds, disk_size};
-use admin::usage::{self, ImageSpace, SpaceUsage};
-use admin::{Error, users};
+use admin_reports::usage::{self, ImageSpace, SpaceUsage};
 use collections::SortedMap;
 use meta::date::date;
 use meta::txn::{counted, some_of};
@@ -129,8 +129,11 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
 
 pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str, args: &AskArgs) -> Result<(), Error> {
     let limit = (!args.no_space).then(|| args.timeout.unwrap_or(images::DEFAULT_SPACE_TIMEOUT));
-    let asked =
-        if args.no_users { admin::users::QueryScope::NoNodes } else { admin::users::QueryScope::LiveNodes };
+    let asked = if args.no_users {
+        admin_cluster::users::QueryScope::NoNodes
+    } else {
+        admin_cluster::users::QueryScope::LiveNodes
+    };
     let info = images::ImageInfo::read(cluster, name, limit, asked)?;
     global.either(&info, &text(&info, name))?;
     global.remark(remarks(&info.listed.nodes_not_asked, std::slice::from_ref(&info.listed)));

@@ -2,16 +2,16 @@
 
 use crate::cmd::{Consent, Global, output};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::data::stream::format::StreamSummary;
-use admin::data::stream::{receive, receiver};
-use admin::operations::Operation;
-use admin::operations::export::Export;
-use admin::operations::import::{self, Abort, Import};
-use admin::operations::send::{ForgetSends, SendImage};
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::operation::Operation;
+use admin_cluster::units::ByteSize;
+use admin_transfer::operations::export::Export;
+use admin_transfer::operations::import::{self, Abort, Import};
+use admin_transfer::operations::send::{ForgetSends, SendImage};
+use admin_transfer::stream::format::StreamSummary;
+use admin_transfer::stream::{receive, receiver};
 use clap::Args;
 use std::path::Path;
 

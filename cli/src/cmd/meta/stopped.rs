@@ -2,7 +2,7 @@
 //! some voters are missing, or all are lost.
 
 use crate::cmd::{Global, output};
-use admin::units::ByteSize;
+use admin_cluster::units::ByteSize;
 use clap::Args;
 use node::config::{ClusterSection, ConfigFile, NodeConfig, NodeSection, Voter};
 use node::{Error, found, restore};

@@ -2,13 +2,13 @@
 
 use crate::cmd::{Global, Table, or_dash, yes_no};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::error::at;
-use admin::operations::fields::SecretText;
-use admin::secret_files::exposure_warning;
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::context::Context;
+use admin_cluster::error::at;
+use admin_cluster::operation::fields::SecretText;
+use admin_cluster::secret_files::exposure_warning;
+use admin_cluster::units::ByteSize;
 use admin_volumes::access_keys;
 use admin_volumes::buckets::{self, BucketInfo, bucket_name};
 use clap::{Args, Subcommand};

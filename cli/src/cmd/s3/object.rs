@@ -2,11 +2,11 @@
 
 use crate::cmd::{Global, Table, or_dash};
 use crate::consent::WithConsent;
-use admin::Error;
-use admin::audit::escape_controls;
-use admin::cluster::Cluster;
-use admin::operations::Operation;
-use admin::units::ByteSize;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::operation::Operation;
+use admin_cluster::units::ByteSize;
+use admin_reports::audit::escape_controls;
 use admin_volumes::objects::{self, ObjectQuery};
 use clap::Subcommand;
 use meta::date::date;

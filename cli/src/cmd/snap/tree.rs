@@ -1,10 +1,10 @@
 //! `drystone snap ls`: everything that depends on an image, hidden or not.
 
 use crate::cmd::{Global, Table, output};
-use admin::Error;
-use admin::cluster::Cluster;
-use admin::family::CloneGraph;
-use admin::units::disk_size;
+use admin_cluster::Error;
+use admin_cluster::cluster::Cluster;
+use admin_cluster::family::CloneGraph;
+use admin_cluster::units::disk_size;
 use collections::SortedSet;
 use meta::date::date;
 use placement::layers::{Lineage, Snapshot};
@@ -13,7 +13,7 @@ use wire::ImageId;
 /// Of one image, or of all.
 pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), Error> {
     if global.json {
-        return output::json(&admin::listings::images::snapshots(cluster, name)?);
+        return output::json(&admin_reports::listings::images::snapshots(cluster, name)?);
     }
 
     let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);

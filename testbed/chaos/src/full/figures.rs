@@ -2,7 +2,7 @@
 
 use super::Row;
 use crate::error::ChaosError;
-use admin::Error;
+use admin_cluster::Error;
 use cli_output::Table;
 use serde_json::json;
 use std::path::{Path, PathBuf};

@@ -7,7 +7,7 @@ use super::{Bench, Row};
 use crate::error::ChaosError;
 use crate::load::{BLOCK, buffer};
 use crate::rig::POOL;
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use client::{Op, OpenMode};
 use placement::{NodeStats, key};
 use std::ops::Range;

@@ -7,7 +7,7 @@ use crate::error::ChaosError;
 use crate::load::BLOCK;
 use crate::rig::POOL;
 use crate::trials::Kind;
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
 
@@ -202,7 +202,9 @@ impl Bench<'_> {
         while !holds(self)? {
             if watch.elapsed() > self.rig.timeout {
                 let summary = ClusterStatus::read(&mut self.rig.admin)?.summary();
-                return Err(admin::Error::timed_out(format!("{what} ({summary})"), self.rig.timeout).into());
+                return Err(
+                    admin_cluster::Error::timed_out(format!("{what} ({summary})"), self.rig.timeout).into()
+                );
             }
             self.rig.hold(POLL_INTERVAL)?;
         }

@@ -8,7 +8,7 @@ use crate::error::ChaosError;
 use crate::load::{BLOCK, Layout};
 use crate::rig::POOL;
 use crate::verdict::median;
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use client::{Op, OpenMode};
 use reactor::IoBuf;
 use std::time::Duration;

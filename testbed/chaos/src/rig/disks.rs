@@ -6,7 +6,7 @@ use crate::error::ChaosError;
 use crate::faulty::FaultyDisk;
 use crate::isolate;
 use crate::net::Net;
-use admin::Error;
+use admin_cluster::Error;
 use collections::SortedSet;
 use demo::fleet::Fleet;
 use placement::{Node, key};

@@ -2,7 +2,7 @@
 
 use super::Rig;
 use crate::error::ChaosError;
-use admin::scrape::{data_core_sum, scrape};
+use admin_cluster::scrape::{data_core_sum, scrape};
 use collections::SortedMap;
 use std::time::Duration;
 use support_os::procfs::{self, ThreadUsage};

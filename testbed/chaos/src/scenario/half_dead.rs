@@ -8,7 +8,7 @@ use crate::faulty::Fault;
 use crate::net::{CLUSTER_NETWORK, Direction};
 use crate::rig::POOL;
 use crate::stage::{Form, Setting, Stage};
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use collections::SortedSet;
 use engine_control::problems::Scope;
 use std::time::Duration;

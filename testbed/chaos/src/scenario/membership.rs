@@ -140,7 +140,7 @@ fn rm_degraded(stage: &mut Stage) -> Result<(), ChaosError> {
         // Objects of the living images are the same on every copy; a slice with more has kept dead ones.
         let members = stage.form.code.map_or(3, |code| code.width().into());
         stage.rig.wait_until("every copy to have the same objects", |rig| {
-            let alive = admin::health::ClusterStatus::read(&mut rig.admin)?.pgs.objects;
+            let alive = admin_reports::health::ClusterStatus::read(&mut rig.admin)?.pgs.objects;
             let held: u64 = rig
                 .admin
                 .list::<NodeStats>(key::STATS)?

@@ -4,7 +4,7 @@ use super::{Scenario, usual};
 use crate::error::ChaosError;
 use crate::net::{Direction, PORT, SlowBy};
 use crate::stage::{IMAGE, Stage};
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use client::OpenMode;
 use placement::pg_of;
 use placement::stalls::CLIENT_STALLS;

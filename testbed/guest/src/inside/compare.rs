@@ -129,7 +129,7 @@ struct Counts {
 impl Counts {
     fn of(nodes: &Nodes) -> Result<Self, GuestError> {
         let pages = nodes.metrics()?;
-        let sum = |name| pages.iter().map(|page| admin::scrape::data_core_sum(page, name)).sum();
+        let sum = |name| pages.iter().map(|page| admin_cluster::scrape::data_core_sum(page, name)).sum();
         let [turns, enters, parks, work, doorbells, copies, allocations] = COUNTED.map(sum);
         Ok(Self { turns, enters, parks, work, doorbells, copies, allocations })
     }

@@ -7,7 +7,7 @@ use super::pattern::{self, BLOCK, BlockContent, Rng};
 use super::system::Mount;
 use crate::error::{GuestError, demand};
 use crate::manifest::{ACKED, Ack};
-use admin::cluster::{Cluster, OpenImage};
+use admin_cluster::cluster::{Cluster, OpenImage};
 use client::{IoDone, Op, OpenMode, Options};
 use collections::{SortedMap, SortedSet};
 use reactor::IoBuf;

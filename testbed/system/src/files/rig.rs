@@ -155,7 +155,7 @@ impl Rig {
         let prefix = format!("{family}{{fs=\"home\"}} ");
         let mut value = None;
         wait_until(family, || {
-            let page = admin::scrape::scrape(self.services[self.leader("home")].metrics).unwrap();
+            let page = admin_cluster::scrape::scrape(self.services[self.leader("home")].metrics).unwrap();
             value = page.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
             value.is_some()
         });

@@ -1,6 +1,6 @@
 //! No command loses data, and what is gone is re-replicated.
 
-use admin::health::{ClusterStatus, Health};
+use admin_reports::health::{ClusterStatus, Health};
 use drystone::OpenMode;
 use std::process::{Command, Stdio};
 use testbed_system::disk_rig::wait_for_problem;

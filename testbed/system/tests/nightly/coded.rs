@@ -1,6 +1,6 @@
 //! Every code that fits on 3 to 8 hosts does what `pool create` said of it, as one host after the other is killed.
 
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use testbed_system::restoring::{Contents, compare, fill, make, run};
 use testbed_system::{LIMIT, TestCluster, said};
 

@@ -95,7 +95,7 @@ fn a_lost_record_of_layers_is_an_error_also_after_a_restart() {
     cluster.run(&format!("meta del {key}"));
     for _ in 0..2 {
         wait_until("health to say so", || {
-            admin::health::ClusterStatus::read(&mut cluster.admin())
+            admin_reports::health::ClusterStatus::read(&mut cluster.admin())
                 .is_ok_and(|status| status.problems.concat().contains("image c cannot be read"))
         });
         cluster.fleet.stop(0).unwrap();

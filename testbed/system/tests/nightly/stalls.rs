@@ -1,6 +1,6 @@
 //! Disks, addresses and peers that come late or answer nothing for a while.
 
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use std::path::Path;
 use testbed_system::disk_rig::{Load, Mount, need_mounts, wait_for_problem};
 use testbed_system::{DISK_BYTES, TestCluster, temp_dir, use_one_disk, wait_until};

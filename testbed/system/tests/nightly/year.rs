@@ -3,8 +3,8 @@
 //!
 //! One year, or further ones until `DRYSTONE_YEAR_SECONDS` are over. `DRYSTONE_YEAR_SEED` is that of the first.
 
-use admin::health::{ClusterStatus, Health};
-use admin::state::ClusterState;
+use admin_cluster::state::ClusterState;
+use admin_reports::health::{ClusterStatus, Health};
 use engine_control::txn::disks::is_retired;
 use placement::key;
 use std::path::PathBuf;

@@ -11,7 +11,7 @@
 //! | `DRYSTONE_SCALE_KEEP_SECONDS` | measure nothing, and leave the cluster up for this long |
 
 use crate::variable;
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use meta::txn::put;
 use placement::{Image, NextId, Node, PgRecord, key, layers, layout};
 use serde_json::{Map, Value, json};
@@ -139,7 +139,7 @@ fn add_images(admin: &mut Cluster, like: &Image) {
 fn get(api: SocketAddr, route: &str) -> std::io::Result<String> {
     let stream = std::net::TcpStream::connect(api)?;
     stream.set_read_timeout(Some(testbed_system::LIMIT))?;
-    admin::scrape::page_from_stream(stream, "localhost", &format!("/api/v1/{route}"))
+    admin_cluster::scrape::page_from_stream(stream, "localhost", &format!("/api/v1/{route}"))
 }
 
 /// Every route that needs no file system, store or task, and what the page makes of the largest listing.

@@ -1,7 +1,7 @@
 //! What a backup job costs, between two closed clusters of one node each.
 
 use crate::{MB, prepare, report, variable};
-use admin::cluster::{Cluster, Contact};
+use admin_cluster::cluster::{Cluster, Contact};
 use drystone::{KeySource, OpenMode, blocking};
 use placement::{Node, key};
 use std::path::PathBuf;

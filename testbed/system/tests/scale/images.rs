@@ -1,7 +1,7 @@
 //! Three voters with the reference cluster's images, or `DRYSTONE_SCALE_IMAGES` of them.
 
 use crate::{CONFIRM_LIMIT, MB, bytes_during, prepare, report, variable};
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use collections::SortedMap;
 use drystone::OpenMode;
 use placement::layers::{ImageOptions, OPTIONS, key_of};

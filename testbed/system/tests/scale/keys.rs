@@ -1,7 +1,7 @@
 //! Ten thousand tenants' keys with quotas, or `DRYSTONE_SCALE_KEYS` of them. Every tenth has an image with data.
 
 use crate::{MB, bytes_during, prepare, report, variable};
-use admin::cluster::Contact;
+use admin_cluster::cluster::Contact;
 use drystone::{IoError, KeySource, OpenMode, Options, blocking};
 use meta::txn::edit::Edit;
 use placement::Image;
@@ -66,7 +66,7 @@ fn ten_thousand_keys() {
         root.open(&name, OpenMode::ReadWrite).unwrap().write_at(0, &[1; BLOCK as usize]).unwrap();
     }
     wait_until("the usage of all keys", || {
-        let usage = admin::quotas::usage(&mut admin).unwrap();
+        let usage = admin_cluster::quotas::usage(&mut admin).unwrap();
         let mut keys = usage.keys.iter().enumerate();
         let is_right = keys.all(|(number, key)| key.used.bytes == if number % 10 == 0 { BLOCK } else { 0 });
         usage.complete && usage.keys.len() == count && is_right

@@ -1,7 +1,7 @@
 //! Twelve and forty nodes.
 
 use crate::{MB, bytes_during, prepare, report};
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
 use testbed_system::{TestCluster, pattern};

@@ -1,7 +1,7 @@
 //! `meta rebuild` in the cluster of `images`: the disks alone bring everything back.
 
 use crate::{CONFIRM_LIMIT, MB, report};
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use node::metadata_backup::FoundJournal;
 use placement::layers::{ImageOptions, OPTIONS, key_of};
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! A thousand file systems or stores on three services, of which 300 are in use.
 
 use crate::{MB, prepare, report, variable};
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use files_gateway::ClientConfig;
 use files_protocol::{Credentials, Files, Op};
 use meta::txn::edit::Edit;

@@ -4,7 +4,7 @@
 use super::Setup;
 use crate::protocol::{Refusal, SocketError};
 use crate::{Error, own_image};
-use admin::Failure;
+use admin_cluster::Failure;
 use attach_devices::{CallError, OpenImage};
 use client::{AdminError, HoldRecords, Machine, OpenMode, UserHistory};
 use placement::access::MayOpen;

@@ -212,7 +212,7 @@ fn a_node_finds_the_pages_of_the_images_in_every_order() {
 
     // No view of the console reads the record of an image that it does not show: one that cannot be decoded is in nobody's way.
     let key = drystone::KeySource::file(&rig.secret);
-    let contact = admin::cluster::Contact {
+    let contact = admin_cluster::cluster::Contact {
         cluster: Some(rig.cluster.fleet.cluster_flag()),
         key,
         ..Default::default()

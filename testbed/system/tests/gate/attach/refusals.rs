@@ -144,7 +144,7 @@ fn a_key_that_may_only_read_is_named() {
     let served = Attached { dir, socket, child };
 
     let predicted = control::add_checked(&served.socket, "mine").unwrap_err();
-    assert_eq!(admin::Failure::kind(&predicted), admin::Kind::Denied);
+    assert_eq!(admin_cluster::Failure::kind(&predicted), admin_cluster::Kind::Denied);
     assert_turned_away(&control::add(&served.socket, "mine").unwrap());
     assert_eq!(control::last_refusal(&served.socket, "mine").unwrap().unwrap().why, predicted.to_string());
 }

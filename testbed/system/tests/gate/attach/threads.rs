@@ -1,6 +1,6 @@
 //! The service's threads: disks spread over them, and so does the work of one busy disk.
 
-use admin::scrape::data_core_sum;
+use admin_cluster::scrape::data_core_sum;
 use drystone::OpenMode;
 use rustix::process::Signal;
 use std::time::Duration;

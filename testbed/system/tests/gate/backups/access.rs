@@ -1,6 +1,6 @@
 //! Keys, tenants and quotas at two closed sites.
 
-use admin::cluster::Contact;
+use admin_cluster::cluster::Contact;
 use drystone::{KeySource, OpenMode, blocking};
 use placement::{Node, key};
 use std::io::{Read, Write};

@@ -1,7 +1,7 @@
 //! "Ok" means that every image has its backup: what both sites say of an image that has none.
 
-use admin_backup::run::{RunScope, run};
-use admin_backup::watch::watch;
+use admin_transfer::backup::run::{RunScope, run};
+use admin_transfer::backup::watch::watch;
 use meta::backup::{JobStatus, status_key};
 use meta::problems::ProblemKind;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};

@@ -1,7 +1,7 @@
 //! What a job copies, keeps and says.
 
-use admin_backup::run::{RunScope, run};
-use admin_backup::watch::watch;
+use admin_transfer::backup::run::{RunScope, run};
+use admin_transfer::backup::watch::watch;
 use meta::problems::ProblemKind;
 use support_os::Stop;
 use testbed_system::files::rig::Rig;

@@ -1,7 +1,7 @@
 //! Changing a job costs no points that its plan has not counted, and no data is sent twice.
 
-use admin_backup::run::{RunScope, run};
-use admin_backup::watch::watch;
+use admin_transfer::backup::run::{RunScope, run};
+use admin_transfer::backup::watch::watch;
 use meta::problems::ProblemKind;
 use serde_json::json;
 use support_os::Stop;
@@ -10,7 +10,7 @@ use testbed_system::sites::{Sites, closed_site, copy_of, create_job, points, pro
 use testbed_system::wait_until;
 
 /// A run as a service makes it.
-fn run_if_due(sites: &Sites) -> Result<admin_backup::run::RunReport, admin::Error> {
+fn run_if_due(sites: &Sites) -> Result<admin_transfer::backup::run::RunReport, admin_cluster::Error> {
     run(&mut sites.second.admin(), "j", RunScope::Due, &Stop::never(), &|_| {})
 }
 

@@ -210,7 +210,7 @@ fn a_voter_that_answers_garbage_is_left_for_another(cluster: &TestCluster) {
         .stdout(std::process::Stdio::null())
         .stderr(testbed_system::disk_rig::log_file(&cluster.dir.path().join("log4")));
     let mut child = node.spawn().unwrap();
-    let up = || admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
+    let up = || admin_reports::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
     let count = |one: &Babbler| one.answered.load(std::sync::atomic::Ordering::Relaxed);
     let answered = || count(&babbler) + count(&other);
     wait_until("the node to be served by the good voter", || up() == 4);

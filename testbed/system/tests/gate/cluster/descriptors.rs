@@ -40,7 +40,7 @@ fn nodes_without_descriptors_are_named_and_their_sound_peers_are_not_excluded() 
         idle.extend((0..2 * limit).map(|_| TcpStream::connect(node.cores[0]).unwrap()));
     }
 
-    let mut problems = || admin::health::ClusterStatus::read(&mut admin).unwrap().problems.join("\n");
+    let mut problems = || admin_reports::health::ClusterStatus::read(&mut admin).unwrap().problems.join("\n");
     wait_until("the lack to be named", || problems().matches("has run out of file descriptors").count() == 2);
 
     // Its members have to connect to each other.

@@ -36,7 +36,7 @@ fn a_join_waits_until_the_founder_has_named_the_cluster() {
     use wire::control::Write;
     isolated(|| {
         let (([_founder], token), second) = (Host::cluster([512]), Host::new(2));
-        let mut store = admin::cluster::Cluster::at(&["127.0.0.1:7700".parse().unwrap()]).unwrap();
+        let mut store = admin_cluster::cluster::Cluster::at(&["127.0.0.1:7700".parse().unwrap()]).unwrap();
         let item = store.range(placement::key::CLUSTER).unwrap().remove(0);
         store.txn(Vec::new(), vec![Write::Delete { key: item.key.clone() }]).unwrap();
         let log = std::fs::File::create_new(second.path("log")).unwrap();

@@ -1,6 +1,6 @@
 //! Ways in which other storage systems have failed their users, tried on this one.
 
-use admin::scrape::scrape;
+use admin_cluster::scrape::scrape;
 use drystone::OpenMode;
 use serde_json::Value;
 use std::process::Stdio;

@@ -1,7 +1,7 @@
 //! The lock of streams and repairs.
 
-use admin::Error;
-use admin::cluster_lock::ClusterLock;
+use admin_cluster::Error;
+use admin_cluster::cluster_lock::ClusterLock;
 use meta::txn::edit::sending_key;
 use testbed_system::{TestCluster, use_short_leases, wait_until};
 use wire::control::MetaRequest;

@@ -2,8 +2,8 @@
 //!
 //! A loop device lies between: a frozen file would block the kernel worker that the other disks need, as they are on tmpfs.
 
-use admin::health::ClusterStatus;
-use admin::state::ClusterState;
+use admin_cluster::state::ClusterState;
+use admin_reports::health::ClusterStatus;
 use placement::{Live, key};
 use testbed_system::disk_rig::{Loop, Mount, need_mounts};
 use testbed_system::restoring::{run, write};
@@ -94,7 +94,7 @@ fn the_other_disks_serve_while_one_opens_and_it_joins_without_a_move() {
     let live = rig.live();
     assert_eq!(live.failed, live.opening, "older programs must not count on it");
     let http = rig.state().view.nodes()[&NODE].http.unwrap();
-    assert!(admin::scrape::page(http, "/healthz").is_err(), "a rolling restart has to wait");
+    assert!(admin_cluster::scrape::page(http, "/healthz").is_err(), "a rolling restart has to wait");
     let targets = rig.targets();
     assert!(rig.cluster.export("i") == pattern(1, IMAGE_BYTES));
     write(&rig.cluster, "i", 0, &pattern(2, IMAGE_BYTES));

@@ -1,6 +1,6 @@
 //! Disks, addresses and peers that come late or answer nothing for a while.
 
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use drystone::OpenMode;
 use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::net::UnixDatagram;

@@ -1,6 +1,6 @@
 //! Zero-copy sends, on real nodes.
 
-use admin::scrape::data_core_sum;
+use admin_cluster::scrape::data_core_sum;
 use drystone::OpenMode;
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 

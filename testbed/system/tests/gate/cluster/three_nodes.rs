@@ -124,7 +124,7 @@ fn a_node_that_stops_cleanly_gives_up_its_primaries_and_no_write_fails() {
 }
 
 /// The slice that is primary of each PG; a PG without one is left out.
-fn primaries(admin: &mut admin::cluster::Cluster) -> SortedMap<String, SliceId> {
+fn primaries(admin: &mut admin_cluster::cluster::Cluster) -> SortedMap<String, SliceId> {
     let records = admin.range(placement::key::PGS).unwrap();
     let primary = |json: &str| serde_json::from_str::<placement::PgRecord>(json).unwrap().primary;
     records.iter().filter_map(|item| Some((item.key.clone(), primary(&item.value)?))).collect()
@@ -132,7 +132,7 @@ fn primaries(admin: &mut admin::cluster::Cluster) -> SortedMap<String, SliceId> 
 
 /// Waits until each PG has a primary, and none of these slices is one.
 fn wait_for_other_primaries(
-    admin: &mut admin::cluster::Cluster,
+    admin: &mut admin_cluster::cluster::Cluster,
     pg_count: usize,
     slices: &SortedSet<SliceId>,
 ) {
@@ -143,7 +143,7 @@ fn wait_for_other_primaries(
 }
 
 /// A node's slices.
-fn slices_of(admin: &mut admin::cluster::Cluster, node: NodeId) -> SortedSet<SliceId> {
+fn slices_of(admin: &mut admin_cluster::cluster::Cluster, node: NodeId) -> SortedSet<SliceId> {
     let (node, _) = admin.get::<placement::Node>(&placement::key::node(node)).unwrap().unwrap();
     node.disks.iter().flat_map(|disk| disk.slices.iter().map(|slice| slice.id)).collect()
 }

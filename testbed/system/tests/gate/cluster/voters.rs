@@ -80,8 +80,9 @@ fn a_living_voter_that_is_replaced_goes_on_as_an_ordinary_node() {
     cluster.ok(&["meta", "voters", "replace", &leader.to_string(), "4"]);
     assert!(!voters(&cluster).contains(&leader.0));
     load.more(50);
-    let up =
-        |cluster: &TestCluster| admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
+    let up = |cluster: &TestCluster| {
+        admin_reports::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up()
+    };
     wait_until("four nodes", || up(&cluster) == 4);
     let index = leader.0 as usize - 1;
     // It takes part under its old command line, and can be taken back.

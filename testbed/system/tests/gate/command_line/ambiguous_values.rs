@@ -29,8 +29,8 @@ fn an_ambiguous_value_is_refused_with_both_spellings() {
 
 #[test]
 fn a_number_in_json_is_bytes_however_small() {
-    use admin::operations::fields::OrNone;
-    use admin::units::ByteSize;
+    use admin_cluster::operation::fields::OrNone;
+    use admin_cluster::units::ByteSize;
 
     let read = |json| serde_json::from_str::<OrNone<ByteSize>>(json).ok().and_then(|size| size.0);
     assert_eq!([read("500"), read("\"500\"")], [Some(ByteSize(500)), None]);

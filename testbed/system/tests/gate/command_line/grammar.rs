@@ -1,9 +1,11 @@
 //! What holds for the whole tree of commands: values are read alike, examples can be typed, and aliases are not shown.
 
-use admin::audit::Since;
-use admin::operations::fields::OrNone;
-use admin::operations::resize::NewSize;
-use admin::units::{Burst, ByteRate, ByteSize, Count, Expiry, Lifetime, ScrubInterval, Seconds, Wait};
+use admin_cluster::operation::fields::OrNone;
+use admin_cluster::units::{
+    Burst, ByteRate, ByteSize, Count, Expiry, Lifetime, ScrubInterval, Seconds, Wait,
+};
+use admin_operations::resize::NewSize;
+use admin_reports::audit::Since;
 use clap::{Arg, ArgMatches, Command, CommandFactory, Parser};
 use cli::cmd::Cli;
 use testbed_system::hints::{commands_in, unlisted_in};
@@ -63,7 +65,7 @@ fn amount(matches: &ArgMatches) -> Option<u64> {
         OrNone<Wait>: OrNone(time) => time.map(|time| time.0),
         OrNone<ScrubInterval>: OrNone(time) => time.map(|time| time.0),
     }
-    panic!("its parser is none of `admin::units`");
+    panic!("its parser is none of `admin_cluster::units`");
 }
 
 fn read(arg: &Arg, text: &str) -> Result<ArgMatches, clap::Error> {

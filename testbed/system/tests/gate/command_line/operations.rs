@@ -1,8 +1,9 @@
 //! The rules of operations hold for a caller that is not the command line.
 
-use admin::context::{Context, Unattended};
-use admin::operations::{Operation, disk, image, pool};
-use admin::{Error, Failure, Kind};
+use admin_cluster::context::{Context, Unattended};
+use admin_cluster::operation::Operation;
+use admin_cluster::{Error, Failure, Kind};
+use admin_operations::{disk, image, pool};
 use client::OpenMode;
 use meta::txn::AdminError;
 use meta::txn::change::{change_settings, reads_settings};

@@ -1,6 +1,6 @@
 //! An image that was overwritten at random, and a node's budget of memory.
 
-use admin::scrape::data_core_sum;
+use admin_cluster::scrape::data_core_sum;
 use drystone::OpenMode;
 use serde_json::Value;
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};

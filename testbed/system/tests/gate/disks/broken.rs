@@ -260,7 +260,7 @@ fn a_node_starts_and_stops_beside_a_hung_drive_and_takes_it_when_it_answers() {
     under.thaw();
     assert!(writer.wait().unwrap().success());
     wait_until("the disk to serve", || {
-        let status = admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap();
+        let status = admin_reports::health::ClusterStatus::read(&mut cluster.admin()).unwrap();
         let is_named = status.problem_list.iter().any(|problem| problem.sentence.contains(path));
         !is_named && status.disks.iter().filter(|disk| disk.slices_failed == 0).count() == 2
     });

@@ -20,7 +20,7 @@ fn only_on(cluster: &TestCluster, index: usize) -> Vec<String> {
     let own: Vec<_> = node.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.id).collect();
     let items = admin.range(key::PGS).unwrap();
     let records =
-        items.iter().map(|item| (key::parse_pg(&item.key), admin::cluster::decode::<PgRecord>(item)));
+        items.iter().map(|item| (key::parse_pg(&item.key), admin_cluster::cluster::decode::<PgRecord>(item)));
     let only = records.filter(|(_, record)| record.as_ref().unwrap().in_sync.iter().all(|s| own.contains(s)));
     only.map(|(pg, _)| pg.unwrap().to_string()).collect()
 }
@@ -62,6 +62,6 @@ fn a_pool_of_one_copy_works_again_when_the_loss_of_a_disk_is_accepted() {
     drop(image);
     cluster.ok(&["image", "rm", "i"]);
     cluster.ok(&["pool", "rm", "alone"]);
-    let total = || admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.total;
+    let total = || admin_reports::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.total;
     wait_until("the pool to be gone", || total() == 0);
 }

@@ -138,7 +138,7 @@ fn a_good_disk_can_be_retired_by_force_but_never_the_only_copy() {
     assert!(cluster.fails(&["disk", "retire", &path]).contains("it serves; --force"));
     assert!(cluster.fails(&["disk", "retire", &path, "--force"]).contains("no other complete copy"));
     cluster.ok(&["pool", "rm", "alone"]);
-    let total = || admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.total;
+    let total = || admin_reports::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.total;
     wait_until("the pool to be gone", || total() == 8);
     let id = identity(&cluster, &disk);
     assert!(cluster.fails(&["disk", "retire", "nowhere"]).contains("no disk named 'nowhere'"));
@@ -246,8 +246,9 @@ fn a_copied_disk_started_beside_its_original_is_refused_and_the_original_goes_on
     original.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null()).stderr(log);
     let _original = Service::start(original).unwrap();
     cluster.make_image(IMAGE_BYTES);
-    let up =
-        |cluster: &TestCluster| admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
+    let up = |cluster: &TestCluster| {
+        admin_reports::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up()
+    };
     wait_until("four nodes", || up(&cluster) == 4);
     let load = Load::start(&cluster);
     load.more(100);
@@ -276,7 +277,7 @@ fn one_prepared_disk_copied_for_two_nodes_serves_the_first_only() {
         .stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::null());
     let _fourth = Service::start(fourth).unwrap();
-    let up = || admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
+    let up = || admin_reports::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
     wait_until("four nodes", || up() == 4);
     let said = failure(stranger(&cluster, &data(5), 5, "host5", &second));
     assert!(said.contains("belongs to node 4: it must not be used by two nodes"), "{said}");

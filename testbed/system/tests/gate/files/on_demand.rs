@@ -1,6 +1,6 @@
 //! File systems beyond the services' warm leaders.
 
-use admin::health::{ClusterStatus, Health};
+use admin_reports::health::{ClusterStatus, Health};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::{LIMIT, TestCluster, pattern, use_short_leases};
@@ -78,7 +78,7 @@ fn the_advice_for_a_mount_names_a_pool_that_is_down() {
     let advice = |cluster: &TestCluster| {
         let mut admin = cluster.admin();
         let home = admin.file_system("home").unwrap();
-        admin::files::advice_without_leader(&mut admin, &home).unwrap()
+        admin_cluster::files::advice_without_leader(&mut admin, &home).unwrap()
     };
     assert!(advice(&cluster).contains("drystone-serve"));
     cluster.fleet.kill(2).unwrap();

@@ -2,8 +2,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "the sockets of clients and of other programs")]
 
-use admin::cluster::Cluster;
-use admin::health::ClusterStatus;
+use admin_cluster::cluster::Cluster;
+use admin_reports::health::ClusterStatus;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, Port};
 use placement::files::{CONNECTIONS, FsOptions, SERVICES};

@@ -1,12 +1,12 @@
 //! A copy by `image send` is the same thing as its source: in its settings, its sharing and its history, and also on the way back.
 
-use admin::context::Bar;
-use admin::data::stream::bandwidth::Bandwidth;
-use admin::data::stream::local::LocalReceiver;
-use admin::data::stream::remote::Route;
-use admin::data::stream::replicate::{SendJob, replicate};
-use admin::data::stream::retention::RetentionPolicy;
-use admin::data::transfer::TransferOptions;
+use admin_cluster::context::Bar;
+use admin_cluster::data::transfer::TransferOptions;
+use admin_transfer::stream::bandwidth::Bandwidth;
+use admin_transfer::stream::local::LocalReceiver;
+use admin_transfer::stream::remote::Route;
+use admin_transfer::stream::replicate::{SendJob, replicate};
+use admin_transfer::stream::retention::RetentionPolicy;
 use drystone::OpenMode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -301,7 +301,7 @@ fn a_job_pulls_through_a_thread_within_its_bandwidth_and_only_reads_the_source()
 
     let cancelled = Stop::never();
     cancelled.request();
-    assert!(matches!(pull(&job("i@1"), &cancelled), Err(admin::Error::Interrupted)));
+    assert!(matches!(pull(&job("i@1"), &cancelled), Err(admin_cluster::Error::Interrupted)));
 
     let stopwatch = Stopwatch::start();
     assert_eq!(pull(&job("i@1"), &Stop::never()).unwrap().transfers[0].data_bytes, 4 * MIB);

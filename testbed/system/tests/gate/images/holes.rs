@@ -1,10 +1,10 @@
 //! What the holes of a large image cost, in requests to the nodes.
 
-use admin::context::{Bar, Unattended};
-use admin::data::stream::source::ExportSource;
-use admin::data::transfer::{self, OnLost, Sink, TransferOptions};
-use admin::operations::Operation;
-use admin::operations::export::Export;
+use admin_cluster::context::{Bar, Unattended};
+use admin_cluster::data::source::ExportSource;
+use admin_cluster::data::transfer::{self, OnLost, Sink, TransferOptions};
+use admin_cluster::operation::Operation;
+use admin_transfer::operations::export::Export;
 use drystone::OpenMode;
 use serde_json::{Value, json};
 use std::fs::File;

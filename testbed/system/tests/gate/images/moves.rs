@@ -1,10 +1,10 @@
 //! An image moves to another pool with all that belongs to it, whatever happens meanwhile.
 
 use crate::recovery::damage::assert_has;
-use admin::context::{Bar, Context, ProgressEvent};
-use admin::operations::Operation;
-use admin::operations::relocate::MoveImage;
-use admin::{Failure, Kind};
+use admin_cluster::context::{Bar, Context, ProgressEvent};
+use admin_cluster::operation::Operation;
+use admin_cluster::{Failure, Kind};
+use admin_transfer::operations::relocate::MoveImage;
 use drystone::OpenMode;
 use meta::txn::edit::Edit;
 use meta::txn::edit::claim::ClaimedImage;
@@ -31,7 +31,7 @@ fn move_with(cluster: &Rc<TestCluster>, meanwhile: impl Fn(&TestCluster, u32) + 
     move_with_bar(cluster, bar).map_err(|error| error.kind())
 }
 
-fn move_with_bar(cluster: &TestCluster, bar: Bar) -> Result<(), admin::Error> {
+fn move_with_bar(cluster: &TestCluster, bar: Bar) -> Result<(), admin_cluster::Error> {
     struct Watching(Cell<Option<Bar>>);
     impl Context for Watching {
         fn bar(&self, _: &'static str, _: Option<u64>) -> Bar {

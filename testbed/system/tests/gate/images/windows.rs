@@ -1,10 +1,10 @@
 //! Streams of images that hold more than one window of objects. Small windows stand in for terabytes.
 
-use admin::context::Unattended;
-use admin::data::stream::diff;
-use admin::operations::Operation;
-use admin::operations::export::Export;
-use admin::operations::import::Import;
+use admin_cluster::context::Unattended;
+use admin_cluster::operation::Operation;
+use admin_transfer::operations::export::Export;
+use admin_transfer::operations::import::Import;
+use admin_transfer::stream::diff;
 use drystone::OpenMode;
 use testbed_system::sending::script;
 use testbed_system::trees::{BLOCK, MIB};

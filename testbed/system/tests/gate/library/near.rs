@@ -1,6 +1,6 @@
 //! Reads stay on the client's host.
 
-use admin::scrape::data_core_sum;
+use admin_cluster::scrape::data_core_sum;
 use drystone::OpenMode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use testbed_system::nbd::{Attached, Raw, serving};

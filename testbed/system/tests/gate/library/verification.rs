@@ -1,6 +1,6 @@
 //! Bad blocks under large reads, which a client on the node's host verifies alone.
 
-use admin::scrape::data_core_sum;
+use admin_cluster::scrape::data_core_sum;
 use drystone::OpenMode;
 use testbed_system::damage::{flip, spoil};
 use testbed_system::{TestCluster, pattern, wait_until};

@@ -122,9 +122,9 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
     let cluster = TestCluster::with_image(1, IMAGE_BYTES);
     cluster.ok(&["fs", "create", "home"]);
     let (rig, mut page) = (S3Rig::on(cluster, 1, true), String::new());
-    admin::scrape::page(rig.address(0), "/_health").unwrap();
+    admin_cluster::scrape::page(rig.address(0), "/_health").unwrap();
     wait_until("the first reports of open slices and of the leaders", || {
-        page = rig.cluster.metrics(0) + &admin::scrape::scrape(rig.services[0].metrics).unwrap();
+        page = rig.cluster.metrics(0) + &admin_cluster::scrape::scrape(rig.services[0].metrics).unwrap();
         ["pool_available_bytes", "fs_files", "s3_objects", "s3_requests_total"]
             .iter()
             .all(|name| page.contains(name))

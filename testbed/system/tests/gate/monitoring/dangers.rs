@@ -1,6 +1,6 @@
 //! What endangers a cluster whose placement groups are clean is in `status`, `explain` and the metrics.
 
-use admin::health::{ClusterStatus, Health};
+use admin_reports::health::{ClusterStatus, Health};
 use drystone::{OpenMode, Write};
 use meta::problems::{Problem, ProblemKind, Scope, Severity};
 use placement::{ScrubRecord, key};

@@ -1,7 +1,7 @@
 //! What nodes and services log of an outage.
 
-use admin::cluster::Cluster;
-use admin::health::ClusterStatus;
+use admin_cluster::cluster::Cluster;
+use admin_reports::health::ClusterStatus;
 use demo::fleet::FleetPlan;
 use drystone::OpenMode;
 use testbed_system::files::rig::Rig;

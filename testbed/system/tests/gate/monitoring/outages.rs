@@ -1,6 +1,6 @@
 //! Real outages, on which `status`, the metrics and the shipped alerts have to agree.
 
-use admin::health::{ClusterStatus, Health};
+use admin_reports::health::{ClusterStatus, Health};
 use meta::problems::ProblemKind::{self, *};
 use serde_json::json;
 use std::ops::Range;

@@ -45,7 +45,7 @@ fn image(cluster: &TestCluster, name: &str, objects: u64) {
 
 /// Whether each slice reports the objects of the PGs that it has now. A node's total can be right while its report is old.
 fn is_up_to_date(cluster: &TestCluster) -> bool {
-    let state = admin::state::ClusterState::read(&mut cluster.admin()).unwrap();
+    let state = admin_cluster::state::ClusterState::read(&mut cluster.admin()).unwrap();
     let mut due: SortedMap<String, u64> = SortedMap::new();
     for (pg, record) in state.pg_records() {
         let objects = state.reports.pg(pg, record).map_or(0, |stat| stat.objects);
@@ -58,7 +58,7 @@ fn is_up_to_date(cluster: &TestCluster) -> bool {
 fn wait_for(cluster: &TestCluster, objects: u64) {
     let mut last = String::new();
     wait_until("the statistics to be right", || {
-        let status = admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap();
+        let status = admin_reports::health::ClusterStatus::read(&mut cluster.admin()).unwrap();
         let copies: u64 = reported(cluster).values().map(|(objects, _)| objects).sum();
         let now = format!(
             "{}: {} objects, {} missing, {copies} copies",
@@ -98,7 +98,7 @@ fn what_is_reported_is_what_is_there_after_removals_while_recovery_was_paused() 
     cluster.fleet.spawn(2).unwrap();
     cluster.fleet.wait_ready(2).unwrap();
     wait_until("copies to be missed", || {
-        admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.missing > 0
+        admin_reports::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.missing > 0
     });
     // Recovery begins and is stopped again, copies come and go, and an image goes while it does.
     for command in ["unset", "set", "unset", "set"] {

@@ -1,7 +1,7 @@
 //! The voters sum the statistics.
 
-use admin::cluster::Cluster;
-use admin::health::ClusterStatus;
+use admin_cluster::cluster::Cluster;
+use admin_reports::health::ClusterStatus;
 use placement::{NodeStats, key};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -47,7 +47,7 @@ fn status_and_metrics_have_the_voters_sums_and_only_who_watches_the_reports_gets
 
     // A mirror, as the API has it, sums by itself.
     let mut watcher = at(&cluster, WATCHED);
-    let mirror = watcher.start_mirror_for_reads(&admin::state::reads_summary()).unwrap();
+    let mirror = watcher.start_mirror_for_reads(&admin_cluster::state::reads_summary()).unwrap();
     let mut mirrored = at(&cluster, WATCHED);
     mirrored.read_from(mirror, watcher.rights().unwrap());
 

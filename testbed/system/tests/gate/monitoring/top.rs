@@ -1,8 +1,8 @@
 //! The cluster's rates, its busiest images, and the history of its used space.
 
-use admin::cluster::{Cluster, Contact, OpenImage};
-use admin::rates::capacity::{self, CapacityHistory};
-use admin::rates::{MissingReason, RateMeter, RateMetric, RateSample, Rates};
+use admin_cluster::cluster::{Cluster, Contact, OpenImage};
+use admin_reports::rates::capacity::{self, CapacityHistory};
+use admin_reports::rates::{MissingReason, RateMeter, RateMetric, RateSample, Rates};
 use drystone::OpenMode;
 use meta::clock::{CLOCK, ClusterTime};
 use meta::rates::CAPACITY_HISTORY;
@@ -57,7 +57,7 @@ fn every_operation_counts_once_and_nodes_that_are_left_out_are_named() {
     let mut look = |meter: &mut RateMeter| meter.sample(&mut admin).unwrap();
     assert!(look(&mut meter).nodes.is_empty(), "the first sample covers no time");
     let near = |cluster: &TestCluster| {
-        admin::scrape::data_core_sum(&cluster.metrics(0), "drystone_near_reads_total")
+        admin_cluster::scrape::data_core_sum(&cluster.metrics(0), "drystone_near_reads_total")
     };
     let mut sample = RateSample::default();
     wait_until("all nodes answer, and members have answered reads", || {

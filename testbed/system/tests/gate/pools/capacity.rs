@@ -49,7 +49,7 @@ fn what_fits_is_bounded_by_the_smallest_host_and_each_pool_counts_its_own_bytes(
         wait_until("the full pool's bytes", || {
             of(0, "used_bytes").abs_diff(written) <= 128 << 10 && of(0, "available_bytes") < MIB
         });
-        let page = admin::scrape::scrape("127.0.0.1:7780".parse().unwrap()).unwrap();
+        let page = admin_cluster::scrape::scrape("127.0.0.1:7780".parse().unwrap()).unwrap();
         assert_says(&page, "drystone_pool_provisioned_bytes{pool=\"p\"} 10995116277760");
         let beyond = page.split_once("drystone_pool_overcommitted_bytes{pool=\"p\"} ").unwrap().1;
         for bytes in [beyond.lines().next().unwrap().parse().unwrap(), of(0, "overcommitted_bytes")] {

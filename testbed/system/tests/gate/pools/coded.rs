@@ -1,6 +1,6 @@
 //! Erasure-coded pools, as an administrator meets them.
 
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use serde_json::Value;
 use testbed_system::clients::{Clients, verify};
 use testbed_system::nbd::{Attached, Raw};

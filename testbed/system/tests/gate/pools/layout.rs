@@ -36,7 +36,7 @@ fn column(cluster: &TestCluster, line: &str, key: &str) -> Vec<Value> {
 
 /// The disks that a pool lies on, or is moved from or to.
 fn disks_under(cluster: &TestCluster, pool: &str) -> SortedSet<String> {
-    let state = admin::state::ClusterState::read(&mut cluster.admin()).unwrap();
+    let state = admin_cluster::state::ClusterState::read(&mut cluster.admin()).unwrap();
     let (all, pool) =
         (state.view.topology(), state.view.pools().values().find(|own| own.name == pool).unwrap());
     let slices = state.view.pgs_of_pool(pool.id).flat_map(|(_, entry)| entry.record.slices());

@@ -28,9 +28,9 @@ fn two_hosts() -> [Host; 2] {
 /// The most cores of the other host to which a data core has a connection.
 fn partners(host: &Host) -> usize {
     let mut cluster =
-        admin::cluster::Cluster::at(&[format!("{}:7700", host.address).parse().unwrap()]).unwrap();
+        admin_cluster::cluster::Cluster::at(&[format!("{}:7700", host.address).parse().unwrap()]).unwrap();
     let mut peers: SortedMap<_, SortedSet<_>> = SortedMap::new();
-    for node in admin::links::read(&mut cluster, None).unwrap() {
+    for node in admin_reports::links::read(&mut cluster, None).unwrap() {
         let rows = node.links.into_iter().map(|link| link.row);
         for row in rows.filter(|row| row.outgoing && row.core != "control" && row.state != "down") {
             peers.entry((node.node, row.core)).or_default().insert(row.peer);

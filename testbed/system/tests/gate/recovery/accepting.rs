@@ -1,6 +1,6 @@
 //! `disk accept` gives up only what no disk within reach has; a full root disk costs a vote and no data; grown disks are named.
 
-use admin::health::{ClusterStatus, Health};
+use admin_reports::health::{ClusterStatus, Health};
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::{File, OpenOptions};
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! Background work leaves clients their room, says why it waits, and can be cancelled.
 
 use super::damage::{assert_has, await_health, await_problems, flip, read_block};
-use admin::data::footprint::FootprintScan;
+use admin_cluster::data::footprint::FootprintScan;
 use drystone::{IoError, OpenMode};
 use placement::{NodeStats, key};
 use serde_json::json;

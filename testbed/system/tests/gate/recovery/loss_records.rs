@@ -1,7 +1,7 @@
 //! The records of losses: what holds without them, and the warnings and the advice that follow from them.
 
-use admin::cluster::Contact;
-use admin::data::stream::lost::volume_losses;
+use admin_cluster::cluster::Contact;
+use admin_cluster::data::lost::volume_losses;
 use admin_volumes::check::recheck;
 use meta::txn::losses::record_verdict;
 use placement::files::{DATA_AT, Kind};

@@ -1,8 +1,8 @@
 //! The steps of docs/operate/repair.md, after a page of names and a block of data have decayed. These tests need root.
 
 use super::volume_rescue::Rescued;
-use admin::own_snapshots::take_snapshot_for;
-use admin::repair_lock::RepairLock;
+use admin_cluster::own_snapshots::take_snapshot_for;
+use admin_operations::repair_lock::RepairLock;
 use demo::fleet::send_signal;
 use drystone::OpenMode;
 use meta::txn::edit::SnapshotPurpose;
@@ -113,7 +113,9 @@ fn undo_in_a_full_pool(cluster: &TestCluster, kind: &str, volume: &str) {
     wait_until("the killed repair's lock to end", || RepairLock::acquire(&admin, &image).is_ok());
     cluster.refuses(&format!("{kind} repair {volume} --yes"), "full", "the repair is undone");
     assert!(!admin.options(image.id).unwrap().fs.stopped);
-    assert!(!admin.snapshots(image.id).unwrap().iter().any(admin::files::repairs::is_repair_snapshot));
+    assert!(
+        !admin.snapshots(image.id).unwrap().iter().any(admin_cluster::files::repairs::is_repair_snapshot)
+    );
 
     for (threshold, percent) in [("full", 95), ("backfillfull", 90), ("nearfull", 85)] {
         cluster.run(&format!("set {threshold} {percent}%"));

@@ -289,10 +289,10 @@ fn json_exit_codes_metrics_and_routes_stay() {
     }
     for route in ["/metrics", "/links", "/images", "/healthz"] {
         let nodes = cluster.fleet.nodes.iter().map(|node| node.addresses.as_ref().unwrap().http);
-        let of_nodes = nodes.map(|http| ("node", admin::scrape::page(http, route).ok()));
+        let of_nodes = nodes.map(|http| ("node", admin_cluster::scrape::page(http, route).ok()));
         let pages = UnixStream::connect(attached.socket.with_extension("sock.http")).unwrap();
         for (program, page) in
-            of_nodes.chain([("attach", admin::scrape::page_from_stream(pages, "x", route).ok())])
+            of_nodes.chain([("attach", admin_cluster::scrape::page_from_stream(pages, "x", route).ok())])
         {
             let Some(page) = page else { continue };
             found.insert(format!("route {program} {route}"));
@@ -305,12 +305,12 @@ fn json_exit_codes_metrics_and_routes_stay() {
     drop((user, attached));
     cluster.ok(&["fs", "create", "home", "--pool", "p"]);
     let (rig, mut page) = (S3Rig::on(cluster, 1, true), String::new());
-    admin::scrape::page(rig.address(0), "/_health").unwrap();
+    admin_cluster::scrape::page(rig.address(0), "/_health").unwrap();
     for (command, args) in STORE_SCENE.trim().lines().map(|line| line.trim().split_once(':').unwrap()) {
         of_json(&format!("json {command}: $"), &rig.cluster.data(&format!("{command}{args}")), &mut found);
     }
     wait_until("the figures of a leader", || {
-        page = admin::scrape::scrape(rig.services[0].metrics).unwrap();
+        page = admin_cluster::scrape::scrape(rig.services[0].metrics).unwrap();
         ["fs_files", "s3_objects", "s3_requests_total"].iter().all(|name| page.contains(name))
     });
     of_metrics("serve", &page, &mut found);

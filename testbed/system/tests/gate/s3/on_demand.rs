@@ -1,6 +1,6 @@
 //! Stores beyond the services' warm leaders.
 
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use meta::flushes::LeaderRecord;
 use placement::files::leader_key;
 use s3_protocol::DAY_MS;

@@ -2,7 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "it speaks to the nodes that it has started, byte by byte")]
 
-use admin::cluster::{Cluster, Contact};
+use admin_cluster::cluster::{Cluster, Contact};
 use drystone::{Denial, Hosting, IoError, KeySource, OpenMode, Options, blocking};
 use placement::{Image, PgRecord, key, pg_of};
 use reactor::backend::{CoreOptions, ForeignCore};

@@ -95,7 +95,7 @@ fn a_client_uses_what_it_cannot_configure() {
 
     // The node and the leader refuse also a program that makes no check of its own.
     let key = KeySource::file(&anna.file);
-    let contact = admin::cluster::Contact {
+    let contact = admin_cluster::cluster::Contact {
         cluster: Some(rig.cluster.fleet.cluster_flag()),
         key: key.clone(),
         ..Default::default()
@@ -104,7 +104,7 @@ fn a_client_uses_what_it_cannot_configure() {
     let image = cluster.image("s3/a").unwrap().id;
     let change = meta::txn::files::FsChange::Quota { bytes: Some(0), files: None };
     let refusal = cluster.edit::<Value>(meta::txn::edit::Edit::FileSystem { image, change }).unwrap_err();
-    assert_eq!(admin::Failure::kind(&refusal), admin::Kind::Denied);
+    assert_eq!(admin_cluster::Failure::kind(&refusal), admin_cluster::Kind::Denied);
 
     let mut config = files_gateway::ClientConfig::new(rig.cluster.fleet.controls(), "test".to_owned());
     config.key = key;

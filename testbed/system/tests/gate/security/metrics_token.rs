@@ -1,7 +1,7 @@
 //! Pages that need a token, and the commands that read them.
 #![allow(clippy::disallowed_methods, reason = "the readers of pages, outside any loop")]
 
-use admin::scrape::TOKEN_VARIABLE;
+use admin_cluster::scrape::TOKEN_VARIABLE;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;

@@ -299,7 +299,7 @@ fn an_open_cluster_shows_the_usage_of_its_pools_with_and_without_a_quota() {
     cluster.import("vm", &pattern(1, MIB as usize));
 
     let is_counted = || {
-        let report = admin::quotas::usage(&mut cluster.admin()).unwrap();
+        let report = admin_cluster::quotas::usage(&mut cluster.admin()).unwrap();
         report.complete && (report.pools[0].used.bytes, report.pools[0].used.images) == (MIB, 1)
     };
     wait_until("the count", is_counted);

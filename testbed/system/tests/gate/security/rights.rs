@@ -1,10 +1,10 @@
 //! What each kind of key may see and do, on a closed cluster.
 
-use admin::cluster::{Cluster, Contact};
-use admin::context::Unattended;
-use admin::operations::{Definition, Operation, RequiredRole};
-use admin::units::Expiry;
-use admin::{Error, Failure, Kind, operations as op};
+use admin_cluster::cluster::{Cluster, Contact};
+use admin_cluster::context::Unattended;
+use admin_cluster::operation::{Definition, Operation, RequiredRole};
+use admin_cluster::units::Expiry;
+use admin_cluster::{Error, Failure, Kind};
 use client::OpenMode;
 use drystone::KeySource;
 use meta::txn::edit::Edit;
@@ -241,7 +241,7 @@ fn requests(cluster: &TestCluster) -> Vec<(&'static Definition, Value)> {
     let token = Token::new(cluster.fleet.cluster, true, Secret::new([9; 32]));
     let text = REQUESTS.replace("BYTES", &BYTES.to_string()).replace("TOKEN", &token.to_string());
 
-    let mut untested = Vec::from_iter(admin_backup::all_operations());
+    let mut untested = Vec::from_iter(admin_transfer::all_operations());
     let mut requests = Vec::new();
     for line in text.trim().lines() {
         let (route, fields) = line.split_once(' ').unwrap();
@@ -262,18 +262,21 @@ fn perform(
 ) -> Result<(), Error> {
     match operation.route {
         "image/import" => {
-            let mut import: op::import::Import = serde_json::from_value(fields).unwrap();
+            let mut import: admin_transfer::operations::import::Import =
+                serde_json::from_value(fields).unwrap();
             import.source = cluster.dir.path().join("import");
             import.run(caller, &Unattended).map(drop)
         }
         "image/export" => {
-            let mut export: op::export::Export = serde_json::from_value(fields).unwrap();
+            let mut export: admin_transfer::operations::export::Export =
+                serde_json::from_value(fields).unwrap();
             export.target = Some(cluster.dir.path().join("export"));
             export.force = true;
             export.run(caller, &Unattended).map(drop)
         }
         "image/send" => {
-            let mut send: op::send::SendImage = serde_json::from_value(fields).unwrap();
+            let mut send: admin_transfer::operations::send::SendImage =
+                serde_json::from_value(fields).unwrap();
             send.via = Some(via.to_owned());
             send.is_delegated = false;
             send.run(caller, &Unattended).map(drop)
@@ -303,7 +306,7 @@ fn every_operation_takes_the_right_key() {
     Holder::root(&cluster)
         .ok("snap create vm@gone; snap create vm@old; image clone vm@s vm-clone; fs create vm --pool p; s3 create vm --pool p");
     Holder::root(&cluster).ok("snap create vm-spare@s; trash move vm-junk");
-    op::trash::Move {
+    admin_operations::trash::Move {
         name: "vm-trashed".into(),
         expires: Expiry::Never,
         force: true,
@@ -572,7 +575,7 @@ fn a_backup_key_exports_and_sends() {
 fn a_restricted_key_gets_no_block_that_the_node_has_not_verified() {
     let cluster = closed();
     let unverified =
-        || admin::scrape::data_core_sum(&cluster.metrics(0), "drystone_client_verified_reads_total");
+        || admin_cluster::scrape::data_core_sum(&cluster.metrics(0), "drystone_client_verified_reads_total");
 
     let before = unverified();
     assert!(Holder::new(&cluster, "user", user_of("vm*")).ok("image export vm -") == pattern(1, BYTES));

@@ -2,7 +2,7 @@
 
 use super::crowd::Crowd;
 use super::tenants::Tenants;
-use admin::{Failure, Kind};
+use admin_cluster::{Failure, Kind};
 use collections::SortedMap;
 use drystone::OpenMode;
 use engine_control::restored::{Backup, spares};

@@ -2,7 +2,7 @@
 
 use super::crowd::Crowd;
 use super::tenants::Tenants;
-use admin::health::ClusterStatus;
+use admin_reports::health::ClusterStatus;
 use meta::problems::{ProblemKind, Severity};
 use placement::stalls::{Blocker, StallReport, StalledRequests, client_stalls_key};
 use reactor::frames;

@@ -1,6 +1,6 @@
 //! A closed cluster with the tenants `anna` and `bob` in one pool `p`.
 
-use admin::cluster::{Cluster, Contact};
+use admin_cluster::cluster::{Cluster, Contact};
 use drystone::{KeySource, OpenMode, Options, blocking};
 use meta::usage::{AccountUsage, UsageReport};
 use std::path::PathBuf;
@@ -86,7 +86,7 @@ impl Tenants {
     }
 
     pub fn report(&self, who: &str) -> UsageReport {
-        admin::quotas::usage(&mut self.admin(who)).unwrap()
+        admin_cluster::quotas::usage(&mut self.admin(who)).unwrap()
     }
 
     pub fn usage(&self, key: &str) -> AccountUsage {

@@ -2,8 +2,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests are about files")]
 
-use admin::context::Context;
-use admin::operations::{Operation, snapshot};
+use admin_cluster::context::Context;
+use admin_cluster::operation::Operation;
+use admin_operations::snapshot;
 use meta::flushes::FlushRequester;
 use meta::txn::edit::Edit;
 use placement::layers::ImageOptions;

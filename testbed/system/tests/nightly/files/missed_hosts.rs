@@ -1,7 +1,7 @@
 //! The clients' host misses one host of a cluster in which nothing else is wrong.
 
 use crate::network::Network;
-use admin::cluster::Cluster;
+use admin_cluster::cluster::Cluster;
 use meta::problems::ProblemKind;
 use rustix::process::Signal;
 use std::io::Write;

@@ -1,7 +1,7 @@
 //! Sends the steps of the API and of S3.
 
 use super::steps::{Mark, Step};
-use admin::operations::{Definition, Flow, RequiredRole};
+use admin_cluster::operation::{Definition, Flow, RequiredRole};
 use collections::SortedMap;
 use serde_json::Value;
 use testbed_system::api::Client;
@@ -38,7 +38,7 @@ fn substitute(text: &str, variables: &SortedMap<&str, String>) -> String {
 
 /// Only routes that change something have one.
 fn definition_of(step: &Step) -> Option<&'static Definition> {
-    admin_backup::all_operations().find(|operation| operation.route == step.operation())
+    admin_transfer::all_operations().find(|operation| operation.route == step.operation())
 }
 
 pub struct ApiCaller {

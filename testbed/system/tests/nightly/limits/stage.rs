@@ -3,7 +3,7 @@
 //! Node 1 has the pools `p` and `q`, node 2 the pool `n`, and node 3 nothing. The tenant `anna` owns all images. The file system `home`
 //! and the store `main` have their data in `p` and their names in `n`.
 
-use admin::cluster::{Cluster, Contact};
+use admin_cluster::cluster::{Cluster, Contact};
 use drystone::{IoError, KeySource, OpenMode, Options, blocking};
 use rustix::fs::XattrFlags;
 use s3_protocol::AccessKey;

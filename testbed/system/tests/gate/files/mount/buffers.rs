@@ -1,8 +1,9 @@
 //! The buffers of a write-back mount at a quota, and in snapshots.
 
 use super::{errno, open};
-use admin::context::Unattended;
-use admin::operations::{Operation, files};
+use admin_cluster::context::Unattended;
+use admin_cluster::operation::Operation;
+use admin_operations::files;
 use rustix::io::Errno;
 use std::fs;
 use std::io::Write;
