@@ -25,7 +25,7 @@ fn a_writer_keeps_a_third_beside_a_stream_which_keeps_four_fifths() {
 }
 
 #[test]
-#[ignore = "a further figure: `make sim` runs it"]
+#[ignore = "a further figure: the nightly part `seeds` runs it"]
 fn a_writer_that_joins_a_stream_on_new_nodes_keeps_a_quarter() {
     assert_kept(DRIVE_BOUND, 100, [(WRITER, 25), (STREAM, 80)]);
 }
@@ -47,21 +47,21 @@ fn a_stream_of_reads_is_throttled_too() {
 }
 
 #[test]
-#[ignore = "a further figure: `make sim` runs it"]
+#[ignore = "a further figure: the nightly part `seeds` runs it"]
 fn saturated_cores_are_shared() {
     let hardware = Hardware { core_mb_s: 1_000, drive_mb_s: 4_000, ..DRIVE_BOUND };
     assert_kept(hardware, 200, [(STREAM, 65), (WRITER, 18)]);
 }
 
 #[test]
-#[ignore = "a further figure: `make sim` runs it"]
+#[ignore = "a further figure: the nightly part `seeds` runs it"]
 fn slow_drives_are_shared() {
     let hardware = Hardware { core_mb_s: 3_000, drive_mb_s: 500, drive_us: 60 };
     assert_kept(hardware, 200, [(STREAM, 80), (WRITER, 20)]);
 }
 
 #[test]
-#[ignore = "a further figure: `make sim` runs it"]
+#[ignore = "a further figure: the nightly part `seeds` runs it"]
 fn the_window_widens_for_drives_with_a_long_latency() {
     let hardware = Hardware { core_mb_s: 3_000, drive_us: 1_000, ..DRIVE_BOUND };
     assert_kept(hardware, 700, [(STREAM, 40), (WRITER, 28)]);
@@ -82,7 +82,7 @@ fn a_writer_has_its_rate_back_beside_a_drive_that_stutters() {
 }
 
 #[test]
-#[ignore = "further figures: `make sim` runs them"]
+#[ignore = "further figures: the nightly part `seeds` runs them"]
 fn a_writer_has_its_rate_back_beside_any_bad_drive() {
     assert_rate_returns(3, 1, Ailment::Slow(30));
     assert_rate_returns(4, 1, Ailment::Slow(1_000));

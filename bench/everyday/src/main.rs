@@ -57,7 +57,7 @@ enum Task {
         /// Runs of each row; the median counts
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
         runs: u32,
-        /// Ignored: `make bench-peers` gives the same flags to all its benchmarks
+        /// Ignored: it lets `make bench-files` take the same flags as the other comparisons
         #[arg(long, hide = true)]
         seconds: Option<u32>,
     },

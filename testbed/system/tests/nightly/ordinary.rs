@@ -50,7 +50,7 @@ fn print_row(event: &str, took: &str, waits: [impl std::fmt::Display; CLIENT_NAM
 }
 
 #[test]
-#[ignore = "it measures time: `make nightly PARTS=ordinary` runs it alone"]
+#[ignore = "it measures time: `make nightly PARTS=year` runs it alone"]
 fn a_year_of_an_ordinary_cluster_gives_no_client_an_error() {
     isolated(|| {
         let events = chosen_events();
