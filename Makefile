@@ -18,8 +18,8 @@ PAGE_TOOLS := $(abspath $(TARGET))/page-tools
 PATIENCE := The first build takes 5 to 15 minutes on two processors.
 
 # Tests that need more than this machine or container allows are skipped by name. `SKIP=` skips none.
-SKIP = $(addprefix --skip ,$(shell testbed/runner/skipped))
-RUNNER = exec env CARGO="$(CARGO)" CARGO_FEATURES="$(FEATURES)" SKIP="$(SKIP)" testbed/runner
+SKIP = $(addprefix --skip ,$(shell tests/testbed/runner/skipped))
+RUNNER = exec env CARGO="$(CARGO)" CARGO_FEATURES="$(FEATURES)" SKIP="$(SKIP)" tests/testbed/runner
 
 # Building the tests also builds the program. The libraries that their processes load have to be named.
 define build-tests
@@ -94,10 +94,10 @@ everything:
 	$(CARGO) build $(EVERYTHING)
 
 ## make test: all unit tests, and process tests of every subject and guarantee.
-## make test SUBJECT=s3: all process tests of one folder in testbed/system/tests/gate.
+## make test SUBJECT=s3: all process tests of one folder in tests/testbed/system/tests/gate.
 ## make test-all: the same as `make test`, and then the other process tests.
 .PHONY: test test-all
-SUBJECTS := $(patsubst testbed/system/tests/gate/%/mod.rs,%,$(wildcard testbed/system/tests/gate/*/mod.rs))
+SUBJECTS := $(patsubst tests/testbed/system/tests/gate/%/mod.rs,%,$(wildcard tests/testbed/system/tests/gate/*/mod.rs))
 $(if $(filter test,$(MAKECMDGOALS)),$(if $(filter-out $(SUBJECTS),$(SUBJECT)),$(error there is no subject '$(SUBJECT)', only: $(SUBJECTS))))
 $(if $(and $(FILTER),$(filter test test-all,$(MAKECMDGOALS))),$(warning FILTER is ignored here: `make stress TIMES=1 FILTER=name` runs single tests))
 test:
@@ -120,7 +120,7 @@ stress:
 # `cargo clippy` sets the same variables.
 LINTED := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
 check:
-	$(if $(filter testbed/system%,$(ROOM)),$(error its tests need the whole build: make test SUBJECT=s3))
+	$(if $(filter tests/testbed/system%,$(ROOM)),$(error its tests need the whole build: make test SUBJECT=s3))
 	$(if $(ROOM),,$(error name a folder with a crate, such as ROOM=engine/store))
 	@deploy/install-tools test
 	$(LINTED) $(CARGO) test --manifest-path $(ROOM)/Cargo.toml -- $(SKIP)
@@ -142,7 +142,7 @@ surface: everything
 ## make nightly [PARTS="guest s3"] [QUICK=1]: what takes too long for every change, or depends on the machine. QUICK runs each part in
 ## its short form.
 ## make release-check [PARTS="guest s3"]: the short form of every part. It leaves out those that have passed on the same sources.
-## make nightly-tests [FLAGS="sending:: --skip clock"]: the slow variants in testbed/system/tests/nightly.
+## make nightly-tests [FLAGS="sending:: --skip clock"]: the slow variants in tests/testbed/system/tests/nightly.
 .PHONY: nightly release-check nightly-tests
 nightly:
 	@.ci/nightly $(PART) $(PARTS)
@@ -157,8 +157,8 @@ nightly-tests: everything
 PAGE_PYTHON = PROGRAMS=$(abspath $(or $(PROGRAMS),$(BUILT))) $(PAGE_TOOLS)/browser/bin/python -B
 page-test: $(if $(PROGRAMS),,everything)
 	@deploy/install-tools page
-	$(if $(QUICK),DRYSTONE_TEST_LEASE_MS=5000) $(PAGE_PYTHON) $(if $(filter 1,$(RETRY)),testbed/runner/retry.py,-m) pytest \
-		api/tests/browser -m '$(if $(QUICK),not nightly,$(MARKED))' $(if $(FILTER),-k '$(FILTER)')
+	$(if $(QUICK),DRYSTONE_TEST_LEASE_MS=5000) $(PAGE_PYTHON) $(if $(filter 1,$(RETRY)),tests/testbed/runner/retry.py,-m) pytest \
+		services/api/tests/browser -m '$(if $(QUICK),not nightly,$(MARKED))' $(if $(FILTER),-k '$(FILTER)')
 
 ## make package-test [PROGRAMS=DIR]: the packages have the same programs, within glibc 2.34, the image runs, and the drivers install,
 ## upgrade and go. Needs root.

@@ -1,4 +1,4 @@
-//! Tests of the manual, the layout of the code and the set-up of a machine. Those with clusters are in `testbed/system`.
+//! Tests of the manual, the layout of the code and the set-up of a machine. Those with clusters are in `tests/testbed/system`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 

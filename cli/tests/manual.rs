@@ -146,7 +146,7 @@ fn functions_in(folder: &Path, found: &mut BTreeSet<String>) {
 #[test]
 fn every_guarantee_names_tests_that_exist() {
     let mut tests = BTreeSet::new();
-    for folder in ["engine", "sim/files", "testbed"] {
+    for folder in ["engine", "tests/sim/files", "tests/testbed"] {
         functions_in(&root().join(folder), &mut tests);
     }
 
@@ -158,7 +158,7 @@ fn every_guarantee_names_tests_that_exist() {
 #[test]
 fn every_rule_of_vhost_user_names_a_test_that_exists() {
     let mut tests = BTreeSet::new();
-    for folder in ["attach", "testbed"] {
+    for folder in ["services/attach", "tests/testbed"] {
         functions_in(&root().join(folder), &mut tests);
     }
 
@@ -184,15 +184,18 @@ fn tests_of_guarantees() -> Vec<Vec<String>> {
 
 #[test]
 fn make_test_covers_every_guarantee() {
-    let quick = read("testbed/runner/quick.txt");
+    let quick = read("tests/testbed/runner/quick.txt");
     let mut tests =
         BTreeSet::from_iter(quick.lines().filter_map(|line| Some(line.rsplit_once("::")?.1.to_owned())));
-    for room in ["engine", "sim/files"] {
+    for room in ["engine", "tests/sim/files"] {
         functions_in(&root().join(room), &mut tests);
     }
 
     for row in tests_of_guarantees() {
-        assert!(row.iter().any(|name| tests.contains(name)), "testbed/runner/quick.txt has none of {row:?}");
+        assert!(
+            row.iter().any(|name| tests.contains(name)),
+            "tests/testbed/runner/quick.txt has none of {row:?}"
+        );
     }
 }
 

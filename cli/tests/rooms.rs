@@ -102,14 +102,14 @@ fn rooms() -> Vec<String> {
 fn no_import_cycle_runs_through_the_folders_of_a_crate() {
     const ACYCLIC_IN_FILES: [&str; 11] = [
         "cli",
-        "api",
+        "services/api",
         "admin/cluster",
         "admin/reports",
         "admin/operations",
         "admin/transfer",
-        "node",
-        "attach/service",
-        "demo",
+        "services/node",
+        "services/attach/service",
+        "services/demo",
         "meta",
         "client",
     ];
@@ -195,21 +195,21 @@ fn nothing_is_read_whole_without_a_limit() {
     assert!(limited > 0, "not even `bytes_of` was found");
 }
 
-/// A top folder may import from the groups before its own.
+/// A room may import from the groups before its own.
 const LAYERS: &[&[&str]] = &[
-    &["collections"],
+    &["support/collections"],
     &["wire"],
     &["reactor", "placement"],
     &["support", "net-tcp", "net-rdma", "consensus", "meta"],
     &["engine", "client"],
-    &["volume"],
-    &["files", "s3"],
+    &["volumes/volume"],
+    &["volumes/files", "volumes/s3"],
     &["admin"],
-    &["attach", "node", "api", "demo"],
-    &["serve", "standalone"],
+    &["services/attach", "services/node", "services/api", "services/demo"],
+    &["services/serve", "services/standalone"],
     &["cli"],
-    &["sim"],
-    &["testbed"],
+    &["tests/sim"],
+    &["tests/testbed"],
     &["bench"],
 ];
 
@@ -234,33 +234,37 @@ fn crate_graph() -> Graph {
 }
 
 #[test]
-fn no_import_between_top_folders_runs_back_up() {
-    let top = |folder: &str| folder.split('/').next().unwrap().to_owned();
-    let layer = |folder: &str| LAYERS.iter().position(|layer| layer.contains(&top(folder).as_str())).unwrap();
+fn no_import_between_rooms_runs_back_up() {
+    let layered_rooms =
+        || LAYERS.iter().enumerate().flat_map(|(layer, rooms)| rooms.iter().map(move |room| (layer, *room)));
+    let place = |folder: &str| layered_rooms().find(|(_, room)| Path::new(folder).starts_with(room)).unwrap();
 
     for (folder, imported) in crate_graph() {
+        let (layer, room) = place(&folder);
         for other in imported {
-            assert!(
-                top(&other) == top(&folder) || layer(&other) < layer(&folder),
-                "{folder} imports {other}"
-            );
+            let (other_layer, other_room) = place(&other);
+            assert!(other_room == room || other_layer < layer, "{folder} imports {other}");
         }
     }
 }
 
 #[test]
 fn a_private_crate_is_named_after_its_path() {
-    const PUBLIC: [&str; 2] = ["client/native", "bench/fio"];
+    /// Two are public, and the third stands in for `std::collections`.
+    const OTHERWISE_NAMED: [&str; 3] = ["client/native", "bench/fio", "support/collections"];
+    /// These only group rooms, and are not part of a name.
+    const GROUPS: [&str; 3] = ["volumes/", "services/", "tests/"];
 
-    for folder in crate_graph().keys().filter(|folder| !PUBLIC.contains(&folder.as_str())) {
-        assert_eq!(manifest(folder)["package"]["name"].as_str().unwrap(), folder.replace('/', "-"));
+    for folder in crate_graph().keys().filter(|folder| !OTHERWISE_NAMED.contains(&folder.as_str())) {
+        let path = GROUPS.iter().find_map(|group| folder.strip_prefix(group)).unwrap_or(folder);
+        assert_eq!(manifest(folder)["package"]["name"].as_str().unwrap(), path.replace('/', "-"));
     }
 }
 
 #[test]
 fn administration_and_services_do_not_link_the_engine() {
     let graph = crate_graph();
-    for folder in ["admin/volumes", "admin/transfer", "serve", "attach/service"] {
+    for folder in ["admin/volumes", "admin/transfer", "services/serve", "services/attach/service"] {
         let linked = reachable(&graph, folder);
         assert!(linked.contains("meta"));
         assert!(!linked.iter().any(|other| other.starts_with("engine")), "{folder} links {linked:?}");
@@ -270,7 +274,7 @@ fn administration_and_services_do_not_link_the_engine() {
 /// The attach service uses little but the connection, so its build does not wait for the rest of administration.
 #[test]
 fn the_attach_service_links_neither_operations_nor_transfers() {
-    let linked = reachable(&crate_graph(), "attach/service");
+    let linked = reachable(&crate_graph(), "services/attach/service");
     assert!(linked.contains("admin/cluster"));
     for folder in ["admin/operations", "admin/transfer"] {
         assert!(!linked.contains(folder), "it links {linked:?}");

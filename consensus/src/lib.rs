@@ -58,7 +58,7 @@ pub use members::{KnownVoters, VOTERS_KEY};
 pub use node::MetaNode;
 pub use status::{DiskPace, MetaCounters, MetaStatus, MetaUsage, Standing};
 
-/// The stored formats, for the fuzzer (`sim/decoders`) and its first inputs.
+/// The stored formats, for the fuzzer (`tests/sim/decoders`) and its first inputs.
 pub mod internals {
     pub use crate::journal::blocks::{
         Anchor, Geometry, HardState, LOG_PAYLOAD_BYTES, LogRecord, SnapshotHeader, Superblock,

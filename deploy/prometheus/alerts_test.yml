@@ -1,4 +1,4 @@
-# `promtool test rules alerts_test.yml`: that alerts fire, and end, when they should. Run by testbed/system/tests/gate/monitoring/alerts.rs.
+# `promtool test rules alerts_test.yml`: that alerts fire, and end, when they should. Run by tests/testbed/system/tests/gate/monitoring/alerts.rs.
 rule_files:
   - alerts.yml
 evaluation_interval: 15s

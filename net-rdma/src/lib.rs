@@ -84,7 +84,7 @@ pub use settings::{DeviceList, DeviceSelector, Disabled, SettingError, Settings}
 #[cfg(feature = "rdma")]
 pub use transport::RdmaTransport;
 
-/// What lies beneath the transport, for the fuzzer (`sim/decoders`) and for peers that break the rules (`testbed/guest`).
+/// What lies beneath the transport, for the fuzzer (`tests/sim/decoders`) and for peers that break the rules (`tests/testbed/guest`).
 pub mod internals {
     pub use crate::link::{
         Descriptor, HEAD_BYTES, Link, MessageKind, PART_BYTES, RECEIVES, Receive, ReceiveBuffer,

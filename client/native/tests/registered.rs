@@ -1,4 +1,4 @@
-//! Registered memory over a real RDMA device. `testbed/guest` has one, and a cluster, and runs this.
+//! Registered memory over a real RDMA device. `tests/testbed/guest` has one, and a cluster, and runs this.
 
 #![allow(clippy::expect_used, reason = "a test that cannot go on shall panic")]
 
