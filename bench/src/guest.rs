@@ -1,5 +1,5 @@
 //! What a virtual machine gets on each path. Our vhost-user front end plays its driver, with scattered pages. The queue is served by
-//! the attach service, or by QEMU's block layer in `qemu-storage-daemon`, which goes on by NBD, or to Ceph. Nobody polls.
+//! the attach service, or by QEMU's block layer in `qemu-storage-daemon`, which continues by NBD, or to Ceph. Nobody polls.
 
 use crate::attached::{Attached, retry};
 use crate::compare::{EACH_IMAGE_BYTES, wait_until_idle};

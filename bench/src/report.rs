@@ -63,7 +63,7 @@ struct Entry {
     row: Option<Row>,
     runs: Vec<Measured>,
     plain: Vec<Measured>,
-    /// For figures that are no fio runs.
+    /// For figures that are not fio runs.
     values: Vec<f64>,
 }
 
@@ -116,7 +116,7 @@ impl Report {
         Self { entries: Vec::new(), yardsticks: Vec::new(), cpu: cpu.into(), runs, seconds }
     }
 
-    /// Adds a figure that is no fio run.
+    /// Adds a figure that is not a fio run.
     pub fn add_single(&mut self, name: &str, unit: &'static str, values: Vec<f64>, reach: Reach) {
         let (runs, plain) = (Vec::new(), Vec::new());
         self.entries.push(Entry { name: name.into(), unit, reach, row: None, runs, plain, values });

@@ -49,13 +49,13 @@ pub fn offer(question: &str) -> Result<bool, Error> {
     Ok(matches!(ask(&format!("{question} [Y/n]"))?.as_deref(), Some("" | "y" | "yes")))
 }
 
-/// Asks whether to go on with `what`, if a person is at the terminal.
+/// Asks whether to continue with `what`, if a person is at the terminal.
 fn confirm(what: &str) -> Result<(), Error> {
     if !is_person() {
         return Ok(());
     }
 
-    match ask("Go on? [y/N]")?.as_deref() {
+    match ask("Continue? [y/N]")?.as_deref() {
         Some("y" | "yes") => Ok(()),
         _ => Err(Error::refused(what, "not confirmed; nothing was changed")),
     }

@@ -77,13 +77,13 @@ impl Global {
         self.asking(change.consent).perform(cluster, change.request)
     }
 
-    /// Prints the plan of a dry run that is about this host, and so is no operation.
+    /// Prints the plan of a dry run that is about this host, and so is not an operation.
     pub fn show_plan(&self, plan: &Plan) -> Result<(), Error> {
         Consent { yes: false, dry_run: true }.given(self.json, plan)?;
         Ok(())
     }
 
-    /// A bar on standard error; indicatif hides it where that is no terminal.
+    /// A bar on standard error; indicatif hides it where that is not a terminal.
     fn progress(&self, verb: &'static str, total: Option<u64>, template: &str) -> Bar {
         if self.json {
             return Bar::new(|step| {

@@ -68,7 +68,7 @@ struct Call {
     request: MetaRequest,
     started: Mono,
     deadline: Mono,
-    /// When it was sent on the present connection first; refusals are no answer.
+    /// When it was sent on the present connection first; refusals are not an answer.
     asked: Option<Wait>,
     retry_at: Mono,
     /// The store's last reason for not taking it.

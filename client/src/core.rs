@@ -481,7 +481,7 @@ impl ClientCore {
         self.cx.control.rejection(self.cx.io.now(), REJECTED_MS)
     }
 
-    /// Whether this client has gone on with the successor of its first metadata group, because it had read nothing of that.
+    /// Whether this client has continued with the successor of its first metadata group, because it had read nothing of that.
     pub fn has_joined_successor(&self) -> bool {
         self.cx.identity.is_rebound()
     }

@@ -15,7 +15,7 @@ pub enum SubmitError {
     /// Too much is in flight already: poll completions, then submit again.
     #[error("too many operations in flight")]
     Busy,
-    /// Offset or length is no multiple of 512.
+    /// Offset or length is not a multiple of 512.
     #[error("offset and length must be multiples of 512")]
     Unaligned,
     /// Length is zero.

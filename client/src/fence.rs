@@ -145,7 +145,7 @@ impl Fence {
         self.succession.as_ref().is_some_and(|succession| succession.is_lost)
     }
 
-    /// The next try of a change begins again. The number is dropped, since not all primaries may have heard of it.
+    /// The next try of a change starts over. The number is dropped, since not all primaries may have heard of it.
     pub(crate) fn restart_succession(&mut self) {
         self.grant = HoldGrant::default();
         if let Some(succession) = &mut self.succession {

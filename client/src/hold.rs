@@ -243,7 +243,7 @@ impl Holds {
         }
     }
 
-    /// Goes on with announcements that have ended, and releases the holds of images that have gone.
+    /// Continues with announcements that have ended, and releases the holds of images that have gone.
     #[inline]
     pub(crate) fn follow_data_path(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
         while let Some(announced) = cx.io.poll_announced() {
@@ -315,7 +315,7 @@ impl Holds {
         }
     }
 
-    /// Goes on with the acquisitions whose numbers the map shows now.
+    /// Continues with the acquisitions whose numbers the map shows now.
     pub(crate) fn follow_map(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
         self.grace.follow_map(env.now(), &cx.map);
         for claim in self.claims_where(|it| matches!(it.stage, AcquireStage::AwaitingMap(_))) {
@@ -640,7 +640,7 @@ fn end_opening(
     }
 
     if result.is_err() {
-        // Announcements to a stopped pool would go on for ever, once more for each attempt. And the next opening must not share a
+        // Announcements to a stopped pool would continue for ever, once more for each attempt. And the next opening must not share a
         // hold that not all primaries know.
         cx.io.abandon(claim.handle);
         cx.io.images.drop_grant(claim.handle);

@@ -214,7 +214,7 @@ impl OpenImage {
     }
 
     /// Whether a part fails instead of being sent, because the contents were replaced or its user has gone. An abandoned change that a
-    /// node may still carry out goes on, or it could overtake a later one from another thread.
+    /// node may still carry out continues, or it could overtake a later one from another thread.
     #[inline]
     pub(crate) fn rejects(&self, part: &Part) -> bool {
         self.is_replaced && part.kind != IoKind::Announce || self.is_abandoned && !part.may_take_effect()
@@ -247,7 +247,7 @@ impl OpenImage {
         }
 
         let Some(record) = map.image(self.id) else {
-            // A removal goes on deleting objects for as long as their pools exist.
+            // A removal continues deleting objects for as long as their pools exist.
             self.is_removed |= self.mode != OpenMode::Removal || lacks_pool;
             return change;
         };

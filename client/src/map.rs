@@ -248,7 +248,7 @@ impl ClusterMap {
         Some(self.nodes.get(&node)?.control)
     }
 
-    /// The nodes that the cluster goes on without, because their links are faulty.
+    /// The nodes that the cluster continues without, because their links are faulty.
     pub(crate) fn excluded(&self) -> impl Iterator<Item = NodeId> {
         self.verdict.excluded.keys().copied()
     }

@@ -14,7 +14,7 @@ impl ImageHandle {
     pub fn to_raw(self) -> u64 {
         self.0
     }
-    /// From `to_raw`; a number that is no handle is refused wherever it is used.
+    /// From `to_raw`; a number that is not a handle is refused wherever it is used.
     pub fn from_raw(raw: u64) -> Self {
         Self(raw)
     }

@@ -87,7 +87,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The switch for `bug`. It is no field itself, because programs build `Options` by naming all of its fields.
+    /// The switch for `bug`. It is not a field itself, because programs build `Options` by naming all of its fields.
     #[inline]
     pub(crate) fn planted(&self) -> Planted<Bug> {
         #[cfg(feature = "planted")]

@@ -72,7 +72,7 @@ impl ParentRead {
         self.found |= blocks;
     }
 
-    /// Goes on to the parent with the blocks that an answer has referred to it, if any.
+    /// Continues to the parent with the blocks that an answer has referred to it, if any.
     pub(crate) fn follow(&mut self, referral: &Referral) {
         self.left &= referral.blocks;
         if self.left != 0 {
@@ -80,13 +80,13 @@ impl ParentRead {
         }
     }
 
-    /// Goes on to an ancestor's snapshot, which is this object's layer.
+    /// Continues to an ancestor's snapshot, which is this object's layer.
     pub(crate) fn go_to(&mut self, parent: ObjectId) {
         self.leg = Leg::Snapshot(parent);
         self.hops += 1;
     }
 
-    /// Whether the referrals go on for longer than any chain of clones is.
+    /// Whether the referrals continue for longer than any chain of clones is.
     pub(crate) fn is_too_deep(&self) -> bool {
         usize::from(self.hops) > ANCESTORS_MAX
     }

@@ -42,7 +42,7 @@ impl Pin {
         pinned().unwrap_or((text, None))
     }
 
-    /// Whether a user that had this may go on with what the name leads to now.
+    /// Whether a user that had this may continue with what the name leads to now.
     pub(crate) fn admits(self, now: Self, is_snapshot: bool) -> Result<(), AdminError> {
         if self == now {
             Ok(())
@@ -85,7 +85,7 @@ impl FencingToken {
         (self.first > HoldNumber(0)).then_some(self.first)
     }
 
-    /// Whether the user may go on with what its name leads to now.
+    /// Whether the user may continue with what its name leads to now.
     pub(crate) fn admits(&self, now: Pin, is_snapshot: bool) -> Result<(), AdminError> {
         match self.pin {
             Some(pin) => pin.admits(now, is_snapshot),

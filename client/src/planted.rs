@@ -13,7 +13,7 @@ pub enum Bug {
     FlushedTakenForFailed,
     /// Read replies are delivered without comparing them with their checksums.
     ReadCrcIgnored,
-    /// A restarted service goes on under the hold number of its former self, whose writes therefore still land.
+    /// A restarted service continues under the hold number of its former self, whose writes therefore still land.
     RestartKeepsHold,
     /// A read is put together from shards that answer with different versions.
     ShardVersionsIgnored,

@@ -261,7 +261,7 @@ impl Reach {
         map.references().iter().filter_map(|endpoint| self.path_to(endpoint.node)).collect()
     }
 
-    /// Without a quorum all leaders lose their leases and stop, while their records stay. That is no fault of the way to their hosts.
+    /// Without a quorum all leaders lose their leases and stop, while their records stay. That is not a fault of the way to their hosts.
     fn forget_leaders(&mut self) {
         self.leaders.clear();
         self.misses.forget_leaders();

@@ -209,7 +209,7 @@ impl Scanning {
         self.result
     }
 
-    /// Completes a part's next request. In a new epoch its lane begins again.
+    /// Completes a part's next request. In a new epoch its lane starts over.
     pub(crate) fn prepare_request(&mut self, header: Header) -> Header {
         // Before the first answer the whole pool is left: one PG under the count 1.
         let lane = self.lanes.entry(header.pg.index).or_insert_with(|| ScanLane::under(1));
@@ -237,7 +237,7 @@ impl Scanning {
         self.names_pool = self.names_pool.or(reply.names_pool());
         let Some(mut lane) = self.lanes.remove(&pg.index).or_bug() else { return Err(IoError::Invalid) };
         match self.window {
-            // Masks may be added twice, so nothing has to be taken back when a lane begins again.
+            // Masks may be added twice, so nothing has to be taken back when a lane starts over.
             Some(window) => self.result.add_within(window, pairs),
             None => lane.result.add(self.question, pairs),
         }

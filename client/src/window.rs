@@ -36,7 +36,7 @@ const STALL_MS: u64 = 100;
 enum Width {
     /// For this many more rounds.
     Narrow(u32),
-    /// The same, if it goes on being faster.
+    /// The same, if it continues being faster.
     Wide(u32),
     /// For this many more bytes.
     Open(u64),

@@ -22,7 +22,7 @@ pub const CODEC_VERSION: u8 = 1;
 /// without decoding each.
 pub const MEMBERS_VERSION: u8 = 2;
 
-/// Bytes that are no packet or no command.
+/// Bytes that are not a packet or no command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum CodecError {
     /// Another version of the codec.
@@ -104,7 +104,7 @@ pub enum Body {
     WantEphemeral,
     /// Answers `WantEphemeral`: the sender has lost them, too.
     EphemeralLost,
-    /// The receiver is no member of the group.
+    /// The receiver is not a member of the group.
     NotMember {
         /// At this index of the log, at the latest, that was so.
         index: u64,
@@ -112,7 +112,7 @@ pub enum Body {
         /// away while all voters it knew were replaced has no other way to the store.
         voters: Vec<VoterAddress>,
     },
-    /// The sender has no state of the metadata, or none that it may go on from. A leader of its group fills it.
+    /// The sender has no state of the metadata, or none that it may continue from. A leader of its group fills it.
     Waits {
         /// Drawn when the sender began to wait: what a leader answers to an earlier life of it counts no more.
         nonce: u64,
@@ -147,7 +147,7 @@ pub enum Body {
 }
 
 impl Body {
-    /// Whether it is accepted from nodes that are no members. A voter that lags does not know everybody who votes;
+    /// Whether it is accepted from nodes that are not members. A voter that lags does not know everybody who votes;
     /// requests and what leaves this node are for members only.
     pub fn is_accepted_from_non_members(&self) -> bool {
         match self {
@@ -509,7 +509,7 @@ impl RaftMsg {
         let kind =
             kind_of(self.kind).filter(|kind| self.is_well_formed(*kind)).ok_or(CodecError::Unexpected)?;
 
-        // The entry of a read holds its context. That is no command, even if its bytes look like one.
+        // The entry of a read holds its context. That is not a command, even if its bytes look like one.
         let convert = if kind == MessageType::MsgAppend { entry } else { plain_entry };
         let entries =
             self.entries.into_iter().map(|sent| convert(sent.term, sent.index, sent.data)).collect();

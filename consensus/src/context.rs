@@ -117,7 +117,7 @@ pub enum MetaOutput {
         /// This voter leads.
         is_me: bool,
     },
-    /// This node has no state to go on from. It waits until a leader fills it, or until all configured voters found a group
+    /// This node has no state to continue from. It waits until a leader fills it, or until all configured voters found a group
     /// (`MetaNode::set_free`). Its replica stays as it is meanwhile.
     Waits(WaitReason),
     /// The group has lost committed changes that this voter has. It keeps its region, and takes no part, until the owner has

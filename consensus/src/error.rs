@@ -4,7 +4,7 @@ use reactor::DiskError;
 use thiserror::Error;
 use wire::{ClusterId, NodeId};
 
-/// A failure after which this voter takes no further part: going on could break promises it has made.
+/// A failure after which this voter takes no further part: continuing could break promises it has made.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum MetaError {
     /// The configuration makes no sense.
@@ -68,7 +68,7 @@ pub enum MetaError {
         /// Entry that was acknowledged.
         expected: u64,
     },
-    /// The other voters have gone on without entries that this one knows to be committed.
+    /// The other voters have continued without entries that this one knows to be committed.
     #[error("the other voters have forgotten committed entries, up to {index}")]
     Diverged {
         /// The last committed entry here.

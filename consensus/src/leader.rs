@@ -49,7 +49,7 @@ enum Priority {
     New,
     /// A new key of a transaction that compares [`UPKEEP_KEY`].
     Upkeep,
-    /// A new key that the cluster needs to go on with what it has.
+    /// A new key that the cluster needs to continue with what it has.
     Vital,
     #[default]
     Existing,

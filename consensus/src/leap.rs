@@ -1,4 +1,4 @@
-//! The record of a leap: a leader has gone on from a log that may lack committed entries (`running::leaps`).
+//! The record of a leap: a leader has continued from a log that may lack committed entries (`running::leaps`).
 
 use crate::bounds::LEAP_ENTRIES;
 use crate::position::LogPosition;
@@ -44,7 +44,7 @@ impl Leap {
         seen.0 > self.base.index
     }
 
-    /// Whether the group has gone on without this entry.
+    /// Whether the group has continued without this entry.
     pub(crate) fn skips(self, entry: LogPosition) -> bool {
         entry > self.base && entry.term < self.term
     }

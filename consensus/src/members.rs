@@ -4,7 +4,7 @@
 //!
 //! A change takes three entries. The first names the new voters as learners and says what is to become of
 //! the group (`target`); the second, when they have caught up, makes the group joint: from then on a majority of the
-//! old voters and one of the new ones must agree; the third drops the old voters. Every leader goes on where the
+//! old voters and one of the new ones must agree; the third drops the old voters. Every leader continues where the
 //! one before stopped, because the whole plan is in here. `running::membership` decides when.
 
 // The derives of rkyv make public types of their own, without docs.

@@ -385,7 +385,7 @@ impl MetaNode {
         }
     }
 
-    /// Hands the leadership to another voter, before a clean stop. This voter goes on working until it is dropped.
+    /// Hands the leadership to another voter, before a clean stop. This voter continues working until it is dropped.
     pub fn resign(&mut self, _env: &mut dyn Env) {
         self.hand_over(&self.members());
     }

@@ -60,7 +60,7 @@ impl Outgoing {
         TransferEvent::Send { to, chunk: self.chunk.clone() }
     }
 
-    /// Goes on with the checksum, and returns the first chunk when that is known.
+    /// Continues with the checksum, and returns the first chunk when that is known.
     fn advance_checksum(&mut self, to: NodeId, tick: u64) -> Option<TransferEvent> {
         let pass = self.checksum_pass.as_mut()?;
 
@@ -172,7 +172,7 @@ impl Transfers {
         is_snapshot.then_some(TransferEvent::SnapshotDelivered { to })
     }
 
-    /// Goes on with checksums, repeats unacknowledged chunks, and gives up transfers that make no progress.
+    /// Continues with checksums, repeats unacknowledged chunks, and gives up transfers that make no progress.
     pub fn on_tick(&mut self, tick: u64) -> Vec<TransferEvent> {
         let mut events = Vec::new();
         for (to, outgoing) in &mut self.outgoing {

@@ -1,4 +1,4 @@
-//! A node that has no state of the metadata, or none that it may go on from: its region is blank, or has lost what this
+//! A node that has no state of the metadata, or none that it may continue from: its region is blank, or has lost what this
 //! node once acknowledged. It announces that to the nodes that it knows, until one of two things happens:
 //!
 //! - The leader of its group fills it (`running::filling`).
@@ -75,7 +75,7 @@ impl Waiting {
         &self.reason
     }
 
-    /// The voters according to a node that knows that this one is no member.
+    /// The voters according to a node that knows that this one is not a member.
     pub fn successors(&self) -> Option<&KnownVoters> {
         self.successors.as_ref()
     }

@@ -19,9 +19,9 @@ from drystone_driver import Cluster, DrystoneError
 
 #: The pause between two looks at the hold.
 POLL_S = 1
-#: How long the active gateway goes on without an answer from the cluster. It outlasts an election.
+#: How long the active gateway continues without an answer from the cluster. It outlasts an election.
 SILENCE_LIMIT_S = 8
-#: How long it goes on while its attach service shows no sign of life. It outlasts a restart of that service.
+#: How long it continues while its attach service shows no sign of life. It outlasts a restart of that service.
 LAPSE_LIMIT_S = 3
 #: How long a standby leaves the image to a holder that shows no sign of life.
 TAKEOVER_DELAY_S = 6
@@ -43,7 +43,7 @@ class Hold:
     generation: int
 
     def is_ours_since(self, first: Hold) -> bool:
-        """Whether this host has had the image without a break. A restart of the attach service is no break."""
+        """Whether this host has had the image without a break. A restart of the attach service is not a break."""
         is_unbroken = self.lost_number < first.number and self.generation == first.generation
         return is_unbroken and self.host == socket.gethostname()
 

@@ -165,7 +165,7 @@ class Gateway:
         return watch.find_doubt()
 
     def _reload(self, active_target: Target | None) -> bool:
-        """Returns whether the export can go on as it is. A file that cannot be applied never ends it."""
+        """Returns whether the export can continue as it is. A file that cannot be applied never ends it."""
         self.wants_reload = False
         former = self._config
         try:

@@ -37,7 +37,7 @@ def limits_of(type_id: str | None, size_gib: int) -> Limits:
             if qos["consumer"] == "back-end":
                 LOG.warning("Drystone ignores %s in the QoS specs %s.", key, qos["name"])
         elif not WHOLE_NUMBER.fullmatch(str(value)):
-            raise DrystoneError(Kind.INVALID, f"{key} in the QoS specs {qos['name']} is no whole number: {value!r}")
+            raise DrystoneError(Kind.INVALID, f"{key} in the QoS specs {qos['name']} is not a whole number: {value!r}")
         else:
             specs[key] = int(value)
 

@@ -164,7 +164,7 @@ groups:
           summary: "{{ $value }} Drystone placement groups have blocks of which no copy is good"
           description: "Reading them fails. `drystone status` names the images and snapshots, and says what to do."
           runbook: "docs/operate/troubleshooting.md#pgs_unfound"
-      # Every node shows the same problems of images, so the alerts about them go on through the restart of any of them.
+      # Every node shows the same problems of images, so the alerts about them continue through the restart of any of them.
       - alert: DrystoneImageDamaged
         expr: |
           max by (kind, subject) (drystone_problem{
@@ -396,7 +396,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Recovery of Drystone placement groups waits for space"
-          description: "It would take the room that clients need, and goes on by itself when there is more. `drystone status` says what to add."
+          description: "It would take the room that clients need, and continues by itself when there is more. `drystone status` says what to add."
           runbook: "docs/operate/troubleshooting.md#recovery_too_full"
       - alert: DrystonePoolBeyondSafeLevel
         expr: max by (subject) (drystone_problem{kind="pool_beyond_safe_level"})
@@ -501,7 +501,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has met a state that cannot be"
-          description: "It has left one step out and goes on. Please report the log's line. Restart the node if operations hang."
+          description: "It has left one step out and continues. Please report the log's line. Restart the node if operations hang."
           runbook: "docs/operate/troubleshooting.md#further-alerts"
       - alert: DrystoneUnplacedPool
         expr: max(drystone_director_unplaced_pools) > 0 or max(drystone_problems{kind="pool_unplaceable"}) > 0

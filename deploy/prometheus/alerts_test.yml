@@ -3,7 +3,7 @@ rule_files:
   - alerts.yml
 evaluation_interval: 15s
 tests:
-  # In a job of any name: a node that has been dead for two hours, one that never answered, and a target that is no node.
+  # In a job of any name: a node that has been dead for two hours, one that never answered, and a target that is not a node.
   - interval: 5m
     input_series:
       - series: 'up{job="storage", instance="a"}'
@@ -200,7 +200,7 @@ tests:
       - alertname: DrystoneSliceClosed
         eval_time: 5m
         exp_alerts: []
-  # A clock that is three hours ahead is told until it is set right; seconds between scrapes are no difference.
+  # A clock that is three hours ahead is told until it is set right; seconds between scrapes are not a difference.
   - interval: 15s
     input_series:
       - series: 'drystone_wall_clock_seconds{instance="a"}'
@@ -481,7 +481,7 @@ tests:
               description: "It has 90 % of the bytes or files that it may have. Remove files, or raise the quota."
               runbook: "docs/operate/troubleshooting.md#fs_near_quota"
       - {alertname: DrystoneFileSystemNearQuota, eval_time: 22m, exp_alerts: []}
-  # Stores. What is not implemented is no failure.
+  # Stores. What is not implemented is not a failure.
   - interval: 1m
     input_series:
       - series: 'drystone_problem{instance="a", subject="s3/main", kind="s3_unserved", severity="error"}'

@@ -1,7 +1,7 @@
 //! Passes over the stacks of images that may have garbage: after a removal, a rollback, flattening, and for each new primary.
 //! A new primary goes over its own PG only.
 //!
-//! What is left to do follows from the stacks themselves, so nothing is recorded and any primary can go on. One image after the
+//! What is left to do follows from the stacks themselves, so nothing is recorded and any primary can continue. One image after the
 //! other, within the background's share; `primary::compact` makes the changes. Nothing is compacted while restored metadata is not
 //! confirmed.
 //!

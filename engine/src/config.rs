@@ -143,7 +143,7 @@ pub const PING_TICKS: u32 = 5;
 pub const STUCK_TICKS: u32 = 10;
 /// Those after which it is replaced in any case. RDMA has fallen back to TCP by then.
 pub const UNANSWERED_TICKS: u32 = 15;
-/// Those after which the peer is reported: several new connections have failed, and I/O can still go on within five seconds.
+/// Those after which the peer is reported: several new connections have failed, and I/O can still continue within five seconds.
 pub const SILENT_TICKS: u32 = 25;
 /// Reach ticks after which a connection that does not come about is tried again from another port.
 pub const CONNECT_TICKS: u32 = 2;
@@ -289,7 +289,7 @@ pub const SUPERSEDED_TICKS_MAX: u32 = 3;
 pub const UNKNOWN_EPOCH_QUIET_MS: u64 = 10_000;
 /// How long `Stop` waits for operations in flight, in milliseconds.
 pub const STOP_LIMIT_MS: u64 = 500;
-/// How long closing a slice may take, in milliseconds, before the stop goes on without it: its disk hangs. The
+/// How long closing a slice may take, in milliseconds, before the stop continues without it: its disk hangs. The
 /// process gives up after eight seconds in all. What is acknowledged is durable anyway.
 pub const CLOSE_LIMIT_MS: u64 = 5_000;
 /// Messages for the control core that may wait for room in the mesh before reports are dropped (they are

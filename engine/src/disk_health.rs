@@ -1,4 +1,4 @@
-//! What a slice's device shows, and when the slice has *failed*, so that the core goes on without it.
+//! What a slice's device shows, and when the slice has *failed*, so that the core continues without it.
 //!
 //! A device that still works, however badly, has not failed. Its read errors and its `stalls` are only reported. They may make the
 //! disk *suspect* (`control::suspects`), which closes nothing.
@@ -84,7 +84,7 @@ pub(crate) struct DeviceUse {
     pub(crate) probes_failed: u32,
 }
 
-/// Why a slice cannot go on.
+/// Why a slice cannot continue.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SliceFault {
     pub(crate) fault: Fault,
@@ -182,7 +182,7 @@ impl DiskWatch {
         }
     }
 
-    /// Why the slice cannot go on, as of the last tick.
+    /// Why the slice cannot continue, as of the last tick.
     pub(crate) fn fault(&self, timeout_ticks: u32) -> Option<SliceFault> {
         if self.stuck >= timeout_ticks || self.hanging >= timeout_ticks.saturating_mul(HANGING_TIMES) {
             let why = format!("disk hangs: an operation did not end within {} s", self.hanging);

@@ -59,7 +59,7 @@ pub(crate) enum Gathered {
     Answer(Status, Option<(IoBuf, BlockCrcs)>, Option<Referral>),
     /// It has yet to be read from the shards: the runs of this `Gather`.
     Coded(Key),
-    /// It has to begin again.
+    /// It has to start over.
     Moved,
     /// This object cannot be read.
     Failed(ObjectId, StoreError),

@@ -161,7 +161,7 @@ impl Shared {
         let mut page =
             ScanPage { pairs: SortedMap::new(), is_of_all: is_of_all(request), work: 0, next: Some(from) };
 
-        // Layers are no images. And only the objects can show that nothing has changed, since shared writers take no hold.
+        // Layers are not images. And only the objects can show that nothing has changed, since shared writers take no hold.
         let mut is_empty = request.object.layer() != Layer::BASE;
         if self.bug(Bug::UnheldImageIsUnchanged) && request.since().is_some() {
             is_empty = !self.cluster_settings.holds.is_held(request.object.image);

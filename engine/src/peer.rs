@@ -179,7 +179,7 @@ impl Shared {
         }
     }
 
-    /// Handles a peer's frame that is no reply. Only a ping is allowed.
+    /// Handles a peer's frame that is not a reply. Only a ping is allowed.
     pub(crate) fn on_unsolicited(&mut self, env: &mut dyn Env, at: usize, header: &Header) {
         let Some(Peer { link, node, addr, .. }) = self.peers.get(at).or_bug() else { return };
         let Some(conn) = link.ready() else { return };

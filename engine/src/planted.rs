@@ -5,7 +5,7 @@
 pub enum Bug {
     /// Members and primaries do not look at the epoch of what they are asked to do.
     SkipEpochCheck,
-    /// After a split, a parent goes on under the old count.
+    /// After a split, a parent continues under the old count.
     ParentKeepsCount,
     /// The children of a split know nothing of the changes that their parents have made.
     DedupStaysWithParent,
@@ -21,7 +21,7 @@ pub enum Bug {
     ForgetResend,
     /// A fresh primary believes that its members equal it.
     SkipListOnFreshPrimary,
-    /// Writes to an object go on while it is being pushed.
+    /// Writes to an object continue while it is being pushed.
     PushWithoutBlockingWrites,
     /// A member applies a sub-write to whatever it has, and the primary does not recover the object first.
     AcceptOutOfOrderSubwrite,
@@ -33,7 +33,7 @@ pub enum Bug {
     ScrubRepairsNothing,
     /// Blocks that the store has not verified are sent with the checksums of what was read.
     UnverifiedReadResummed,
-    /// Changes of an object go on while a scrub compares its copies.
+    /// Changes of an object continue while a scrub compares its copies.
     ScrubWithoutHold,
     /// What the history does not name is taken for equal, whatever the digests say.
     TrustHistory,
@@ -67,15 +67,15 @@ pub enum Bug {
     PurgeAtOnce,
     /// With a newer state the memory of the changes in it is not taken over.
     LeaveOriginsBehind,
-    /// A primary goes on under an epoch that its disks know already.
+    /// A primary continues under an epoch that its disks know already.
     ReuseEpochs,
     /// A slice that has failed is opened again while the device still works on what the former store gave it.
     ReopenTooSoon,
     /// A primary whose slice has failed serves again under the same epoch when the slice is back.
     ServeAfterFailure,
-    /// Changes of an object go on while a block is read that a write is to be merged into.
+    /// Changes of an object continue while a block is read that a write is to be merged into.
     MergeWithoutHold,
-    /// Whoever has lost an image to another client may go on changing it.
+    /// Whoever has lost an image to another client may continue changing it.
     IgnoreHolds,
     /// Changes go to a new layer before all primaries have heard of the snapshot.
     CutWithoutPause,
@@ -91,7 +91,7 @@ pub enum Bug {
     DiscardShowsParent,
     /// Compaction takes a clone for an image without a parent.
     WhiteoutsOfCloneDropped,
-    /// Compaction goes on with a move although the stack has changed.
+    /// Compaction continues with a move although the stack has changed.
     MoveIgnoresWrites,
     /// Flattening copies only what the head inherits.
     FlattenForgetsSnapshots,
@@ -107,7 +107,7 @@ pub enum Bug {
     ScanShowsUnconfirmed,
     /// A page of an image scan ends in the middle of a stack.
     PageEndsInStack,
-    /// An image scan goes on from a cursor of an earlier epoch.
+    /// An image scan continues from a cursor of an earlier epoch.
     CursorOutlivesEpoch,
     /// An image that nobody holds is taken for unchanged.
     UnheldImageIsUnchanged,

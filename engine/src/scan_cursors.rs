@@ -1,4 +1,4 @@
-//! Where scans go on. A request has 32 bits for its cursor, which is too few for an object's id, so the cursor is a number that stands
+//! Where scans continue. A request has 32 bits for its cursor, which is too few for an object's id, so the cursor is a number that stands
 //! for one. A cursor stays valid while its page may be asked for again: until the next one has been used.
 //!
 //! *Limit:* a scan fails if it pauses while `CURSORS_MAX` others begin on the same core and do not end.

@@ -211,7 +211,7 @@ impl Shared {
         env.close(conn, true);
     }
 
-    /// Forgets a closed connection. Its changes with a version go on, unanswered; the rest is dropped.
+    /// Forgets a closed connection. Its changes with a version continue, unanswered; the rest is dropped.
     pub(crate) fn forget_inbound(&mut self, conn: ConnId, reason: CloseReason) {
         let Some(Conn::Inbound(inbound)) = self.conns.remove(&conn) else { return };
         let was_denied = self.gate.closed(&inbound.accepted, reason);

@@ -191,7 +191,7 @@ impl Shared {
         matches!(self.life, ShutdownStage::Running)
     }
 
-    /// Whether a stop has come as far as closing the stores. Until then, members go on working for their primaries.
+    /// Whether a stop has come as far as closing the stores. Until then, members continue working for their primaries.
     #[inline]
     pub(crate) fn is_closing(&self) -> bool {
         matches!(self.life, ShutdownStage::Closing(_) | ShutdownStage::Stopped)

@@ -388,7 +388,7 @@ impl Decoded {
         engine_store::ShardState { stripe: self.stripe, shard: None }.presence()
     }
 
-    /// The wanted blocks that are no holes, with `LOST_BLOCK_CRC` for those that are lost or unfound.
+    /// The wanted blocks that are not holes, with `LOST_BLOCK_CRC` for those that are lost or unfound.
     pub(crate) fn to_object(&self, env: &mut dyn Env) -> Result<ObjectData, StoreError> {
         let piece = self.blocks.pack(env, self.wanted & self.marks().present()).ok_or(StoreError::Busy)?;
 

@@ -103,7 +103,7 @@ fn is_zero(count: &usize) -> bool {
     *count == 0
 }
 
-/// The write that records a client's transaction; `None` if that is no administration. `source` has the keys before it.
+/// The write that records a client's transaction; `None` if that is not administration. `source` has the keys before it.
 pub fn entry(
     source: &impl Source,
     actor: &Actor,

@@ -350,7 +350,7 @@ pub struct Replica {
     /// Its source is left out of the job, so it neither gets points nor loses any.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub excluded: bool,
-    /// The further schedules of its job that have ever applied to it. Their rules go on keeping its points, so that no rename at the
+    /// The further schedules of its job that have ever applied to it. Their rules continue keeping its points, so that no rename at the
     /// source can prune them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub schedules: Vec<String>,

@@ -181,7 +181,7 @@ impl DiskStatus {
 
         if self.lacks_space() {
             return format!(
-                "make room in the file system beneath {path} on {host}, and the disk goes on by itself"
+                "make room in the file system beneath {path} on {host}, and the disk continues by itself"
             );
         }
 

@@ -121,13 +121,13 @@ impl Cluster {
         self.put(key::live(NodeId(host)), &live);
     }
 
-    /// The disk dies, and its PGs go on without it.
+    /// The disk dies, and its PGs continue without it.
     pub(crate) fn fail(&mut self, slice: SliceId) {
         self.change_live(host_of(slice), |live| live.failed.push(slice));
         self.leave_out(|member| member == slice);
     }
 
-    /// The host goes down, and its PGs go on without it.
+    /// The host goes down, and its PGs continue without it.
     pub(crate) fn stop(&mut self, host: u64) {
         self.view.apply(&Change::Delete { key: key::live(NodeId(host)) });
         self.leave_out(|member| host_of(member) == host);

@@ -76,7 +76,7 @@ impl Membership<'_> {
         let Self { view, record, is_up, .. } = *self;
         let mut acting: Vec<SliceId> = record.target.iter().copied().filter(|slice| is_up(*slice)).collect();
 
-        // A primary that is no target has to hand over first.
+        // A primary that is not a target has to hand over first.
         self.add_if_up(&mut acting, self.retained.filter(|former| record.in_sync.contains(former)));
 
         // Until the targets surely hold everything, the members that have the data act too.

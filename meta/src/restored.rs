@@ -72,7 +72,7 @@ pub enum ConfirmBlocker {
     Taking(String),
     /// Nodes are held back.
     #[error(
-        "nodes {0} came up after the cluster had gone on without them, and have a newer state or the only copy of some data. \
+        "nodes {0} came up after the cluster had continued without them, and have a newer state or the only copy of some data. \
          Their disks are kept as they are and do not serve. To use them, stop all nodes and repeat the rebuild or restore; \
          to give that up, confirm with --without-missing"
     )]

@@ -30,7 +30,7 @@ impl Default for Formats {
 pub struct PartFailure {
     /// The text that follows "the service on HOST".
     pub sentence: String,
-    /// Nobody has asked for this part, so its absence is no fault.
+    /// Nobody has asked for this part, so its absence is not a fault.
     pub is_optional: bool,
 }
 

@@ -102,7 +102,7 @@ fn rooms_below<'a>(
     pool: &Pool,
     slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
 ) -> impl Iterator<Item = SliceRoom> {
-    // A full slice goes on refusing data until it is a percent below the threshold.
+    // A full slice continues refusing data until it is a percent below the threshold.
     let refusing = view.full();
     let blocks_of_all_pgs = pool.scheme().blocks(Some(Position(0))) * u64::from(pool.pg_count);
 

@@ -124,7 +124,7 @@ impl SumsReader {
         }
     }
 
-    /// Takes the items of the reply. After anything but a page it begins again.
+    /// Takes the items of the reply. After anything but a page it starts over.
     pub fn take(&mut self, items: &[KeyValue]) -> SumsAnswer {
         let earlier = self.partial.take();
         let Some((last, before)) = items.split_last() else { return SumsAnswer::Declined };

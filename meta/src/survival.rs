@@ -8,7 +8,7 @@ use placement::{PgRecord, Pool, Topology};
 /// How many domains of one kind may fail, whichever they are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Survival {
-    /// This many may fail while reads and writes go on.
+    /// This many may fail while reads and writes continue.
     pub served: usize,
     /// This many may fail without loss of data.
     pub survived: usize,

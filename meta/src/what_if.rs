@@ -14,7 +14,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use wire::{NodeId, SliceId};
 
-/// Over a link that loses 5 % of its packets guests go on. At 12 % they wait for three quarters of the time.
+/// Over a link that loses 5 % of its packets guests continue. At 12 % they wait for three quarters of the time.
 const GRAVE_LOSS_PERCENT: u8 = 8;
 
 /// How a PG fares, the worst last.

@@ -35,7 +35,7 @@ impl Choice {
 
 /// Not a transport.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("'{0}' is no transport: write auto, rdma or tcp")]
+#[error("'{0}' is not a transport: write auto, rdma or tcp")]
 pub struct ChoiceError(String);
 
 impl FromStr for Choice {

@@ -30,7 +30,7 @@ const EMULATED_ACK_TIMEOUT: u8 = 20;
 pub struct DeviceOptions {
     /// The devices to choose from; all of them when empty.
     pub selectors: Vec<DeviceSelector>,
-    /// The address to prefer where a connection's own is no GID.
+    /// The address to prefer where a connection's own is not a GID.
     pub address: Option<IpAddr>,
     /// The traffic class. Without one, a connection has that of the side that accepted it.
     pub traffic_class: Option<u8>,

@@ -1,6 +1,6 @@
 //! `net-rdma`: the reactor's `Transport` over RDMA (RoCE v2), for one core.
 //!
-//! A connection begins on TCP, over a transport beneath, and goes on over a queue pair when both sides can.
+//! A connection begins on TCP, over a transport beneath, and continues over a queue pair when both sides can.
 //!
 //! | module | job |
 //! |---|---|

@@ -5,7 +5,7 @@ use reactor::{Backoff, Mono, Probation, ProbationRule, Retry};
 use std::net::{IpAddr, SocketAddr};
 
 /// How long RDMA is not tried after a failure. A client that
-/// has lost its link must go on within a second or two: it goes on over TCP and tries RDMA with a later connection.
+/// has lost its link must continue within a second or two: it continues over TCP and tries RDMA with a later connection.
 const PAUSE: Backoff = Backoff { min_ms: 2_000, max_ms: 60_000 };
 /// How long a link must have lasted for a failure to count as the first one, in milliseconds: as long as the longest
 /// pause. One that comes about and breaks at once, again and again, would otherwise be tried for ever.

@@ -10,13 +10,13 @@ const DISABLE_VARIABLE: &str = "DRYSTONE_RDMA_DISABLE";
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SettingError {
     /// Of a `DeviceSelector`.
-    #[error("'{0}' is no RDMA device: write NAME, NAME:PORT or NAME:PORT:GID_INDEX")]
+    #[error("'{0}' is not an RDMA device: write NAME, NAME:PORT or NAME:PORT:GID_INDEX")]
     Device(String),
     /// Of a traffic class.
-    #[error("'{0}' is no RDMA traffic class: write a number from 0 to 255")]
+    #[error("'{0}' is not an RDMA traffic class: write a number from 0 to 255")]
     TrafficClass(String),
     /// Of `Disabled`.
-    #[error("'{0}' is no RDMA feature: write windows, srq or relaxed-ordering")]
+    #[error("'{0}' is not an RDMA feature: write windows, srq or relaxed-ordering")]
     Feature(String),
 }
 

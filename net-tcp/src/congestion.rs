@@ -25,7 +25,7 @@ pub(crate) fn set_congestion(fd: &impl AsRawFd, name: &[u8]) -> bool {
 }
 
 /// Replaces BBR and leaves any other default, such as DCTCP, which all flows of a network have to share. To be called
-/// before there is a connection: a socket that has begun with pacing goes on with it whatever is chosen later.
+/// before there is a connection: a socket that has begun with pacing continues with it whatever is chosen later.
 pub fn avoid_pacing(socket: &impl AsRawFd) {
     if has_congestion(socket, b"bbr") {
         // A kernel that grants none of ours keeps its own.

@@ -200,7 +200,7 @@ impl Conn {
         }
     }
 
-    /// Applies what the session layer knows of the peer. Returns whether parsing has waited for that, and has to go on.
+    /// Applies what the session layer knows of the peer. Returns whether parsing has waited for that, and has to continue.
     pub(crate) fn protect(&mut self, io: &mut TransportIo<'_>, protection: Protection) -> bool {
         if matches!(protection, Protection::Pending) {
             if let Err(error) = self.receiver.require_proof() {

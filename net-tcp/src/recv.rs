@@ -90,7 +90,7 @@ enum ParseStep {
 pub(crate) enum ParseOutcome {
     /// Everything complete was delivered; receive more.
     NeedsBytes,
-    /// No buffers left, or the last raw bytes are still with the service: go on when some have come back.
+    /// No buffers left, or the last raw bytes are still with the service: continue when some have come back.
     Starved,
     /// The last frame of a proof was delivered: what follows waits until it is known whether it is encrypted.
     Proved,

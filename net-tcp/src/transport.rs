@@ -200,7 +200,7 @@ impl TcpTransport {
                     self.starved.push_back(slot);
                     self.starved_retry = Some(io.now.plus_ms(STARVED_RETRY_MS));
                 }
-                // `protect` goes on.
+                // `protect` continues.
                 ParseOutcome::Proved => {}
                 ParseOutcome::Refused(_) => conn.mark_dirty(&mut self.dirty),
                 ParseOutcome::Offered(offer) => {

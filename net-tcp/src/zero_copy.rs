@@ -24,7 +24,7 @@ const PAUSE_MS: u64 = 60_000;
 pub struct ZeroCopy {
     /// The most bytes that the kernel may hold at once. Further sends are copied, so peers that do not read cannot hold all buffers.
     pub pinned_bytes_max: usize,
-    /// It goes on where the kernel reports that it has copied, as on loopback. That costs time, and is for tests.
+    /// It continues where the kernel reports that it has copied, as on loopback. That costs time, and is for tests.
     pub is_forced: bool,
 }
 
@@ -162,7 +162,7 @@ impl PinnedSends {
 }
 
 impl Drop for PinnedSends {
-    /// The kernel goes on sending after the core has stopped, and must not send whatever would be put there next.
+    /// The kernel continues sending after the core has stopped, and must not send whatever would be put there next.
     fn drop(&mut self) {
         for send in self.sends.drain(..).filter(|send| send.awaits_notification) {
             std::mem::forget(send.memory);

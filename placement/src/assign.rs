@@ -115,7 +115,7 @@ impl Assigner {
         self.state.looks()
     }
 
-    /// Goes on for about this many looks; the result when it is there.
+    /// Continues for about this many looks; the result when it is there.
     pub fn step(&mut self, looks: u64) -> Option<Vec<Vec<SliceId>>> {
         let until = self.state.looks().saturating_add(looks);
         while self.state.looks() < until {

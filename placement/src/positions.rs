@@ -205,7 +205,7 @@ impl PgTarget {
             let Some(position) = record.positions.get(&slice) else { continue };
             match *taken.entry(*position).or_insert(slice) {
                 other if other == slice => {}
-                // What was only found on disks is no record yet, and may have no whole target to stay with.
+                // What was only found on disks is not a record yet, and may have no whole target to stay with.
                 _ if !is_made && record.target.len() < code.width().into() => {
                     aim.positions.remove(&slice);
                 }

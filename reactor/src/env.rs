@@ -227,7 +227,7 @@ pub trait Disk {
     /// What the device promises; `None` for an index that does not exist.
     fn disk_info(&self, disk: DiskIndex) -> Option<DiskInfo>;
     /// Whether the file system beneath a sparse disk is full. Writes to new places then succeed for a few megabytes more, while those to
-    /// places that were written before go on. It is cheap enough for every batch.
+    /// places that were written before continue. It is cheap enough for every batch.
     fn lacks_space(&self, _: DiskIndex) -> bool {
         false
     }
@@ -295,7 +295,7 @@ pub enum Protection {
     /// The peer has yet to prove a secret. Only small frames are taken, RDMA is neither offered nor accepted, and nothing is
     /// delivered after a frame of the step `PROOF_HELLO` until one of the other two is said.
     Pending,
-    /// It is ready, and goes on unencrypted.
+    /// It is ready, and continues unencrypted.
     Clear,
     /// It is ready. All that is sent or delivered from now on is encrypted on its way, which stays on TCP.
     Encrypted(Box<Ciphers>),

@@ -1,4 +1,4 @@
-//! States that cannot be. Tests and the simulator stop at one. A shipped program logs and counts it, and goes on:
+//! States that cannot be. Tests and the simulator stop at one. A shipped program logs and counts it, and continues:
 //! to stop would take all of its disks or volumes away.
 
 use std::panic::Location;

@@ -1,6 +1,6 @@
 //! A clock that stands still with its loop.
 //!
-//! A process can be stopped, swapped out or starved. When it goes on, all its timeouts have passed, while the answers lie unread.
+//! A process can be stopped, swapped out or starved. When it continues, all its timeouts have passed, while the answers lie unread.
 //! It would then blame peers and disks that did nothing wrong. So whatever blames another measures time by this clock.
 //!
 //! A lease's holder never does: its time runs for the others whether or not the holder runs.

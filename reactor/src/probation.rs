@@ -10,7 +10,7 @@ use crate::{Backoff, Mono};
 pub struct ProbationRule {
     /// The first term, and the longest.
     pub term: Backoff,
-    /// A symptom that comes this long after the end of a term is no relapse, in milliseconds.
+    /// A symptom that comes this long after the end of a term is not a relapse, in milliseconds.
     pub forgiven_after_ms: u64,
 }
 

@@ -68,7 +68,7 @@ pub enum Write {
         /// Bind the key to this lease: it vanishes with it and is kept in memory only.
         lease: Option<u64>,
     },
-    /// Removes a key; removing a missing key is no error.
+    /// Removes a key; removing a missing key is not an error.
     Delete {
         /// The key.
         key: String,
@@ -211,7 +211,7 @@ pub enum MetaReply {
         members: Vec<VoterInfo>,
         /// Who will vote when the change in progress is complete; empty without one.
         target: Vec<NodeId>,
-        /// No change is in progress, and every voter that can be heard knows so: any majority can go on.
+        /// No change is in progress, and every voter that can be heard knows so: any majority can continue.
         settled: bool,
     },
 }

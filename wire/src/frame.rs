@@ -33,7 +33,7 @@ pub const META_BYTES_MAX: usize = OBJECT_BLOCKS * CRC_BYTES;
 pub const DATA_PAYLOAD_BYTES_MAX: usize = OBJECT_BYTES;
 /// Largest payload of a control frame: bounds what an unauthenticated peer can make us buffer.
 pub const CONTROL_PAYLOAD_BYTES_MAX: usize = 1 << 20;
-/// `Link`: may this connection go on over RDMA?
+/// `Link`: may this connection continue over RDMA?
 pub const LINK_OFFER: u16 = 0;
 /// `Link`: the offer no longer stands.
 pub const LINK_ABANDON: u16 = 1;

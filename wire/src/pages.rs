@@ -20,7 +20,7 @@ const TOKEN_CHARS: RangeInclusive<usize> = 16..=1024;
 #[derive(Clone)]
 pub struct BearerToken(pub(crate) String);
 
-/// A text is no token.
+/// A text is not a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(
     "a token is one line of {} to {} ASCII characters without spaces, such as `openssl rand -hex 32` prints",

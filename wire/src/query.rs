@@ -16,7 +16,7 @@ pub enum Query {
     Secrets,
     /// With an image's number: what the caller's key may do with it.
     ImageRights,
-    /// The bytes that a voter has left for the records of PGs. Without an answer the caller goes on unchecked.
+    /// The bytes that a voter has left for the records of PGs. Without an answer the caller continues unchecked.
     Room,
     /// The node's load since the caller last asked.
     Rates,
@@ -45,7 +45,7 @@ pub enum QueryRight {
     Reader,
     /// A caller that has a key.
     Key,
-    /// A reader that is no tenant.
+    /// A reader that is not a tenant.
     NonTenant,
     /// A caller whose rights are not restricted.
     Unrestricted,

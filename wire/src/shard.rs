@@ -19,7 +19,7 @@ pub const PARITY_SHARDS: RangeInclusive<u8> = 1..=4;
 /// Shards of the widest code.
 pub const WIDTH_MAX: usize = 12;
 
-/// Why two numbers are no code.
+/// Why two numbers are not a code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum CodeError {
     /// N is out of range.
@@ -204,7 +204,7 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// Blocks that are no holes.
+    /// Blocks that are not holes.
     pub fn present(self) -> u32 {
         self.data | self.whiteouts | self.lost
     }

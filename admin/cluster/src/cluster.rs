@@ -184,7 +184,7 @@ impl Cluster {
         }
     }
 
-    /// The name from `cluster rename`. It is only for display, so a value that is no text counts as none.
+    /// The name from `cluster rename`. It is only for display, so a value that is not text counts as none.
     pub fn name(&mut self) -> Result<Option<String>, Error> {
         Ok(self.item(meta::CLUSTER_NAME)?.and_then(|item| decode(&item).ok()))
     }

@@ -61,7 +61,7 @@ pub trait Context {
         Bar::hidden()
     }
 
-    /// Reports something unusual that is no failure.
+    /// Reports something unusual that is not a failure.
     fn note(&self, _text: &str) {}
 
     /// Reports a plan's warnings, if `agrees` would not.
@@ -85,7 +85,7 @@ pub enum ProgressEvent<'a> {
     Length(u64),
     /// This many are done.
     Position(u64),
-    /// The work begins again.
+    /// The work starts over.
     Restart,
     /// Why the work stands still.
     Note(&'a str),

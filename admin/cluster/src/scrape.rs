@@ -163,7 +163,7 @@ fn send_get(
 
     let mut response = String::new();
     stream.take(PAGE_BYTES_MAX).read_to_string(&mut response)?;
-    HttpResponse::parse(&response).ok_or_else(|| io::Error::other("the answer is no HTTP"))
+    HttpResponse::parse(&response).ok_or_else(|| io::Error::other("the answer is not HTTP"))
 }
 
 /// The addresses on which a node listens. It prints them when it is ready.

@@ -454,7 +454,7 @@ pub fn erase(cluster: &mut Cluster, image: &Image, options: TransferOptions<'_>)
         options.bar.report(ProgressEvent::Position(from));
         let to = open.size_bytes.min(from + ERASE_STEP_BYTES);
 
-        // A failure is no error, as the cluster erases whatever is left.
+        // A failure is not an error, as the cluster erases whatever is left.
         if deadline.passed() || transfer::wipe(cluster, open, from, to, step_options).is_err() {
             return Ok(false);
         }

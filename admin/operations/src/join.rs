@@ -71,7 +71,7 @@ pub struct IssueToken {
     #[serde(default, deserialize_with = "typed::end_of_permission")]
     #[schemars(with = "Option<typed::TextOrNumber>")]
     pub ttl: Option<Expiry>,
-    /// How many hosts it admits; `none` is no limit [default: none].
+    /// How many hosts it admits; `none` is not a limit [default: none].
     #[arg(long, value_name = "N|none", value_parser = parse_uses)]
     pub uses: Option<OrNone<Count>>,
 }

@@ -84,7 +84,7 @@ fn volumes_in_conflict<'a>(view: &'a View, pgs: &SortedMap<PgId, LateCopies>) ->
     volumes(view).filter(|volume| images.contains(&volume.id)).collect()
 }
 
-/// A leader would go on from the names in its memory, and append to a log that no longer fits them.
+/// A leader would continue from the names in its memory, and append to a log that no longer fits them.
 fn check_stopped(cluster: &mut Cluster, volume: &Image, action: &str) -> Result<(), Error> {
     // One in the trash has no leader.
     let Some((kind, name)) = split_volume_name(&volume.name) else { return Ok(()) };

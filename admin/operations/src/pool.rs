@@ -419,7 +419,7 @@ fn tolerance_of_shared_domains(pool: &Pool, kind: &str, per_domain: u8) -> Strin
     };
 
     format!(
-        "A {kind} has up to {per_domain} of the {}, and the minimum is {min_copies}: {} may fail with I/O going on, and \
+        "A {kind} has up to {per_domain} of the {}, and the minimum is {min_copies}: {} may fail with I/O continuing, and \
              {survived} without loss of data.{advice}",
         pool.kept(),
         domains(served, kind)
@@ -450,7 +450,7 @@ fn tolerance_of_code(pool: &Pool, kind: &str, code: Code) -> String {
     };
 
     format!(
-        "{:.0}% of the disks' space is usable. {} may fail with writes going on, and \
+        "{:.0}% of the disks' space is usable. {} may fail with writes continuing, and \
              {failures_survived} without loss of data.\n{advice}",
         usable_ratio * 100.0,
         domains(failures_served, kind)

@@ -195,7 +195,7 @@ impl Operation for AcceptPg {
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ConfirmRestore {
-    /// Go on without the disks that have not said what they hold, or came too late: what only they have is lost.
+    /// Continue without the disks that have not said what they hold, or came too late: what only they have is lost.
     #[arg(long)]
     #[serde(default)]
     pub without_missing: bool,

@@ -44,7 +44,7 @@ impl ResolvedDisk {
 /// Finds a disk by its UUID, its path or `HOST:PATH`. A disk that is off the map, because it is retired or its node is
 /// forgotten, is found only by its UUID.
 pub fn resolve_disk(state: &ClusterState, name: &str, node: Option<NodeId>) -> Result<ResolvedDisk, Error> {
-    // A name that is no UUID is a path.
+    // A name that is not a UUID is a path.
     let named_uuid: Option<DiskUuid> = name.to_lowercase().parse().ok();
     let status = find_on_map(state, name, named_uuid, node)?;
 

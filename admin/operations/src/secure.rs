@@ -331,7 +331,7 @@ impl Operation for Close {
     }
 }
 
-/// Lets clients without a key in again. The API goes on refusing them.
+/// Lets clients without a key in again. The API continues refusing them.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AllowKeyless {}

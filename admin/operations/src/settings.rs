@@ -89,7 +89,7 @@ fn parse_percent(text: &str) -> Result<u8, String> {
 
     match percent {
         Some(percent @ 0..=100) => Ok(percent),
-        _ => Err(format!("'{text}' is no threshold: write 85% or 0.85")),
+        _ => Err(format!("'{text}' is not a threshold: write 85% or 0.85")),
     }
 }
 
@@ -97,7 +97,7 @@ fn parse_preference(text: &str) -> Result<Preference, String> {
     match text {
         "clients" => Ok(Preference::Clients),
         "recovery" => Ok(Preference::Recovery),
-        _ => Err(format!("'{text}' is no preference: write clients or recovery")),
+        _ => Err(format!("'{text}' is not a preference: write clients or recovery")),
     }
 }
 

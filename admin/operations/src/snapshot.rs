@@ -416,7 +416,7 @@ impl Operation for RollBack {
         let access = present_access::plan(cluster, &image, spec, &mut plan)?;
         if cluster.options(image.id)?.fs.is_exported() {
             plan.warn(
-                "NFS 3 clients are not told of it: their programs go on writing to files that have their earlier contents. \
+                "NFS 3 clients are not told of it: their programs continue writing to files that have their earlier contents. \
                  Unmount it on all NFS clients first",
             );
         }

@@ -194,8 +194,10 @@ impl Split {
                 return Ok(Some((latest, state)));
             };
             if needs_help && text != last_reported {
-                context
-                    .note(&format!("pool {} {text}. The cluster goes on without this command", latest.name));
+                context.note(&format!(
+                    "pool {} {text}. The cluster continues without this command",
+                    latest.name
+                ));
                 last_reported = text;
             }
 

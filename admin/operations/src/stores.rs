@@ -222,7 +222,7 @@ pub struct NewStore {
 }
 
 impl Create {
-    /// Plans the store, also for operations that go on to fill it.
+    /// Plans the store, also for operations that continue to fill it.
     pub fn prepare(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<(NewStore, Plan), Error> {
         let quota = self.settings.quota_change()?;
         self.settings.check_port(cluster)?;

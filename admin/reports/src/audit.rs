@@ -45,7 +45,7 @@ impl FromStr for Since {
         match parsed {
             Expiry::At(ms) => Ok(Self::At(ms)),
             Expiry::After(seconds) => Ok(Self::Ago(seconds)),
-            Expiry::Never => Err(format!("'{text}' is no time: write 2h, 7d or 2031-04-05")),
+            Expiry::Never => Err(format!("'{text}' is not a time: write 2h, 7d or 2031-04-05")),
         }
     }
 }

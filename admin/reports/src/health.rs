@@ -74,7 +74,7 @@ pub struct NodeStatus {
     pub down_since_ms: Option<u64>,
     /// Whether the node has been down for so long that data is placed without it.
     pub out: bool,
-    /// Whether the cluster goes on without the node, because its links are faulty.
+    /// Whether the cluster continues without the node, because its links are faulty.
     pub excluded: bool,
     /// What the node is drained of. Null if it is not drained.
     pub drain: Option<DrainScope>,

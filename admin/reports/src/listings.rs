@@ -31,7 +31,7 @@ pub struct ListedNode {
     pub opening_percent: Option<u8>,
     /// Whether the node has been down for so long that data is placed without it.
     out: bool,
-    /// Whether the cluster goes on without the node, because its links are faulty.
+    /// Whether the cluster continues without the node, because its links are faulty.
     pub excluded: bool,
     /// Whether the node is a metadata voter.
     voter: bool,

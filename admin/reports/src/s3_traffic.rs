@@ -168,7 +168,7 @@ impl TrafficWriter {
             let stored = cluster.item(&key)?;
             self.has_created |= stored.is_none();
 
-            // A damaged record begins again, so that it does not keep the other tenants from being billed.
+            // A damaged record is reset, so that it does not keep the other tenants from being billed.
             let mut record: TrafficRecord =
                 stored.as_ref().and_then(|item| decode(item).ok()).unwrap_or_default();
             pending.attempt_on(&mut record, self.session);

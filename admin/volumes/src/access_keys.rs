@@ -313,7 +313,7 @@ impl Operation for Remove {
         let request = BeginRequest { access_key: Some(self.key.clone()), ..BeginRequest::default() };
         let reply: BeginReply = store.call(Op::Begin(request))?;
 
-        // A name that is no key's id is taken for a user's.
+        // A name that is not a key's id is taken for a user's.
         let user = reply.access_key.as_ref().map_or(&self.key, |key| &key.user);
         let user_keys = store.keys(Some(user))?;
         let key = match (reply.access_key, &user_keys[..]) {

@@ -201,7 +201,7 @@ pub struct Create {
 pub fn check_bucket_name(name: &str) -> Result<(), Error> {
     if !is_bucket_name(name) {
         let why = "a bucket's name has 3 to 63 small letters, digits, '-' or '.', begins and ends with a letter or digit, \
-                   and is no IP address";
+                   and is not an IP address";
         return Err(Error::refused(format!("make bucket {name:?}"), why));
     }
     Ok(())

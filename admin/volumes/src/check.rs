@@ -187,7 +187,7 @@ impl std::fmt::Display for Damaged {
 /// What a check has found.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct Checked {
-    /// Files that are no directories, or a store's objects.
+    /// Files that are not directories, or a store's objects.
     pub files: u64,
     /// Directories, or buckets.
     pub directories: u64,
@@ -203,7 +203,7 @@ pub struct Checked {
     pub damaged_names: bool,
     /// Whether a disk that is down may bring back what cannot be read. Delete or repair nothing until it is back or retired.
     pub may_heal: bool,
-    /// Other files with data in a placement group that went on from an older copy, at most 100,000. They may lack changes.
+    /// Other files with data in a placement group that continued from an older copy, at most 100,000. They may lack changes.
     pub possibly_stale: Vec<String>,
     /// Only stores have warnings, which `CheckedStore` shows.
     #[serde(skip)]
@@ -211,7 +211,7 @@ pub struct Checked {
     /// The volume is a target of `image send`, which changes the advice.
     #[serde(skip)]
     pub is_backup: bool,
-    /// Bytes that are stored and belong to nothing. That is no damage.
+    /// Bytes that are stored and belong to nothing. That is not damage.
     pub leaked_bytes: u64,
     /// Whether they are free now.
     pub freed: bool,
@@ -235,7 +235,7 @@ pub struct CheckedStore {
     may_heal: bool,
     /// Policies that do not protect what they seem to, and damaged versions that were replaced but are locked, a sentence each.
     warnings: Vec<String>,
-    /// Bytes that are stored and belong to nothing. That is no damage.
+    /// Bytes that are stored and belong to nothing. That is not damage.
     leaked_bytes: u64,
     /// Whether they are free now.
     freed: bool,
@@ -562,7 +562,7 @@ impl Inspection {
         let losses = &view.files.losses;
         let before = losses.verdict(volume);
         let index = losses.index();
-        // Names that a stream has skipped are no bad blocks here, so nothing else would warn of them.
+        // Names that a stream has skipped are not bad blocks here, so nothing else would warn of them.
         let may_have_skipped = index.marked.contains(&volume) && !self.has_only_bad_blocks;
         let verdict = match self.findings.damaged_count {
             _ if self.findings.has_damaged_names && may_have_skipped => Some(LACKS_NAMES),

@@ -283,8 +283,7 @@ impl VolumeRepair {
         }
 
         let Some(source) = unfinished else { return repair.plan_rebuild(cluster, context) };
-        let effect =
-            format!("an earlier repair has not ended; it begins again from snapshot {}", source.name);
+        let effect = format!("an earlier repair has not ended; it starts over from snapshot {}", source.name);
         let mut plan = Plan::new(repair.what(), effect);
         plan.extend(["if its pool is or becomes full, it is rolled back to that snapshot instead"]);
         plan.extend(repair.retention_effect());

@@ -39,7 +39,7 @@ impl PoolWatch {
 
         let flag = was_full.clone();
         let look = move |watcher: &mut Cluster| {
-            // Without an answer the repair goes on. The nodes still refuse what a disk cannot hold.
+            // Without an answer the repair continues. The nodes still refuse what a disk cannot hold.
             flag.fetch_or(watcher.is_full(pool).unwrap_or(false), Ordering::Relaxed);
         };
         let thread = PeriodicThread::start("pool watch", WATCH_INTERVAL, move || contact.connect(), look)?;

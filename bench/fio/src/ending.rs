@@ -86,7 +86,7 @@ mod tests {
         let lowered = ending.lower_own_flag();
         assert!(!ending.is_told());
         drop(lowered);
-        assert!(flag.load(Ordering::Relaxed), "fio would go on with the job");
+        assert!(flag.load(Ordering::Relaxed), "fio would continue with the job");
 
         let lowered = ending.lower_own_flag();
         flag.store(true, Ordering::Relaxed);

@@ -111,7 +111,7 @@ impl Server {
                     MASTER_KEY_FILE,
                 ])
             }
-            System::Floor | System::RelayFloor => return Err(failed("a floor is no server")),
+            System::Floor | System::RelayFloor => return Err(failed("a floor is not a server")),
             // It flushes data and metadata before it answers.
             System::Minio => {
                 let mut command = alone(Path::new("minio"), dir.path());

@@ -31,7 +31,7 @@ pub fn line(text: &str) -> Result<(), Error> {
     })
 }
 
-/// Says something on standard error that is no error: what a command does while its data is awaited elsewhere.
+/// Says something on standard error that is not an error: what a command does while its data is awaited elsewhere.
 pub fn aside(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }

@@ -98,7 +98,7 @@ pub fn run(global: &Global, args: StartArgs) -> Result<(), node::Error> {
     let options = Options {
         program: std::env::current_exe().map_err(doing("find this program"))?,
         service_flags,
-        // The services go on if nobody reads this any more.
+        // The services continue if nobody reads this any more.
         show_log: |line| drop(std::io::stderr().write_all(line)),
         credentials: given_credentials(global, &args)?,
         dir: args.dir,

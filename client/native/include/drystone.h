@@ -98,7 +98,7 @@ int drystone_connect_with_key(const char *addresses,
 // `client` is NULL or points to NULL or to what `drystone_connect` gave.
 int drystone_free(struct drystone_client **client);
 
-// Opens an image by name and waits for it; operations in flight go on meanwhile. On success `*image` is
+// Opens an image by name and waits for it; operations in flight continue meanwhile. On success `*image` is
 // set. `mode` is `DRYSTONE_READ_WRITE` or `DRYSTONE_READ_ONLY`. Typical errors: `-ENOENT`,
 // `-EHOSTUNREACH`, `-ETIMEDOUT`; `drystone_last_error` says more. `image@snapshot` is read-only in either mode.
 //

@@ -278,7 +278,7 @@ fn turn(client: &mut drystone_client, wait: Option<Duration>) -> Result<usize, F
     Ok(events)
 }
 
-/// Opens an image by name and waits for it; operations in flight go on meanwhile. On success `*image` is
+/// Opens an image by name and waits for it; operations in flight continue meanwhile. On success `*image` is
 /// set. `mode` is `DRYSTONE_READ_WRITE` or `DRYSTONE_READ_ONLY`. Typical errors: `-ENOENT`,
 /// `-EHOSTUNREACH`, `-ETIMEDOUT`; `drystone_last_error` says more. `image@snapshot` is read-only in either mode.
 ///

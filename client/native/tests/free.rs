@@ -1,6 +1,6 @@
 //! The end of a client of the C interface.
 
-#![allow(clippy::expect_used, reason = "a test that cannot go on shall panic")]
+#![allow(clippy::expect_used, reason = "a test that cannot continue shall panic")]
 
 use drystone::capi::{DRYSTONE_MOVABLE, drystone_client, drystone_connect, drystone_free, drystone_options};
 use std::ptr::null_mut;

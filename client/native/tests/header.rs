@@ -1,6 +1,6 @@
 //! `include/drystone.h` is what the source says.
 
-#![allow(clippy::expect_used, reason = "a test that cannot go on shall panic")]
+#![allow(clippy::expect_used, reason = "a test that cannot continue shall panic")]
 
 use std::path::Path;
 

@@ -1,6 +1,6 @@
 //! Registered memory over a real RDMA device. `tests/testbed/guest` has one, and a cluster, and runs this.
 
-#![allow(clippy::expect_used, reason = "a test that cannot go on shall panic")]
+#![allow(clippy::expect_used, reason = "a test that cannot continue shall panic")]
 
 use drystone::{AdminDone, Client, Hosting, ImageHandle, IoBuf, Op, OpenMode, Options, TransportChoice};
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Whether all addresses that this client was given lead to one cluster.
 //!
 //! Two clusters can have been founded apart with one `cluster.id`. A client that was given addresses of both would show one
-//! or the other, by chance. So before its first request it greets the nodes at all other addresses, too, and goes on only
+//! or the other, by chance. So before its first request it greets the nodes at all other addresses, too, and continues only
 //! when none of them belongs to another metadata group. Those that do not answer soon are left out: they may be down.
 
 use crate::error::AdminError;

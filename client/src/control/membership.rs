@@ -1,10 +1,10 @@
 //! Whether the metadata group that this client belongs to still exists.
 //!
-//! `meta rebuild` and `meta restore` found a new group. A client of the former one must not go on there, since its map and its holds
+//! `meta rebuild` and `meta restore` found a new group. A client of the former one must not continue there, since its map and its holds
 //! are void, and it must not wait for ever either. But a node of another group may also be a stray, beside a cluster that is only
 //! down. So a client is *rejected* only when it has met its group's successor, or more than half of the addresses that it knows lead
 //! to another group or cluster, and a whole round has then found no node of its own.
-//! It goes on trying, and the first such node ends the rejection.
+//! It continues trying, and the first such node ends the rejection.
 
 use super::addresses::ControlAddresses;
 use crate::error::AdminError;

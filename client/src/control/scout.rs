@@ -40,7 +40,7 @@ impl Scout {
         self.due_at
     }
 
-    /// Goes on with the search among these addresses. Returns the one to move to.
+    /// Continues with the search among these addresses. Returns the one to move to.
     pub(super) fn poll(
         &mut self,
         env: &mut dyn Env,

@@ -62,7 +62,7 @@ pub(super) struct Kinship {
     pub is_reservation_overdue: bool,
 }
 
-/// How a claim that is not refused goes on.
+/// How a claim that is not refused continues.
 pub(super) enum ClaimRuling {
     /// The record has to be changed.
     Change(HoldChange),
@@ -127,7 +127,7 @@ impl HoldClaim {
         let defers_to_destination =
             records.expects_destination(hold, now) && !(is_admitted || is_present_user || may_be_source);
 
-        // A source that had not written since its own migration takes the image when it returns, but is no new user.
+        // A source that had not written since its own migration takes the image when it returns, but is not a new user.
         let is_source =
             is_admitted && last.tenure.zip(self.unbroken_since).is_some_and(|(own, first)| own < first);
 
@@ -190,7 +190,7 @@ impl HoldClaim {
             });
         }
 
-        // To the destination of a migration, its source is no new user: neither when it returns, nor when it first writes.
+        // To the destination of a migration, its source is not a new user: neither when it returns, nor when it first writes.
         let is_known_user = self.unbroken_since.is_some();
         let continues = |last: &&StoredHold| {
             if last.is_on(machine) {

@@ -50,7 +50,7 @@ impl HoldRecords<'_> {
             return true;
         }
 
-        // A successor that has not written was never a holder. It goes on only if it has been admitted again.
+        // A successor that has not written was never a holder. It continues only if it has been admitted again.
         let Ok(Some(last)) = self.hold() else { return false };
         let has_other_user = !last.is_on(machine) && last.tenure.is_some_and(|tenure| tenure >= first);
         has_other_user && !(self.admits(&machine.host, now) && self.is_admission_fresh())

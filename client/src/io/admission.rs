@@ -22,7 +22,7 @@ fn admit_held(window: &mut Window, parts: &mut Slab<Part>, ready: &mut VecDeque<
 }
 
 impl Io {
-    /// Returns whether the part may go on.
+    /// Returns whether the part may continue.
     #[inline]
     pub(super) fn enter_window(&mut self, now: Mono, index: PartIndex) -> bool {
         let Some(part) = self.parts.get_mut(index).or_bug() else { return false };
@@ -65,7 +65,7 @@ impl Io {
         self.is_shared() && has_reserve && self.ops.room() > 0 && self.parts.room() >= parts
     }
 
-    /// Returns whether the part, which has this length, may go on.
+    /// Returns whether the part, which has this length, may continue.
     #[inline]
     pub(super) fn enter_share(&mut self, now: Mono, index: PartIndex, bytes: u32) -> bool {
         !self.is_shared() || share::is_exempt(bytes, self.parts.len()) || self.enter_lane(now, index)

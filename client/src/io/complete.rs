@@ -12,7 +12,7 @@ use reactor::invariant::OrBug;
 use reactor::{Env, Mono};
 
 impl Io {
-    /// Ends a part, which is in no queue and not in flight, and lets those go on that waited for it.
+    /// Ends a part, which is in no queue and not in flight, and lets those continue that waited for it.
     pub(super) fn finish(&mut self, index: PartIndex, result: Result<(), IoError>) {
         let Some(part) = self.parts.get(index).or_bug() else { return };
         let Part { op: op_index, kind, in_window, share_cost, bytes, .. } = *part;

@@ -76,7 +76,7 @@ impl Io {
     }
 
     /// Fails all operations of images whose contents were replaced. Snapshots stay what they are, and the commands that replace
-    /// contents go on. A tenant's suspension ends handles in the same way, also those of snapshots.
+    /// contents continue. A tenant's suspension ends handles in the same way, also those of snapshots.
     fn update_generations(&mut self, env: &mut dyn Env, map: &ClusterMap) {
         let mut replaced = Vec::new();
         for (index, image) in self.images.iter_mut() {

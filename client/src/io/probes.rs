@@ -117,7 +117,7 @@ impl Io {
         self.probes.insert(probe, waiters);
     }
 
-    /// Ends or releases a probe's waiters. Those that an ancestor has to decide stay, and the probe goes on to it.
+    /// Ends or releases a probe's waiters. Those that an ancestor has to decide stay, and the probe continues to it.
     #[inline(never)]
     pub(super) fn apply_probe_reply(&mut self, probe: PartIndex, reply: &Header) -> NextStep {
         let (vacant, referral) = match reply.status {

@@ -100,7 +100,7 @@ impl Io {
         }
     }
 
-    /// Keeps what a reply brings, and decides how its part goes on.
+    /// Keeps what a reply brings, and decides how its part continues.
     #[inline(always)]
     pub(super) fn apply_reply(&mut self, map: &ClusterMap, index: PartIndex, frame: &Frame) -> NextStep {
         if self.parts.get(index).is_some_and(|part| part.doubt.is_some())

@@ -48,7 +48,7 @@ impl Io {
         let leg = part.parent_read.as_ref().or_bug()?.leg();
         let object = match leg {
             Leg::Snapshot(object) => object,
-            // A scan goes on from the pool of a volume to that of its names.
+            // A scan continues from the pool of a volume to that of its names.
             Leg::Start if part.kind == IoKind::Scan => ObjectId { pool: part.pg.pool, ..part.object },
             Leg::Start | Leg::Return => part.object,
         };

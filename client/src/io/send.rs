@@ -53,7 +53,7 @@ fn request_header(kind: FrameKind, request: u64, part: &Part, op: &OpState, imag
     header
 }
 
-/// Whether a request is a change that no hold number fences. The commands that replace an image's contents go on across generations.
+/// Whether a request is a change that no hold number fences. The commands that replace an image's contents continue across generations.
 #[inline(always)]
 fn is_fenced_by_generation(header: &Header, image: &OpenImage) -> bool {
     matches!(header.kind, FrameKind::Write | FrameKind::Zero)

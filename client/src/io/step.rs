@@ -19,7 +19,7 @@ pub(super) enum Detour {
 pub(super) enum NextStep {
     Done,
     Fail(IoError),
-    /// It goes on with another request: for the next page, or to the next ancestor.
+    /// It continues with another request: for the next page, or to the next ancestor.
     Continue,
     /// The node could not take it now, or is not the right one.
     Retry,

@@ -36,7 +36,7 @@ impl Misses {
         self.get(target).is_some()
     }
 
-    /// A miss that goes on keeps its figures, so that the report does not change. Only silence gives way to a diagnosis.
+    /// A miss that continues keeps its figures, so that the report does not change. Only silence gives way to a diagnosis.
     pub(super) fn begin(&mut self, miss: Miss, now_ms: u64) {
         let relapses = match self.0.get_mut(&miss.target) {
             Some(MissRecord { miss: Some(known), .. }) => {

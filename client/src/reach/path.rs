@@ -86,7 +86,7 @@ impl ProbedPath {
         self.prober.close(env);
     }
 
-    /// Notes a reason to go on probing. An urgent one gives all probes full size.
+    /// Notes a reason to continue probing. An urgent one gives all probes full size.
     pub(super) fn keep(&mut self, now_ms: u64, is_urgent: bool) {
         self.wanted_until_ms = now_ms + LINGER_MS;
         if is_urgent {

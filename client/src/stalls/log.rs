@@ -5,7 +5,7 @@ use reactor::Mono;
 use tracing::subscriber::NoSubscriber;
 use wire::ImageId;
 
-/// How often a stall that goes on is logged.
+/// How often a stall that continues is logged.
 const REPEAT_MS: u64 = 60_000;
 /// The pause after the end of a stall, for requests that keep ending just behind the threshold.
 const QUIET_MS: u64 = 10_000;

@@ -1,7 +1,7 @@
 //! The client against a cluster that exists only as wire frames: every frame is encoded and decoded, the
 //! order of everything is drawn from a seed, and the cluster can be told to misbehave.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on shall panic")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot continue shall panic")]
 
 mod admin;
 mod allocations;

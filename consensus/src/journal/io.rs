@@ -101,6 +101,6 @@ impl RegionIo {
 }
 
 fn allocate(env: &mut dyn Env, len: usize) -> Result<IoBuf, MetaError> {
-    // The arena belongs to the data path. When it is exhausted, consensus must go on all the same.
+    // The arena belongs to the data path. When it is exhausted, consensus must continue anyway.
     env.alloc(len).or_else(|_| IoBuf::heap(len)).map_err(|_| MetaError::NoBuffers)
 }

@@ -362,7 +362,7 @@ impl Opening {
         Ok(superblock)
     }
 
-    /// Goes on when everything but the images has been read.
+    /// Continues when everything but the images has been read.
     fn choose_snapshot(mut self: Box<Self>, env: &mut dyn Env) -> OpenResult {
         if self.are_superblocks_blank && self.log_blocks.is_empty() && self.snapshots.is_empty() {
             return Ok(OpenProgress::Blank);

@@ -1,5 +1,5 @@
 //! Items in key order, in leaves that are copied on write. A clone costs a pointer for each leaf, and stays as it is while the
-//! original goes on. So a snapshot of one revision can be encoded over many steps.
+//! original continues. So a snapshot of one revision can be encoded over many steps.
 //!
 //! # Invariants
 //!

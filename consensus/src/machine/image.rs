@@ -65,7 +65,7 @@ enum KeyKind {
     Leased,
 }
 
-/// The bytes are no image.
+/// The bytes are not an image.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum ImageError {
     /// Another magic or version.
@@ -171,7 +171,7 @@ fn put_ephemeral(out: &mut Vec<u8>, part: &EphemeralPart) {
 }
 
 impl StateImage {
-    /// The present state of a machine, which may go on meanwhile. An ephemeral part that is lost is left out.
+    /// The present state of a machine, which may continue meanwhile. An ephemeral part that is lost is left out.
     pub fn of(machine: &StateMachine, parts: ImageParts) -> Self {
         let mut image = Self {
             index: machine.applied.index,
@@ -243,7 +243,7 @@ pub struct Encoder {
     /// What has been encoded and not taken.
     pending: Vec<u8>,
     keys: Kv,
-    /// Where the keys go on, or `None` after the last.
+    /// Where the keys continue, or `None` after the last.
     next_key: Option<String>,
     tail: VecDeque<u8>,
     taken_bytes: u64,

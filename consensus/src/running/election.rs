@@ -189,7 +189,7 @@ impl Running {
         }
     }
 
-    /// The peer has kept running, so this is no start of everything.
+    /// The peer has kept running, so this is not a start of everything.
     pub(super) fn on_peer_running(&mut self, from: NodeId, last: LogPosition) {
         if self.is_log_outdated() {
             self.record_in_roll_call(from, last);

@@ -1,10 +1,10 @@
 //! Elections that may lose committed entries.
 //!
 //! A drive can forget its last writes at a power cut. If its voter then elects a leader with one that was away, only the third
-//! has those entries. The two cannot tell that from an ordinary start with a dead host, so they have to go on. But they *leap*:
+//! has those entries. The two cannot tell that from an ordinary start with a dead host, so they have to continue. But they *leap*:
 //!
 //! - The candidate takes a term far above any that the absent voter can know. So term and index still name one entry.
-//! - The leader appends `LEAP_ENTRIES` entries, which are empty but for the last: the `Leap`. So revisions go on above the lost ones.
+//! - The leader appends `LEAP_ENTRIES` entries, which are empty but for the last: the `Leap`. So revisions continue above the lost ones.
 //!
 //! A voter that finds one of its committed entries skipped has *diverged*. It hands its keys to its owner, and is filled again.
 

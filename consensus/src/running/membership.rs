@@ -42,7 +42,7 @@ impl Running {
         }
     }
 
-    /// Whether a node that has applied more than this one has said that this one is no member.
+    /// Whether a node that has applied more than this one has said that this one is not a member.
     pub(super) fn is_removed(&self) -> bool {
         self.applied_index() < self.successors.index
     }
@@ -201,7 +201,7 @@ impl Running {
                 }
             }
 
-            // A leader that is no voter any more would still count itself.
+            // A leader that is not a voter any more would still count itself.
             if !self.members().is_voter(self.me()) {
                 let term = self.raw.raft.term;
                 self.raw.raft.become_follower(term, raft::INVALID_ID);

@@ -99,7 +99,7 @@ pub struct Running {
     /// The index of an entry that this leader sent after the present members were committed. Whoever has that entry
     /// knows them, even after a restart.
     members_confirmed_at: Option<u64>,
-    /// The voters at an index at which this node was no member any more.
+    /// The voters at an index at which this node was not a member any more.
     successors: KnownVoters,
     /// The lengths of the other members' regions, as far as the owner knows them.
     member_regions: Vec<u64>,

@@ -25,7 +25,7 @@ use wire::NodeId;
 /// The most rounds of `Ready` in one flush. Each needs new input, so this is never reached; it bounds a step all the same.
 const READY_ROUNDS_MAX: usize = 64;
 
-/// What of an entry goes to disk. Data that is no command goes as it is.
+/// What of an entry goes to disk. Data that is not a command goes as it is.
 fn record_of(entry: &Entry) -> LogRecord {
     let data = match Command::decode(data_of(entry)).ok().and_then(|command| command.without_ephemeral()) {
         Some(stripped) => stripped.encode(),

@@ -359,7 +359,7 @@ fn a_voter_whose_region_is_full_confirms_nothing_and_returns_when_there_is_room(
     w.put(other, "/b", "2");
     w.crash(third);
     let reply = w.call(other, super::world::put("/c", "3"));
-    assert!(matches!(reply, MetaReply::Failed { .. }), "one disk is no majority: {reply:?}");
+    assert!(matches!(reply, MetaReply::Failed { .. }), "one disk is not a majority: {reply:?}");
     assert!(w.node(full).fault().is_some());
     w.slots[full].disk.no_space_ppm = 0;
     assert!(w.run_until(20_000, |w| w.node(full).fault().is_none()), "{}", w.describe());

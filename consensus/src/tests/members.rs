@@ -232,7 +232,7 @@ fn who_was_removed_and_comes_back_neither_votes_nor_disturbs() {
         w.start(gone);
         let outside = |w: &World| w.node(gone).standing() == Standing::Outside;
         assert!(w.run_until(3_000, outside), "{}", w.describe());
-        // It is told where to go on: all whom it knew may have been removed.
+        // It is told where to continue: all whom it knew may have been removed.
         let told = w.node(gone).latest_voters().unwrap().voters;
         let mut present = vec![leader, (leader + 2) % 3, 3];
         present.sort_unstable();
@@ -276,7 +276,7 @@ fn a_learner_that_was_given_up_while_it_was_away_hears_of_it() {
     w.run_ms(1_000);
     w.heal();
     assert!(w.run_until(3_000, |w| w.node(3).standing() == Standing::Outside), "{}", w.describe());
-    assert_eq!(w.node(3).latest_voters().unwrap().voters.len(), 3, "it is told where to go on");
+    assert_eq!(w.node(3).latest_voters().unwrap().voters.len(), 3, "it is told where to continue");
 }
 
 #[test]
@@ -495,7 +495,7 @@ fn a_node_that_joins_never_leads_a_group_of_its_own() {
     w.run_ms(10_000);
     for node in [3, 4] {
         assert_eq!((w.node(node).standing(), w.node(node).status().term), (Standing::Waits, 0));
-        // What is no leader's does not wake it.
+        // What is not a leader's does not wake it.
         let packet = Packet {
             cluster: CLUSTER,
             from: World::id(0),

@@ -29,7 +29,7 @@ const TOKEN_RENEWAL_S: i64 = 12 * 3600;
 const NAMED_MAX: usize = 5;
 /// How long a running pod must have been unready before it counts as stuck. All pods are unready during a short loss of the quorum.
 const STUCK_S: i64 = 120;
-/// The same for a node that is opening its disks. It serves from those that are open, and a new pod would begin again.
+/// The same for a node that is opening its disks. It serves from those that are open, and a new pod would start over.
 const OPENING_STUCK_S: i64 = 3600;
 
 #[derive(clap::Args)]

@@ -1,5 +1,5 @@
 ; The boot sector of the tests' instances. It appends records to its own disk: sector N is filled with the number N.
-; A record is read back, and only then is its number printed on the serial port, as in "#002a". After a boot it goes on
+; A record is read back, and only then is its number printed on the serial port, as in "#002a". After a boot it continues
 ; behind the last record that it finds. At the first error it prints "!" and stops.
 bits 16
 org 0x7c00

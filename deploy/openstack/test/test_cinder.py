@@ -624,7 +624,7 @@ def test_call_waits_for_the_cluster(rig: Rig, cloud: Cloud) -> None:
     with ThreadPoolExecutor() as pool:
         with rig.hung(3):
             creation = pool.submit(cloud.driver.create_volume, volume)
-            # The statistics give up, each after one attempt, while the call goes on waiting.
+            # The statistics give up, each after one attempt, while the call continues waiting.
             for _ in range(2):
                 assert cloud.driver.get_volume_stats(refresh=True)["backend_state"] == "down"
             assert not creation.done()

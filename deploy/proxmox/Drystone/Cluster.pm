@@ -116,7 +116,7 @@ sub without_limit ($self, $work) {
 }
 
 # Like `within`, but repeats `$work` through an election or a boot of the cluster, and while an image is about to be
-# released. So `$work` must be able to go on from whatever an attempt that got no answer has done.
+# released. So `$work` must be able to continue from whatever an attempt that got no answer has done.
 sub retrying ($self, $limit_s, $work) {
     my $deadline = now() + $limit_s;
     my ($result, $failure, $hold_deadline, $was_silent);

@@ -23,7 +23,7 @@
 //! | a leap of the store | `leaps`: which numbers to skip | `/skips` |
 //! | **on the leader** | | |
 //! | who is live, the layout, the verdict | `director`: each PG's members, primary and epoch | `/pg` |
-//! | all nodes' reports on their links | `arbiter`: which nodes to go on without | the verdict |
+//! | all nodes' reports on their links | `arbiter`: which nodes to continue without | the verdict |
 //! | who keeps the others waiting | `laggards`: whose lease runs out | |
 //! | for how long nodes are down | `reconciler`: who is out, and who votes | the marks, the voters |
 //! | the cluster's time | `retention`, `expiry`: snapshots, the trash, tokens | their records |

@@ -446,7 +446,7 @@ fn a_node_that_is_no_voter_takes_part_and_changes_voters() {
     assert_eq!(rig.status(extra).session, session, "its lease ended with a voter's");
 }
 
-/// A node is cut off this long after its cluster has settled, loses its lease and returns. How long its authority went on
+/// A node is cut off this long after its cluster has settled, loses its lease and returns. How long its authority continued
 /// without the others, in ms.
 fn authority_after_a_cut(after_ms: u64, planted: Planted) -> u64 {
     let mut rig = Rig::new(&[1, 2, 3]);

@@ -154,7 +154,7 @@ fn an_older_copy_of_a_disk_gets_nothing_from_a_running_node() {
     assert_eq!(given_up(&rig, nodes[1]).len(), 2, "its slices are closed");
     assert!(!rig.core(nodes[0]).view().nodes()[&wire::NodeId(2)].disks.iter().any(|disk| disk.uuid == NEW));
     assert_eq!(disk_record(&mut rig, &mut client, NEW).0, known, "what is remembered stays");
-    // What the closed slices still say is no failure of the node's own.
+    // What the closed slices still say is not a failure of the node's own.
     let why = "given up".into();
     rig.tell(nodes[1], 0, ToControl::SliceFailed { slice: NEW_SLICES[0], why, fault: Fault::Disk });
     rig.run(500);

@@ -162,7 +162,7 @@ impl DataCore {
         self.step_job(env, pass, job);
     }
 
-    /// Goes on at the image's next object in a PG, past the stacks of all others.
+    /// Continues at the image's next object in a PG, past the stacks of all others.
     fn skip_to_pg(&self, pass: &mut CompactionPass, pg: PgId, from: ObjectId) {
         // The slice is closing, or is being counted for a split. A new primary follows both.
         let Some(store) = self.shared.store_ref(pass.at).filter(|_| self.shared.group(pass.at, pg).is_some())

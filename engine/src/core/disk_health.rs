@@ -171,7 +171,7 @@ impl DataCore {
         }
     }
 
-    /// Goes on without a slice: whoever waits for its store gets an answer now, its PGs get other members.
+    /// Continues without a slice: whoever waits for its store gets an answer now, its PGs get other members.
     pub(crate) fn give_up(&mut self, env: &mut dyn Env, at: usize, why: FailureReason, fault: Fault) {
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let goes = match &slice.life {

@@ -1,4 +1,4 @@
-//! The core holds requests back, and lets them go on. `crate::fairness` has the rules.
+//! The core holds requests back, and lets them continue. `crate::fairness` has the rules.
 
 use super::DataCore;
 use crate::op::Charge;
@@ -26,7 +26,7 @@ impl DataCore {
         self.shared.fairness.charge(now, header, on_hard_disk)
     }
 
-    /// Goes on with held requests, as far as their flows have room. A core that stops refuses them all.
+    /// Continues with held requests, as far as their flows have room. A core that stops refuses them all.
     pub(super) fn resume_throttled(&mut self, env: &mut dyn Env) {
         let check_at = self.shared.fairness.dissolve_stalled(env.now());
         if !self.shared.is_running() {

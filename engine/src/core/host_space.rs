@@ -1,7 +1,7 @@
 //! Slices whose disk lacks space (`Disk::lacks_space`), because the file system beneath it is full.
 //!
 //! Such a slice is sound. If its PGs can do without it, it leaves, so that one host's lack stops no client. Otherwise it stays as a full
-//! slice: reads, overwrites and removals go on. One that has left returns when there is room, or when it is needed.
+//! slice: reads, overwrites and removals continue. One that has left returns when there is room, or when it is needed.
 
 use super::DataCore;
 use crate::disk_health::{Fault, NO_SPACE};

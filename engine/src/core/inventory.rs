@@ -46,7 +46,7 @@ impl DataCore {
         self.shared.wake_in(env, 0);
     }
 
-    /// Goes on by a bounded step.
+    /// Continues by a bounded step.
     pub(crate) fn pump_inventories(&mut self, env: &mut dyn Env) {
         if self.shared.is_running()
             && let Some(scan) = self.inventories.scans.pop_front()

@@ -7,7 +7,7 @@
 //!
 //! - `pg_index` names every entry of `pgs`, and nothing else. Each of them keeps the invariants of `pg`.
 //! - No work waits for an unrelated event: whoever leaves some undone sets a timer.
-//! - Each step is bounded. Long work goes on in the next batch.
+//! - Each step is bounded. Long work continues in the next batch.
 
 mod admission;
 mod compaction;
@@ -61,7 +61,7 @@ use wire::{PgId, SessionId};
 
 /// Top byte of the listener's token.
 const TOKEN_LISTEN: u8 = 0x02;
-/// Rounds of store flushes at the end of one batch; what is left then goes on in the next batch.
+/// Rounds of store flushes at the end of one batch; what is left then continues in the next batch.
 const FLUSH_ROUNDS: usize = 4;
 /// The first capacities of two tables, which grow up to their bounds.
 const INITIAL_PGS: usize = 64;

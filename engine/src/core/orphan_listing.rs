@@ -46,7 +46,7 @@ enum Extent {
     Image,
 }
 
-/// Where a listing goes on after all of a page has been dealt with.
+/// Where a listing continues after all of a page has been dealt with.
 #[derive(Clone, Copy)]
 pub(super) enum NextPage {
     Slots(Option<ListCursor>),
@@ -56,7 +56,7 @@ pub(super) enum NextPage {
 }
 
 impl SweepListing {
-    /// Goes on after a page, or at the object of it that has to wait.
+    /// Continues after a page, or at the object of it that has to wait.
     pub(super) fn advance(&mut self, next: NextPage, waiting: Option<ObjectId>) {
         match (next, &mut *self) {
             // Slots are listed again, without what has been erased by then.
@@ -147,7 +147,7 @@ impl DataCore {
         SweepListing::Groups { ranges, images }
     }
 
-    /// Examines some images of a pool, up to the first removed one, whose objects it adds to `ranges`. Returns where to go on.
+    /// Examines some images of a pool, up to the first removed one, whose objects it adds to `ranges`. Returns where to continue.
     fn examine_images(
         &mut self,
         at: usize,

@@ -126,7 +126,7 @@ impl DataCore {
         }
     }
 
-    /// Goes on with the pass in progress, a bounded step at a time.
+    /// Continues with the pass in progress, a bounded step at a time.
     pub(crate) fn pump_orphans(&mut self, env: &mut dyn Env) {
         if !self.shared.is_running() {
             return;

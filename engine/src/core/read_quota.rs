@@ -1,4 +1,4 @@
-//! The core lets held reads go on. `crate::read_quota` has the rules.
+//! The core lets held reads continue. `crate::read_quota` has the rules.
 
 use super::DataCore;
 use crate::session::Conn;
@@ -6,7 +6,7 @@ use reactor::invariant::OrBug;
 use reactor::{Env, frames};
 
 impl DataCore {
-    /// Goes on with reads that wait, as far as there is room for them.
+    /// Continues with reads that wait, as far as there is room for them.
     pub(crate) fn resume_reads(&mut self, env: &mut dyn Env) {
         let Some(due) = self.shared.read_quota.due() else { return };
         if env.now() >= due {

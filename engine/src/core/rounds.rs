@@ -51,7 +51,7 @@ impl DataCore {
         }
     }
 
-    /// Works off passes over slices, a bounded number of steps; goes on in the next batch.
+    /// Works off passes over slices, a bounded number of steps; continues in the next batch.
     pub(crate) fn pump_scans(&mut self, env: &mut dyn Env) {
         if let Some(at) = self.tracking.pop_front() {
             let store = self.shared.slices.get_mut(at).and_then(|slice| slice.store.as_deref_mut());
@@ -68,7 +68,7 @@ impl DataCore {
         }
     }
 
-    /// A slice knows what it holds of each PG: those that have waited for that go on.
+    /// A slice knows what it holds of each PG: those that have waited for that continue.
     fn on_groups_counted(&mut self, env: &mut dyn Env, at: usize) {
         self.orphans.on_counted(at);
         for key in self.pgs.select(|pg| pg.locals.iter().any(|local| local.at == at)) {
@@ -196,7 +196,7 @@ impl DataCore {
         }
     }
 
-    /// Goes on with the first scrub, a bounded number of steps.
+    /// Continues with the first scrub, a bounded number of steps.
     pub(crate) fn pump_scrubs(&mut self, env: &mut dyn Env) {
         // A piece begins whole, so that the disk gets its reads together.
         let piece_steps = if self.shared.has_spindles { PIECE_OBJECTS } else { 0 };

@@ -50,7 +50,7 @@ impl DataCore {
         }
     }
 
-    /// Whether the last piece that this core began on a slice goes on.
+    /// Whether the last piece that this core began on a slice continues.
     fn has_piece(&self, at: usize) -> bool {
         self.repairs_on(|other| other == at) > 0
             || self.work.checks.iter().any(|(_, check)| self.slice_of(check.pg) == Some(at))

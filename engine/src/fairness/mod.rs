@@ -248,7 +248,7 @@ impl Fairness {
         self.stall_check_at
     }
 
-    /// Lets everything go on that is held.
+    /// Lets everything continue that is held.
     pub(crate) fn dissolve_all(&mut self) {
         self.dissolve(|_| true);
     }

@@ -352,7 +352,7 @@ impl CoreMetrics {
         new
     }
 
-    /// A slice is not shown any more; whoever counts for it goes on to no effect.
+    /// A slice is not shown any more; whoever counts for it continues to no effect.
     pub(crate) fn forget(&self, slice: SliceId) {
         self.slices.lock().unwrap_or_else(PoisonError::into_inner).retain(|known| known.slice != slice);
     }

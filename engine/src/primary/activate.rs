@@ -121,7 +121,7 @@ impl Primary {
         if header.status == Status::Ok {
             self.on_promise(cx, index, frame);
         } else {
-            // Its store is not open or not counted, or it is stopping. It is asked again until a record goes on without it.
+            // Its store is not open or not counted, or it is stopping. It is asked again until a record continues without it.
             tracing::debug!(pg = %header.pg, slice = %header.slice, status = %header.status, "member does not activate");
             member.link = MemberLink::Down;
             cx.wake_in(ACTIVATE_RETRY_MS);

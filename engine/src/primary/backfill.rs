@@ -48,7 +48,7 @@ impl Primary {
         !competes && !may_be_late_copy
     }
 
-    /// Goes on without a member whose slice is still counting what it holds. Its promise has it compared.
+    /// Continues without a member whose slice is still counting what it holds. Its promise has it compared.
     pub(super) fn pass_over_counting(&mut self, cx: &mut PgContext, index: usize) {
         let Some(member) = self.members.get(index).or_bug() else { return };
         if member.is_counting() || !self.can_serve_without(cx, member) {
@@ -358,7 +358,7 @@ impl Primary {
         Some(())
     }
 
-    /// Lets the operations on an object go on that was not compared on a member before its last reply.
+    /// Lets the operations on an object continue that was not compared on a member before its last reply.
     fn resume_compared(&mut self, cx: &mut PgContext, index: usize, entry_key: Key) {
         // Starting the operations of another object of its stack may have dropped the entry.
         let Some(entry) = cx.shared.entries.get(entry_key) else { return };
@@ -399,7 +399,7 @@ impl Primary {
             self.publish_in_sync(cx);
             self.schedule_report(cx);
         } else if member.desync().is_none() {
-            tracing::error!(pg = %self.id, slice = %member.slice, "digests differ after a backfill, which begins again");
+            tracing::error!(pg = %self.id, slice = %member.slice, "digests differ after a backfill, which starts over");
             cx.shared.metrics.digest_mismatches.add(1);
             self.desync(cx, index, Desync::Behind);
         }

@@ -1,4 +1,4 @@
-//! The end of a change: its copies confirm it, its client is answered, and whatever waited for it goes on.
+//! The end of a change: its copies confirm it, its client is answered, and whatever waited for it continues.
 
 use super::state::members::Desync;
 use super::{PgContext, Primary};

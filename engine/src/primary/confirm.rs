@@ -5,7 +5,7 @@
 //!
 //! | outcome of the vote | recovery | compaction |
 //! |---|---|---|
-//! | the local block wins | goes on | goes on |
+//! | the local block wins | continues | continues |
 //! | it loses | waits for its repair | waits for its repair |
 //! | a tie | pushes the mark of a lost block, which has no vote | leaves the stack as it is |
 

@@ -1,4 +1,4 @@
-//! What a new record does to a primary: it goes on under the same epoch or the next, or steps down. `config_change`
+//! What a new record does to a primary: it continues under the same epoch or the next, or steps down. `config_change`
 //! decides which.
 
 use super::state::members::Members;
@@ -59,7 +59,7 @@ impl Primary {
         self.schedule_report(cx);
     }
 
-    /// Whether a record with another epoch lets this primary go on. If a late copy takes awaited winners away, a fresh primary
+    /// Whether a record with another epoch lets this primary continue. If a late copy takes awaited winners away, a fresh primary
     /// decides on those objects again, so that their clients do not wait for it.
     pub(crate) fn can_continue_under(&self, record: &PgRecord) -> bool {
         let is_leaving =
@@ -69,7 +69,7 @@ impl Primary {
         self.peering.has_served() && Epoch(self.epoch.0 + 1) == record.epoch && !loses_winners
     }
 
-    /// Nobody else was primary in between, so operations go on, and members that stay need no comparison.
+    /// Nobody else was primary in between, so operations continue, and members that stay need no comparison.
     pub(super) fn on_next_epoch(&mut self, cx: &mut PgContext, members: Vec<MemberState>) {
         self.abandon_jobs(cx);
         self.divergences.retry_damaged();
@@ -128,7 +128,7 @@ impl Primary {
     }
 
     /// If a member's epoch is newer, starts nothing more until its record arrives. That record may name this process again, and then
-    /// what is in flight goes on. The member may be wrong, so its epoch does not become a promise.
+    /// what is in flight continues. The member may be wrong, so its epoch does not become a promise.
     pub(crate) fn supersede(&mut self, shown: Epoch) {
         if shown > self.epoch {
             self.peering.supersede();

@@ -65,14 +65,14 @@ pub(crate) enum PgEvent<'a> {
     RetryLinks,
     /// Once per tick: requests to the control core that are still open are sent again.
     Repeat,
-    /// Once per tick: work that has paused goes on.
+    /// Once per tick: work that has paused continues.
     Tick,
 
     /// The control core wants the PG scrubbed.
     Scrub(ScrubDepth),
     /// An object of a removed image lies on this slice.
     Orphan(SliceId, ObjectId),
-    /// A revision of the layers has settled, so paused operations may go on.
+    /// A revision of the layers has settled, so paused operations may continue.
     Resume,
     /// The turn of a job of compaction.
     Compact(Key),

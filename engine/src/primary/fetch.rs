@@ -11,7 +11,7 @@
 //!
 //! That is final for those members, and a device that reads nothing for a moment has lost nothing. So clients' changes go
 //! on without them for `LOST_AFTER_MS`, and then the blocks are looked for once more. Members without which clients cannot
-//! go on get the object at once, where the blocks fail their checksums and every disk could read them.
+//! continue get the object at once, where the blocks fail their checksums and every disk could read them.
 //!
 //! The checksum of a bad block is still known, so a copy in another state of the object will do where the block has that checksum,
 //! unless a whole format of blocks shares it. Such a block is asked of all holders, which vote; a tie counts as lost.
@@ -19,7 +19,7 @@
 //! Writes that only wait for a member to be brought the object end there, with an unknown outcome, and their clients send
 //! them again. A copy that is only away is waited for, as in any failover. One that has left is asked when it returns (`former`).
 //!
-//! *Limits:* like any change, a repair waits for a member that has just died until the record goes on without it. If the only
+//! *Limits:* like any change, a repair waits for a member that has just died until the record continues without it. If the only
 //! good copy holds an unacknowledged write, that write wins; sent again, it may take effect a second time.
 
 use super::coded::{Rebuild, RewriteCause};
@@ -181,7 +181,7 @@ impl Fetch {
         Some(ballots.swap_remove(at))
     }
 
-    /// Goes on to the next source after a member's reply without usable data.
+    /// Continues to the next source after a member's reply without usable data.
     fn skip_member(&mut self, reply: &Header) {
         let is_holder = self.asks_holder();
         if let Some(assembly) = &mut self.assembly {
@@ -342,7 +342,7 @@ impl Primary {
             if fetch.assembly.as_ref().is_some_and(Assembly::is_complete) {
                 return self.finish_assembly(cx, key);
             }
-            // An absent source is worth waiting for: it comes back, or the next record goes on without it.
+            // An absent source is worth waiting for: it comes back, or the next record continues without it.
             if fetch.has_absent_source && !fetch.asks_holder() {
                 return self.end_fetch(cx, key, RECOVERY_RETRY_MS);
             }
@@ -549,7 +549,7 @@ impl Primary {
         self.apply_fetched(cx, key, Decision { back_to: assembly.oldest_source(), ..decision });
     }
 
-    /// Whether clients cannot go on before the primary, or the members that lack it, have an object.
+    /// Whether clients cannot continue before the primary, or the members that lack it, have an object.
     pub(super) fn blocks_clients(&self, cx: &PgContext, entry_key: Key) -> bool {
         let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return false };
         let has_waiting_change = entry.waiting.any(&cx.shared.ops, |op| op.kind != OpKind::Read);

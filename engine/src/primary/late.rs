@@ -1,4 +1,4 @@
-//! Late copies: a member comes back after the PG has gone on without it, and has acknowledged writes that all drives in sync have forgotten.
+//! Late copies: a member comes back after the PG has continued without it, and has acknowledged writes that all drives in sync have forgotten.
 //!
 //! A member that is ahead usually has only writes that were in flight. Those must stay undone, since readers have seen that. But
 //! it also knows how many can have been in flight (`core::in_flight`). If it is further ahead, or has changes that the record calls
@@ -6,7 +6,7 @@
 //!
 //! - An object that nobody can have written or erased since, and no snapshot or volume has, is *restored*: the member's state
 //!   wins its divergence (`newest`).
-//! - Any other is *kept*, as is a coded one with too few late shards. Clients go on with the current state, nothing overwrites
+//! - Any other is *kept*, as is a coded one with too few late shards. Clients continue with the current state, nothing overwrites
 //!   the member's, and so the member stays out of sync until a person chooses (`placement::late::Resolution`).
 //!
 //! This module finds the proof, gathers the facts of each object, and carries out the verdict. `late_verdict` decides, and has the
@@ -72,7 +72,7 @@ fn may_end_compaction(cx: &PgContext, Suspect { object, theirs }: Suspect) -> bo
     matches!(theirs, Presence::Tombstone(_)) && cx.shared.cluster_settings.layers.of(object.image).is_some()
 }
 
-/// Whether a member is merged after a restore of the metadata, and its state is from before the PG went on without it.
+/// Whether a member is merged after a restore of the metadata, and its state is from before the PG continued without it.
 pub(super) fn predates_absence(cx: &PgContext, slice: SliceId, theirs: Presence) -> bool {
     let record = &cx.update.record;
     let absent_in = record.absentee(slice).and_then(|absentee| absentee.absent_in);
@@ -86,7 +86,7 @@ impl Primary {
         !member.is_promotable() && self.late.covers(member.slice, epoch_of(theirs))
     }
 
-    /// Whether two states surely count their changes from the same beginning. A purge lets an object begin again.
+    /// Whether two states surely count their changes from the same beginning. A purge lets an object start over.
     pub(super) fn is_comparable(cx: &PgContext, slice: SliceId, own: Presence, theirs: Presence) -> bool {
         (own != Presence::Absent && is_newer(theirs, own))
             || first_unpurged_epoch(cx, slice).is_some_and(|first| epoch_of(theirs) >= first)
@@ -143,7 +143,7 @@ impl Primary {
     pub(super) fn review_late_copies(&mut self, cx: &mut PgContext) {
         self.retract_unfinished_restores(cx);
 
-        // A survey goes on collecting its suspects.
+        // A survey continues collecting its suspects.
         for index in self.members.select(|member| member.backfill.is_none()).iter() {
             self.detect_forgotten_writes(cx, index);
 

@@ -53,7 +53,7 @@ pub(super) struct LateFacts {
     pub(super) may_be_in_snapshot: bool,
     /// The late state may be the deletion that ends a compaction. That is right only together with the merged layer, which may be kept.
     pub(super) may_end_compaction: bool,
-    /// The object belongs to a file system or a store, whose names and data are right only together. Its leader has gone on from the
+    /// The object belongs to a file system or a store, whose names and data are right only together. Its leader has continued from the
     /// older state: files that it lists would lose their data to a forgotten removal.
     pub(super) is_of_volume: bool,
     /// The metadata has forgotten the object's image. Nobody can have opened that since, so the six facts above do not count.

@@ -146,7 +146,7 @@ impl Primary {
 
     pub(super) fn request_unused_epoch(&self, cx: &mut PgContext) {
         let stamped = self.peering.highest_epoch();
-        tracing::warn!(pg = %self.id, epoch = %self.epoch, %stamped, "disks know later epochs than the metadata: going on behind them");
+        tracing::warn!(pg = %self.id, epoch = %self.epoch, %stamped, "disks know later epochs than the metadata: continuing behind them");
 
         let above = Epoch(stamped.0 + EPOCHS_SKIPPED);
         cx.send_control(ToControl::Renew { pg: self.id, epoch: self.epoch, slice: self.slice, above });

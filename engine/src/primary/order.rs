@@ -222,7 +222,7 @@ impl Primary {
         cx.shared.entries.get_mut(entry_key)?.waiting.pop(&mut cx.shared.ops)
     }
 
-    /// Starts an object's waiters in order, up to the first one that has to go on waiting.
+    /// Starts an object's waiters in order, up to the first one that has to continue waiting.
     pub(super) fn start_waiters(&mut self, cx: &mut PgContext, entry_key: Key) {
         while let Some(key) = cx.shared.entries.get(entry_key).map(|entry| entry.waiting.front())
             && let Some(op) = cx.shared.ops.get(key)

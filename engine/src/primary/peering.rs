@@ -305,7 +305,7 @@ impl Primary {
         self.advance_peering(cx);
     }
 
-    /// Decides which changes in flight go on waiting for a member that has just been compared.
+    /// Decides which changes in flight continue waiting for a member that has just been compared.
     fn settle_pending_changes(&mut self, cx: &mut PgContext, index: usize) {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
         let is_needed = |op: &Op| member.is_promotable() && member.lacks(op.object());

@@ -9,7 +9,7 @@
 //! refuses changes that need new blocks or a new record, before any copy has taken them: otherwise a full member would have to
 //! leave the in-sync set. *Limit:* changes in flight must fit between `full` and the reserve. If they do not, the member
 //! does leave that set, and lacks objects that it has no room for. A write that needs it there
-//! fails, also one that is in flight; reads go on. Deletions go to such a member as to any other. Zeroing leaves it out,
+//! fails, also one that is in flight; reads continue. Deletions go to such a member as to any other. Zeroing leaves it out,
 //! whatever the pool's minimum: recovery then brings it an object that needs no more room than what it has of it, and so a
 //! full pool empties. *Limit:* until then what was zeroed is on as few copies as the rest of its object.
 

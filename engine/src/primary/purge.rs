@@ -94,7 +94,7 @@ impl Primary {
         }
     }
 
-    /// Starts one purge, if one of the next tombstones is due. After the last one or a failure, the next tick goes on.
+    /// Starts one purge, if one of the next tombstones is due. After the last one or a failure, the next tick continues.
     pub(super) fn on_purge_turn(&mut self, cx: &mut PgContext) {
         self.purging.begin_turn();
         if !cx.lease_holds() || !self.may_purge(cx) {

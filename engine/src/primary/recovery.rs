@@ -1,7 +1,7 @@
 //! Recovery of single objects: making members equal to the primary.
 //!
 //! A `Recovery` locks its object while it runs: changes that arrive wait, so that what is read here is what the
-//! members then have. A client's operation that cannot go on without a member that lacks its object starts one
+//! members then have. A client's operation that cannot continue without a member that lacks its object starts one
 //! at once, ahead of the background's round. Where the own copy turns out to be bad, that is repaired first (`fetch`).
 //!
 //! A write to an object that a recovering member lacks does not wait for it: it goes to the others, if they are as many as

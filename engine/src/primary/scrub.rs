@@ -3,7 +3,7 @@
 //!
 //! A light run compares versions and which blocks are written, which is in memory; a deep one has every copy read,
 //! piece by piece, and compared with its checksums, and its contents with the other copies (`vote`).
-//! A `ScrubCheck` locks its object for one piece: changes wait, reads go on. A bad own copy and outvoted blocks are repaired (`fetch`).
+//! A `ScrubCheck` locks its object for one piece: changes wait, reads continue. A bad own copy and outvoted blocks are repaired (`fetch`).
 //! A member's copy that is bad or in another state is made equal to the primary's. Shards differ by design, so their sums are checked
 //! against the code (`coded::rewrite`).
 //!

@@ -3,7 +3,7 @@
 //!
 //! A core without clients gives the background everything. Beside clients it measures, in short windows:
 //!
-//! - **The core's busy time.** The background goes on while the core is idle for a good part of its time.
+//! - **The core's busy time.** The background continues while the core is idle for a good part of its time.
 //! - **The time that clients' operations take.** A drive serves many at once, so it is busy not when one is in flight, but when they
 //!   begin to wait for each other. The background has more pieces in flight for as long as that costs the clients little.
 //!

@@ -196,7 +196,7 @@ fn a_tombstone_stays_until_the_cursor_has_passed_it() {
     tombstones_wait(Planted::none());
 }
 
-/// All nodes restart. Nodes 0 and 1 forget the last writes of the last objects, and go on without node 2.
+/// All nodes restart. Nodes 0 and 1 forget the last writes of the last objects, and continue without node 2.
 fn forgetful(planted: Planted) -> (Cluster, ConnId) {
     let (mut c, conn) = filled(planted, 0, 1);
     c.pass(2_500);

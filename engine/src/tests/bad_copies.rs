@@ -102,7 +102,7 @@ fn a_member_that_is_still_recovered_repairs_what_it_has() {
     assert_eq!(damage(&c, 0, 0x5a), 1);
     let read = c.read(conn, 1, 0);
     c.pass(100);
-    // What repairs it is a change, and goes on without the dead member when the record does.
+    // What repairs it is a change, and continues without the dead member when the record does.
     c.decide(0, &[0, 1], &[0]);
     assert_eq!((c.status(read), c.byte_of(read)), (Status::Ok, 0x5a));
 }
@@ -223,7 +223,7 @@ fn a_lost_block_speaks_against_no_disk_that_was_only_told_of_it() {
     assert_eq!((errors(&c, 1), errors(&c, 2)), (0, 0));
 }
 
-/// A disk that reads nothing for a moment is no loss: its object goes to the others when it reads again.
+/// A disk that reads nothing for a moment is not a loss: its object goes to the others when it reads again.
 #[test]
 fn a_last_copy_that_cannot_be_read_for_a_moment_is_passed_on_whole() {
     let mut c = Cluster::new(37);

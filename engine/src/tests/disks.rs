@@ -1,4 +1,4 @@
-//! Disks that fail, vanish, or hang: the slice goes, its node and its PG go on. Those that decay or crawl are only reported.
+//! Disks that fail, vanish, or hang: the slice goes, its node and its PG continue. Those that decay or crawl are only reported.
 
 use super::cluster::*;
 use crate::disk_health::{Fault, PROBES_MAX, WORN_READ_ERRORS};
@@ -19,7 +19,7 @@ fn clean(seed: u64, objects: u64) -> (Cluster, ConnId) {
 }
 
 /// What the control core and the director do about node `bad`: the others take over under `primary`, and
-/// serve everything that was written, and go on.
+/// serve everything that was written, and continue.
 fn others_take_over(cluster: &mut Cluster, bad: usize, primary: usize, objects: u64) {
     let rest: Vec<usize> = (0..3).filter(|node| *node != bad).collect();
     cluster.decide(primary, &rest, &rest);

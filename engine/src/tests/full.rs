@@ -1,4 +1,4 @@
-//! Slices without any room left: what is answered, what goes on, and how space returns.
+//! Slices without any room left: what is answered, what continues, and how space returns.
 
 use super::bad_copies::write_with_origin;
 use super::cluster::*;

@@ -83,7 +83,7 @@ fn a_removed_image_takes_no_writes_and_its_orphans_go_on_all_copies() {
     };
     c.tell(0, ToData::Image { image: IMAGE, end: None });
     sweep(&mut c);
-    assert_eq!(live(&c), 120, "an image that the core has not heard of is no orphan");
+    assert_eq!(live(&c), 120, "an image that the core has not heard of is not an orphan");
     c.tell(0, ToData::AllImages { below: ImageId(2) });
     assert_eq!(write(&mut c, conn, 50, 0), Status::NotFound);
     sweep(&mut c);

@@ -67,7 +67,7 @@ fn roll_back(c: &mut Cluster, forgetful: &[usize], work: impl FnOnce(&mut Cluste
     nodes.iter().for_each(|node| c.start(*node));
 }
 
-/// Writes the objects below 5. Then the `forgetful` nodes lose what `work` does, and go on alone.
+/// Writes the objects below 5. Then the `forgetful` nodes lose what `work` does, and continue alone.
 fn forget(
     (mut c, conn): (Cluster, ConnId),
     forgetful: &[usize],

@@ -385,7 +385,7 @@ fn a_nearly_full_slice_takes_only_what_it_has_room_for_already_and_goes_on_when_
     c.pass(3_000);
     assert!((10..29).all(|n| c.presence(2, n) == Presence::Absent));
     assert!(c.reported(0, PgState::TooFull));
-    // A write goes on without the member that has no room for its object.
+    // A write continues without the member that has no room for its object.
     c.put(conn, 12, 1, 4);
     assert_eq!(c.presence(2, 12), Presence::Absent);
     assert!(!c.told().iter().any(|(_, msg)| matches!(msg, ToControl::OutOfSync { .. })));

@@ -50,7 +50,7 @@ fn a_member_behind_a_cut_link_is_reported_until_the_repair_although_no_pg_needs_
     for directions in [&[(0, 2)][..], &[(2, 0)], &[(0, 2), (2, 0)]] {
         let (mut c, conn) = serving(40);
         c.pass(5_000);
-        assert_eq!(reports(&c).concat(), [], "an idle connection is no silent one");
+        assert_eq!(reports(&c).concat(), [], "an idle connection is not a silent one");
 
         cut(&c, directions);
         let write = c.write(conn, 1, 0, 2);

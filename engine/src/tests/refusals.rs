@@ -215,7 +215,7 @@ fn frames_of_an_epoch_that_no_record_knows_do_not_lock_a_pg() {
         }
     }
     c.pass(100);
-    // The present epoch goes on, and so does the next one, whichever has what primary.
+    // The present epoch continues, and so does the next one, whichever has what primary.
     c.put(conn, 1, 0, 2);
     assert_eq!(c.get(conn, 1, 0), 2);
     for primary in [0, 1, 2] {

@@ -250,7 +250,7 @@ fn told_out_of_sync(c: &Cluster, node: usize) -> bool {
     c.told().iter().any(|(_, msg)| names(msg))
 }
 
-/// One that kept everything goes on at once, without a new record.
+/// One that kept everything continues at once, without a new record.
 #[test]
 fn a_member_that_restarts_at_once_and_lacks_nothing_stays_in_sync() {
     for seed in 0..40 {

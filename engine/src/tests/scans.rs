@@ -248,7 +248,7 @@ fn a_scan_meets_every_stack_once_although_compaction_merges_them_between_two_pag
     );
 }
 
-/// What a client counts that goes on from its cursor unless that is refused.
+/// What a client counts that continues from its cursor unless that is refused.
 fn blocks_across_a_split(planted: Planted) -> u64 {
     let (mut c, conn, first) = amid_a_scan(planted);
     lead(&mut c, &[PG, SIBLING], 0, &[0, 1, 2]);

@@ -314,7 +314,7 @@ impl World {
         self.held.get(&(from, to)).into_iter().flatten().map(|(_, frame)| frame.header.kind).collect()
     }
 
-    /// What waited goes on.
+    /// What waited continues.
     pub(super) fn release(&mut self, from: usize, to: usize) {
         for (conn, frame) in self.held.remove(&(from, to)).unwrap_or_default() {
             self.deliver(to, conn, frame);

@@ -96,7 +96,7 @@ fn measure(env: &mut TestEnv, geometry: SliceGeometry) -> Measured {
                 return Measured { steps, report: result.expect("the slice opens") };
             }
         }
-        let (token, result, op) = env.complete().expect("opening goes on");
+        let (token, result, op) = env.complete().expect("opening continues");
         let begin = cpu();
         store.on_event(env, token, result, op);
         store.flush(env);

@@ -94,7 +94,7 @@ pub(crate) struct Bitmap {
     front: u64,
     front_free: u64,
     front_long_words: u64,
-    /// Where the back goes on.
+    /// Where the back continues.
     back_cursor: u64,
     /// The blocks of the front below this one are preferred for the index, and avoided by all else. 0 without such a zone.
     index_end: u64,
@@ -369,7 +369,7 @@ impl Bitmap {
         self.claim(run)
     }
 
-    /// Lets the back go on at the next run of `want` blocks, else at the longest long run that it meets. Returns how many it has.
+    /// Lets the back continue at the next run of `want` blocks, else at the longest long run that it meets. Returns how many it has.
     pub(crate) fn aim_back(&mut self, want: u64) -> u64 {
         if self.long_words <= self.front_long_words {
             return 0;
@@ -561,7 +561,7 @@ impl Bitmap {
     }
 
     /// The next free run from `from` on that was not discarded: whole units, and at most `max` blocks.
-    /// Empty when none was found in `steps` steps. Also where to go on; 0 when that was the end.
+    /// Empty when none was found in `steps` steps. Also where to continue; 0 when that was the end.
     pub(crate) fn next_untrimmed(&self, from: u64, max: u64, steps: u32) -> (Extent, u64) {
         let unit = self.trimmed.unit();
         let mut run = Extent::default();
@@ -854,7 +854,7 @@ mod tests {
         assert!(map.mark(Extent { start: 2, len: 99_998 }));
         map.enable_trimming(8, 16);
         assert_eq!(untrimmed(&map, 64), []);
-        // 16 free blocks that are no unit, a unit, and five units beside each other.
+        // 16 free blocks that are not a unit, a unit, and five units beside each other.
         for run in [(40_016, 16), (50_008, 16), (70_000, 100)] {
             assert!(map.release_run(Extent { start: run.0, len: run.1 }));
         }

@@ -306,7 +306,7 @@ pub struct ObjectState {
     pub object: ObjectId,
     /// Its version.
     pub version: Version,
-    /// It is no tombstone.
+    /// It is not a tombstone.
     pub is_live: bool,
     /// It may yet be undone.
     pub is_tentative: bool,
@@ -536,7 +536,7 @@ fn check_slice(
     walk(device, entry.offset, found, options, visit, report);
 }
 
-/// Most of what this reads is not needed, so an error is no finding.
+/// Most of what this reads is not needed, so an error is not a finding.
 fn find_spare(device: &dyn ReadAt, entry: &SliceEntry, blocks: u64) -> Option<SliceSuper> {
     let mut search = SpareSearch::new(entry.slice, blocks);
     let mut bytes = vec![0; BLOCK_BYTES];

@@ -211,7 +211,7 @@ fn seal_blank(block: &mut [u8], header: &CommitHeader) {
     header::CRC.put(block, crc);
 }
 
-/// Reads a commit block's header; `None` when the block is no valid commit.
+/// Reads a commit block's header; `None` when the block is not a valid commit.
 pub fn decode(block: &[u8]) -> Option<CommitHeader> {
     if block.len() != BLOCK_BYTES || header::MAGIC.get(block) != MAGIC {
         return None;

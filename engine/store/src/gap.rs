@@ -34,7 +34,7 @@ pub(crate) enum GapOutcome {
     End,
     /// The missing commit, made from what its successor carries.
     Restored(Vec<u8>),
-    /// The log went on at least to this commit, and cannot be followed.
+    /// The log continued at least to this commit, and cannot be followed.
     Lost { last: u64 },
 }
 
@@ -142,7 +142,7 @@ impl GapSearch {
         }
     }
 
-    /// Takes the next block, which is empty if it cannot be read. `None`: the search goes on.
+    /// Takes the next block, which is empty if it cannot be read. `None`: the search continues.
     pub(crate) fn take(&mut self, bytes: &[u8]) -> Option<GapOutcome> {
         let later = self.later_commit(bytes);
         if let Direction::Backward { number, last, bypass } = self.direction {

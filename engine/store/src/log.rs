@@ -196,7 +196,7 @@ impl Log {
         self.bound = bound;
     }
 
-    /// Goes on after commit `last`, which the opening's superblock names.
+    /// Continues after commit `last`, which the opening's superblock names.
     pub(crate) fn resume(&mut self, last: u64, head: Extent, other_lane: Extent) {
         self.other_lane = other_lane;
         self.head = head;

@@ -75,7 +75,7 @@ impl SlotSet {
         self.take()
     }
 
-    /// Goes on with the next word, so that slots which come back at once do not keep the others waiting.
+    /// Continues with the next word, so that slots which come back at once do not keep the others waiting.
     pub(crate) fn pass(&mut self) {
         self.word = (self.word + 1).min(self.words.len());
     }

@@ -232,7 +232,7 @@ pub enum SuperError {
 }
 
 impl SuperError {
-    /// Whether the block is no superblock any more, rather than one that is refused.
+    /// Whether the block is not a superblock any more, rather than one that is refused.
     pub(crate) fn is_loss(self) -> bool {
         matches!(self, Self::Blank | Self::NotOurs | Self::BadCrc)
     }
@@ -785,7 +785,7 @@ pub struct DiskPlan {
 /// Why a disk cannot be prepared as asked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum PrepareError {
-    /// The number of slices is no power of two, or too large.
+    /// The number of slices is not a power of two, or too large.
     #[error("{0} slices: must be a power of two up to {SLICES_MAX}")]
     SliceCount(usize),
     /// Two slices have the same identity, or one is zero.

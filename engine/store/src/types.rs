@@ -225,7 +225,7 @@ pub enum OpenError {
     /// The device failed.
     #[error("device: {0}")]
     Disk(#[from] DiskError),
-    /// The slice has no free block left to go on with.
+    /// The slice has no free block left to continue with.
     #[error("no free block left")]
     NoSpace,
 }
@@ -382,7 +382,7 @@ impl ListEntry {
     }
 }
 
-/// Where a listing goes on. Starts at `ListCursor::default()`.
+/// Where a listing continues. Starts at `ListCursor::default()`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ListCursor(pub u32);
 

@@ -303,7 +303,7 @@ impl Walk<'_> {
         is_whole && fingerprint.matches()
     }
 
-    /// Looks past a break in the log. Most of what this reads is not needed, so an error is no finding.
+    /// Looks past a break in the log. Most of what this reads is not needed, so an error is not a finding.
     fn search(&self, mut search: GapSearch) -> GapOutcome {
         let read = |blocks: &Range<u64>| {
             let mut bytes = vec![0; (blocks.end - blocks.start) as usize * BLOCK_BYTES];

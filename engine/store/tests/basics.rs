@@ -183,7 +183,7 @@ fn a_damaged_page_is_reported() {
     for i in 0..4000 {
         store
             .write(&mut env, i, object(1, i), version(1), 0, &[], &BlockCrcs::default())
-            .expect_err("no data is no write");
+            .expect_err("no data is not a write");
         let (buf, crcs) = data(&mut env, &[i + 1]);
         store.write(&mut env, i, object(1, i), version(1), 0, &[buf], &crcs).unwrap();
         if i % 50 == 0 {
@@ -372,7 +372,7 @@ fn a_block_that_decays_at_rest_is_noticed_and_not_taken_for_a_torn_commit() {
 }
 
 /// A checkpoint gives back what it has made superfluous a piece at a time. Nothing may come after the last of its
-/// writes: a store that is closed then goes on by itself.
+/// writes: a store that is closed then continues by itself.
 #[test]
 fn a_store_closed_while_a_checkpoint_gives_back_space_does_not_wait_for_another_event() {
     const OBJECTS: u64 = 10_000;
@@ -424,7 +424,7 @@ fn an_opening_says_how_far_it_is_in_the_log_and_in_the_index() {
     let mut said = Vec::new();
     while let Some(percent) = store.opening_percent() {
         said.push(percent);
-        let (token, result, op) = env.complete().expect("the opening goes on");
+        let (token, result, op) = env.complete().expect("the opening continues");
         store.on_event(&mut env, token, result, op);
     }
 

@@ -101,7 +101,7 @@ impl Slice {
 
         self.reopen(true).unwrap();
         write_now(&mut self.env, &mut self.store, object(1, left.end), 1, 0, &[left.end + 1]).unwrap();
-        // What is still unreadable is free, but may be where the log goes on.
+        // What is still unreadable is free, but may be where the log continues.
         self.env.unreadable.clear();
         self.reopen(false).unwrap();
         self.assert_holds(left.start..left.end + 1);
@@ -143,7 +143,7 @@ fn the_last_commit_before_a_crash_gets_its_copy_after_the_opening() {
     WAYS[0](&mut slice.env, last);
     slice.reopen(false).unwrap();
     slice.assert_holds(0..OBJECTS);
-    assert_eq!(slice.store.superblock().generation >> 32, generation >> 32, "that is no change");
+    assert_eq!(slice.store.superblock().generation >> 32, generation >> 32, "that is not a change");
 }
 
 #[test]

@@ -144,7 +144,7 @@ fn a_step_of_an_opening_takes_in_a_few_hundred_objects_or_records() {
         if let Some(StoreEvent::Opened(result)) = store.poll() {
             break result.expect("it opens");
         }
-        let (token, result, op) = env.complete().expect("opening goes on");
+        let (token, result, op) = env.complete().expect("opening continues");
         store.on_event(&mut env, token, result, op);
         store.flush(&mut env);
         let now = store.stats();

@@ -1,4 +1,4 @@
-//! Full is a state: overwrites and deletes go on, and space comes back.
+//! Full is a state: overwrites and deletes continue, and space comes back.
 use crate::common::*;
 use engine_store::*;
 use wire::*;

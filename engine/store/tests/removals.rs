@@ -108,7 +108,7 @@ fn a_copy_from_before_a_deletion_is_known_as_older_after_half_a_minute_without_a
     filled.rest(100);
     assert_eq!(filled.generation(), known, "nothing was removed since");
 
-    // The slice itself goes on from there. The deletions in its log do not take it further, or they would take a copy further too.
+    // The slice itself continues from there. The deletions in its log do not take it further, or they would take a copy further too.
     filled.env.power_cut();
     filled.store = open(&mut filled.env, filled.geometry);
     let opened = filled.generation();

@@ -159,9 +159,9 @@ fn a_page_that_stays_unreadable_stops_checkpoints_and_nothing_else() {
         settle(&mut env, &mut store);
     }
     assert_eq!((store.state(), store.stats().checkpoints), (Ok(()), 0));
-    assert!(store.is_stuck(), "its owner may want to go on without it");
+    assert!(store.is_stuck(), "its owner may want to continue without it");
     assert!(env.reads - reads <= 10, "one try a second");
-    // Reads go on, those of that page fail, and of its objects what was written since is there.
+    // Reads continue, those of that page fail, and of its objects what was written since is there.
     assert_eq!(read_now(&mut env, &mut store, object(1, 200), 0, 1), Ok(vec![201]));
     assert_eq!(read_now(&mut env, &mut store, object(1, 3), 0, 1), Ok(vec![5003]));
     // Changes are taken as long as there is room for them.

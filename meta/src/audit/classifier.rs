@@ -107,7 +107,7 @@ impl<'a, S: Source> Classifier<'a, S> {
 
         for (key, write) in self.unclaimed {
             let action = match write {
-                // Keys with a lease are no administration, and their names must reach no disk.
+                // Keys with a lease are not administration, and their names must reach no disk.
                 Write::Put { lease: Some(_), .. } => continue,
                 Write::Put { lease: None, .. } => "wrote",
                 Write::Delete { .. } | Write::DeletePrefix { .. } => "deleted",

@@ -27,7 +27,7 @@ use wire::access::{Policy, Rights};
 
 pub(super) const SCRUB: &str = "asked_scrub";
 
-/// Recognises the change of one key, and claims what else belongs to it. `None` if it is no known change.
+/// Recognises the change of one key, and claims what else belongs to it. `None` if it is not a known change.
 type Rule<'a, S> = fn(&mut Classifier<'a, S>, &str) -> Option<AuditEvent>;
 
 impl AuditEvent {

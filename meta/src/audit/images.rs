@@ -570,7 +570,7 @@ impl<S: Source> Classifier<'_, S> {
             self.claim(&format!("{hold_key}/was"));
             self.claim(&hold_key);
         } else if let Some(Successor { host, until_ms, .. }) = self.new_value(&successor_key) {
-            // The destination notes its progress in the record. That is no new admission.
+            // The destination notes its progress in the record. That is not a new admission.
             let granted = self.old_value(&successor_key).and_then(granted_admission);
             if granted.is_none() || granted != self.new_value(&successor_key).and_then(granted_admission) {
                 self.events.push(image_event("admitted").with("host", host).with("until_ms", until_ms));

@@ -34,7 +34,7 @@ const BATCH_BYTES_MAX: usize = 200 << 10;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum BackupRefusal {
     #[error(
-        "{0:?} is no name of a backup job or schedule: it has 1 to {max} letters, digits, '_' or '-', and begins with a letter or digit",
+        "{0:?} is not a name of a backup job or schedule: it has 1 to {max} letters, digits, '_' or '-', and begins with a letter or digit",
         max = jobs::NAME_BYTES_MAX
     )]
     Name(String),
@@ -44,7 +44,7 @@ pub enum BackupRefusal {
     TooManySchedules,
     #[error("a promotion is in progress")]
     Promoting,
-    #[error("image {0:?} is no standby")]
+    #[error("image {0:?} is not a standby")]
     NotStandby(String),
     #[error("image {0:?} is the standby of another image")]
     OtherIdentity(String),

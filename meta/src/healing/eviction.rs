@@ -248,7 +248,7 @@ impl Ledger<'_> {
             || !record.merging.is_empty()
             || view.troubles().lost(id).is_some()
             || view.troubles().late_copies(id).next().is_some();
-        // Such a move would at once begin again, unless `admit` refuses it. One to a missing slice comes from an eviction.
+        // Such a move would at once start over, unless `admit` refuses it. One to a missing slice comes from an eviction.
         let may_be_refused =
             impairment.is_some_and(|it| it.has_vacancies) && !record.in_sync.contains(&slice);
         let is_plain_move = !may_be_refused

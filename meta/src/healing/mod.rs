@@ -1,7 +1,7 @@
 //! Healing by space: which missing copies are made, and which are given up again when clients need their room.
 //!
 //! Placement knows only the sizes of slices. After a loss it wants the missing copies on what is left, also where that is one disk for
-//! the data of two. A slice that recovery has filled would stop the writes of all its PGs, although they could go on without it. So:
+//! the data of two. A slice that recovery has filled would stop the writes of all its PGs, although they could continue without it. So:
 //!
 //! - Missing copies are made if all of a pool's fit below `backfillfull`.
 //! - Otherwise some PGs stay degraded in any case, and the spare copies stop at `nearfull`. The PGs with the fewest members go first.

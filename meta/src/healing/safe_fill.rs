@@ -148,7 +148,7 @@ fn shard_ratio(pool: &Pool) -> f64 {
 
 /// How many times as much the slices hold as their pools' bytes explain. Small writes to coded pools cause most of that.
 fn overhead(view: &View, reports: &NodeReports, used_bytes: &dyn Fn(PoolId) -> u64) -> f64 {
-    // What is being erased is no overhead, and may outweigh all else.
+    // What is being erased is not overhead, and may outweigh all else.
     const OVERHEAD_MAX: f64 = 2.0;
     // The first few blocks say nothing about the rest, so the excess is spread over at least this part of the space.
     const SAMPLE_PART_MIN: f64 = 0.05;

@@ -202,7 +202,7 @@ pub(super) fn full_slices(&Facts { view, reports, .. }: &Facts) -> Vec<Problem> 
         (ProblemKind::SlicesNearlyFull, nearfull_percent, "nearly full"),
     ];
 
-    // A full slice goes on refusing data until it is a percent below the threshold.
+    // A full slice continues refusing data until it is a percent below the threshold.
     let refusing = view.full();
     let mut remaining: Vec<(SliceId, &SliceStat)> =
         reports.slices().filter(|(_, stat)| stat.is_open()).collect();

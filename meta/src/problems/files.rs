@@ -1,6 +1,6 @@
 //! File systems and stores that their clients cannot use, or soon cannot write.
 //!
-//! A volume without a leader is no problem while some service may be about to take it: that is every takeover.
+//! A volume without a leader is not a problem while some service may be about to take it: that is every takeover.
 
 use super::{Problem, ProblemKind, Subject};
 use crate::txn::files::{BACKUP_ADVICE, is_backup, split_volume_name};

@@ -76,9 +76,9 @@ kinds! {
     DomainDown = "domain_down", Warning;
     /// A node is down.
     NodeDown = "node_down", Warning;
-    /// The cluster goes on without a rack, room or site, whose links to the rest are faulty.
+    /// The cluster continues without a rack, room or site, whose links to the rest are faulty.
     DomainExcluded = "domain_excluded", Warning;
-    /// The cluster goes on without a node whose links are faulty, or which keeps losing its lease.
+    /// The cluster continues without a node whose links are faulty, or which keeps losing its lease.
     NodeExcluded = "node_excluded", Warning;
     /// Links are lossy or late between too many hosts to exclude any.
     NetworkDegraded = "network_degraded", Warning;

@@ -172,7 +172,7 @@ fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<Problem> {
         date(oldest_ms)
     );
     let advice = if view.settings().noscrub {
-        "`drystone unset noscrub` lets scrubs go on"
+        "`drystone unset noscrub` lets scrubs continue"
     } else {
         "`drystone pg ls` shows them; if they do not catch up, raise node.scrub_rate or the pool's interval"
     };

@@ -21,7 +21,7 @@ pub fn of_quotas(view: &View, usage: &UsageReport) -> Vec<Problem> {
     problems
 }
 
-/// A limit of 0 forbids something, and is no problem.
+/// A limit of 0 forbids something, and is not a problem.
 fn check(scope: Scope, account: &AccountUsage, resource: Resource) -> Option<Problem> {
     let percent = critical_percent(resource.used(&account.used), resource.limit(&account.quota))?;
     let is_reached = account.reached.contains(&resource);

@@ -32,12 +32,12 @@ pub enum AccessRefusal {
     Open,
     /// The name is not repeated, as it may be a secret that was pasted in the wrong place.
     #[error(
-        "that is no name of a key: a name has 1 to {KEY_NAME_BYTES_MAX} letters, digits, '.', '_' or '-', begins with a \
+        "that is not a name of a key: a name has 1 to {KEY_NAME_BYTES_MAX} letters, digits, '.', '_' or '-', begins with a \
          letter or digit, and is not the key itself"
     )]
     Name,
     #[error(
-        "{0:?} is no pattern of images' names: 1 to {NAME_BYTES_MAX} bytes with * and ?, and no '/', '@' or control \
+        "{0:?} is not a pattern of images' names: 1 to {NAME_BYTES_MAX} bytes with * and ?, and no '/', '@' or control \
          characters. Pools are named by --pool, and snapshots go with their image. Patterns of file systems begin with fs/, and those of \
          stores with s3/"
     )]
@@ -75,7 +75,7 @@ pub enum AccessRefusal {
     #[error("key {0} was changed by somebody else meanwhile")]
     Changed(String),
     /// Clients would be locked out.
-    #[error("{0}; --force goes on all the same")]
+    #[error("{0}; --force continues anyway")]
     InUse(String),
     #[error(
         "every node must be up to get the secret, and these do not answer: {}. Start them; `drystone node rm` forgets one \
@@ -86,7 +86,7 @@ pub enum AccessRefusal {
     TooManyToRename(usize),
     /// The first secret is still being handed out.
     #[error(
-        "not all nodes have the secret yet: `drystone cluster secure` waits for that; --force goes on all the same"
+        "not all nodes have the secret yet: `drystone cluster secure` waits for that; --force continues anyway"
     )]
     Unfinished,
 }
@@ -354,7 +354,7 @@ pub fn unfinished_change(keys: &Keys) -> Result<Option<SecretChange>, AdminError
     Ok(change.filter(|change| change.step != SecretStep::Done))
 }
 
-/// Asks for a new secret of the cluster. A change that is in progress goes on instead. Reads `reads_access`.
+/// Asks for a new secret of the cluster. A change that is in progress continues instead. Reads `reads_access`.
 pub fn ask_for_secret(keys: &Keys, without_missing: bool) -> Result<MetaRequest, AdminError> {
     policy(keys)?;
     let new = SecretChange { step: SecretStep::Asked, secret: None, without_missing: false, again: false };

@@ -137,7 +137,7 @@ pub(super) fn create_in(
     Ok((image, txn.finish()))
 }
 
-/// Records from which address on a cloned volume has only data of its own. Returns `None` if it is no clone, or has that record.
+/// Records from which address on a cloned volume has only data of its own. Returns `None` if it is not a clone, or has that record.
 /// Needs its layers.
 pub fn mark_own_addresses(keys: &Keys, image: ImageId, from: u64) -> Result<Option<MetaRequest>, AdminError> {
     let is_unmarked = |record: &Layers| record.parent.is_some() && record.own_addresses_from.is_none();

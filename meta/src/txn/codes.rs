@@ -11,7 +11,7 @@ use wire::{OBJECT_BLOCKS, PgId};
 /// Why a code cannot be had, or stands in the way.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum CodeRefusal {
-    #[error("{0:?} is no erasure code: write N+K, such as 4+2 for 4 data shards and 2 parity shards")]
+    #[error("{0:?} is not an erasure code: write N+K, such as 4+2 for 4 data shards and 2 parity shards")]
     Unreadable(String),
     #[error(
         "without parity, one lost disk loses data: use 1 to 4 parity shards, such as 4+2. For a pool without any protection, \
@@ -80,7 +80,7 @@ pub fn parse(text: &str) -> Result<Code, CodeRefusal> {
 pub struct Protection {
     /// The share of the disks that holds data, where objects are written in full.
     pub usable_ratio: f64,
-    /// The number of failure domains that may fail while reads and writes go on.
+    /// The number of failure domains that may fail while reads and writes continue.
     pub failures_served: u8,
     /// The number of failure domains that may fail without loss of data.
     pub failures_survived: u8,

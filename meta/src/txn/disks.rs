@@ -275,7 +275,7 @@ fn is_acting(view: &View, slice: SliceId) -> bool {
     entries.any(|entry| entry.record.primary_session.is_some() && entry.record.acting.contains(&slice))
 }
 
-/// Takes retired disks of one node off the map, once no primary works with them. That the node has missed one is no problem then.
+/// Takes retired disks of one node off the map, once no primary works with them. That the node has missed one is not a problem then.
 pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
     let may_go = |disk: &Disk| {
         is_retired(view, disk.uuid) && !disk.slices.iter().any(|slice| is_acting(view, slice.id))

@@ -64,7 +64,7 @@ pub type Labels = Vec<(String, String)>;
 pub enum SnapshotPurpose {
     /// The command removes the snapshot when it is done: see `Snapshot::temporary`.
     Temporary,
-    /// The same for the export of an image at a quota. It counts for no quota, so that the image's user can go on overwriting.
+    /// The same for the export of an image at a quota. It counts for no quota, so that the image's user can continue overwriting.
     ExemptExport,
     /// Keeps a store's access while its contents are replaced. It counts for no quota, so that a tenant can roll back at one.
     Access,

@@ -27,7 +27,7 @@ fn noun<'de, D: Deserializer<'de>>(from: D) -> Result<Noun, D::Error> {
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum AdminError {
     #[error(
-        "{0:?} is no valid name: 1 to {NAME_BYTES_MAX} bytes, no '/', '@' or control characters, no spaces at its ends"
+        "{0:?} is not a valid name: 1 to {NAME_BYTES_MAX} bytes, no '/', '@' or control characters, no spaces at its ends"
     )]
     Name(String),
     #[error("{kind} {name:?} exists already")]

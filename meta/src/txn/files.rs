@@ -48,7 +48,7 @@ fn volume_kind(name: &str) -> Kind {
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum FilesRefusal {
     #[error(
-        "{0:?} is no valid name: a file system's or a store's has 1 to {NAME_BYTES_MAX} bytes, no '/', '@' or control characters, no spaces at \
+        "{0:?} is not a valid name: a file system's or a store's has 1 to {NAME_BYTES_MAX} bytes, no '/', '@' or control characters, no spaces at \
          its ends, and is not '.' or '..'"
     )]
     Name(String),
@@ -73,7 +73,7 @@ pub enum FilesRefusal {
     #[error("a {} cannot become {:?}: among images, its name begins with {}", .0.noun(), .1, .0.prefix())]
     ChangesKind(Kind, String),
     /// The change is one of this kind only.
-    #[error("image {:?} is no {}", .1, .0.noun())]
+    #[error("image {:?} is not a {}", .1, .0.noun())]
     IsOtherKind(Kind, String),
     #[error("port {0} is that of another store: `drystone s3 ls` shows the ports")]
     PortTaken(u16),
@@ -115,7 +115,7 @@ pub enum FilesRefusal {
     DomainOfStore(String, String),
 }
 
-/// Refuses what is no name of a disk or of a volume.
+/// Refuses what is not a name of a disk or of a volume.
 pub(super) fn check_image_name(name: &str) -> Result<(), AdminError> {
     let Some((_, volume_name)) = split_volume_name(name) else { return check_name(name) };
 

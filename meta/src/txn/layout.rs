@@ -32,7 +32,7 @@ pub const ANY_CLASS: &str = "any";
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum LayoutRefusal {
     #[error(
-        "{text:?} is no valid {what}: 1 to {WORD_BYTES_MAX} bytes of letters, digits, '-', '_' and '.', with a letter or digit first"
+        "{text:?} is not a valid {what}: 1 to {WORD_BYTES_MAX} bytes of letters, digits, '-', '_' and '.', with a letter or digit first"
     )]
     Word { what: &'static str, text: String },
     #[error(
@@ -40,7 +40,7 @@ pub enum LayoutRefusal {
     )]
     Reserved(String),
     #[error(
-        "{0:?} is no weight: write a number from 0.001 to {WEIGHT_MAX}, such as 0.5. To move everything off a disk, use `drystone disk drain`"
+        "{0:?} is not a weight: write a number from 0.001 to {WEIGHT_MAX}, such as 0.5. To move everything off a disk, use `drystone disk drain`"
     )]
     Weight(String),
     #[error("one command changes at most {AT_ONCE_MAX} nodes or disks, not {0}")]
@@ -79,7 +79,7 @@ pub enum LayoutRefusal {
     WouldStop { pool: String, domain: String, pgs: usize },
 }
 
-/// Refuses what is no label and no class.
+/// Refuses what is not a label and no class.
 pub fn check_word(what: &'static str, text: &str) -> Result<(), LayoutRefusal> {
     let is_valid = text.len() <= WORD_BYTES_MAX
         && text.starts_with(char::is_alphanumeric)

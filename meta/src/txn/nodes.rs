@@ -95,7 +95,7 @@ pub fn drain_what_fits(keys: &Keys, node: NodeId, wanted: &Drain) -> Result<Meta
     Ok(keys.guarded(compares, vec![put(key::drain(node), &drain)?]))
 }
 
-/// Ends a drain. It is no error if there is none.
+/// Ends a drain. It is not an error if there is none.
 pub fn undrain_node(keys: &Keys, node: NodeId) -> Result<MetaRequest, AdminError> {
     let writes = vec![Write::Delete { key: key::drain(node) }];
     Ok(MetaRequest::Txn { compares: vec![keys.require_node(node)?], writes })

@@ -25,7 +25,7 @@ pub enum LayerError {
     #[error("the metadata was restored: run `drystone meta confirm` first")]
     Restored,
     #[error(
-        "{0:?} is no valid name: a snapshot's has 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes, no '/', '@' or control characters, and no \
+        "{0:?} is not a valid name: a snapshot's has 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes, no '/', '@' or control characters, and no \
          spaces at its ends"
     )]
     Name(String),

@@ -29,7 +29,7 @@ pub enum SplitRefusal {
     )]
     Fewer { pool: String, has: u32 },
     #[error(
-        "pool {pool:?} has {has} placement groups, and {asked} is no whole multiple of that: choose {nearest}"
+        "pool {pool:?} has {has} placement groups, and {asked} is not a whole multiple of that: choose {nearest}"
     )]
     NoMultiple { pool: String, has: u32, asked: u32, nearest: String },
     #[error("pool {pool:?} has {has} placement groups, and can get at most {limit} now: {why}")]

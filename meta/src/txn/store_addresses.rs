@@ -1,6 +1,6 @@
 //! The ports and domains of stores: each has one owner.
 //!
-//! Clients go on using the port of a tenant's store after that has lost it. So the port is *held back* from other tenants while the
+//! Clients continue using the port of a tenant's store after that has lost it. So the port is *held back* from other tenants while the
 //! store is in the trash, and for [`HOLD_BACK_MS`] after it was removed or given another port.
 
 use super::files::{FilesRefusal, Port, split_volume_name};

@@ -58,7 +58,7 @@ pub fn create(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     Ok(txn.finish())
 }
 
-/// The addition to a key's removal, and to the creation of one that is no tenant's: the metadata may still hold the mark of a removed key.
+/// The addition to a key's removal, and to the creation of one that is not a tenant's: the metadata may still hold the mark of a removed key.
 pub fn unmark(keys: &Keys, name: &str) -> MetaRequest {
     let mut txn = TxnBuilder::new(keys);
     if keys.contains(&mark_of(name)) {

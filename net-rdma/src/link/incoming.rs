@@ -279,7 +279,7 @@ impl Incoming {
         self.arrivals.back().is_some_and(|frame| frame.announced < frame.header.payload_len as usize)
     }
 
-    /// Whether it is for the peer to go on with a frame. While we lack buffers it may have no credits to do
+    /// Whether it is for the peer to continue with a frame. While we lack buffers it may have no credits to do
     /// so.
     pub(super) fn awaits_part(&self) -> bool {
         self.has_partial_frame() && self.parts.is_empty() && self.starved_of.is_none()

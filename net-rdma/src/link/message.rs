@@ -11,7 +11,7 @@
 //! | `Headers` | the first two frames' headers; with more frames padded to `HEAD_BYTES` | the headers of the others |
 //! | `Part` | the next part's `Descriptor` at the same place, `HEAD_BYTES` in all | |
 //! | `Segmented` | header and checksums | |
-//! | `Segment` | the next `SEGMENT_BYTES` of the payload, or its rest, begin here | and go on here |
+//! | `Segment` | the next `SEGMENT_BYTES` of the payload, or its rest, begin here | and continue here |
 //! | `Probe`, `ProbeReply` | zeroes, `HEAD_BYTES` | as many zeroes as a payload may have |
 //! | all others | | |
 //!

@@ -251,7 +251,7 @@ impl Link {
         imm: u32,
     ) -> Result<Option<ProbeSignal>, LinkError> {
         let message = Immediate::decode(imm).ok_or(LinkError::Immediate(imm))?;
-        // A message that gives nothing back is no progress: a peer that sent one now and then could keep our memory.
+        // A message that gives nothing back is not progress: a peer that sent one now and then could keep our memory.
         if message.credits > 0 || message.kind == MessageKind::Done {
             self.progress += 1;
         }

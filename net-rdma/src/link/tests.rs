@@ -257,7 +257,7 @@ impl Pair {
         }
     }
 
-    /// Goes on until nothing moves any more.
+    /// Continues until nothing moves any more.
     fn settle(&mut self) {
         self.ends.iter_mut().for_each(|end| end.held.clear());
         let mut quiet = 0;

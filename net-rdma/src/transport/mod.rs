@@ -1,4 +1,4 @@
-//! One core's connections: each begins on TCP, and goes on over RDMA when both sides can.
+//! One core's connections: each begins on TCP, and continues over RDMA when both sides can.
 //!
 //! The TCP connection stays: it carried the negotiation, and its end is the connection's end. So a peer whose process
 //! dies is noticed at once, by its kernel closing the socket, and a connection that never gets to use RDMA works as

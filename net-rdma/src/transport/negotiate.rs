@@ -11,7 +11,7 @@
 //! Where a secret is proved, none of this begins before that, and an encrypted connection stays on TCP.
 //!
 //! Until its switch each side sends over TCP as before. Without an answer in time the first gives up its queue pair and
-//! says so; both go on over TCP as if nothing had been. After a switch there is no way back: if the queue pair breaks,
+//! says so; both continue over TCP as if nothing had been. After a switch there is no way back: if the queue pair breaks,
 //! the connection ends, and the next one begins on TCP.
 
 use super::RdmaTransport;
@@ -101,7 +101,7 @@ fn read_offer(frame: &Frame) -> Result<Offer, crate::OfferError> {
 }
 
 impl RdmaTransport {
-    /// Gives a connection an entry, and has its queue pair created on the device of its route. `on_step_finished` goes on.
+    /// Gives a connection an entry, and has its queue pair created on the device of its route. `on_step_finished` continues.
     fn create_pair(
         &mut self,
         io: &TransportIo<'_>,
@@ -131,7 +131,7 @@ impl RdmaTransport {
         )
     }
 
-    /// Has an entry's queue pair connected to the peer's. `on_step_finished` goes on.
+    /// Has an entry's queue pair connected to the peer's. `on_step_finished` continues.
     fn connect_pair(&mut self, slot: u16, peer: Offer, initiator: Initiator) -> Result<(), RdmaError> {
         let entry = self.conns.get_mut(slot).or_bug().ok_or(RdmaError::NoDevice)?;
         let mut path = entry.path.take().or_bug().ok_or(RdmaError::NoDevice)?;

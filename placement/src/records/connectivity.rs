@@ -1,4 +1,4 @@
-//! Which nodes reach each other, and which the cluster goes on without.
+//! Which nodes reach each other, and which the cluster continues without.
 //!
 //! | key | value | written by |
 //! |---|---|---|
@@ -127,7 +127,7 @@ pub struct Evidence {
 pub struct Exclusion {
     /// The process that it applies to: see [`Live::process`](crate::Live::process).
     pub process: SessionId,
-    /// Its faulty links to the nodes that go on, when they were most numerous.
+    /// Its faulty links to the nodes that continue, when they were most numerous.
     pub evidence: Evidence,
     /// How often it had lost its lease in a short time, if it is flapping. Otherwise 0.
     pub lost_leases: u32,

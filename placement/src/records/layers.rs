@@ -330,7 +330,7 @@ pub struct ImageSettings {
     /// See `Image::limits`.
     #[serde(skip_serializing_if = "super::map::Limits::is_none")]
     pub limits: super::map::Limits,
-    /// Those of a file system or a store. Whether it is stopped is no setting.
+    /// Those of a file system or a store. Whether it is stopped is not a setting.
     #[serde(skip_serializing_if = "super::files::FsOptions::is_none")]
     pub fs: super::files::FsOptions,
 }
@@ -373,7 +373,7 @@ pub struct CopyOf {
 /// How far the import of a stream has come.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Receiving {
-    /// The random number of the command that may go on with it.
+    /// The random number of the command that may continue with it.
     pub owner: u64,
     /// The identities of the stream's base and snapshot.
     pub stream: String,

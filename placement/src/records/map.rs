@@ -207,7 +207,7 @@ pub struct Image {
     pub damaged: Option<super::restored::Damage>,
 }
 
-/// How much each client may do with an image. 0 is no limit.
+/// How much each client may do with an image. 0 is not a limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Limits {
     /// Operations per second.
@@ -329,7 +329,7 @@ pub struct DiskRecord {
     pub may_be_old: bool,
 }
 
-/// How far a slice is known to have come. One that does not go on from there is an older copy of itself.
+/// How far a slice is known to have come. One that does not continue from there is an older copy of itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SliceMark {
     /// Its number.
@@ -358,7 +358,7 @@ pub struct Retired {
     /// The disk that took its place, if one did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_by: Option<DiskUuid>,
-    /// What it held alone is given up: its PGs go on with what others have of them.
+    /// What it held alone is given up: its PGs continue with what others have of them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub loss_accepted: bool,
 }

@@ -21,7 +21,7 @@ pub struct Network {
 /// The text is no [`Network`].
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error(
-    "{0:?} is no address or network such as 10.0.0.7, 10.0.0.0/24 or fd00::/64; host names do not work here"
+    "{0:?} is not an address or network such as 10.0.0.7, 10.0.0.0/24 or fd00::/64; host names do not work here"
 )]
 pub struct NotANetwork(String);
 

@@ -44,7 +44,7 @@ pub struct PgRecord {
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub positions: SortedMap<SliceId, Position>,
     /// In a coded pool, the epoch in which a person accepted the loss of data: an object from before it of which no version has
-    /// enough shards goes on with what can be read of it.
+    /// enough shards continues with what can be read of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted_at: Option<Epoch>,
     /// Copies that have left `in_sync` and may have writes that the others have forgotten, the last one first. No listing shows them.

@@ -93,7 +93,7 @@ pub fn owns(rights: &Rights, pool: &str, image: &str) -> bool {
     Ownership::of_patterns(rights).is_some_and(|own| own.includes(pool, image))
 }
 
-/// The most that the images of a key or a pool may take. Null is no limit of its own.
+/// The most that the images of a key or a pool may take. Null is not a limit of its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AccountQuota")]
 pub struct Quota {

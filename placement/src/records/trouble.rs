@@ -3,7 +3,7 @@
 //! | key | value | written by |
 //! |---|---|---|
 //! | `/lost/POOL/INDEX` | [`LostBlocks`], while the PG has any | the node of its primary |
-//! | `/stalled/IMAGE/JOB` | [`Stall`], while that [`Job`] cannot go on | the node that leads the metadata |
+//! | `/stalled/IMAGE/JOB` | [`Stall`], while that [`Job`] cannot continue | the node that leads the metadata |
 
 use super::layers::{Lineage, Snapshot, key_of};
 use schemars::JsonSchema;
@@ -113,7 +113,7 @@ impl Job {
     }
 }
 
-/// Why a job cannot go on. The leader keeps trying.
+/// Why a job cannot continue. The leader keeps trying.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "cause", rename_all = "snake_case")]
 pub enum Stall {

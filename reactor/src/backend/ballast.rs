@@ -9,7 +9,7 @@
 //! # Invariants
 //!
 //! - A core never waits for the file system here. It drops ballast through its ring, and another thread refills it.
-//! - Ballast is dropped one write at a time, so a program that goes on filling the file system gets little of it.
+//! - Ballast is dropped one write at a time, so a program that continues filling the file system gets little of it.
 
 use super::disk_file::STAT_BLOCK_BYTES;
 use io_uring::{opcode, squeue, types};
@@ -85,7 +85,7 @@ impl Ballast {
         }
         self.size_bytes.store(size_bytes, Ordering::Relaxed);
 
-        // If a write has met the lack meanwhile, it goes on, and the next call looks again.
+        // If a write has met the lack meanwhile, it continues, and the next call looks again.
         let _ = self.dropped_bytes.compare_exchange(dropped_bytes, 0, Ordering::Relaxed, Ordering::Relaxed);
         Ok(())
     }

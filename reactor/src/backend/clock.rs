@@ -18,7 +18,7 @@ fn read(clock: libc::clockid_t) -> Timestamp {
     Timestamp { seconds: ts.tv_sec.max(0) as u64, nanos: ts.tv_nsec.max(0) as u64 }
 }
 
-/// Monotonic time, not set back by anybody. It goes on while the machine is suspended, as leases do. Only differences of
+/// Monotonic time, not set back by anybody. It continues while the machine is suspended, as leases do. Only differences of
 /// it are given to the kernel, whose timeouts stand still meanwhile: what was due then is done some time after waking, as
 /// soon as anything happens and at the latest when the present wait ends.
 pub(crate) fn mono() -> Mono {

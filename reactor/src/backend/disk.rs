@@ -519,7 +519,7 @@ fn make_room(file: &DiskFile, op: &InFlight) -> Option<squeue::Entry> {
     file.ballast()?.drop_entry((total_bytes(&op.op)? - op.done) as u64)
 }
 
-/// Accounts for the kernel's result, which is a number of bytes or a negated errno, and decides how to go on.
+/// Accounts for the kernel's result, which is a number of bytes or a negated errno, and decides how to continue.
 fn advance(op: &mut InFlight, result: i32, retries_max: u32) -> NextStep {
     if result < 0 {
         if matches!(-result, libc::EINTR | libc::EAGAIN) && op.retries < retries_max {

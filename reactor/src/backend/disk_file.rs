@@ -263,7 +263,7 @@ fn regular_file_info(file: &File) -> io::Result<DiskInfo> {
     })
 }
 
-/// What the kernel says of an open file's block device; `None` when it is no block device.
+/// What the kernel says of an open file's block device; `None` when it is not a block device.
 fn device(file: &File, path: &Path) -> Result<Option<Device>, DiskOpenError> {
     let os = |error| DiskOpenError::Os { path: path.into(), error };
     let meta = file.metadata().map_err(os)?;

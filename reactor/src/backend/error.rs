@@ -19,7 +19,7 @@ fn setup_hint(error: &io::Error) -> &'static str {
     }
 }
 
-/// Why a core cannot start or go on.
+/// Why a core cannot start or continue.
 #[derive(Debug, Error)]
 pub enum CoreError {
     /// The kernel refuses a ring.

@@ -132,7 +132,7 @@ impl<S: Service> ForeignCore<S> {
     }
 
     /// Calls the service between turns. Time is refreshed first; `Service::flush` is not called, as this
-    /// is no batch. What is submitted goes out with the next `poll`.
+    /// is not a batch. What is submitted goes out with the next `poll`.
     pub fn with<R>(&mut self, call: impl FnOnce(&mut S, &mut dyn Env) -> R) -> R {
         self.core.env.refresh_now();
         call(&mut self.core.service, &mut self.core.env)

@@ -58,7 +58,7 @@ impl SpinBudget {
         if self.credit_ns >= self.window_ns { self.window_ns as u64 } else { 0 }
     }
 
-    /// Takes an outcome into account. Polling goes on while two windows in three have a hit.
+    /// Takes an outcome into account. Polling continues while two windows in three have a hit.
     pub(crate) fn learn(&mut self, outcome: SpinOutcome) {
         self.add(match outcome {
             SpinOutcome::Hit => self.window_ns / 2,

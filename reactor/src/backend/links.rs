@@ -87,7 +87,7 @@ impl LinkState {
 }
 
 /// What the kernel knows of a connection. Asked by whoever wants to know, from any thread, while the connection's own
-/// core goes on.
+/// core continues.
 pub trait LinkSocket: Send + Sync {
     /// The kernel's smoothed round trip, in microseconds.
     fn round_trip_us(&self) -> Option<u64>;
@@ -493,7 +493,7 @@ mod tests {
         assert_eq!(shown(table.list()), [(LinkState::Down, 0, None, 1, why("connection timed out"))]);
         table.closed(ConnId(3), Some(at(1)), CloseReason::Refused);
         let refused = (LinkState::Down, 0, None, 1, why("connection refused"));
-        assert_eq!(shown(table.list()), [refused], "an attempt is no loss");
+        assert_eq!(shown(table.list()), [refused], "an attempt is not a loss");
         table.closed(ConnId(4), Some(at(1)), CloseReason::Local);
         assert_eq!(shown(table.list()), [(LinkState::Down, 0, None, 1, why("no answer"))]);
         let later = clock::mono().plus_ms(DOWN_SHOWN_MS);

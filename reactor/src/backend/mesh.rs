@@ -1,4 +1,4 @@
-//! Rings between the cores of a node, and the mailbox for threads that are no cores.
+//! Rings between the cores of a node, and the mailbox for threads that are not cores.
 //!
 //! A sender pushes and then marks the receiver's `Waker`. Only when the receiver is parked does it pay for
 //! a write to the receiver's eventfd, which the receiver keeps armed in its io_uring.

@@ -94,7 +94,7 @@ pub fn open_socket(open: impl Fn() -> Result<OwnedFd, i32>) -> Result<OwnedFd, i
     Ok(unsafe { OwnedFd::from_raw_fd(moved) })
 }
 
-/// Counts the open files that are no connections. The few that are opened later come out of the reserve.
+/// Counts the open files that are not connections. The few that are opened later come out of the reserve.
 pub fn count_other_files() -> io::Result<()> {
     let all = std::fs::read_dir("/proc/self/fd")?.count();
     OTHER_FILES.store(all.saturating_sub(CONNECTIONS.load(Ordering::Relaxed)), Ordering::Relaxed);
@@ -140,7 +140,7 @@ pub fn is_exhausted(now: Mono) -> bool {
     now.0 < EXHAUSTED_UNTIL.load(Ordering::Relaxed)
 }
 
-/// Records that a limit was met, and logs it once for as long as that goes on.
+/// Records that a limit was met, and logs it once for as long as that continues.
 pub fn report(shortage: Shortage) {
     let now = clock::mono();
     let entry = (shortage, now.plus_ms(SHORTAGE_MS));

@@ -59,7 +59,7 @@ pub(super) enum Joined {
     Pending,
     /// The result of all, as one submission would have had it.
     Result(i32),
-    /// One of several was short, so what has been moved is no prefix.
+    /// One of several was short, so what has been moved is not a prefix.
     Short,
 }
 

@@ -289,7 +289,7 @@ impl PathProber {
     fn note_outage(&mut self) {
         self.holes.clear(self.addr.ip());
         if let Some(wait) = &mut self.wait {
-            // One lost packet of a handshake is no outage.
+            // One lost packet of a handshake is not an outage.
             wait.is_outage |= wait.is_unacknowledged;
             wait.is_unacknowledged = true;
         }

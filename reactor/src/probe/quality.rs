@@ -11,11 +11,11 @@ const LOSSY_PER_MILLE: u64 = 15;
 const LOSSY_LOADED_PER_MILLE: u64 = 60;
 /// The share below which a lossy path is sound again.
 const SOUND_PER_MILLE: u64 = 5;
-/// Samples that must show a loss, so that one burst or outage is no fault.
+/// Samples that must show a loss, so that one burst or outage is not a fault.
 const LOSSY_SAMPLES_MIN: u32 = 5;
 /// Samples before a path is called lossy. As many in a row without a loss end a suspicion, and twice as many a fault.
 const SAMPLES_MIN: u32 = 32;
-/// Samples after which counting begins again.
+/// Samples after which counting starts over.
 const SAMPLES_MAX: u32 = 128;
 
 /// The samples of an episode that have a loss by definition.

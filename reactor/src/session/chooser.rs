@@ -64,7 +64,7 @@ impl<T: Copy + Ord> VoterChooser<T> {
         &self.candidates
     }
 
-    /// `None` for a node that is no candidate.
+    /// `None` for a node that is not a candidate.
     pub fn rank(&self, node: T) -> Option<Rank> {
         self.candidates.iter().find(|(candidate, _)| *candidate == node).map(|(_, rank)| *rank)
     }

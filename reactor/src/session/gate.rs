@@ -47,11 +47,11 @@ impl Denials {
 /// The outcome of a frame from a peer that is not let in yet.
 #[derive(Debug)]
 pub enum HandshakeEvent {
-    /// The proof goes on.
+    /// The proof continues.
     More,
     /// The owner closes the connection, after what is queued.
     Refused,
-    /// It is no hello. The owner closes the connection.
+    /// It is not a hello. The owner closes the connection.
     Garbage,
     /// Who calls, and `Status::Ok` or why it is refused. The owner may have further reasons, and then calls `Gate::answer`.
     Hello(Greeting, Status),
@@ -106,7 +106,7 @@ impl Gate {
         self.waiting.remove(at).map(|(conn, _)| conn)
     }
 
-    /// The owner forgets a connection. Bytes that were no frame count as a failed proof, unless the cluster is open: they were
+    /// The owner forgets a connection. Bytes that were not a frame count as a failed proof, unless the cluster is open: they were
     /// altered, or are somebody else's. Returns whether they were counted.
     pub fn closed(&mut self, peer: &Accepted, reason: CloseReason) -> bool {
         if peer.role.is_none() {

@@ -56,8 +56,8 @@ impl Greeting {
 /// Why the answer to a hello does not open a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum Refusal {
-    /// It is no hello, or damaged.
-    #[error("the answer is no hello")]
+    /// It is not a hello, or damaged.
+    #[error("the answer is not a hello")]
     Malformed,
     /// The peer belongs to this other cluster.
     #[error("it belongs to cluster {0}")]
@@ -136,7 +136,7 @@ impl Identity<'_> {
         }
     }
 
-    /// Who calls, and `Status::Ok` or why it is refused. `None` when the frame is no hello.
+    /// Who calls, and `Status::Ok` or why it is refused. `None` when the frame is not a hello.
     pub(super) fn check_caller(&self, frame: &Frame) -> Option<(Greeting, Status)> {
         let hello = parse_hello(frame)?;
         let header = frame.header;

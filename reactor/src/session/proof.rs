@@ -117,7 +117,7 @@ pub(super) fn finish(noise: &mut HandshakeState, frame: &Frame) -> Option<Cipher
     split(noise)
 }
 
-/// The node's answer when it does not go on. Nothing vouches for it.
+/// The node's answer when it does not continue. Nothing vouches for it.
 pub(super) fn refusal(status: Status, denial: Option<Denial>) -> Frame {
     bare(Header { status, ..header(FrameKind::ProofReply, PROOF_HANDSHAKE) }.with_denial(denial))
 }

@@ -167,7 +167,7 @@ pub(crate) fn listen(api: SocketAddr) -> io::Result<UnixListener> {
 
 async fn issue_link(service: &Service, page_url: &str, request: &[u8]) -> Result<LoginLink, ApiError> {
     let request: LinkRequest =
-        serde_json::from_slice(request).map_err(|_| ApiError::invalid("that is no request for a link"))?;
+        serde_json::from_slice(request).map_err(|_| ApiError::invalid("that is not a request for a link"))?;
     let key = match request.key {
         Some(text) => Some(text.parse().map_err(|_| ApiError::unauthorized("that is not a key"))?),
         None => None,

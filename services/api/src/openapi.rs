@@ -282,7 +282,7 @@ fn shared_responses(generator: &mut SchemaGenerator) -> Value {
     let task = generator.subschema_for::<TaskStatus>().to_value();
     let failure = generator.subschema_for::<ApiError>().to_value();
     json!({
-        "Task": { "description": "It goes on as a task.", "content": json_content(task) },
+        "Task": { "description": "It continues as a task.", "content": json_content(task) },
         "Failure": { "description": "Why it has failed.", "content": json_content(failure) },
     })
 }

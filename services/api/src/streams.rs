@@ -118,7 +118,7 @@ impl RequestBody {
             result
         };
 
-        // The transfer is spawned so that it goes on, and cancels the task, when the connection ends.
+        // The transfer is spawned so that it continues, and cancels the task, when the connection ends.
         spawn_local(transfer).await.map_err(|_| ApiError::internal())?
     }
 }

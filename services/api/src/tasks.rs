@@ -343,7 +343,7 @@ impl Task {
                 status.result = Some(output.result.clone());
             }
             Some(Err(refusal)) if self.control.is_cancelled.load(SeqCst) => {
-                let hint = "what was done so far stays, and what the cluster has taken on goes on: see `drystone tasks`";
+                let hint = "what was done so far stays, and what the cluster has taken on continues: see `drystone tasks`";
                 let mut error = refusal.error.clone();
                 error.hint.get_or_insert_with(|| hint.to_owned());
 

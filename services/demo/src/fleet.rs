@@ -39,7 +39,7 @@ const PAUSE_POLL: Duration = Duration::from_millis(1);
 /// Longest `ready` line.
 const READY_LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Sends a signal to a child process. After SIGSTOP it waits until all threads have stopped: on a busy machine they go on answering
+/// Sends a signal to a child process. After SIGSTOP it waits until all threads have stopped: on a busy machine they continue answering
 /// for a while. The wait is bounded, since a mount's thread that sleeps in the kernel on its own file system never stops.
 pub fn send_signal(child: Pid, signal: Signal) -> std::io::Result<()> {
     kill_process(child, signal)?;

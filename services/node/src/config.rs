@@ -202,7 +202,7 @@ section! {
         #[example = "\"/etc/drystone/metrics.token\""]
         #[default = "none: a closed cluster has a token of its own, without which its pages show no names"]
         metrics_token_file: PathBuf,
-        /// Directory of the node's own files: the metadata region (`meta`), empty on a node that is no voter. Made
+        /// Directory of the node's own files: the metadata region (`meta`), empty on a node that is not a voter. Made
         /// when missing.
         #[example = "\"/var/lib/drystone\""]
         #[default = "none: it must be given"]
@@ -228,7 +228,7 @@ section! {
         #[default = "50"]
         spin_us: u32,
         /// Whether data cores send large payloads over TCP without copying them. `auto` does so where the kernel, the route and the
-        /// memlock limit allow it, and `never` nowhere. `always` goes on where the kernel copies after all, which is slower, and is for tests
+        /// memlock limit allow it, and `never` nowhere. `always` continues where the kernel copies after all, which is slower, and is for tests
         /// ([tuning TCP](../operate/tcp.md)).
         #[example = "\"auto\""]
         #[default = "never"]

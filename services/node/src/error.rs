@@ -14,7 +14,7 @@ pub enum Error {
     /// The cluster, a file or a program.
     #[error(transparent)]
     Admin(#[from] admin_cluster::Error),
-    /// `cluster join` has no token, and this host is no node yet.
+    /// `cluster join` has no token, and this host is not a node yet.
     #[error(
         "cannot set this host up: it needs --token: `drystone cluster token` on a host of the cluster prints one"
     )]
@@ -41,7 +41,7 @@ pub enum Error {
         /// What is on it.
         problem: DiskProblem,
     },
-    /// A file is no backup of the metadata, or not a whole one.
+    /// A file is not a backup of the metadata, or not a whole one.
     #[error("cannot restore {path}: {problem}")]
     Backup {
         /// The file.

@@ -105,7 +105,7 @@ pub(crate) fn is_drive_name(path: &Path) -> bool {
     path.starts_with("/dev") && !path.starts_with("/dev/shm")
 }
 
-/// Block devices that are no part of another one, and no mapped image: guests decide what those hold.
+/// Block devices that are not part of another one, and no mapped image: guests decide what those hold.
 pub(crate) fn unclaimed_drives() -> impl Iterator<Item = (PathBuf, String)> {
     std::fs::read_dir("/dev").into_iter().flatten().flatten().take(DEV_ENTRIES_MAX).filter_map(|entry| {
         entry.file_type().ok().filter(FileTypeExt::is_block_device)?;

@@ -26,7 +26,7 @@ pub fn list(paths: &[PathBuf]) -> Result<(Vec<Entry>, Vec<String>), Error> {
     engine_rescue::list(&disks.all(), &disks.records).map_err(refused)
 }
 
-/// Writes an image or a snapshot to a new file, which is removed if that fails. What is lost of it is no failure.
+/// Writes an image or a snapshot to a new file, which is removed if that fails. What is lost of it is not a failure.
 pub fn export(paths: &[PathBuf], image: &str, to: &Path) -> Result<Outcome, Error> {
     let failed = |source| Error::io(format!("write {}", to.display()), source);
     let disks = LockedDisks::open(paths)?;

@@ -71,7 +71,7 @@ fn look(config: &NodeConfig) -> Result<DiskSurvey, Error> {
     Ok(found)
 }
 
-/// Metadata that is ready to begin again.
+/// Metadata that is ready to start over.
 pub struct Restore {
     state: RestoredState,
     /// In place of one that is lost.
@@ -212,7 +212,7 @@ pub fn apply(
         context.note(&format!("The node has no metadata until this command succeeds.{aside}"))
     })?;
     Ok(format!(
-        "The metadata begins again on node {}.{aside} Next:\n\
+        "The metadata starts over on node {}.{aside} Next:\n\
              1. start this node\n\
              2. on every other host: {secret}`drystone meta set-aside --yes`, then start its node\n\
              3. `drystone status` says what is still awaited; when all images are right: `drystone meta confirm`",

@@ -124,7 +124,7 @@ pub fn run(
             (Phase::Registered, None) if !ready => {
                 missing::look_for(missing.drain(..), config.id, now.control.unwrap_or(config.control));
 
-                // Whoever restarts one node after the other must not go on while a disk is still being opened.
+                // Whoever restarts one node after the other must not continue while a disk is still being opened.
                 ready = !matches!(now.awaited, Some(Awaited::Slices { .. }));
                 if ready {
                     // The metadata has been loaded through a second copy of all of it.

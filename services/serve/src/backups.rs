@@ -98,7 +98,7 @@ impl BackupJobs {
         self.poll_at = now.plus_ms(POLL_MS);
         self.finish_promotion(view, now);
 
-        // A run must not go on by rules that were replaced.
+        // A run must not continue by rules that were replaced.
         self.jobs.retain(|name, threads| {
             threads.reap(now);
             let is_current = view.backups.jobs.get(name).and_then(Option::as_ref) == Some(&threads.job);

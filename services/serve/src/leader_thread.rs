@@ -36,7 +36,7 @@ const PUBLISH_MS: u64 = 5_000;
 const PUBLISH_RETRY_MS: u64 = 5 * TICK_MS;
 /// How long the thread tries to commit when it is stopped, and then to release its hold.
 const RELEASE_MS: u64 = 1_000;
-/// How long a leader goes on without being sure of its hold. After a rebuild of the metadata nobody would tell it that the hold is gone.
+/// How long a leader continues without being sure of its hold. After a rebuild of the metadata nobody would tell it that the hold is gone.
 const UNSURE_MS: u64 = 2_000;
 /// The connection of the first gateway in this process.
 const FIRST_LOCAL_CONNECTION: u64 = u64::MAX - (1 << 16);
@@ -118,7 +118,7 @@ impl LeaderThread {
         let task = LeaderTask::<L> { plan, gateways, shared: board.clone(), stop: stop.clone() };
 
         let thread = support_os::process::spawn_thread("leader", move || match task.run() {
-            // To be stopped, or to lose the volume to another service, is no failure.
+            // To be stopped, or to lose the volume to another service, is not a failure.
             Ok(()) | Err(Error::Cancelled | Error::Open(AdminError::Held { .. })) => Ok(()),
             Err(Error::Volume(volume::Error::Device(volume::Fault::Lost))) => Ok(()),
             Err(error) => Err(error.to_string()),
@@ -231,7 +231,7 @@ struct EventPump<L: Lead> {
 }
 
 impl<L: Lead> EventPump<L> {
-    /// Handles the events that have come, and returns whether the leader may go on.
+    /// Handles the events that have come, and returns whether the leader may continue.
     fn handle_events(&self) -> bool {
         let mut event_loop = self.event_loop.borrow_mut();
         let admission = locked(&self.shared).admission.take();

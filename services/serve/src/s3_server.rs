@@ -187,7 +187,7 @@ impl S3Server {
         })
     }
 
-    /// Reads the master keys again, and says what is wrong with them or with the access log. S3 goes on in either case.
+    /// Reads the master keys again, and says what is wrong with them or with the access log. S3 continues in either case.
     pub(crate) fn check_files(&self) -> Result<(), String> {
         let mut failures = Vec::from_iter(
             self.config.master_keys.reload().err().map(|why| format!("cannot load its master key: {why}")),
@@ -219,7 +219,7 @@ impl S3Server {
         let keys = self.config.master_keys.keys();
 
         for (store, ServedStore { context, .. }) in &self.stores {
-            // If no gateway has the key, they all go on serving the objects that need none.
+            // If no gateway has the key, they all continue serving the objects that need none.
             let is_elsewhere = |id: &KeyId| {
                 let gateways = view.files.records.values().filter(|record| record.serves_store(*store));
                 gateways.filter_map(|record| record.master_keys()).any(|ids| ids.contains(&id.to_string()))

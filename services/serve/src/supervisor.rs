@@ -40,7 +40,7 @@ use wire::control::{Change, MetaReply, MetaRequest};
 use wire::subscription::key_and_item;
 use wire::{ImageId, Status};
 
-/// How long the start waits for the cluster. A boot must go on without one.
+/// How long the start waits for the cluster. A boot must continue without one.
 const REGISTRATION_MS: u64 = 3_000;
 /// How long a stop waits for unstable NFS writes and delegations.
 const NFS_DRAIN_MS: u64 = 2_000;

@@ -13,7 +13,7 @@ use support_os::deadline::wait_for;
 
 /// The name of an abstract socket, which has the same scope as ports and ends with its process.
 const CHOICE_LOCK: &str = "drystone-start-ports";
-/// Any user can hold the lock, so a start goes on without it after this time.
+/// Any user can hold the lock, so a start continues without it after this time.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A service's port.

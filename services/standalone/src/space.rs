@@ -88,7 +88,7 @@ impl SpaceMonitor {
             self.remind_at = Some(Deadline::after(REMINDER_INTERVAL));
             context.note(&format!(
                 "warning: the file system of {} has only {free} free. While it is full, stored data can be read, and new data is \
-                 refused. Then free some space, and all goes on by itself",
+                 refused. Then free some space, and all continues by itself",
                 shell_word(directory_of(&self.disk_file))
             ));
         } else if free.0 > 2 * LOW_SPACE.0 {

@@ -36,7 +36,7 @@ pub fn new_identifier() -> Result<u128, Error> {
 }
 
 /// Draws an identifier from a seed file. Each draw lengthens the file, so that no process gets the same one again.
-#[allow(clippy::disallowed_methods, reason = "a test's seed is no disk")]
+#[allow(clippy::disallowed_methods, reason = "a test's seed is not a disk")]
 pub fn next_identifier(path: &Path) -> Result<u128, Error> {
     let mut file = std::fs::File::options().read(true).append(true).open(path).map_err(at("open", path))?;
     file.lock().map_err(at("lock", path))?;

@@ -112,7 +112,7 @@ impl Nemesis {
                 } else {
                     cluster.power_off(node)
                 }
-                // The others go on without it, or meet it again.
+                // The others continue without it, or meet it again.
                 let away_ns = self.rng.latency(cluster.options.fault_for_ns);
                 self.will_bring_back(cluster.universe.now + away_ns, node);
             }

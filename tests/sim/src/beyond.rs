@@ -94,7 +94,7 @@ impl Plan {
     /// that was replaced while it was away is not trusted when it is back: right data, or an error.
     ///
     /// Two things nobody can know. A disk that is whole and from an earlier moment looks like one on which
-    /// nothing was written since; when no copy that went on is left to ask, or it is not asked because the
+    /// nothing was written since; when no copy that continued is left to ask, or it is not asked because the
     /// record still trusts the old one, then old data is what there is. And the last commits of a log that
     /// have rotted look like a log that ended earlier. What is read then is still some client's write to this
     /// very place, or the zeroes before it.
@@ -115,7 +115,7 @@ impl Options {
     }
 }
 
-/// What the blow needs to know while the run goes on.
+/// What the blow needs to know while the run continues.
 pub struct Beyond {
     plan: Plan,
     rng: Stream,

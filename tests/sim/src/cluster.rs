@@ -234,7 +234,7 @@ impl Cluster {
         );
     }
 
-    /// Starts a program on a machine that is no node, in the place of what runs there.
+    /// Starts a program on a machine that is not a node, in the place of what runs there.
     pub(crate) fn start_program(&mut self, host: HostId, service: Box<dyn Service>) {
         if self.universe.hosts.get(host).is_some_and(|host| !host.cores.is_empty()) {
             self.universe.kill(host);
@@ -534,7 +534,7 @@ impl Cluster {
         }
     }
 
-    /// Keeps the nodes' copies of the metadata, and starts processes again that have ended because they could not go on, as
+    /// Keeps the nodes' copies of the metadata, and starts processes again that have ended because they could not continue, as
     /// the init system does.
     pub fn supervise(&mut self) {
         let now = self.universe.now;

@@ -74,7 +74,7 @@ impl Options {
             Some(Coded::Any) => draw_code(&mut rng, if is_slow { NARROW } else { u8::MAX }),
         };
         let (data, width) = (code.data(), usize::from(code.width()));
-        // Where a pool would go on with its last copy, this one does with N shards.
+        // Where a pool would continue with its last copy, this one does with N shards.
         let is_daring = code.parity() == 1 || self.min_copies == 1 && self.year.is_none() && !self.clocks;
         (self.code, self.copies, self.min_copies) = (Some(code), code.width(), data + u8::from(!is_daring));
         // As many hosts are spare as beside three copies, and one for positions to move to.

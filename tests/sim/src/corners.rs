@@ -22,7 +22,7 @@ pub enum Focus {
     Churn,
     /// Nodes that are stopped or cut off while their clocks run apart.
     Isolation,
-    /// Nodes that are stopped for about as long as a lease holds, and go on.
+    /// Nodes that are stopped for about as long as a lease holds, and continue.
     Pauses,
     /// Power cuts, of single nodes and of all at once.
     Power,
@@ -44,7 +44,7 @@ pub enum Focus {
     Late,
     /// Clients that write single sectors of the same blocks.
     Sectors,
-    /// Clients that lose their image to others and go on.
+    /// Clients that lose their image to others and continue.
     Holders,
     /// Members that are dropped while clients on their hosts read from them.
     Dropped,

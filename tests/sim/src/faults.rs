@@ -34,7 +34,7 @@ pub struct FaultWeights {
     pub slow_disk: u32,
     /// A client's process is killed and a new one started.
     pub client_kill: u32,
-    /// A client's process is stopped, and another one takes its image. The stopped one goes on later.
+    /// A client's process is stopped, and another one takes its image. The stopped one continues later.
     pub client_replaced: u32,
     /// Data at rest on the one disk that may be damaged rots or becomes unreadable.
     pub damage: u32,
@@ -50,7 +50,7 @@ pub struct FaultWeights {
     /// A node is cut off from the others, not from clients, and what it has sent to one of them, or they to it, arrives
     /// when it has been replaced.
     pub late: u32,
-    /// A node loses its way to another one, and to all others just before primaries go on without it. Its lease holds then.
+    /// A node loses its way to another one, and to all others just before primaries continue without it. Its lease holds then.
     pub dropped: u32,
     /// A coded pool's primary dies when only some members have a change, and perhaps its successor while it resolves the divergence.
     pub ambush: u32,
@@ -74,7 +74,7 @@ impl Options {
         if !may {
             return self;
         }
-        // Programs of the second workload cannot go on once they were told to stop.
+        // Programs of the second workload cannot continue once they were told to stop.
         self.minority_stays_dead = rng.chance(300_000) && self.faults.damage == 0 && self.apps.is_none();
         self.flags_every_ns = if rng.chance(300_000) { 4 * SEC } else { 0 };
         if rng.chance(250_000) {

@@ -64,7 +64,7 @@ struct Args {
     /// Only planted bugs that a few seeds are enough for, as every change must pass.
     #[arg(long, requires = "planted")]
     quick: bool,
-    /// Go on until this many seeds have noticed each planted bug: how often seeds meet it.
+    /// Continue until this many seeds have noticed each planted bug: how often seeds meet it.
     #[arg(long, value_name = "COUNT", requires = "planted", default_value_t = 1)]
     catches: u64,
     /// Give up on a planted bug after this many seeds.

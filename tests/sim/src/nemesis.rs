@@ -209,7 +209,7 @@ impl Nemesis {
         self.say(cluster, "heals everything");
     }
 
-    /// A slice rightly refuses to open when it cannot read the block where its log may go on, or the data of its last
+    /// A slice rightly refuses to open when it cannot read the block where its log may continue, or the data of its last
     /// commits: nobody can tell what was never written there from what was acknowledged. An operator would exchange the
     /// drive and start the node again. Other data that cannot be read keeps no slice closed.
     fn exchange_bad_disks(&mut self, cluster: &mut Cluster) {

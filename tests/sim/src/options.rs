@@ -167,7 +167,7 @@ pub struct Options {
     pub move_every_ns: Nanos,
     /// Mean time between two things that an administrator forbids or allows to the whole cluster; 0: nothing.
     pub flags_every_ns: Nanos,
-    /// After the faults, a minority of the nodes is away, and the others have to go on without it.
+    /// After the faults, a minority of the nodes is away, and the others have to continue without it.
     pub minority_stays_dead: bool,
     /// More is broken than redundancy survives.
     pub beyond: Option<Plan>,
@@ -239,7 +239,7 @@ impl Options {
             _ => FaultWeights { kill: 3, power: 3, pause: 2, partition: 2, ..light },
         };
         if plan.blow == Blow::OneBack {
-            // The others must be enough to go on, or nobody replaces what is away.
+            // The others must be enough to continue, or nobody replaces what is away.
             (options.copies, options.min_copies) = (3, options.min_copies.min(2));
         }
         options.beyond = Some(plan);

@@ -174,7 +174,7 @@ impl WorkClient {
         }
         let is_last = self.is_last();
         match self.desk.mode.get() {
-            // One that was stopped while another took its place goes on as if nothing had happened.
+            // One that was stopped while another took its place continues as if nothing had happened.
             mode if !is_last && mode != Mode::Work => {}
             Mode::Work => {
                 // A burst, so that operations overlap, and then a pause: what matters is how they meet faults

@@ -26,7 +26,7 @@ const STRIKE: u64 = 2;
 const TICK_NS: u64 = 5 * MS;
 /// From the start of the processes to PGs that are active and clean.
 const START_LIMIT_NS: u64 = 30 * SEC;
-/// Looks at PGs that are clean and then not, before they are said to go on changing.
+/// Looks at PGs that are clean and then not, before they are said to continue changing.
 const SETTLE_ROUNDS: usize = 20;
 /// From the healing of everything to clients without unfinished operations and PGs that are clean.
 const CONVERGE_LIMIT_NS: u64 = 90 * SEC;
@@ -92,7 +92,7 @@ pub(crate) struct World {
     settled_at: u64,
     /// Blocks whose history was too large to judge.
     pub(crate) undecided: u64,
-    /// How the rest went on without a minority.
+    /// How the rest continued without a minority.
     pub(crate) survivors: Survivors,
     /// A scrub of everything has found nothing: disks are judged as they are, damage included.
     pub(crate) scrubbed: bool,
@@ -581,7 +581,7 @@ impl World {
                 return Ok(());
             }
         }
-        self.violations.push("PGs went on changing although nothing disturbed them".to_owned());
+        self.violations.push("PGs continued changing although nothing disturbed them".to_owned());
         Err(Over)
     }
 

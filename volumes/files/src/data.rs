@@ -16,7 +16,7 @@ use volume::{Fault, Io, Range, ReplyTo, Result, Steps, require};
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 20;
 /// A write that begins this near to the end counts as growth, because clients send theirs out of order.
 const NEAR_END_BYTES: u64 = 16 << 20;
-/// A write that is no append allocates the holes of this aligned part of its file, so that a file that is filled in any order ends up
+/// A write that is not an append allocates the holes of this aligned part of its file, so that a file that is filled in any order ends up
 /// contiguous. Unwritten addresses take no space, but have to be discarded with the file.
 const EXTENT_HINT_BYTES: u64 = 512 << 10;
 /// The bounds of the writes in flight. The database's own I/O is never behind more.

@@ -1,6 +1,6 @@
 //! The parts of a file that changes concern. Two changes *conflict* if the file would depend on their order.
 //!
-//! Appends of different hosts replace nothing of each other, so they may land in any order. A file's names are no part of it.
+//! Appends of different hosts replace nothing of each other, so they may land in any order. A file's names are not part of it.
 
 use crate::inode::{InodeRow, S_ISGID, S_ISUID};
 use files_protocol::{AttrChanges, Op, SetTime};

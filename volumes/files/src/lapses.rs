@@ -1,4 +1,4 @@
-//! Mounts whose cache leases have *lapsed*: they expired, or a grace period ended without the mount. Others go on, but the mount may
+//! Mounts whose cache leases have *lapsed*: they expired, or a grace period ended without the mount. Others continue, but the mount may
 //! come back with buffers, and with opens that it has not registered. A lapse ends when the mount subscribes again, or has no client left.
 //!
 //! An *uncached* mount has no leases, but its last opens die with their leader. So each new leader gives it a lapse, until it has

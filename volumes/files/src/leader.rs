@@ -91,7 +91,7 @@ pub struct FileSystemVolume {
     /// The data to be written at the end of this turn, each piece with the tag of its write.
     unsent: Vec<(Io, u64)>,
     last_write_tag: u64,
-    /// The stored bound of `State::next_inode`, at which the next leader goes on.
+    /// The stored bound of `State::next_inode`, at which the next leader continues.
     inodes_reserved_below: u64,
     /// That bound as of the last commit.
     inodes_durable_below: u64,
@@ -693,7 +693,7 @@ impl FileSystemVolume {
             require(!must_be_durable(&call.op), error_of(fault))?;
         }
 
-        // The eviction is committed before its rival goes on.
+        // The eviction is committed before its rival continues.
         if state.displace_expired(call)? {
             return Ok(Progress::Partial);
         }

@@ -382,7 +382,7 @@ impl Leases {
         false
     }
 
-    /// A gateway's lease, if it may go on relying on it.
+    /// A gateway's lease, if it may continue relying on it.
     pub(crate) fn granted(&self, gateway: u64, inode: Inode) -> Option<Lease> {
         let holder = self.holders.get(&gateway)?;
         let is_usable = holder.connection.is_some() && !holder.recalled.contains_key(&inode);

@@ -41,7 +41,7 @@ impl State {
         Ok(directory)
     }
 
-    /// Whether `parent` is the one place of a file that is no directory. A removed file stays there while that directory exists.
+    /// Whether `parent` is the one place of a file that is not a directory. A removed file stays there while that directory exists.
     fn has_known_parent(&self, file: &InodeRow) -> Outcome<bool> {
         let sql = "SELECT 1 FROM entries WHERE dir = ? AND cookie = ? AND inode = ?";
         Ok(match file.links {

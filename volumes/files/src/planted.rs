@@ -38,7 +38,7 @@ pub enum Bug {
     ReplayAsNew,
     /// The buffer of a mount that comes back lands on what another host has written since.
     FlushOverLaterChange,
-    /// A mount's replays go on after one was refused.
+    /// A mount's replays continue after one was refused.
     ReplayPastRefusal,
     /// An evicted client can still change files.
     ServeEvictedClient,

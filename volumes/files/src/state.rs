@@ -70,7 +70,7 @@ pub(crate) enum Progress {
     AwaitsLeases,
     /// The table of leases or the queue of a lock has taken the request over.
     Parked,
-    /// The operation has done a part, and goes on in the next turn.
+    /// The operation has done a part, and continues in the next turn.
     Partial,
     /// The operation's data is to be written, each piece at its address.
     Writing {

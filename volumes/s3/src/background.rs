@@ -24,7 +24,7 @@ impl State {
 
     /// The date of the next step that has something to do, in milliseconds: 0 if one has now, and `u64::MAX` if none ever will.
     pub(crate) fn work_due_ms(&self) -> Result<u64> {
-        // Rows on a lost page are no work that could be done.
+        // Rows on a lost page are not work that could be done.
         let find = |sql, after| self.db.attempt(|| self.db.query_u64(sql, [after])).map(Option::flatten);
 
         // A lease outlasts its reservation's last row, and nothing is left to take back then.

@@ -8,7 +8,7 @@ use volume::{Database, Result, params};
 
 /// A change of the lag by no more than this is noise from reading two clocks.
 const NOISE_MS: i64 = 2_000;
-/// How far the running time may fall back: a cluster that crashes goes on from what it has stored last.
+/// How far the running time may fall back: a cluster that crashes continues from what it has stored last.
 const SETBACK_MS: i64 = 120_000;
 /// Beyond this many periods, the two most alike become one, which only delays deadlines.
 const PERIODS_MAX: usize = 256;
@@ -32,7 +32,7 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// Each cluster has a running time of its own, so a copy from another one begins again.
+    /// Each cluster has a running time of its own, so a copy from another one starts over.
     pub(crate) fn load(db: &Database, cluster: u64) -> Result<Self> {
         let sql = "SELECT first, last, lag FROM periods WHERE cluster = ? ORDER BY id";
         let periods = db.query_all(sql, [cluster as i64], |row| {

@@ -58,11 +58,11 @@ const CONTENTS: volume::Contents = volume::Contents {
     CREATE TABLE buckets (id INTEGER PRIMARY KEY, objects INT, bytes INT, uploads INT, upload_bytes INT, record BLOB);
     CREATE TABLE documents (bucket INT NOT NULL, name TEXT NOT NULL, text TEXT NOT NULL, UNIQUE (bucket, name));
     CREATE TABLE rules (bucket INTEGER PRIMARY KEY, rules BLOB);
-    -- Where lifecycle goes on in a bucket, and when. `olds` counts the old versions of `key` that it has passed.
+    -- Where lifecycle continues in a bucket, and when. `olds` counts the old versions of `key` that it has passed.
     CREATE TABLE walks (bucket INTEGER PRIMARY KEY, due INT, key BLOB, rank INT, olds INT);
     CREATE INDEX walks_by_time ON walks (due);
 
-    -- `objects` has the current versions that are no delete markers, so that its listing costs the same whatever was deleted.
+    -- `objects` has the current versions that are not delete markers, so that its listing costs the same whatever was deleted.
     -- `history` has all others. `rank` is the negative of a version's number; `since` is when it was replaced. A marker has no `facts`.
     CREATE TABLE objects (bucket INT, key BLOB, rank INT, is_null INT, size INT, modified INT, since INT, address INT, upload INT,
         facts BLOB, details BLOB, PRIMARY KEY (bucket, key)) WITHOUT ROWID;

@@ -154,7 +154,7 @@ impl State {
 
         let sql = "REPLACE INTO walks VALUES (?, ?, ?, ?, ?)";
         if rows.len() as u64 == STEP_ROWS {
-            // The scan goes on after the other buckets that are due.
+            // The scan continues after the other buckets that are due.
             self.db.execute(
                 sql,
                 params![bucket.0, self.now_ms(), cursor.key, cursor.rank, noncurrent_versions],

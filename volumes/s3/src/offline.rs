@@ -95,7 +95,7 @@ fn end_public_reads(present: &Database, past: &Database, table: &str, bucket: Bu
             return Ok(());
         }
 
-        // The column may go on after the details.
+        // The column may continue after the details.
         let rest = stored.get(encode(&details)?.len()..).unwrap_or_default();
         details.set_public(false);
         let changed = [&encode(&details)?, rest].concat();

@@ -28,7 +28,7 @@ pub(crate) mod column {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Table {
-    /// The current versions that are no delete markers.
+    /// The current versions that are not delete markers.
     Objects,
     /// Noncurrent versions, and all delete markers.
     History,

@@ -23,7 +23,7 @@ pub struct Findings {
     pub problems: Vec<String>,
     /// Whether a part of the database cannot be read. The counts and the list of damage are incomplete then.
     pub has_damaged_names: bool,
-    /// The files or objects that have lost data, in order, and at most [`DAMAGED_LISTED_MAX`]. They are no inconsistency.
+    /// The files or objects that have lost data, in order, and at most [`DAMAGED_LISTED_MAX`]. They are not an inconsistency.
     pub damaged: Vec<Damaged>,
     pub damaged_count: u64,
     /// The least [`Damaged::retained_until_ms`] of them all.

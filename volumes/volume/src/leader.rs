@@ -112,7 +112,7 @@ pub trait VolumeKind: Sized {
     fn after_commit(&mut self) {}
 }
 
-/// Whether a turn goes on after its reads.
+/// Whether a turn continues after its reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TurnScope {
     /// The turn ends, so that the answers need not wait for the commit of other requests.
@@ -302,7 +302,7 @@ impl<K: VolumeKind> Leader<K> {
         self.outbox.write_fault == Some(Fault::Damaged) || !self.db().disk().damage.is_empty()
     }
 
-    /// Whether the takeover has found all that changes need. Only a leader that reads goes on without.
+    /// Whether the takeover has found all that changes need. Only a leader that reads continues without.
     pub fn is_takeover_complete(&self) -> bool {
         self.is_takeover_complete
     }

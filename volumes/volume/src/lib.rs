@@ -54,7 +54,7 @@ pub use step::{Settlement, Steps, UndoMap};
 
 pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 
-/// Why a volume cannot go on.
+/// Why a volume cannot continue.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{0}")]
@@ -73,7 +73,7 @@ pub enum Error {
     /// The header says that there is a database, but there is none.
     #[error("its database is gone: roll it back to a snapshot, or restore a copy")]
     Lost,
-    /// The log breaks off at a lost block. To go on from there would undo acknowledged changes, and use addresses twice.
+    /// The log breaks off at a lost block. To continue from there would undo acknowledged changes, and use addresses twice.
     #[error("a part of its log is lost, which may have held its last changes")]
     LostCommits,
     #[error("it has used all its addresses: copy its files to a new one")]
@@ -102,7 +102,7 @@ impl Error {
 pub enum OpError<E> {
     /// The operation is refused, and this error is its answer.
     Refused(E),
-    /// The volume has failed. Unless its step can be undone, the leader cannot go on.
+    /// The volume has failed. Unless its step can be undone, the leader cannot continue.
     Fatal(Error),
 }
 

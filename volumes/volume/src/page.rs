@@ -118,7 +118,7 @@ pub struct Payload<'a> {
     pub len: usize,
     /// The start of the record, which is in the cell.
     pub local: &'a [u8],
-    /// The page on which it goes on.
+    /// The page on which it continues.
     pub overflow: Option<u32>,
 }
 

@@ -1,7 +1,7 @@
 //! Builds a sound database on one device from the damaged one on another.
 //!
 //! `salvage` finds the source's rows, and the [`Rules`] of the volume's kind make consistent tables of them through a [`Rebuild`].
-//! `target` keeps leaders out until that is done. The source never changes, so a repair that is cut off begins again from it.
+//! `target` keeps leaders out until that is done. The source never changes, so a repair that is cut off starts over from it.
 //! Data stays where it is, and nothing becomes garbage that was none before.
 
 mod rebuild;

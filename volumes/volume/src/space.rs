@@ -21,7 +21,7 @@ const ROUND_BYTES_MAX: u64 = 32 << 20;
 /// Expiries are rounded up to a multiple of this, which bounds the number of batches.
 const EXPIRY_GRANULARITY_MS: u64 = 250;
 const DISCARD_TAG: u64 = 1 << 62;
-/// Where the ids of garbage go on if the highest one is on a lost page.
+/// Where the ids of garbage continue if the highest one is on a lost page.
 const IDS_AFTER_LOSS: u64 = 1 << 61;
 /// The setting with the first address that was never reserved.
 pub(crate) const NEXT_ADDRESS: &str = "next address";

@@ -1,5 +1,5 @@
 //! Steps keep damage small. Each request and each piece of background work is one. If it meets a lost page it is undone, in the
-//! database and in memory, and the transaction goes on with the others.
+//! database and in memory, and the transaction continues with the others.
 //!
 //! A step takes its savepoint just before its first write, so reads pay nothing.
 //!
@@ -82,7 +82,7 @@ impl Database {
         outcome
     }
 
-    /// Undoes a step that has failed, or returns its error if the transaction cannot go on.
+    /// Undoes a step that has failed, or returns its error if the transaction cannot continue.
     fn contain(&self, error: Error) -> Result {
         if self.has_failed() {
             return Err(error);

@@ -181,7 +181,7 @@ impl SessionClaim {
     }
 }
 
-/// Why a text is no key. It never repeats the text.
+/// Why a text is not a key. It never repeats the text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[non_exhaustive]
 pub enum KeyError {

@@ -10,7 +10,7 @@ pub fn addresses(list: &str) -> Result<Vec<SocketAddr>, Error> {
     Ok(resolve(list)?.current())
 }
 
-/// Resolves the list as [`addresses`] does, and goes on trying the skipped names in the background.
+/// Resolves the list as [`addresses`] does, and continues trying the skipped names in the background.
 pub fn service_addresses(list: &str) -> Result<NodeAddresses, Error> {
     let addresses = resolve(list)?;
     addresses.retry_skipped().map_err(|error| Error::refused("start a thread", error.to_string()))?;

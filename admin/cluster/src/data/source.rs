@@ -171,7 +171,7 @@ fn defer_expiry(cluster: &Cluster, image: &Image) -> Result<Option<ClusterLock>,
     }
 }
 
-/// Returns why a snapshot was refused, if the export can go on without one. Any other error is passed on.
+/// Returns why a snapshot was refused, if the export can continue without one. Any other error is passed on.
 fn refusal_reason(error: Error) -> Result<String, Error> {
     match error {
         Error::Plan(meta::txn::AdminError::Layers(why)) => Ok(why.to_string()),

@@ -149,7 +149,7 @@ impl StreamError {
                 let kept = meta::txn::last_word(&format!("{image}@{new_name}"));
                 let base = meta::txn::last_word(&format!("{image}@{snapshot}"));
                 format!(
-                    "each side has writes that the other lacks. Decide which one is to go on, and send from there with \
+                    "each side has writes that the other lacks. Decide which one is to continue, and send from there with \
                      --restore, which keeps the other's contents in a snapshot. If the target is only a backup, \
                      `drystone snap create {kept}` and `drystone snap rollback {base}` there do the same"
                 )

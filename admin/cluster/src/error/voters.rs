@@ -24,7 +24,7 @@ pub enum VotersProblem {
     #[error("a node that is to be added votes already")]
     AlreadyVoter,
 
-    #[error("a node that is to be removed is no voter")]
+    #[error("a node that is to be removed is not a voter")]
     NoVoter,
 
     #[error("the cluster does not know node {0}")]

@@ -104,9 +104,9 @@ pub struct ImageDetails {
     pub schedule: Vec<ScheduleRule>,
     /// The number of snapshots, including hidden ones.
     pub snapshot_count: u32,
-    /// The snapshot from which the image was cloned. Null if it is no clone.
+    /// The snapshot from which the image was cloned. Null if it is not a clone.
     pub parent: Option<ParentSnapshot>,
-    /// The length of the chain of parents. It is 0 for an image that is no clone.
+    /// The length of the chain of parents. It is 0 for an image that is not a clone.
     ancestors: usize,
     /// The progress of flattening. Null unless the image is being flattened.
     pub flattening: Option<Progress>,

@@ -115,7 +115,7 @@ pub struct ImageAttributes {
     pub schedule: Vec<ScheduleRule>,
     /// The number of snapshots, including hidden ones.
     pub snapshot_count: u32,
-    /// The snapshot from which this was cloned. Null if it is no clone.
+    /// The snapshot from which this was cloned. Null if it is not a clone.
     pub parent: Option<ParentSnapshot>,
 }
 

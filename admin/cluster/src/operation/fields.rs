@@ -158,7 +158,7 @@ pub fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, 
 /// Parses `POOL.INDEX`.
 pub fn parse_pg(text: &str) -> Result<PgId, String> {
     placement::key::parse_pg_name(text)
-        .ok_or_else(|| format!("'{text}' is no placement group: write POOL.INDEX, like 1.7"))
+        .ok_or_else(|| format!("'{text}' is not a placement group: write POOL.INDEX, like 1.7"))
 }
 
 pub fn pg<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PgId, D::Error> {

@@ -49,7 +49,9 @@ impl FromStr for Seconds {
     /// Accepts forms like `90`, `90s`, `10 min`, `1.5h`, `1h30m`, `2d`, `1w`, `3mo` and `1y`.
     fn from_str(text: &str) -> Result<Self, String> {
         let bad = || {
-            format!("'{text}' is no time from 1 second to 100 years: write 90s, 10m, 2h, 7d, 4w, 3mo or 1y")
+            format!(
+                "'{text}' is not a time from 1 second to 100 years: write 90s, 10m, 2h, 7d, 4w, 3mo or 1y"
+            )
         };
         if text.contains(',') {
             return Err(format!("'{text}' has a comma: write decimals with a point, like 1.5h"));
@@ -264,7 +266,7 @@ impl Expiry {
         match parse_date(text) {
             Some(ms) => Ok(Some(Self::At(ms))),
             None => Err(format!(
-                "'{text}' is no date: write 2031-04-05, or add a time with its zone, like '2031-04-05 18:00 UTC' or \
+                "'{text}' is not a date: write 2031-04-05, or add a time with its zone, like '2031-04-05 18:00 UTC' or \
                  2031-04-05T18:00+02:00"
             )),
         }
@@ -343,7 +345,7 @@ impl FromStr for TimeOfDay {
     /// Accepts forms like `2:30` and `02:30:15`.
     fn from_str(text: &str) -> Result<Self, String> {
         parse_time_of_day(text)
-            .ok_or_else(|| format!("'{text}' is no time of day: write one from 00:00 to 23:59"))
+            .ok_or_else(|| format!("'{text}' is not a time of day: write one from 00:00 to 23:59"))
     }
 }
 

@@ -90,7 +90,7 @@ impl Explainer<'_> {
     fn report_vote(&mut self, node: NodeId) {
         let state = self.state;
         if !state.roster.has(node) {
-            self.report("it is no metadata voter");
+            self.report("it is not a metadata voter");
         } else if state.is_up(node) && !votes::is_dismissed(&state.view, node) {
             self.report("it is a metadata voter");
         } else {

@@ -90,7 +90,7 @@ fn describe_fault_tolerance(
         String::new()
     };
     format!(
-        "{tolerated} {}{} may fail with I/O going on{remark}, and {survived} without loss of data",
+        "{tolerated} {}{} may fail with I/O continuing{remark}, and {survived} without loss of data",
         domain.word(),
         plural(tolerated, "", "s")
     )

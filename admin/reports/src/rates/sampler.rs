@@ -17,7 +17,7 @@ use wire::access::KeyRole;
 const METADATA_TIMEOUT_MS: u64 = 4_000;
 /// With more services than this, each samples only on demand, because each costs every node a connection.
 const SERVICES_MAX: usize = 8;
-/// How long sampling on demand goes on after the last request.
+/// How long sampling on demand continues after the last request.
 const DEMAND_LIFETIME: Duration = Duration::from_secs(WEEK_S);
 /// How often the services are counted, and how often a key that may not record the used space is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(300);

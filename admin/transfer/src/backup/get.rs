@@ -1,4 +1,4 @@
-//! `backup get`: one file or object from a point. It only reads, so the job goes on meanwhile.
+//! `backup get`: one file or object from a point. It only reads, so the job continues meanwhile.
 
 use super::operations::{parse_time, time_of};
 use super::points::Chosen;

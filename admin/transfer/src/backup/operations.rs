@@ -119,7 +119,7 @@ pub(crate) fn parse_time(text: &str) -> Result<Since, String> {
     match Expiry::of_data(text)? {
         Expiry::At(ms) => Ok(Since::At(ms)),
         Expiry::After(seconds) => Ok(Since::Ago(seconds)),
-        Expiry::Never => Err(format!("'{text}' is no time: write 2h, 7d or 2031-04-05")),
+        Expiry::Never => Err(format!("'{text}' is not a time: write 2h, 7d or 2031-04-05")),
     }
 }
 

@@ -112,7 +112,7 @@ pub(crate) fn lock(
     }
 }
 
-/// Runs a job, and records the outcome at both sites. Images that fail are in the report, and are no error.
+/// Runs a job, and records the outcome at both sites. Images that fail are in the report, and are not an error.
 pub fn run(
     cluster: &mut Cluster,
     name: &str,

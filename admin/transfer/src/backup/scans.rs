@@ -94,7 +94,7 @@ impl<'a> Scanner<'a> {
         let is_same = has_same_contents(cluster, image, handover, base, stop, is_cancelled);
         stop.check()?;
 
-        // A volume that cannot be read keeps its snapshot, and its failback goes on.
+        // A volume that cannot be read keeps its snapshot, and its failback continues.
         let is_same =
             is_same.inspect_err(|error| tracing::warn!("{} counts as written: {error}", image.name));
         Ok(is_same.unwrap_or(false))

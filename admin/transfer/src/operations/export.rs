@@ -46,7 +46,7 @@ pub struct Export {
     /// Write a stream of what differs from this snapshot of the same image.
     #[arg(long, value_name = "SNAPSHOT", group = "streamed", alias = "from-snap")]
     pub since: Option<String>,
-    /// Go on with a stream that was cut off, where `drystone image import --resume-point` says.
+    /// Continue with a stream that was cut off, where `drystone image import --resume-point` says.
     #[arg(long, value_name = "BYTE", requires = "streamed")]
     pub resume: Option<u64>,
     /// Overwrite a file that exists, or a block device.

@@ -113,7 +113,7 @@ impl Channel {
         self.write_all(&[MARK, &serde_json::to_vec(message)?, b"\n"].concat())
     }
 
-    /// Tells the watchdogs of both ends that work goes on which sends nothing. The other end skips the empty line.
+    /// Tells the watchdogs of both ends that work continues which sends nothing. The other end skips the empty line.
     pub fn keep_alive(&mut self) -> io::Result<()> {
         if self.activity.has_progress.load(Relaxed) { Ok(()) } else { self.write_all(b"\n") }
     }

@@ -313,7 +313,7 @@ pub(super) fn apply(
     let header = &changes.header().clone();
     let preparation = check_applicable(cluster, claim, *open, header, sent, pace.stop)?;
 
-    // The next step proves that the claim is still this command's, and so that the number is no successor's.
+    // The next step proves that the claim is still this command's, and so that the number is not a successor's.
     let hold = hold_number(cluster, claim.image.id)?;
     cluster.borrow_hold(*open, hold);
 

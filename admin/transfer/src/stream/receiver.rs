@@ -402,7 +402,7 @@ impl Receiver<'_> {
         let own_identity = source_identity(cluster_id, &image, &cluster.options(image.id)?);
         let is_new = unfinished.as_ref().is_some_and(|record| record.stage == Stage::Filling);
 
-        // The snapshot of an unfinished import is no backup, and cannot be opened.
+        // The snapshot of an unfinished import is not a backup, and cannot be opened.
         let mut backups = VisibleSnapshots::read(cluster, &image)?.current;
         if let Some(Receiving { stage: Stage::Changing(layer) | Stage::Parked(layer), .. }) = &unfinished {
             backups.retain(|snapshot| snapshot.lineage.layer != *layer);

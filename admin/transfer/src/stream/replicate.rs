@@ -122,7 +122,7 @@ fn is_in_use(cluster: &mut Cluster, image: &Image, named: Option<&Snapshot>) -> 
 /// How a session with a receiver has ended.
 enum SessionOutcome {
     Done,
-    /// A stream was given up halfway, which ends its receiver. The run goes on with another.
+    /// A stream was given up halfway, which ends its receiver. The run continues with another.
     Restart,
 }
 
@@ -567,7 +567,7 @@ impl<'a> SendSession<'a> {
             ));
         }
 
-        // Only a key that is no tenant's sees the owners.
+        // Only a key that is not a tenant's sees the owners.
         let pool = self.cluster.pool_of(&self.image)?;
         let exempt = !quotas::owners_by_name(self.cluster, &pool.name, &self.image.name)?.is_empty();
 

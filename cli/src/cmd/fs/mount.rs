@@ -84,7 +84,7 @@ pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
     }
 
     if args.restart && matches!(args.options.last(), Some(CacheOption::Writeback)) {
-        let why = "restart does not go with writeback: programs would go on without the writes that died with the mount";
+        let why = "restart does not go with writeback: programs would continue without the writes that died with the mount";
         return Err(Error::refused(format!("mount {}", args.name), why));
     }
 

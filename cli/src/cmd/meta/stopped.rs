@@ -111,7 +111,7 @@ pub struct RestoreArgs {
     pub on: RebuildArgs,
 }
 
-/// Where the metadata begins again.
+/// Where the metadata starts over.
 #[derive(Args, Debug)]
 pub struct RebuildArgs {
     #[command(flatten)]

@@ -41,7 +41,7 @@ installation gets it. Without a cluster to ask, `lookup` returns not even an emp
 
 {{/*
 An item of `volumes`, and one of `volumeMounts`. The first takes the root and the Secret's entry. The file is where drystone looks
-by itself, so a pod goes on without a key until there is one. With a subPath it would never change.
+by itself, so a pod continues without a key until there is one. With a subPath it would never change.
 */}}
 {{- define "drystone.key" -}}
 {{- with (first .).Values.keySecret -}}

@@ -19,7 +19,7 @@ const GROWTH_LIMIT: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(100);
 
 impl Driver {
-    /// Once begun, the work goes on without its caller: a repeated call waits for a long `mkfs`, and finds it done.
+    /// Once begun, the work continues without its caller: a repeated call waits for a long `mkfs`, and finds it done.
     async fn in_turn<T: Send + 'static>(
         &self,
         id: &str,

@@ -1,6 +1,6 @@
 //! Staging: maps a volume, formats a new one, unlocks and mounts it.
 //!
-//! A call that finds the work unfinished undoes all of it and begins again. Only a host that holds the image exclusively formats.
+//! A call that finds the work unfinished undoes all of it and starts over. Only a host that holds the image exclusively formats.
 
 use super::device::{Held, Hold, Local, wait};
 use super::host::{self, Mount};
@@ -189,7 +189,7 @@ impl Staging<'_> {
         if sharing == Sharing::Exclusive {
             self.format_raw(&image, passphrase)?;
         } else if sharing == Sharing::Shared && self.needs_formatting(&image)? {
-            // Two workers that formatted at once would go on with different keys. This one does not wait for the image: whoever
+            // Two workers that formatted at once would continue with different keys. This one does not wait for the image: whoever
             // holds it is formatting, and a hold after that would refuse the writes of its pod.
             drop(image);
             self.local.unmap()?;

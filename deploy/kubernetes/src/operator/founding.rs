@@ -30,7 +30,7 @@ impl Round<'_> {
         *noted(self.cluster, "founder") == node.name_any()
     }
 
-    /// No token exists before the cluster has its ID, so the join fails on every host that is no node.
+    /// No token exists before the cluster has its ID, so the join fails on every host that is not a node.
     fn is_blank(&self, node: &Node) -> bool {
         self.pod(node).and_then(termination::message).is_some_and(termination::is_blank_host)
     }

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 
-/// The code with which `drystone cluster join` fails without a token, only on a host that is no node.
+/// The code with which `drystone cluster join` fails without a token, only on a host that is not a node.
 const BLANK_HOST: &str = "blank_host";
 
 /// The message of the first container that has failed.

@@ -327,7 +327,7 @@ impl Rig {
         self.restart_driver();
     }
 
-    /// Closes the cluster. The test's own commands go on with a node's secret.
+    /// Closes the cluster. The test's own commands continue with a node's secret.
     pub fn close(&mut self) {
         self.net.drystone("cluster secure");
         self.net.1 = Some(self.files.path("n1/secret"));

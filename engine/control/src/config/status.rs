@@ -40,7 +40,7 @@ impl Display for Awaited {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cores => f.write_str("starting"),
-            // The Ansible role and `cluster join` go on waiting while this changes.
+            // The Ansible role and `cluster join` continue waiting while this changes.
             Self::Slices { open, all, percent } => {
                 write!(f, "opening slices: {open} of {all} are open, {percent}% done")
             }

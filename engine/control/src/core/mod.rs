@@ -60,7 +60,7 @@ pub struct ControlCore {
     requests: Requests,
     incoming: Incoming,
 
-    // Work that sends no requests of its own, and so is no part.
+    // Work that sends no requests of its own, and so is not a part.
     copies: MetaCopier,
     laggards: Laggards,
     suspects: Suspects,

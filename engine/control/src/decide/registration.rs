@@ -373,7 +373,7 @@ impl Registration {
     fn refuse_disks(&mut self, config: &ControlConfig) -> Result<Vec<RefusedSlice>, ControlError> {
         let refusals = self.refusals(config);
 
-        // A node without a usable disk goes on, as it may be needed as a voter: otherwise older copies of most nodes' disks would
+        // A node without a usable disk continues, as it may be needed as a voter: otherwise older copies of most nodes' disks would
         // stop the whole cluster. But one that was given only other nodes' disks has the wrong configuration.
         let foreign = refusals.iter().filter(|refused| refused.why.is_foreign()).count();
         if foreign > 0 && foreign == self.own_disks().count() {

@@ -225,7 +225,7 @@ impl Rule {
         end_ms.saturating_sub(snapshot.created_ms).saturating_sub(age_ms(snapshot, time))
     }
 
-    /// The step of a rule that a quota keeps from adding snapshots. They expire as if it had gone on, or deleting would never free space.
+    /// The step of a rule that a quota keeps from adding snapshots. They expire as if it had continued, or deleting would never free space.
     ///
     /// The last one is replaced, so that one is always left. Doing that for all would let a volume's database, which may pass the quota,
     /// do so once for each.

@@ -65,7 +65,7 @@ pub(crate) fn next_step(facts: NodeFacts<'_>, slice: SliceId, part: DamagedPart)
 
     let OldCopyRemoval { mut compares, mut writes, is_complete } = old.removal(&[&disk], config.planted);
 
-    // The slice goes on from whatever the salvage finds, which must not count as another rollback at its next start.
+    // The slice continues from whatever the salvage finds, which must not count as another rollback at its next start.
     let mut record = DiskRecord { gone_back: true, ..known.clone() };
     if is_complete && let Some(mark) = record.slices.iter_mut().find(|mark| mark.slice == slice) {
         mark.generation = 0;

@@ -3,7 +3,7 @@
 //! A state is named by its revision and a digest of its keys. So a subscriber is resumed only from a state that this mirror has had
 //! itself, even if the store has gone back and used a revision again.
 //!
-//! The further parts of the statistics are no part of a state, since not every node has them.
+//! The further parts of the statistics are not part of a state, since not every node has them.
 //!
 //! # Invariants
 //!

@@ -116,7 +116,7 @@ impl Mirror {
         self.history.finish(self.revision);
     }
 
-    /// The keys with a prefix as they are now. Taking them is cheap, and they stay as they are while the mirror goes on.
+    /// The keys with a prefix as they are now. Taking them is cheap, and they stay as they are while the mirror continues.
     pub(crate) fn snapshot(&self, prefix: &str) -> impl Iterator<Item = Rc<KeyValue>> + use<> {
         self.items.snapshot(prefix)
     }

@@ -69,7 +69,7 @@ impl ControlMetrics {
             meta_used: float(
                 "drystone_meta_used_ratio",
                 "How full the metadata store is of durable keys, from 0 to 1; from 0.875 on it takes no new ones. 0 when \
-                 this node is no voter.",
+                 this node is not a voter.",
             )?,
             revision: int("drystone_meta_revision", "Metadata revision that this node has seen.")?,
             meta_requests: int("drystone_meta_requests", "Metadata requests of this node in flight.")?,

@@ -4,8 +4,8 @@
 //! The copy is a stream of parts: a *base* with all keys, and then the keys that have changed. These are handed out a moment after
 //! something has changed that only the metadata knows. A new base follows once an hour, and when the changes have outgrown the last.
 //!
-//! A base is read in bounded steps while the metadata goes on changing, and the changes since its start make it that of one revision.
-//! Meanwhile the former base goes on getting its changes.
+//! A base is read in bounded steps while the metadata continues changing, and the changes since its start make it that of one revision.
+//! Meanwhile the former base continues getting its changes.
 //!
 //! # Invariant
 //!
@@ -74,7 +74,7 @@ pub struct CopyPart {
 /// How far a new base has come.
 enum Scan {
     Due,
-    /// The key to go on with.
+    /// The key to continue with.
     From(String),
     /// Only the changes since its start are missing.
     Done,

@@ -131,7 +131,7 @@ pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup,
     merged
 }
 
-/// The newer state comes first. Records that cannot be decoded stay as they are, so that readers go on suspecting everything.
+/// The newer state comes first. Records that cannot be decoded stay as they are, so that readers continue suspecting everything.
 fn merge_losses<'a>(merged: &mut Merged, states: impl Iterator<Item = &'a Backup>) {
     merged.keys.retain(|key, _| !key.starts_with(VOLUME_LOSSES));
 

@@ -24,11 +24,11 @@ const FIRST_VERSION: u32 = 1;
 const VERSION: u32 = 2;
 const WHAT: &str = "metadata";
 
-/// Why a text is no backup.
+/// Why a text is not a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum BackupError {
     /// The first line is not that of a backup.
-    #[error("this is no backup of Drystone's metadata")]
+    #[error("this is not a backup of Drystone's metadata")]
     Foreign,
     /// A later version wrote it.
     #[error("it has format version {0}, this program reads up to version {VERSION}")]

@@ -2,7 +2,7 @@
 //!
 //! The registrar's requests show that. Those that are late are *hedged* over the links to the other voters, which keeps the lease.
 //! A voter that answers first is probed with reads. If it answers one after the other while the node's own still owes the request,
-//! the node takes a *detour*: it follows that voter as a plain node would (`voters`). Its own goes on voting, and is probed in turn.
+//! the node takes a *detour*: it follows that voter as a plain node would (`voters`). Its own continues voting, and is probed in turn.
 //!
 //! A detour cuts off the transactions in flight. So the node's own voter is only ever judged against another, and neither an election
 //! nor a general overload starts one. Time is that of the `LoopClock`.
@@ -31,7 +31,7 @@ struct HedgedAnswer {
     by: NodeId,
     /// When that voter last answered: the request, or a probe.
     at: Mono,
-    /// For how long it has gone on answering.
+    /// For how long it has continued answering.
     lead_ms: u64,
 }
 

@@ -409,7 +409,7 @@ impl MetaRoute {
         self.is_saving_diverged = true;
     }
 
-    /// Lets the member go on once its diverged keys are saved. Returns the file that the node is to report.
+    /// Lets the member continue once its diverged keys are saved. Returns the file that the node is to report.
     pub(crate) fn poll_diverged(&mut self, env: &mut dyn Env, config: &ControlConfig) -> Option<String> {
         let status = config.status.lock();
         let file = status.diverged_file.clone();

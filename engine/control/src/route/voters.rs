@@ -4,7 +4,7 @@
 //! with a blank region or is being filled, and the node follows a voter as any non-voter does. When it votes and is
 //! as far as what this node has seen, it becomes the route to the store. A voter that was removed goes the other way,
 //! and so does one whose region cannot be written, until it can: the node's disks serve all the same. So does a voter on a
-//! `detour`, which goes on voting.
+//! `detour`, which continues voting.
 //!
 //! # Invariant
 //!
@@ -97,7 +97,7 @@ pub(super) fn known_voters(mirror: &Mirror) -> VotersRecord {
 pub(crate) struct Handover {
     /// The answers to the requests that the uplink had sent, by their tickets.
     pub replies: Vec<(u64, MetaReply)>,
-    /// The voter's keys, from which the map goes on.
+    /// The voter's keys, from which the map continues.
     pub replica: Kv,
 }
 
@@ -167,7 +167,7 @@ impl MetaRoute {
         self.links.iter().find(|link| link.peer() == node)
     }
 
-    /// Ends connections to nodes that are no members any more, when others need the room: until then they carry the
+    /// Ends connections to nodes that are not members any more, when others need the room: until then they carry the
     /// news that a node was removed.
     pub(super) fn prune_links(&mut self, env: &mut dyn Env) {
         if self.links.len() < LINKS_MAX {

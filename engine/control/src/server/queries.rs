@@ -50,7 +50,7 @@ pub(super) fn answer_selection(
 }
 
 impl Server {
-    /// `None` if the range is no query that this caller gets an answer to. The store then finds no key for it.
+    /// `None` if the range is not a query that this caller gets an answer to. The store then finds no key for it.
     pub(super) fn answer_query(
         &self,
         context: &RequestContext<'_>,
@@ -87,7 +87,7 @@ impl Server {
             Query::Select | Query::ImageSearch | Query::ImageTotals | Query::ImageChanges => {
                 Disposition::Submit(read_of_revision(), Continuation::Select(prefix.to_owned()))
             }
-            // `on_request` has taken the first three, and an edit is no range.
+            // `on_request` has taken the first three, and an edit is not a range.
             Query::Rates | Query::WantLeader | Query::Sums | Query::Edit => return None,
         })
     }

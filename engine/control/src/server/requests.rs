@@ -312,7 +312,7 @@ impl Server {
         }
     }
 
-    /// An entry of its own, for what is no transaction.
+    /// An entry of its own, for what is not a transaction.
     fn add_audit_note(&self, context: &RequestContext<'_>, session: &Session, action: &str, what: &str) {
         self.audit_notes.borrow_mut().push(audit::note(
             &session.actor(),
@@ -370,7 +370,7 @@ impl Server {
         }
     }
 
-    /// Goes on with the replies that have waited for the mirror.
+    /// Continues with the replies that have waited for the mirror.
     pub fn resume(&mut self, context: &RequestContext<'_>) {
         for reply in std::mem::take(&mut self.deferred) {
             self.continue_call(context, reply);

@@ -25,7 +25,7 @@ pub(super) struct AcceptedReport {
     expires: Mono,
 }
 
-/// `None` if the message is no report.
+/// `None` if the message is not a report.
 pub(super) fn parse(json: &str) -> Option<StallReport> {
     if json.len() > REPORT_BYTES_MAX {
         return None;

@@ -145,7 +145,7 @@ impl Part for Quotas {
         self.polled_at = now;
         self.is_stale = false;
 
-        // A node that has published goes on with it, so that its keys are never out of date.
+        // A node that has published continues with it, so that its keys are never out of date.
         let id = node.config.node;
         let accounts = &node.mirror.accounts;
         if !accounts.are_needed() && !accounts.published().contains_key(&id) {

@@ -71,7 +71,7 @@ impl DataCore {
         self.shared.share.pieces().saturating_sub(slice.background_subs)
     }
 
-    /// Keeps a piece of background work for which there is no room. Any other frame goes on, behind what was kept of its object.
+    /// Keeps a piece of background work for which there is no room. Any other frame continues, behind what was kept of its object.
     #[inline(never)]
     pub(super) fn dispatch_or_defer(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, frame: Frame) {
         let has_room = self.room_for_pieces(env.now(), at) > 0;

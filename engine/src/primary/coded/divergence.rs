@@ -3,7 +3,7 @@
 //! 1. All members say which two states they have. **The newest version that N of them have wins.** Only those in sync name a
 //!    winner, but any may supply it. A deletion needs no shards, so one holder is enough for it.
 //! 2. *Complete:* that very version is computed for those in sync that lack it. They keep its base beside it.
-//! 3. *Stamp:* a change without data gives it a new version, above every loser. Only then do the object's clients go on.
+//! 3. *Stamp:* a change without data gives it a new version, above every loser. Only then do the object's clients continue.
 //!
 //! What is stable on one member has been on all, and clients may have seen it: nothing older wins. If too few have it, because disks
 //! went back in time or were given up, the object is *damaged*. It waits for a member that has it, or for an operator's consent
@@ -513,7 +513,7 @@ impl Primary {
 
         let Some(source) = source else {
             let found = std::mem::take(&mut rebuild.found);
-            tracing::error!(object = %found.object, lost = format!("{:#x}", found.unfound()), "going on with what is left");
+            tracing::error!(object = %found.object, lost = format!("{:#x}", found.unfound()), "continuing with what is left");
             self.set_recipients(found.object, MemberSet::EVERYONE);
             return self.write_whole(cx, key, &found);
         };

@@ -1,7 +1,7 @@
 //! Bad shards: the object is read from the others, and written to all members again as a change of the primary's own.
 //!
 //! Nobody waits for that, since reads go round a bad block anyway. A block whose row has too few good shards is *unfound*. It is
-//! marked as lost only when something has to go on, a write to its row or the recovery of a member, and only after `LOST_AFTER_MS`
+//! marked as lost only when something has to continue, a write to its row or the recovery of a member, and only after `LOST_AFTER_MS`
 //! unless every position was asked and could read: the mark takes the place of what a returning member might have supplied.
 //!
 //! Marking recomputes the row's parity, and so destroys what is left of it. So while a former member is away, recovery marks nothing:
@@ -127,7 +127,7 @@ impl Primary {
         self.push_fetched(cx, key, Presence::Live(found.stripe.version), shards);
     }
 
-    /// Whether recovery can go on without marking blocks as lost that a former member may yet supply.
+    /// Whether recovery can continue without marking blocks as lost that a former member may yet supply.
     fn may_leave_unmarked(&self, cx: &PgContext, object: ObjectId) -> bool {
         Self::misses_former(cx) && !self.members.known_to_lack(object).is_empty()
     }

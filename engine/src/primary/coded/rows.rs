@@ -428,7 +428,7 @@ impl Primary {
     ) {
         let Some(read) = cx.work.rows.get_mut(key) else { return };
         let Some(shard) = self.shard_of(member) else { return };
-        // The read may have gone on without a member whose connection was lost.
+        // The read may have continued without a member whose connection was lost.
         if !read.waiting.contains(member) {
             return;
         }
@@ -473,7 +473,7 @@ impl Primary {
         self.advance_row_read(cx, key);
     }
 
-    /// Lets the reads that wait for a member go on without it, because the connection to it was lost.
+    /// Lets the reads that wait for a member continue without it, because the connection to it was lost.
     pub(crate) fn redirect_row_reads(&mut self, cx: &mut PgContext, member: usize) {
         for key in self.row_reads.select(&cx.work.rows, |read| read.waiting.contains(member)) {
             self.on_shard_read(cx, key, member, Err(Status::Busy));

@@ -43,7 +43,7 @@ struct AwaitedLookup {
 #[derive(Debug)]
 pub(crate) struct Backfill {
     stage: BackfillStage,
-    /// The key at which the pass goes on.
+    /// The key at which the pass continues.
     cursor: ObjectId,
     /// The mask of the digest buckets that the pass compares.
     buckets: u64,

@@ -252,7 +252,7 @@ impl MemberState {
         self.backfill.as_deref().map(Backfill::stage)
     }
 
-    /// Whether the PG goes on without its promise.
+    /// Whether the PG continues without its promise.
     pub(crate) fn is_counting(&self) -> bool {
         self.backfill_stage() == Some(BackfillStage::Counting)
     }

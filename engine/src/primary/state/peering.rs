@@ -12,7 +12,7 @@
 //! # Invariants
 //!
 //! - The phase changes only along these arrows.
-//! - Only a primary that has served goes on into the next epoch.
+//! - Only a primary that has served continues into the next epoch.
 //! - `highest_epoch` never falls.
 
 use crate::config::SUPERSEDED_TICKS_MAX;

@@ -101,7 +101,7 @@ impl ScrubRun {
         };
     }
 
-    /// Goes on with the next member's list.
+    /// Continues with the next member's list.
     pub(crate) fn end_list(&mut self) {
         let member = match self.source {
             ScrubSource::Own { .. } => 0,

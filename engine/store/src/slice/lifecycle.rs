@@ -49,7 +49,7 @@ impl Lifecycle {
         self.state == StoreState::Closing
     }
 
-    /// Whether commits and checkpoints go on, as they do while the store closes.
+    /// Whether commits and checkpoints continue, as they do while the store closes.
     #[inline]
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.state, StoreState::Serving | StoreState::Closing)

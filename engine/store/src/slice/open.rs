@@ -73,7 +73,7 @@ impl SliceStore {
         Ok(())
     }
 
-    /// Goes on with a task after the others on this core have had their turn. Only a completion brings the store back, and every
+    /// Continues with a task after the others on this core have had their turn. Only a completion brings the store back, and every
     /// device has its first block. What that holds is not wanted, so it need not be readable.
     pub(crate) fn yield_before(&mut self, env: &mut dyn Env, task: OpenTask) -> Result<(), OpenError> {
         self.open_read(env, OpenOp::Yield(task), Extent::block(0))
@@ -179,7 +179,7 @@ impl SliceStore {
         self.objects.grow(pages * SLOTS_PER_PAGE as u32);
     }
 
-    /// The log is replayed. Goes on with the index beneath it.
+    /// The log is replayed. Continues with the index beneath it.
     pub(crate) fn begin_tree(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
         self.check_log_end(opening)?;
         self.check_pair(opening)?;

@@ -2,7 +2,7 @@
 //!
 //! Commits are read in windows of neighbouring blocks, since the next one of a lane mostly lies after the data of the one
 //! before. A commit waits until one after it names it as durable; those that nothing names so are verified with
-//! their data at the end. Where the chain breaks, `gap` says whether it goes on.
+//! their data at the end. Where the chain breaks, `gap` says whether it continues.
 //!
 //! # Invariants
 //!
@@ -39,7 +39,7 @@ const RECORDS_STEP: usize = 1024;
 /// Commits that one opening restores: as many as 1 MiB can have. Each may take a walk through the whole log.
 const RESTORED_MAX: usize = TWIN_GAP_BLOCKS as usize;
 
-/// After a block, the walk has either reached the log's end, or goes on and has decoded this many records.
+/// After a block, the walk has either reached the log's end, or continues and has decoded this many records.
 type WalkStep = ControlFlow<(), usize>;
 
 /// A commit that the walk has accepted and replay has not applied.
@@ -136,7 +136,7 @@ impl Replay {
         self.last_change
     }
 
-    /// Where the log goes on after the last applied commit.
+    /// Where the log continues after the last applied commit.
     pub(crate) fn next_block(&self) -> u64 {
         self.next_block
     }
@@ -261,7 +261,7 @@ impl SliceStore {
         }
     }
 
-    /// A window is read block by block, and a block of the chain several times, before the walk goes on without it.
+    /// A window is read block by block, and a block of the chain several times, before the walk continues without it.
     fn window_failed(
         &mut self,
         env: &mut dyn Env,
@@ -481,7 +481,7 @@ impl SliceStore {
             return Err(damaged);
         }
 
-        // A state that becomes stable is no change, and no longer in flight.
+        // A state that becomes stable is not a change, and no longer in flight.
         if record.kind != RecordKind::Stable {
             self.objects.note_replayed(slot);
         }

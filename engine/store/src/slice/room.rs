@@ -30,7 +30,7 @@ fn margin_of(blocks: u64) -> u64 {
     (reserve_of(blocks) / 2).min(MARGIN_BLOCKS_MAX)
 }
 
-/// About how much new space a slice of this size goes on to take after it was told that its device lacks space.
+/// About how much new space a slice of this size continues to take after it was told that its device lacks space.
 pub fn working_bytes(slice_bytes: u64) -> u64 {
     let blocks = slice_bytes / BLOCK_BYTES as u64;
     (reserve_of(blocks) + margin_of(blocks)) * BLOCK_BYTES as u64

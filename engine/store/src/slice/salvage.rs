@@ -99,7 +99,7 @@ impl SliceStore {
         self.lifecycle.damaged_part()
     }
 
-    /// A needed block is bad: unreadable with this error, else of wrong contents. `Ok` if the opening goes on without it.
+    /// A needed block is bad: unreadable with this error, else of wrong contents. `Ok` if the opening continues without it.
     pub(crate) fn tolerate_loss(
         &mut self,
         opening: &mut Opening,

@@ -96,7 +96,7 @@ impl ShardChange<'_> {
             return if slot.is_none() { SpaceEffect::Same } else { SpaceEffect::Shrink };
         }
 
-        // Completing a version that other members have does not count as growth, since nothing goes on without it.
+        // Completing a version that other members have does not count as growth, since nothing continues without it.
         let completes = !self.is_incremental() && !self.note.is_stable;
         if stored_after.count_ones() > stored_before.count_ones() && !completes {
             SpaceEffect::Grow

@@ -445,7 +445,7 @@ impl Run {
                 (before.used_bytes, before.data_blocks),
             )?;
         }
-        self.now = self.prefix(orderly).ok_or("the contents are no prefix of what was done")?;
+        self.now = self.prefix(orderly).ok_or("the contents are not a prefix of what was done")?;
         for (o, object) in self.now.clone().iter().enumerate() {
             for state in [object.stable, object.newest()] {
                 let Some(shard) = state.held.shard else { continue };

@@ -378,7 +378,7 @@ impl Run {
         while !self.matches(&now) {
             let Some((o, op, at)) = self.ops.get(k) else {
                 return Err(format!(
-                    "contents are no prefix of what was submitted ({} acknowledged of {}): {}",
+                    "contents are not a prefix of what was submitted ({} acknowledged of {}): {}",
                     self.acked,
                     self.ops.len(),
                     self.difference()

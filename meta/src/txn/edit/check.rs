@@ -207,7 +207,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
     fn require_first_kept_access(&self, image: ImageId) -> Result<(), AdminError> {
         let ImageNames { name, .. } = self.names(image)?;
         if Kind::of(name) != Some(Kind::Store) {
-            return denied(format!("keep the access keys of {name:?}: it is no store"));
+            return denied(format!("keep the access keys of {name:?}: it is not a store"));
         }
 
         match self.view.layers.snapshots_of(image).find(|snapshot| snapshot.keeps_access()) {

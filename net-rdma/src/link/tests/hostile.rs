@@ -67,7 +67,7 @@ fn no_frame_begins_before_the_last_one_is_whole() {
         let head = if kind == MessageKind::Large { large_head(&end) } else { small.clone() };
         assert_eq!(message(&mut end, kind, &head), Err(LinkError::Interleaved), "{kind:?}");
     }
-    // What is no frame may come among its parts.
+    // What is not a frame may come among its parts.
     message(&mut amid_a_frame(), MessageKind::Credits, &[]).unwrap();
 }
 

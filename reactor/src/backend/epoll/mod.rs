@@ -88,7 +88,7 @@ impl EpollRing {
         self.poller.wait(Duration::ZERO).is_err() || self.poller.has_events()
     }
 
-    /// Starts what is queued, and goes on with what is ready. With fewer than `want` completions it waits once, for at most `timeout`.
+    /// Starts what is queued, and continues with what is ready. With fewer than `want` completions it waits once, for at most `timeout`.
     pub(super) fn enter(&mut self, want: usize, timeout: Duration) -> io::Result<()> {
         self.start_queued();
 

@@ -147,7 +147,7 @@ function begin(session) {
   dispatchEvent(new Event("session"));
 }
 
-/** Goes on with the session that the browser has, or without one on a cluster that has no keys. */
+/** Continues with the session that the browser has, or without one on a cluster that has no keys. */
 export const resume = async () => begin(await get("session"));
 
 /** Follows changes of the key's rights. @param {unknown} _ @param {AbortSignal} signal aborted when the session changes */
@@ -176,7 +176,7 @@ export async function logOut() {
 
 logouts.onmessage = () => dispatchEvent(new Event("logout"));
 
-// Tabs share the session: one that shows another key's view begins again. A reload would lose its uploads.
+// Tabs share the session: one that shows another key's view starts over. A reload would lose its uploads.
 addEventListener("storage", ({ key }) => {
   if (key !== SESSION_KEY) return;
   delete account.session;

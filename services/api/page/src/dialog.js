@@ -185,7 +185,7 @@ export function ask({ title, verb, fields, edits, request, destroys, about, afte
         h(
           "div.field.confirm",
           {},
-          h("label", { for: "confirm" }, "This cannot be undone. To go on, type ", h("code", {}, name)),
+          h("label", { for: "confirm" }, "This cannot be undone. To continue, type ", h("code", {}, name)),
           h("input", { id: "confirm", value: typed, oninput, ...VERBATIM }),
         ),
       progress?.total ? meter(share(progress.done, progress.total), progress.verb) : null,

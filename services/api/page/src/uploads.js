@@ -161,7 +161,7 @@ export function pendingUploads() {
   );
 }
 
-// The next session may be another key's, so the queue goes on only when the reader says so.
+// The next session may be another key's, so the queue continues only when the reader says so.
 addEventListener("session", () => {
   const error = new Failure({ kind: "denied", message: "The session has ended." });
   for (const upload of queue) if (upload.state === "waiting") Object.assign(upload, { state: "failed", error });

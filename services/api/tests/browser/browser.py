@@ -90,10 +90,10 @@ def confirm(dialog: Locator, words: str, destroys: str | None = None) -> None:
     agree = planned(dialog, words)
     if destroys:
         for wrong in ("", destroys[:-1]):
-            dialog.get_by_label("To go on, type").fill(wrong)
-            dialog.get_by_label("To go on, type").press("Enter")
+            dialog.get_by_label("To continue, type").fill(wrong)
+            dialog.get_by_label("To continue, type").press("Enter")
             expect(agree).to_be_disabled()
-        dialog.get_by_label("To go on, type").fill(destroys)
+        dialog.get_by_label("To continue, type").fill(destroys)
     agree.click()
 
 

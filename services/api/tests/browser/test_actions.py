@@ -125,7 +125,7 @@ def test_a_plan_that_has_gone_stale_is_not_carried_out(page, cluster):
     visit(page, "image", name="stale")
     dialog = open_dialog(page, "Resize", size="4M", shrink="on")
     agree = planned(dialog, "image resize")
-    dialog.get_by_label("To go on, type").fill("stale")
+    dialog.get_by_label("To continue, type").fill("stale")
     cluster.call("image resize stale --size 5M")
     agree.click()
     expect(dialog).to_contain_text("its last 1MiB are destroyed")

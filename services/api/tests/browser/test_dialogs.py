@@ -55,7 +55,7 @@ def test_advice_names_the_fields_of_the_dialog(page, cluster):
     expect(refusal("Move to trash")).to_contain_text("the box “Do it anyway” takes it away")
     page.get_by_label("Do it anyway").check()
     expect(planned(page.get_by_role("dialog"), "trash move busy --force")).to_be_disabled()
-    expect(page.get_by_label("To go on, type")).to_be_visible()
+    expect(page.get_by_label("To continue, type")).to_be_visible()
 
     fields = {"port": {"label": "Port"}, "scope": {"label": "Scope", "flag": "few", "options": [["few", "a few"]]}}
     reword = """async ([text, fields]) => (await import("/assets/advice.js")).inDialogWords(text, fields)"""

@@ -121,7 +121,7 @@ impl Table {
         }
         self.turn(attach.client(), env);
 
-        // A thread that never sleeps would otherwise go on polling them all.
+        // A thread that never sleeps would otherwise continue polling them all.
         self.arm();
 
         attach.set_device_waits(self.slots.iter().filter_map(|slot| match slot {

@@ -43,7 +43,7 @@ pub enum Next {
     Transmit(Agreed),
     /// Close the connection once the answers are sent.
     End,
-    /// Close it: this is no client, or one that we cannot answer.
+    /// Close it: this is not a client, or one that we cannot answer.
     Refuse(&'static str),
 }
 
@@ -168,7 +168,7 @@ impl Handshake {
         Self { tls: Tls::Required, ..Self::new(out) }
     }
 
-    /// Goes on with what has come.
+    /// Continues with what has come.
     pub fn step(&mut self, inbox: &mut Inbox, out: &mut Vec<u8>) -> Next {
         loop {
             let next = match &mut self.state {
@@ -270,7 +270,7 @@ impl Handshake {
         match option {
             option::EXPORT_NAME => {
                 let Ok(name) = std::str::from_utf8(data) else {
-                    return Some(Next::Refuse("a name that is no text"));
+                    return Some(Next::Refuse("a name that is not text"));
                 };
                 return Some(self.ask(ExportRequest::ExportName, name));
             }

@@ -10,7 +10,7 @@ pub enum Problem {
     /// A change of what was attached for reading only.
     #[error("the image is attached for reading only")]
     ReadOnly,
-    /// Offset or length is no multiple of a sector.
+    /// Offset or length is not a multiple of a sector.
     #[error("offset and length must be multiples of {SECTOR_BYTES}")]
     Unaligned,
     /// A request for nothing.

@@ -11,7 +11,7 @@ const RECORD_BYTES: usize = 16 << 10;
 /// Records are queued once they have this many bytes: with one more they still fit a buffer of 128 KiB.
 const BATCH_BYTES: usize = 6 * RECORD_BYTES + RECORD_BYTES / 2;
 
-/// Why a connection's TLS cannot go on.
+/// Why a connection's TLS cannot continue.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum TlsError {
     /// The client has named a user who has no key.

@@ -261,7 +261,7 @@ impl Transmission {
         matches!(self.state, State::Ended) && self.free.len() == self.requests.len()
     }
 
-    /// Goes on with what has come.
+    /// Continues with what has come.
     pub fn step(&mut self, inbox: &mut Inbox, storage: &mut dyn Storage, out: &mut Outbox) -> Progress {
         self.told_bytes = self.told_bytes.or_else(|| storage.size().ok());
         let newest = inbox.newest();

@@ -178,7 +178,7 @@ pub enum MapError {
     #[error("the name '{0}' is too long for a path below /dev")]
     LongName(String),
     /// There is a file where the link should be.
-    #[error("{} is in the way: it is no link", .0.display())]
+    #[error("{} is in the way: it is not a link", .0.display())]
     InTheWay(PathBuf),
     /// The kernel's other driver.
     #[error("{0}")]

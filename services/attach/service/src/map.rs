@@ -6,7 +6,7 @@
 //! guessed. `record` has names and links, to which `registration` adds an owner, `list` shows them, and `unmap` gives devices back.
 //!
 //! `watch` is the program that looks after devices: `connections` connects those of the NBD client again, `monitor` follows their
-//! images, and `supervisor` runs further services. `fence` keeps a device from going on with an image that is not the one it had,
+//! images, and `supervisor` runs further services. `fence` keeps a device from continuing with an image that is not the one it had,
 //! `idle` has one that nobody uses release its image, and `local` stands in for the service meanwhile.
 
 mod connections;

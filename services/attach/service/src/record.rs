@@ -509,7 +509,7 @@ impl Store {
         Ok(path)
     }
 
-    /// The records in a folder, with the names of their files. What is no record is passed over.
+    /// The records in a folder, with the names of their files. What is not a record is passed over.
     fn records(&self, dir: &str) -> Vec<(String, Record)> {
         let Ok(entries) = std::fs::read_dir(self.root.join(dir)) else { return Vec::new() };
         let read = |entry: std::fs::DirEntry| {

@@ -66,7 +66,7 @@ fn absolute(path: &Path) -> Result<String, Error> {
     let path = support_os::paths::absolute(path)?;
     path.into_os_string()
         .into_string()
-        .map_err(|path| Error::refused(format!("name {}", path.display()), "it is no text"))
+        .map_err(|path| Error::refused(format!("name {}", path.display()), "it is not text"))
 }
 
 /// The bytes that a part of an address may have as they are; all others are written as numbers.

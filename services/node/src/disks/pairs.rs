@@ -248,7 +248,7 @@ pub(crate) fn wait_for_retired(
     })
 }
 
-/// Prepares a disk that is no node's yet, behind an SSD if one is given.
+/// Prepares a disk that is not a node's yet, behind an SSD if one is given.
 pub(crate) fn prepare(
     path: &Path,
     fast: Option<&FastOptions>,

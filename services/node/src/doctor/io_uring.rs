@@ -82,7 +82,7 @@ fn has_seccomp_filter(host: &Host) -> bool {
     status.lines().any(|line| line.strip_prefix("Seccomp:").is_some_and(|mode| mode.trim() == FILTER_MODE))
 }
 
-/// Whether the services' user exists, and is no member of the group with this number.
+/// Whether the services' user exists, and is not a member of the group with this number.
 fn is_service_user_outside(host: &Host, group: &str) -> bool {
     const USER_NAME: usize = 0;
     const USER_GROUP: usize = 3;

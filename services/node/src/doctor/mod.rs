@@ -302,7 +302,7 @@ mod tests {
         let tree = Tree::new();
         let findings = examine(&tree.host());
         assert!(findings.len() >= 7, "{findings:?}");
-        // Without RDMA devices that is no problem.
+        // Without RDMA devices that is not a problem.
         assert_eq!(problems(&findings), 0, "{findings:?}");
     }
 

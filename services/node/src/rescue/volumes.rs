@@ -20,7 +20,7 @@ use volume::lost::Losses;
 use volume::repair::{Options, Report};
 use volume::{Database, Device, WallTime};
 
-/// Writes the files or objects of a volume, or of its snapshot, into an empty directory. What is lost of them is no failure.
+/// Writes the files or objects of a volume, or of its snapshot, into an empty directory. What is lost of them is not a failure.
 pub fn extract(
     paths: &[PathBuf],
     name: &str,
@@ -45,7 +45,7 @@ pub fn extract(
 
     let source = Source::new(disks, image).map_err(refused)?;
     let Some(kind) = Kind::of(name).or_else(|| kind_in_header(&source)) else {
-        let why = format!("it is a directory, but {name} is no file system or store: name a new file");
+        let why = format!("it is a directory, but {name} is not a file system or store: name a new file");
         return Err(failed(io::Error::new(io::ErrorKind::AlreadyExists, why)));
     };
 

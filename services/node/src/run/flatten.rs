@@ -109,7 +109,7 @@ impl Pass<'_> {
         let mut objects = objects.peekable();
         let mut record = Deadline::after(RECORD_EVERY);
         let mut deadline = Deadline::after(self.work.timeout());
-        // Not beyond the first object: that is no progress.
+        // Not beyond the first object: that is not progress.
         recorded = recorded.map(|recorded| objects.peek().map_or(recorded, |(first, _)| *first));
         loop {
             self.work.stop.check()?;

@@ -113,7 +113,7 @@ const FAMILIES: &[Family] = &[
     counter("drystone_rdma_copies_total", "Payloads copied for the RDMA device to reach them.", |s| {
         &s.rdma_copies
     }),
-    counter("drystone_rdma_refusals_total", "Times RDMA with a peer came to nothing: TCP went on.", |s| {
+    counter("drystone_rdma_refusals_total", "Times RDMA with a peer came to nothing: TCP continued.", |s| {
         &s.rdma_refusals
     }),
     counter("drystone_rdma_breaks_total", "Connections that broke while they used RDMA.", |s| &s.rdma_breaks),

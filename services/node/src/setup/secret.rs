@@ -29,7 +29,7 @@ fn fetch(nodes: &str, token: Key) -> Result<NodeSecrets, admin_cluster::Error> {
     fetch_secrets(&mut contact(nodes, KeySource::key(token)).connect()?)
 }
 
-/// For a host that is no node yet: a client that may admit it, and the secret if the cluster has one.
+/// For a host that is not a node yet: a client that may admit it, and the secret if the cluster has one.
 pub(super) fn enter(
     host: &Options,
     nodes: &str,

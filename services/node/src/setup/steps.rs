@@ -191,7 +191,7 @@ fn check_ssd(disks: &mut Vec<Disk>, args: &Options, config: &NodeConfig) -> Resu
 }
 
 impl<'a> Setup<'a> {
-    /// For a host that is no node yet.
+    /// For a host that is not a node yet.
     pub(super) fn first(
         args: &'a Options,
         document: Document,
@@ -394,7 +394,7 @@ impl<'a> Setup<'a> {
         format!("node {id} ({host}) of cluster {cluster} at {control}")
     }
 
-    /// What is about to be done; `None` if nothing changes and this is no dry run.
+    /// What is about to be done; `None` if nothing changes and this is not a dry run.
     pub fn plan(&self) -> Option<Plan> {
         let sentences = self.disks.iter().map(|disk| disk.sentence.clone());
         let mut plan = Plan::with(format!("make this host {}", self.name()), sentences);

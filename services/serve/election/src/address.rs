@@ -18,7 +18,7 @@ use wire::control::{Compare, MetaRequest, Write};
 /// How long the kernel keeps the address after its last renewal, in seconds.
 pub const ADDRESS_LIFETIME_S: u32 = 2;
 /// Announcements of a new holder, one with each renewal. The last holder's kernel answers for the address until its lifetime ends,
-/// which it notices up to a second late. So they go on for longer than that.
+/// which it notices up to a second late. So they continue for longer than that.
 const ANNOUNCEMENTS: u64 = (ADDRESS_LIFETIME_S as u64 + 2) * 1000 / RENEW_MS;
 /// Probes without an answer that prove the address free, as in RFC 5227.
 const PROBES: u32 = 3;
@@ -178,7 +178,7 @@ impl AddressElection {
             if is_vouched_for {
                 *candidacy = Candidacy::verified();
             } else {
-                // A holder that stops goes on answering during its handover.
+                // A holder that stops continues answering during its handover.
                 let retry_at = now.plus_ms(HAND_OVER_MS + RENEW_MS);
                 *candidacy = Candidacy { retry_at, ..Candidacy::unverified() };
             }

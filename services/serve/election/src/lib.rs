@@ -182,7 +182,7 @@ impl Election {
         }
     }
 
-    /// A leader has ended. Losing the race for the hold, or the hold itself, is no failure.
+    /// A leader has ended. Losing the race for the hold, or the hold itself, is not a failure.
     pub fn on_leader_ended(&mut self, now: Mono, volume: ImageId, result: Result<(), String>) {
         self.leaders.on_ended(now, volume, result);
     }

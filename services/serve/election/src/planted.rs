@@ -15,7 +15,7 @@ pub enum Bug {
     ProbesSkipped,
     /// The holder never gives way to a service that answers more.
     NeverYields,
-    /// A service that has failed to add the address goes on offering itself.
+    /// A service that has failed to add the address continues offering itself.
     FailedCandidateStays,
     /// The address is announced only once.
     AnnouncedOnce,

@@ -12,7 +12,7 @@ use std::rc::Rc;
 const REQUESTS_MAX: usize = 128;
 /// The most memory for one connection's requests in flight, and for the replies that its client has not read.
 const CONNECTION_BYTES_MAX: usize = 16 << 20;
-/// The most such memory for all connections. Beyond it, each goes on with one request at a time.
+/// The most such memory for all connections. Beyond it, each continues with one request at a time.
 const TOTAL_BYTES_MAX: usize = 256 << 20;
 /// How much is kept of a request from a host that no export names. It is enough to refuse the request.
 const UNAUTHORIZED_BYTES_MAX: usize = 4096;
@@ -108,7 +108,7 @@ impl Connection {
             if let Some(record) = record
                 && !server.accept_reply(&self.peer, &record)
             {
-                let request = Request::parse(record).ok_or("a message is no RPC call")?;
+                let request = Request::parse(record).ok_or("a message is not an RPC call")?;
                 return Ok(Some(request));
             }
         }

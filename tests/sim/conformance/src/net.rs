@@ -15,7 +15,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         Scenario { name: "net: a connection to nobody is refused", run: refused },
         Scenario { name: "net: closing is told once on both sides", run: close_once },
         Scenario { name: "net: raw bytes arrive whole before the orderly end", run: raw },
-        Scenario { name: "net: what is no frame closes the connection, and only that", run: garbage },
+        Scenario { name: "net: what is not a frame closes the connection, and only that", run: garbage },
         Scenario { name: "net: a peer of another version is told ours before the end", run: other_version },
         Scenario { name: "net: a frame that stops half-way ends its connection", run: stalled },
         Scenario { name: "net: a receiver without buffers slows the sender and loses nothing", run: starved },

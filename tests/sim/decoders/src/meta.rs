@@ -79,7 +79,7 @@ fn image(bytes: &[u8]) {
     }
 }
 
-/// Members, as images hold them. Whatever is accepted can go on or back from where it is.
+/// Members, as images hold them. Whatever is accepted can continue or back from where it is.
 fn members(bytes: &[u8]) {
     let mut reader = Reader(bytes);
     let Some(members) = Members::decode(&mut reader) else { return };

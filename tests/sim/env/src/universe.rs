@@ -124,7 +124,7 @@ pub struct Host {
     pub clock: NodeClock,
     /// It has power.
     pub powered: bool,
-    /// Its process is stopped (SIGSTOP): the kernel goes on.
+    /// Its process is stopped (SIGSTOP): the kernel continues.
     pub paused: bool,
     /// The living cores of its process.
     pub cores: Vec<CoreIdx>,
@@ -570,14 +570,14 @@ impl Universe {
         }
     }
 
-    /// Stops a host's process (SIGSTOP). Its kernel goes on: connections stay, disks finish.
+    /// Stops a host's process (SIGSTOP). Its kernel continues: connections stay, disks finish.
     pub fn pause(&mut self, host: HostId) {
         if let Some(host) = self.hosts.get_mut(host) {
             host.paused = true;
         }
     }
 
-    /// Lets a stopped process go on.
+    /// Lets a stopped process continue.
     pub fn resume(&mut self, host: HostId) {
         let Some(target) = self.hosts.get_mut(host) else { return };
         if !target.paused {

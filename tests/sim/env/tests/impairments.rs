@@ -78,6 +78,6 @@ fn an_impairment_applies_only_to_its_fabric() {
 
     u.impair(Fabric::Rdma, 1, 0, Impairment::CUT);
     run(&mut u, SEC);
-    assert_eq!(replies_within(&mut u, &client, 10 * SEC), 100, "it goes on over TCP");
+    assert_eq!(replies_within(&mut u, &client, 10 * SEC), 100, "it continues over TCP");
     assert_eq!(closings(&client), [CloseReason::Broken(5)]);
 }

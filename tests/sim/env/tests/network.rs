@@ -80,7 +80,7 @@ fn an_asymmetric_partition_holds_one_direction_and_loses_nothing_when_it_heals()
         run(&mut u, 50 * MS);
         let (sent, answered) = (frames(&server).len(), frames(&client).len());
         run(&mut u, 500 * MS);
-        assert!(frames(&server).len() > sent + 1000, "the open direction goes on");
+        assert!(frames(&server).len() > sent + 1000, "the open direction continues");
         assert_eq!(frames(&client).len(), answered, "the blocked one is silent");
         u.set_blocked(0, 1, false);
         run(&mut u, 500 * MS);

@@ -1,4 +1,4 @@
-//! Connections that go on over RDMA: what differs from TCP.
+//! Connections that continue over RDMA: what differs from TCP.
 
 mod probe;
 

@@ -286,7 +286,7 @@ impl World {
         Ok(())
     }
 
-    /// The leader that has paused goes on, and gets a batch first.
+    /// The leader that has paused continues, and gets a batch first.
     fn ask_former(&mut self, index: usize) -> Checked {
         let Some((mut former, held_until)) = self.former.take() else { return Ok(()) };
         self.note("turns of a former leader");

@@ -53,7 +53,7 @@ struct Task {
     looked: u64,
     notes: Vec<Option<[u64; 2]>>,
     program: VecDeque<Action>,
-    /// An operation failed: what is there has to be looked at before going on.
+    /// An operation failed: what is there has to be looked at before continuing.
     broken: bool,
     log: LogAt,
     /// The present program is not the first.
@@ -218,7 +218,7 @@ impl AppClient {
         true
     }
 
-    /// Goes on looking at the region as a whole; true when that is done.
+    /// Continues looking at the region as a whole; true when that is done.
     fn look_on(&mut self, env: &mut dyn Env, region: usize, task: &mut Task) -> bool {
         if task.broken && task.in_flight == 0 {
             *task = Task::new(task.kind);

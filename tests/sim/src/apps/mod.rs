@@ -45,7 +45,7 @@ pub struct Mix {
     pub hand_over_ppm: u32,
     /// Operations in flight in a region, at most.
     pub depth: usize,
-    /// The images begin with this many of their regions and grow while the work goes on.
+    /// The images begin with this many of their regions and grow while the work continues.
     pub first_regions: usize,
 }
 

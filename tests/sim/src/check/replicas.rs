@@ -26,7 +26,7 @@ pub struct Copy {
     pub crcs: Vec<u32>,
     /// Its written blocks, whiteouts included.
     pub written: u32,
-    /// Those that are no whiteouts.
+    /// Those that are not whiteouts.
     pub data: u32,
     /// In a coded pool, the shard. The checksums are then of its own blocks, and the masks of the whole object.
     pub piece: Option<Piece>,

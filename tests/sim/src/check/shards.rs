@@ -37,7 +37,7 @@ pub(super) fn compare(coder: &mut Coder, members: &[(SliceId, Option<Shard>, &Co
     let Some(&(first, _, reference)) = members.first() else { return Ok(()) };
     let mut pieces: Vec<&Piece> = Vec::new();
     for &(slice, wanted, copy) in members {
-        let piece = copy.piece.as_ref().ok_or_else(|| format!("is no shard on slice {slice}"))?;
+        let piece = copy.piece.as_ref().ok_or_else(|| format!("is not a shard on slice {slice}"))?;
         let marks = pieces.first().map_or(piece.marks, |first| first.marks);
         if (copy.version, piece.marks) != (reference.version, marks) {
             return Err(format!(

@@ -116,7 +116,7 @@ impl Scene {
             image_bytes: IMAGE_OBJECTS * wire::OBJECT_BYTES as u64,
             images: if self.contents == Contents::Mixed { 2 } else { 1 },
             near: false,
-            // A process that goes on finds its sockets' data at once.
+            // A process that continues finds its sockets' data at once.
             net: NetOptions { retransmit_ns: MS, ..NetOptions::default() },
             disk: DiskProfile { read_ns: 70 * US, write_ns: 20 * US, ..quiet.disk },
             discard_bytes: 0,

@@ -372,7 +372,7 @@ impl Script<'_> {
         let ids: Vec<ImageId> = names.map(|name| id_of(&self.world.keys(), name)).collect();
         let plain = ids[1];
 
-        // Whiteouts need records. Overwrites and plain discards go on beside them.
+        // Whiteouts need records. Overwrites and plain discards continue beside them.
         let written = self.fill()?;
         self.try_discards(clones.iter().flat_map(|name| sparse(name)).collect())?;
         let overwrites = self.run(Action::Write, written)?;

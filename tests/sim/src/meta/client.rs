@@ -270,7 +270,7 @@ impl MetaClient {
         (vec![self.unchanged(&key)], vec![self.put(key, &list)])
     }
 
-    /// Goes on with the lock: notes that it is held, renews its lease, gives it back, or tries for one.
+    /// Continues with the lock: notes that it is held, renews its lease, gives it back, or tries for one.
     fn look_after_lock(&mut self, env: &mut dyn Env, tick: bool) {
         if self.number >= self.mix.lockers {
             return;

@@ -123,7 +123,7 @@ impl History {
             {
                 Outcome::NotDone("no such lease".to_owned())
             }
-            // Who votes is no part of the history.
+            // Who votes is not part of the history.
             (Ok(_), MetaRequest::ChangeVoters { .. } | MetaRequest::CancelVoters) => {
                 Outcome::NotDone("voters".to_owned())
             }

@@ -10,7 +10,7 @@ use collections::SortedMap;
 pub struct Judged {
     /// Holds looked at.
     pub holds: usize,
-    /// Locks that went on while somebody was sure to hold them, because all leases were lost.
+    /// Locks that continued while somebody was sure to hold them, because all leases were lost.
     pub excused: usize,
     /// What was wrong.
     pub violations: Vec<String>,

@@ -124,7 +124,7 @@ pub(super) enum FaultKind {
     Late,
     /// It is cut for a part of each period.
     Flapping,
-    /// The process is stopped, and its kernel goes on.
+    /// The process is stopped, and its kernel continues.
     Paused,
     /// The disk with the node's metadata stalls.
     RootDisk,

@@ -32,7 +32,7 @@ const SNAPSHOT_PERIOD_S: u64 = 5;
 /// How a case has ended rightly.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CaseOutcome {
-    /// A part went on, and served its guests in time.
+    /// A part continued, and served its guests in time.
     Served,
     /// No part could serve everything, and `status` said why.
     Explained,
@@ -44,7 +44,7 @@ struct Judge<'a> {
     script: &'a mut Script,
     fault: Fault,
     began: Nanos,
-    /// Any one of these has to go on.
+    /// Any one of these has to continue.
     parts: Vec<Nodes>,
     suspects: Nodes,
     /// The nodes that hypervisors have been talking to.
@@ -141,7 +141,7 @@ impl Judge<'_> {
         })
     }
 
-    /// How long the fault lasts at least. It goes on until `status` shows it, or should have.
+    /// How long the fault lasts at least. It continues until `status` shows it, or should have.
     fn duration_s(&self) -> u64 {
         match self.fault.kind {
             FaultKind::Busy => BUSY_S,
@@ -237,7 +237,7 @@ impl Judge<'_> {
         let scene = self.script.scene;
         match self.fault.target {
             _ if self.suspects.is_empty() => false,
-            // The transport goes on over TCP, and has metrics of its own.
+            // The transport continues over TCP, and has metrics of its own.
             _ if scene.network == Network::RdmaOnly => false,
             Target::Host(Machine::Node(node)) if self.fault.kind == FaultKind::RootDisk => node < VOTERS,
             Target::Link(Machine::Client(_), Machine::Node(node)) => self.primaries.contains(&node),
@@ -305,7 +305,7 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Returns the guests of the part that has gone on.
+    /// Returns the guests of the part that has continued.
     fn judge_guests(&mut self) -> Vec<usize> {
         let scene = self.script.scene;
         if self.fault.target == Target::Everybody && (0..scene.guests()).any(|guest| self.is_stuck(guest)) {

@@ -1,7 +1,7 @@
 //! The sweep of networks: each fault of a link or a host's port in turn, and each host that is paused or has a stalled root disk.
 //!
 //! A `Scene` is a small cluster under the load of a few guests (`scene`, `guest`, `script`). Each `Case` forks from it, suffers one fault
-//! (`fault`), and is repaired. `parts` works out which hosts could go on, and `judge` demands that they do.
+//! (`fault`), and is repaired. `parts` works out which hosts could continue, and `judge` demands that they do.
 
 mod fault;
 mod guest;

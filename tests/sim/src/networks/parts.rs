@@ -1,4 +1,4 @@
-//! Which nodes could go on after a fault. It tries every set of them, and shares no code with the leader's choice.
+//! Which nodes could continue after a fault. It tries every set of them, and shares no code with the leader's choice.
 
 use super::fault::Target;
 use super::scene::{Machine, Scene, VOTERS};
@@ -41,7 +41,7 @@ pub(super) fn reaches(scene: Scene, target: Target, machine: Machine, part: &Nod
     part.iter().all(|node| !target.separates(scene, machine, Machine::Node(*node)))
 }
 
-/// The guests that have to be served if this part goes on.
+/// The guests that have to be served if this part continues.
 pub(super) fn guests_of(scene: Scene, target: Target, part: &Nodes) -> Vec<usize> {
     let is_on_sound_host = |guest: &usize| match (scene.machine_of(*guest), target) {
         (Machine::Node(node), _) => part.contains(&node),

@@ -20,7 +20,7 @@ const DISTANCE_NS: Nanos = 15 * MS;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Machine {
     Node(usize),
-    /// A hypervisor that is no node.
+    /// A hypervisor that is not a node.
     Client(usize),
 }
 

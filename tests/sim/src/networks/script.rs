@@ -198,7 +198,7 @@ impl Script {
             .unwrap_or(Machine::Client(self.scene.guests()))
     }
 
-    /// A stalled disk goes on at `until`. All else lasts until `repair`.
+    /// A stalled disk continues at `until`. All else lasts until `repair`.
     pub(super) fn inject(&mut self, fault: Fault, until: Nanos) {
         tracing::info!(?fault, "the fault begins");
         let cluster = &mut self.world.cluster;

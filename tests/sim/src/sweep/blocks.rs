@@ -134,7 +134,7 @@ pub(super) fn of_slice(cluster: &Cluster, node: usize) -> SortedSet<Block> {
         blocks.push(Block { role, disk, number });
     }
 
-    // The check reads the log in order, up to the first block that is no commit.
+    // The check reads the log in order, up to the first block that is not a commit.
     if let Some(last) = blocks.iter().rposition(|block| block.role == Role::Log) {
         for block in blocks.iter_mut().skip(last).take(2) {
             block.role = Role::LogEnd;

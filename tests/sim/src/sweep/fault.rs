@@ -97,7 +97,7 @@ impl Fault {
         }
     }
 
-    /// Damages a node that has these blocks in use. A rollback is no damage at rest, and does nothing here.
+    /// Damages a node that has these blocks in use. A rollback is not damage at rest, and does nothing here.
     pub(super) fn damage(self, cluster: &mut Cluster, in_use: &[Block]) {
         match self {
             Self::Decay { block, damage, run_blocks } => {

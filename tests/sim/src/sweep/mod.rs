@@ -2,7 +2,7 @@
 //!
 //! Random seeds seldom meet one particular block during one particular outage, so these cases are listed. A `Scene` is a small aged
 //! cluster and an outage. It runs the same way up to the moment of the damage, so one run lists its blocks (`blocks`) and what can
-//! happen to them (`fault`). Each `Case` goes on from there (`script`, `injection`) and is judged (`judge`) by what it may cost
+//! happen to them (`fault`). Each `Case` continues from there (`script`, `injection`) and is judged (`judge`) by what it may cost
 //! (`allowance`). The cases of a scene share as much of their runs as they can (`batch`).
 
 mod allowance;
@@ -140,7 +140,7 @@ impl Scene {
         script.faults().into_iter().map(|fault| Case { scene: self, fault }).collect()
     }
 
-    /// Runs up to the moment of the damage, and goes on with `rest`.
+    /// Runs up to the moment of the damage, and continues with `rest`.
     fn play<T>(
         self,
         planted: Option<Planted>,

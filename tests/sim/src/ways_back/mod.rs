@@ -44,7 +44,7 @@ const HANG_NS: u64 = 25 * SEC;
 const RECORDS: [&str; 4] = [key::IMAGES, layers::LAYERS, layers::SNAPSHOTS, layers::OPTIONS];
 
 impl Options {
-    /// A small cluster without other faults, whose PGs go on with one copy.
+    /// A small cluster without other faults, whose PGs continue with one copy.
     pub(crate) fn draw_ways_back(seed: u64) -> Self {
         let (nodes, copies) =
             Stream::new(seed, "ways back").weighted((3, (3, 2)), &[(2, (4, 2)), (1, (3, 3))]);
@@ -194,7 +194,7 @@ impl<'a> Run<'a> {
         self.world.settle()
     }
 
-    /// Takes a node away, and waits until the others have gone on without it.
+    /// Takes a node away, and waits until the others have continued without it.
     fn take_away(&mut self, node: usize) -> Result<(), Over> {
         self.note("node taken away", node + 1);
         self.world.cluster.power_off(node);

@@ -2,7 +2,7 @@
 //! cut off, or stops.
 //!
 //! A trial: the cluster is clean and primaries are where placement wants them; the victim is primary of some of
-//! the writer's placement groups; the harm is done; writes go on and every one of the victim's groups has
+//! the writer's placement groups; the harm is done; writes continue and every one of the victim's groups has
 //! another primary; the longest time between two completed writes in that interval is the figure. Then the harm
 //! is undone and the next trial waits for a clean cluster.
 
@@ -97,7 +97,7 @@ impl Bench {
     fn go_on(&mut self, writes: u64) -> Result<(), ChaosError> {
         let until = self.writer.writes() + writes;
         let writer = &self.writer;
-        self.rig.wait_until("writes to go on", |_| Ok(writer.writes() >= until))
+        self.rig.wait_until("writes to continue", |_| Ok(writer.writes() >= until))
     }
 
     fn trial(&mut self, kind: Kind) -> Result<Trial, ChaosError> {

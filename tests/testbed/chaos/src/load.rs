@@ -252,7 +252,7 @@ impl Load {
 
 impl Drop for Load {
     fn drop(&mut self) {
-        // A client that outlived its cluster would go on with the next one at the same addresses.
+        // A client that outlived its cluster would continue with the next one at the same addresses.
         self.stop.store(true, Ordering::Relaxed);
         self.give_up.store(true, Ordering::Relaxed);
         for client in self.clients.drain(..) {

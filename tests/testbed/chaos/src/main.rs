@@ -116,7 +116,7 @@ struct RunArgs {
     /// Go through all scenarios this many times, with another seed each time
     #[arg(long, default_value_t = 1)]
     repeat: u64,
-    /// Go on with the next scenario after a failure
+    /// Continue with the next scenario after a failure
     #[arg(long)]
     keep_going: bool,
 }
@@ -131,7 +131,7 @@ struct FailoverArgs {
     /// Trials of each kind
     #[arg(long, default_value_t = 50)]
     trials: usize,
-    /// Report only: a gap that is too long is no failure
+    /// Report only: a gap that is too long is not a failure
     #[arg(long)]
     no_limits: bool,
 }
@@ -146,7 +146,7 @@ struct BackgroundArgs {
     /// Seconds of each fio run
     #[arg(long, default_value_t = 5)]
     seconds: u32,
-    /// Report only: clients that recovery slows down too much are no failure
+    /// Report only: clients that recovery slows down too much are not a failure
     #[arg(long)]
     no_limits: bool,
 }
@@ -157,7 +157,7 @@ struct FullArgs {
     common: Common,
     #[command(flatten)]
     plan: FullPlan,
-    /// Report only: a figure beyond its limit is no failure
+    /// Report only: a figure beyond its limit is not a failure
     #[arg(long)]
     no_limits: bool,
 }

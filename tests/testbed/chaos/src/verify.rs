@@ -81,7 +81,7 @@ impl Verify {
 
 impl Drop for Verify {
     fn drop(&mut self) {
-        // A fio that outlived its cluster would go on with the next one at the same addresses.
+        // A fio that outlived its cluster would continue with the next one at the same addresses.
         self.stop.store(true, Ordering::Relaxed);
         self.give_up.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {

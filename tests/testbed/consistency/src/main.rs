@@ -52,7 +52,7 @@ struct Cli {
     /// The length of each partition [default: 1 to 120, by the seed]
     #[arg(long, global = true, value_name = "SECONDS")]
     cut: Option<u64>,
-    /// Go on after a round with findings
+    /// Continue after a round with findings
     #[arg(long, global = true)]
     keep_going: bool,
     /// Where the histories of findings are written

@@ -80,12 +80,12 @@ pub fn run(tools: &Tools, cache: &Path, times: u32, vhost_user: bool) -> Result<
             hosts[here].service = setting.service(&hosts[here].dir)?;
             machine.writes_on(seen)?;
             output::line(&format!(
-                "migration {time}: the service was killed before, and the machine went on"
+                "migration {time}: the service was killed before, and the machine continued"
             ))?;
         }
         setting.admit(&hosts[there])?;
         let address = format!("unix:{}/in{time}", hosts[there].dir.display());
-        // As under libvirt, a destination that is to die does not run by itself: the source can go on wherever it dies.
+        // As under libvirt, a destination that is to die does not run by itself: the source can continue wherever it dies.
         let dies = time % 6 == 3;
         let flags = [&flags[..], &["-incoming", &address], if dies { &["-S"] } else { &[] }].concat();
         let target = setting.boot(&hosts[there], time, MEMORY, &flags)?;
@@ -145,7 +145,7 @@ impl Machine {
         Ok(rounds.next_back().unwrap_or(0))
     }
 
-    /// Waits until the writer has gone on, and all was as it had been written.
+    /// Waits until the writer has continued, and all was as it had been written.
     fn writes_on(&self, since: u64) -> Result<(), GuestError> {
         let first = wait_for("the writer", || self.rounds().ok().filter(|round| *round > since))?;
         wait_for("the writer", || self.rounds().ok().filter(|round| *round >= first + ROUNDS))?;

@@ -111,7 +111,7 @@ impl Connection {
         self
     }
 
-    /// For bytes that are no calls.
+    /// For bytes that are not calls.
     pub fn socket(&self) -> &TcpStream {
         self.stream.get_ref()
     }

@@ -246,7 +246,7 @@ pub fn wait_clean_elsewhere(cluster: &TestCluster, disk: &Path) {
 }
 
 /// A file for what a process says.
-#[allow(clippy::disallowed_methods, reason = "a test's log is no disk")]
+#[allow(clippy::disallowed_methods, reason = "a test's log is not a disk")]
 pub fn log_file(path: &Path) -> std::fs::File {
     std::fs::File::create(path).unwrap()
 }

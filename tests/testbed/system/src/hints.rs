@@ -20,7 +20,7 @@ fn lenient(command: clap::Command) -> clap::Command {
     command.mut_args(any_value).mut_subcommands(lenient)
 }
 
-/// Why these words, which follow `drystone`, are no command. Arguments may be missing.
+/// Why these words, which follow `drystone`, are not a command. Arguments may be missing.
 pub fn mistake_in(words: &[String]) -> Option<String> {
     let line = std::iter::once("drystone").chain(words.iter().map(String::as_str));
     let error = PARSER.lock().unwrap().try_get_matches_from_mut(line).err()?;

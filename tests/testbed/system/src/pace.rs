@@ -41,7 +41,7 @@ impl Pace {
         let until = self.rounds() + rounds;
 
         self.full_speed_until.store(u64::MAX, Ordering::Relaxed);
-        wait_until("operations to go on", || {
+        wait_until("operations to continue", || {
             assert!(!has_failed(), "a client has failed");
             self.rounds() >= until
         });

@@ -55,7 +55,7 @@ pub struct Stalled {
 }
 
 impl Stalled {
-    /// Lets the line go on; returns whether the run has succeeded.
+    /// Lets the line continue; returns whether the run has succeeded.
     pub fn release(mut self) -> bool {
         std::fs::write(&self.gate, "").unwrap();
         self.sender.wait().unwrap().success()

@@ -298,7 +298,7 @@ impl Mount {
             return Ok(());
         }
 
-        // An unmount may bring requests of its own, so this thread has to go on serving.
+        // An unmount may bring requests of its own, so this thread has to continue serving.
         let unmounting = spawn_thread("unmount", move || {
             if let Err(error) = unmounter.unmount() {
                 tracing::error!("cannot unmount: {error}");

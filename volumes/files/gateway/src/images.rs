@@ -124,7 +124,7 @@ impl Gateway {
         }
     }
 
-    /// An unreachable cluster is no error: the image stays closed, and the caller tries again.
+    /// An unreachable cluster is not an error: the image stays closed, and the caller tries again.
     async fn try_open(&self, volume: VolumeRef) -> Result<(), Error> {
         let name = self.name_of(volume).await?;
         let mode = if volume.snapshot.is_some() { OpenMode::Maintenance } else { OpenMode::ReadOnly };

@@ -205,7 +205,7 @@ pub fn call(
     out.to_vec()
 }
 
-/// Returns `None` if the message is no reply.
+/// Returns `None` if the message is not a reply.
 pub(crate) fn reply_xid(message: &[u8]) -> Option<u32> {
     let mut reader = Reader(message);
     let xid = reader.u32().ok()?;

@@ -1,5 +1,5 @@
 //! Calls that wait for a file system. While it is unresponsive they are sent back to their clients, who try again later.
-//! Otherwise they would fill connections that other file systems share. On other connections they go on waiting.
+//! Otherwise they would fill connections that other file systems share. On other connections they continue waiting.
 
 use crate::Peer;
 use collections::SortedMap;

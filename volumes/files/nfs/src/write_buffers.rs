@@ -123,7 +123,7 @@ impl FileBuffer {
         }
     }
 
-    /// Unless somebody waits for it, the last chunk goes on growing while others are in flight.
+    /// Unless somebody waits for it, the last chunk continues growing while others are in flight.
     fn start_chunks(&mut self, is_urgent: bool, ready: &mut VecDeque<Chunk>) {
         while let Some(Chunk { range, serial, .. }) = self.queued.front() {
             let may_grow = self.queued.len() == 1 && !self.queued.iter().any(Chunk::is_full);

@@ -69,7 +69,7 @@ pub enum Error {
     /// The file's `ctime` is not the one that the caller expects.
     #[error("the file has changed meanwhile")]
     Changed,
-    /// The client has not joined, it was evicted, or it has joined through another gateway since. After `Op::Join` it can go on.
+    /// The client has not joined, it was evicted, or it has joined through another gateway since. After `Op::Join` it can continue.
     #[error("the client's lease has ended")]
     Expired,
     /// The client does not hold the lock that it reclaims, or the gateway the leases that it renews.

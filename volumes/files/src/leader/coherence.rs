@@ -76,7 +76,7 @@ impl FileSystemVolume {
     fn recall_for_read(&mut self, gateway: u64, inode: Inode) -> Result<bool> {
         let must_wait = self.leases.recall_conflicts(gateway, inode, Access::Read);
 
-        // A writer that still has the file open will go on, as with a log, so the reader is better off without a cache.
+        // A writer that still has the file open will continue, as with a log, so the reader is better off without a cache.
         if must_wait && self.state.is_open(inode)? {
             self.leases.note_contention(inode, Access::Change);
         }

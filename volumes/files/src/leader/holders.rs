@@ -184,7 +184,7 @@ impl FileSystemVolume {
         Ok(())
     }
 
-    /// Others can go on, and must not build on changes that are still volatile.
+    /// Others can continue, and must not build on changes that are still volatile.
     pub(super) fn after_leases_ended(&mut self) {
         self.is_runnable = true;
         if self.state.planted.has(Bug::ShareVolatileChanges) {

@@ -80,7 +80,7 @@ impl FileSystemVolume {
         is_exclusive && !may_be_hot && !is_moved_directory && !is_removed_while_open && !lacks_durable_number
     }
 
-    /// Makes a change again that has no stored reply. A refusal is final, since other hosts go on without the change.
+    /// Makes a change again that has no stored reply. A refusal is final, since other hosts continue without the change.
     pub(super) fn replay_change(
         &mut self,
         request: &Request,
@@ -111,7 +111,7 @@ impl FileSystemVolume {
         }
 
         // Drop in 0.16.0, with `ended_replays`: mounts of 0.9.0 name no client, and their hello is that of 0.14.0. They also repeat a
-        // refused replay after they have subscribed again and gone on.
+        // refused replay after they have subscribed again and continued.
         if lost.client.is_some() {
             self.state.step(|state| state.evict_after_loss(lost))?;
         } else if lost.error != Error::Cancelled || !self.is_timely(lost.gateway) {

@@ -24,7 +24,8 @@ impl<'a> ResponseHead<'a> {
     pub fn parse(text: &'a str) -> io::Result<Self> {
         let (status_line, header_lines) = text.split_once('\n').unwrap_or((text, ""));
         let status = status_line.split(' ').nth(1).and_then(|code| code.trim_end().parse().ok());
-        let invalid = || io::Error::new(ErrorKind::InvalidData, format!("{status_line:?} is no status line"));
+        let invalid =
+            || io::Error::new(ErrorKind::InvalidData, format!("{status_line:?} is not a status line"));
         Ok(Self { status: status.ok_or_else(invalid)?, header_lines })
     }
 

@@ -19,7 +19,7 @@ const FILE_BYTES_MAX: u64 = 128 << 10;
 pub enum MasterKeyError {
     #[error("{0} cannot be read: {1}")]
     Unreadable(PathBuf, std::io::Error),
-    #[error("line {1} of {0} is no master key, which has 32 bytes in base64 or hexadecimal")]
+    #[error("line {1} of {0} is not a master key, which has 32 bytes in base64 or hexadecimal")]
     Malformed(PathBuf, usize),
     #[error("{0} has no master key")]
     Empty(PathBuf),

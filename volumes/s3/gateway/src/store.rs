@@ -17,7 +17,7 @@ use wire::ImageId;
 
 /// How long anything waits for the cluster. It is enough for several takeovers, and less than S3's clients wait.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a service lets a transfer that is under way wait. Its client would have to begin again, if it still has the data.
+/// How long a service lets a transfer that is under way wait. Its client would have to start over, if it still has the data.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The pause before a step of such a transfer is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(200);

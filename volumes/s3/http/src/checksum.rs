@@ -241,7 +241,7 @@ impl Digests {
 
         match BASE64_STANDARD.decode(text) {
             Ok(md5) if md5.len() == MD5_BYTES => Ok(Self { expected_md5: Some(md5), ..Self::new(kind) }),
-            _ => Err(ErrorCode::InvalidDigest.error("Content-MD5 is no MD5 in base64")),
+            _ => Err(ErrorCode::InvalidDigest.error("Content-MD5 is not an MD5 in base64")),
         }
     }
 

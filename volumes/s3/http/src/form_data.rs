@@ -12,7 +12,7 @@ pub(crate) type Fields = SortedMap<String, String>;
 
 pub(crate) fn malformed() -> S3Error {
     ErrorCode::MalformedPOSTRequest
-        .error("the body is no whole multipart/form-data with at most 32 KiB of fields, and a file")
+        .error("the body is not a whole multipart/form-data with at most 32 KiB of fields, and a file")
 }
 
 fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {

@@ -138,7 +138,7 @@ fn parse_strings(value: &Value) -> Result<Vec<String>> {
 fn principal_user(principal: &str) -> Result<&str> {
     let Some(arn) = principal.strip_prefix("arn:") else { return Ok(principal) };
 
-    let not_a_user = || malformed(format_args!("{principal} is no user"));
+    let not_a_user = || malformed(format_args!("{principal} is not a user"));
     let identity = arn.strip_prefix("aws:iam::").ok_or_else(not_a_user)?;
     match identity.split_once(':').ok_or_else(not_a_user)? {
         (account, "root") => Ok(account),

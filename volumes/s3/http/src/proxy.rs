@@ -19,7 +19,7 @@ pub struct TrustedProxies(pub Arc<[Network]>);
 
 /// The values of a header that lists one for each hop, the nearest hop first.
 fn hops<'a>(request: &'a Request, name: &str) -> impl Iterator<Item = &'a str> {
-    // A client's bytes that are no text must not hide what a proxy has appended to the same line.
+    // A client's bytes that are not text must not hide what a proxy has appended to the same line.
     let lines = request.headers.get_all(name).into_iter().rev();
     let values = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
     values.map(|value| str::from_utf8(value).unwrap_or_default().trim())
@@ -36,7 +36,7 @@ impl TrustedProxies {
         self.0.iter().any(|network| network.contains(address))
     }
 
-    /// The nearest hop that is no trusted proxy. It is `None` if a proxy names its client by something that is no address.
+    /// The nearest hop that is not a trusted proxy. It is `None` if a proxy names its client by something that is not an address.
     pub(crate) fn client(&self, peer: IpAddr, request: &Request) -> Option<IpAddr> {
         let mut client = peer;
         for hop in hops(request, "x-forwarded-for") {

@@ -295,7 +295,7 @@ impl Download {
     async fn next(&mut self) -> Option<Result<Chunk, Error>> {
         let piece = self.endpoint.store.unless_closed(std::pin::pin!(self.reader.next())).await;
 
-        // The end of a closed store's download is no fault of the cluster.
+        // The end of a closed store's download is not a fault of the cluster.
         let Some(piece) = piece else { return Some(Err(Error::Denied)) };
         match piece {
             Ok(None) => None,

@@ -40,7 +40,7 @@ impl ObjectName {
 /// What a listing contains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ListScope {
-    /// The current versions that are no delete markers.
+    /// The current versions that are not delete markers.
     #[default]
     Objects,
     /// All versions, the newest of a key first. With an id, the listing continues after that version of the key `after`.

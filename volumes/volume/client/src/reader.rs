@@ -13,7 +13,7 @@ pub struct VolumeReader {
 }
 
 impl VolumeReader {
-    /// Once `is_cancelled` has returned true, it has to go on doing so: a cancelled read may leave operations in flight.
+    /// Once `is_cancelled` has returned true, it has to continue doing so: a cancelled read may leave operations in flight.
     pub fn start(setup: &ClientConfig, is_cancelled: impl Fn() -> bool + 'static) -> Result<Self, Error> {
         let event_loop = Rc::new(RefCell::new(EventLoop::start(setup)?));
         Ok(Self { event_loop, should_continue: Rc::new(move || !is_cancelled()) })

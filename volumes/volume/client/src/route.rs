@@ -236,7 +236,7 @@ impl<P: Protocol> Route<P> {
                     self.calls.fail_all(P::DENIED);
                 }
             }
-            // The handshake goes on, or is tried again on the next connection.
+            // The handshake continues, or is tried again on the next connection.
             None | Some(Err(_)) => {}
         }
     }

@@ -249,7 +249,7 @@ impl Disk {
         }
     }
 
-    /// Whether nothing that is left of the log differs from a whole mirror, or goes on after it.
+    /// Whether nothing that is left of the log differs from a whole mirror, or continues after it.
     fn may_end_like(&mut self, mirrored: &MirroredLog) -> Result<bool, Fault> {
         let end = mirrored.last_commit.end;
         self.load_log(end + HOLE_BYTES_MAX + FRAME_BYTES)?;

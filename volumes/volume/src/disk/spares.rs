@@ -36,7 +36,7 @@ pub enum VitalPages {
     All,
 }
 
-/// How the walk goes on from a page.
+/// How the walk continues from a page.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     Tree(VitalPages),
@@ -58,7 +58,7 @@ pub(crate) enum Renewal {
 struct Spare {
     slot: u16,
     checksum: u32,
-    /// The page names other pages, so a walk that goes on from it has to read it.
+    /// The page names other pages, so a walk that continues from it has to read it.
     has_links: bool,
 }
 

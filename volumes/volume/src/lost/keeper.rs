@@ -1,6 +1,6 @@
 //! A leader's copy of its volume's ledger: when that is read, settled and stored.
 //!
-//! A disk's error on the ledger ends no leader, since the next would meet it too. The leader goes on as if the ledger were lost.
+//! A disk's error on the ledger ends no leader, since the next would meet it too. The leader continues as if the ledger were lost.
 //! It stores that only once the error has lasted, because the earlier zeroes of the volume then count as lost for good.
 //!
 //! # Invariants

@@ -43,7 +43,7 @@ impl Salvaged {
     }
 }
 
-/// The keys that a page may have, with both ends. An end is a prefix of a key, so an empty one is no bound.
+/// The keys that a page may have, with both ends. An end is a prefix of a key, so an empty one is not a bound.
 #[derive(Default)]
 struct KeyRange {
     first: Vec<Value>,

@@ -91,7 +91,7 @@ fn the_next_leader_frees_what_an_earlier_release_has_left_and_the_one_after_it_d
 
 #[test]
 fn rows_that_take_free_pages_at_any_step_of_a_pass_outlast_it_and_a_crash() {
-    // There is none, one after which the pass begins again, or one after which it does not.
+    // There is none, one after which the pass starts over, or one after which it does not.
     const CHECKPOINTS: [fn(&mut Database); 3] = [
         |_| {},
         |database| database.try_checkpoint(Mono(0)).unwrap(),

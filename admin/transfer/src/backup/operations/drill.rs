@@ -1,4 +1,4 @@
-//! Trying the backups out on clones, and checking what a takeover needs, while the job goes on.
+//! Trying the backups out on clones, and checking what a takeover needs, while the job continues.
 
 use super::{Recovered, RecoveredImage, require_no_failures, time_of};
 use crate::backup::points::{Choice, Chosen};

@@ -43,7 +43,7 @@ pub(super) fn start_heartbeat(contact: &Contact, job: &str) -> Result<PeriodicTh
     PeriodicThread::start("backup-heartbeat", HEARTBEAT_EVERY, || Ok(()), step)
 }
 
-/// Records a run that was given up or interrupted. An interruption is no failure: the next run continues.
+/// Records a run that was given up or interrupted. An interruption is not a failure: the next run continues.
 pub(super) fn given_up(
     cluster: &mut Cluster,
     job: &JobSource,

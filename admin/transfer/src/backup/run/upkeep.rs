@@ -153,7 +153,7 @@ pub(super) fn enrol(run: &Run<'_>, cluster: &mut Cluster, local: &Site) -> Resul
 
 /// Removes the tombstones that no image at the source is waiting for. Returns whether there were any.
 ///
-/// A source that goes on writing an image while the sites agree on all others has never given way. That image is pulled again.
+/// A source that continues writing an image while the sites agree on all others has never given way. That image is pulled again.
 fn remove_tombstones(run: &Run<'_>, cluster: &mut Cluster, local: &Site) -> Result<bool, Error> {
     let is_split = !Selection::of(run, local).ahead.is_empty();
     let is_obsolete = |tombstone: &&Replica| {

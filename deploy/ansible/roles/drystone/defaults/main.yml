@@ -84,10 +84,10 @@ drystone_attach_restart: true
 # Whether the host gets the packages and settings for RDMA. Left empty, a hypervisor with an RDMA card does.
 drystone_rdma: ""
 
-# For the group drystone_removed: how long to wait until a host's data has moved. The drain goes on after that, for a later run.
+# For the group drystone_removed: how long to wait until a host's data has moved. The drain continues after that, for a later run.
 drystone_drain_wait: 1d
 
-# Whether a host that is no node yet erases what is on its disks. For -e and --limit, not for the inventory.
+# Whether a host that is not a node yet erases what is on its disks. For -e and --limit, not for the inventory.
 drystone_wipe_disks: false
 # The pools whose protection this run may lower, by fewer copies, a lower minimum or smaller failure domains. For -e, not for the inventory.
 drystone_lower_protection: []

@@ -9,7 +9,7 @@
         daemon_reload: true
         no_block: "{{ inventory_hostname in groups['drystone'] and not drystone_state.serves }}"
 
-    # It goes on without a part that cannot start, and only tells the cluster.
+    # It continues without a part that cannot start, and only tells the cluster.
     - name: Look for parts that have begun to fail
       when:
         - drystone_service == 'serve' and drystone_state.serves

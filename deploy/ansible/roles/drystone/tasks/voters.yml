@@ -24,7 +24,7 @@
   block:
     - name: Say why no vote moves
       ansible.builtin.debug:
-        msg: Nodes {{ drystone_seated | join(', ') }} go on voting. Some of the inventory's voters are missing, down or drained.
+        msg: Nodes {{ drystone_seated | join(', ') }} continue voting. Some of the inventory's voters are missing, down or drained.
       when: not drystone_ready and not drystone_lags | bool
     - name: Say that votes may move
       ansible.builtin.debug:

@@ -1,4 +1,4 @@
-//! The arbiter: concludes from all nodes' reports of faulty links which nodes the cluster goes on without, and publishes that as the
+//! The arbiter: concludes from all nodes' reports of faulty links which nodes the cluster continues without, and publishes that as the
 //! verdict (`placement::connectivity`). It decides on the node whose voter leads. `director::routing` acts on the verdict.
 //!
 //! `faults` and `flapping` gather the evidence, `choice` picks the nodes, and `exclusions` lets them return.
@@ -98,7 +98,7 @@ impl Arbiter {
         }
     }
 
-    /// Each leadership goes on from the published verdict.
+    /// Each leadership continues from the published verdict.
     pub fn on_leadership_change(&mut self) {
         self.exclusions = None;
     }

@@ -1,4 +1,4 @@
-//! Copies that return after their PGs have gone on without them (`placement::absentee`).
+//! Copies that return after their PGs have continued without them (`placement::absentee`).
 
 use super::pg_record::PgSituation;
 use crate::view::View;

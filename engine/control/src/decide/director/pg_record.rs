@@ -518,7 +518,7 @@ fn fulfil_for_member(
     let mut acting = record.acting.clone();
     match request {
         PgRequest::InSync => return with_in_sync(record, member),
-        // The member goes on acting, and is recovered.
+        // The member continues acting, and is recovered.
         PgRequest::OutOfSync => {}
         PgRequest::Failed => acting.retain(is_other),
         PgRequest::GivesAway | PgRequest::Behind | PgRequest::Renew { .. } | PgRequest::Absentee(_) => {

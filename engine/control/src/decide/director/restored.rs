@@ -55,7 +55,7 @@ fn with_absentees(situation: &PgSituation<'_>, pg: PgId, mut record: PgRecord) -
     record
 }
 
-/// Whether enough is left of the members that went on without a copy. Otherwise it is as good as any other.
+/// Whether enough is left of the members that continued without a copy. Otherwise it is as good as any other.
 fn has_witnesses(situation: &PgSituation<'_>, absence: &Absence) -> bool {
     let witnesses = absence.in_sync.iter().filter(|slice| situation.view.holdings().of(**slice).is_some());
     witnesses.count() >= situation.pool.scheme().needed()

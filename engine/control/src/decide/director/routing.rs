@@ -58,7 +58,7 @@ pub(super) struct Router<'a> {
     pub record: &'a PgRecord,
     /// The members that would act if the given ones were down.
     pub acting_without: &'a dyn Fn(&SortedSet<SliceId>) -> Vec<SliceId>,
-    /// The primary that has just stepped down, and is no candidate.
+    /// The primary that has just stepped down, and is not a candidate.
     pub resigned: Option<SliceId>,
     /// The result of `protected_minimum`.
     pub minimum: usize,
@@ -165,7 +165,7 @@ impl Router<'_> {
             omitted.remove(&slice);
             let after = self.shortfall(&(self.acting_without)(&omitted));
 
-            // A move does not go on to a member that is cut from another: once it was complete, one of them would have to leave again.
+            // A move does not continue to a member that is cut from another: once it was complete, one of them would have to leave again.
             let is_cut =
                 members.iter().any(|other| self.fault_between(slice, *other).is_some_and(LinkFault::is_cut));
             let helps = if is_cut { after.present() < before.present() } else { after < before };

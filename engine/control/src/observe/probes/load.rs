@@ -1,6 +1,6 @@
 //! Whether this host's traffic may be what fills a queue.
 //!
-//! Nobody knows the capacity of a path, but it is at least what has passed lately. A saturated link goes on carrying about that
+//! Nobody knows the capacity of a path, but it is at least what has passed lately. A saturated link continues carrying about that
 //! much, while a faulty one that harms clients carries far less.
 
 use crate::periods::CORE_REPORT_MS;

@@ -223,7 +223,7 @@ impl Probes {
         news
     }
 
-    /// This node may have been cut off until now, which is no fault of its peers.
+    /// This node may have been cut off until now, which is not a fault of its peers.
     pub(crate) fn on_registered(&mut self, env: &mut dyn Env) {
         self.cores.clear();
         for peer in self.peers.values_mut() {

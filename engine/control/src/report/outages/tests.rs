@@ -80,7 +80,7 @@ impl Cluster {
         map.extend(hold(1, 1, "a", false));
 
         let mut cluster = Self::default();
-        assert_eq!(cluster.lines_after(&map), [""; 0], "the first map is no news");
+        assert_eq!(cluster.lines_after(&map), [""; 0], "the first map is not news");
         cluster
     }
 

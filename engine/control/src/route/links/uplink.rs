@@ -1,4 +1,4 @@
-//! The route to the metadata for a node that is no voter. It follows one voter at a time. While that one keeps the node waiting,
+//! The route to the metadata for a node that is not a voter. It follows one voter at a time. While that one keeps the node waiting,
 //! idempotent requests are *hedged*: they go to other voters as well (`hedges`).
 //!
 //! # Invariants
@@ -101,7 +101,7 @@ impl UplinkCandidates {
     }
 }
 
-/// A node that is no voter uses one voter at a time: it watches everything there and sends its requests
+/// A node that is not a voter uses one voter at a time: it watches everything there and sends its requests
 /// there.
 #[derive(Debug)]
 pub struct Uplink {
@@ -302,7 +302,7 @@ impl Uplink {
         }
     }
 
-    /// Whether the followed node sends no snapshot, or is no voter and has sent what it knows.
+    /// Whether the followed node sends no snapshot, or is not a voter and has sent what it knows.
     fn should_move_on(&self, now: Mono) -> bool {
         let has_passed = |ms| now > self.snapshot_at.plus_ms(ms);
         if !self.meta.is_following() {

@@ -88,7 +88,7 @@ struct Update {
     total: usize,
     /// The blocks that follow the kept ones, as far as they are submitted.
     added: Vec<u64>,
-    /// The segment to go on with, and how many of its bytes are submitted.
+    /// The segment to continue with, and how many of its bytes are submitted.
     segment: usize,
     offset: usize,
     /// The maps that stay, and the new ones that are submitted.
@@ -263,7 +263,7 @@ impl SliceStore {
         self.update_superblock(env, SliceSuper { journal: update.maps, ..*self.superblock.current() });
     }
 
-    /// The next `flush` goes on.
+    /// The next `flush` continues.
     #[cold]
     pub(crate) fn journal_written(&mut self, result: Result<(), DiskError>) {
         if let Some(update) = self.background.journal.update.as_mut().or_bug() {
@@ -277,7 +277,7 @@ impl SliceStore {
 
 /// Opening.
 impl SliceStore {
-    /// Reads the next map. After the last, it marks the journal's blocks as used, and the opening goes on.
+    /// Reads the next map. After the last, it marks the journal's blocks as used, and the opening continues.
     pub(crate) fn open_journal(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
         let nth = self.background.journal.blocks.len().div_ceil(MAP_ENTRIES);
         match self.superblock.current().journal.addresses().get(nth) {

@@ -51,7 +51,7 @@ impl Background {
 }
 
 impl SliceStore {
-    /// Goes on with the tasks that wait for a `flush`.
+    /// Continues with the tasks that wait for a `flush`.
     #[inline]
     pub(crate) fn step_background(&mut self, env: &mut dyn Env) {
         if self.background.journal.has_work() {

@@ -1,4 +1,4 @@
-//! The device of a slice: where its blocks lie, the operations in flight, and how to go on without it.
+//! The device of a slice: where its blocks lie, the operations in flight, and how to continue without it.
 //!
 //! # Invariants
 //!
@@ -201,7 +201,7 @@ impl SliceStore {
     }
 
     /// Reads one copy of the superblock, so that a device that nobody uses shows whether it is still there. The spare
-    /// follows a copy that could not be read: one bad stretch is no dead device. Nothing is written, and nothing is done
+    /// follows a copy that could not be read: one bad stretch is not a dead device. Nothing is written, and nothing is done
     /// while the device has something to do anyway.
     pub fn probe(&mut self, env: &mut dyn Env) {
         if !self.lifecycle.is_serving() {

@@ -84,7 +84,7 @@ impl CountKeeper {
         std::mem::take(&mut self.covered)
     }
 
-    /// Goes on from the copies that an opening has read, or returns the number of the copy that it has to read next.
+    /// Continues from the copies that an opening has read, or returns the number of the copy that it has to read next.
     fn adopt(&mut self) -> Result<Option<u64>, OpenError> {
         match *self.copies.as_slice() {
             [] | [_] => return Ok(Some(self.copies.len() as u64)),

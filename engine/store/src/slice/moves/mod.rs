@@ -211,7 +211,7 @@ impl Moves {
         self.defrag.note_write(slot);
     }
 
-    /// A commit on a hard disk is durable, so write-back may go on. The commit's tickets wait for `release_acks`, which has to follow.
+    /// A commit on a hard disk is durable, so write-back may continue. The commit's tickets wait for `release_acks`, which has to follow.
     pub(crate) fn note_durable(&mut self, tickets: impl Iterator<Item = u64>) {
         self.front.hold_acks(tickets);
         self.write_back.resume();

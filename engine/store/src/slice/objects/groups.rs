@@ -426,7 +426,7 @@ impl Groups {
         }
     }
 
-    /// Goes on with these pools only.
+    /// Continues with these pools only.
     fn retain(&mut self, wanted: impl Fn(&TrackedPool) -> bool) {
         self.pools.retain(wanted);
         let groups = self.pools.iter().flat_map(|pool| pool.groups.iter().flatten());
@@ -493,7 +493,7 @@ impl SliceStore {
         self.objects.groups.uncounted(true).is_some()
     }
 
-    /// Goes on with the pass for prepared groups, looking at about `max` slots.
+    /// Continues with the pass for prepared groups, looking at about `max` slots.
     pub fn prepare_step(&mut self, max: u32) {
         if let Some(at) = self.objects.groups.uncounted(true) {
             self.pass_step(at, max);
@@ -505,7 +505,7 @@ impl SliceStore {
         self.objects.groups.retain(|tracked| wanted(tracked.pool));
     }
 
-    /// Goes on with the pass over the index, looking at about `max` slots; `true` when it is done for
+    /// Continues with the pass over the index, looking at about `max` slots; `true` when it is done for
     /// all pools.
     pub fn track_step(&mut self, max: u32) -> bool {
         if let Some(at) = self.objects.groups.uncounted(false) {

@@ -11,7 +11,7 @@ use crate::types::{ListCursor, ListEntry, Presence};
 impl SliceStore {
     /// Lists objects that `filter` accepts, in no particular order, looking at no more than `max` slots.
     /// This is for jobs that concern the whole slice: see `list_group` and `list_image`.
-    /// Appends to `out`; returns where to go on, `None` at the end. Objects made or removed meanwhile may or
+    /// Appends to `out`; returns where to continue, `None` at the end. Objects made or removed meanwhile may or
     /// may not be listed; all others are, once.
     pub fn list(
         &self,

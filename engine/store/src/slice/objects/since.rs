@@ -179,7 +179,7 @@ impl Notes {
         Self { wanted: false, first: NoteTable::new(), last: NoteTable::new() }
     }
 
-    /// Begins to take notes, or goes on with that.
+    /// Begins to take notes, or continues with that.
     pub(crate) fn start(&mut self) {
         self.wanted = true;
     }

@@ -79,7 +79,7 @@ impl Stacks {
         whiteouts
     }
 
-    /// The written blocks of a whole object that are no whiteouts.
+    /// The written blocks of a whole object that are not whiteouts.
     #[inline]
     pub(crate) fn data_of(&self, index: &Index, object: ObjectId, slot: u32) -> u32 {
         data_without(index, slot, self.whiteouts_of(object))

@@ -187,7 +187,7 @@ impl SliceStore {
         }
     }
 
-    /// Does what can be done now without waiting for the device. A checkpoint that cannot go on fails the store.
+    /// Does what can be done now without waiting for the device. A checkpoint that cannot continue fails the store.
     #[inline]
     pub(crate) fn step_checkpoint(&mut self, env: &mut dyn Env) {
         if self.pages.checkpoint.is_idle()

@@ -47,7 +47,7 @@ struct Chunk {
     /// Empty when the chunk is not in use.
     bytes: Box<[u8]>,
     end: usize,
-    /// Bytes before `end` that are no gaps.
+    /// Bytes before `end` that are not gaps.
     live: usize,
 }
 

@@ -155,7 +155,7 @@ impl SliceStore {
 
     /// Any block of the stripe itself is far enough from its members.
     ///
-    /// The search goes on from `last_write`, so stripes gather in the slice's first holes. Beside the new pages they would cut up the long
+    /// The search continues from `last_write`, so stripes gather in the slice's first holes. Beside the new pages they would cut up the long
     /// runs that large writes need. They only go there if the slice's start is full.
     fn take_stripe_block(
         &mut self,

@@ -1,7 +1,7 @@
 //! A page that a checkpoint needs and cannot read.
 //!
 //! What a drive fails once it may do a moment later, so it is asked again. A page that stays unreadable stops checkpoints:
-//! the log grows until there is no room for further changes. Everything else goes on, since this may be the only copy;
+//! the log grows until there is no room for further changes. Everything else continues, since this may be the only copy;
 //! the owner learns of it (`is_stuck`), and can do without the slice where others have what it holds.
 
 use crate::slice::store::SliceStore;

@@ -446,7 +446,7 @@ impl SliceStore {
         self.submit_parts(env);
     }
 
-    /// Resolves a read; goes on to fetch, or parks it.
+    /// Resolves a read; continues to fetch, or parks it.
     pub(crate) fn advance_read(&mut self, env: &mut dyn Env, id: u32) {
         let Some(object) = self.reads.get(id).map(|read| read.object) else { return };
         let slot = self.objects.index().find(object);

@@ -1,6 +1,6 @@
 //! Reads that wait: for a commit, or for their object's page.
 //!
-//! Each hangs on what it waits for, so that an event costs what it sets going and not what goes on waiting.
+//! Each hangs on what it waits for, so that an event costs what it sets going and not what continues waiting.
 
 use std::collections::VecDeque;
 

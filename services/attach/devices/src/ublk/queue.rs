@@ -110,7 +110,7 @@ impl Queues {
         self.left_rings = Some(left_rings);
     }
 
-    /// Gives up queues that are about to be dropped while their thread goes on. Returns the buffers that can be freed.
+    /// Gives up queues that are about to be dropped while their thread continues. Returns the buffers that can be freed.
     pub fn give_up(&mut self) -> Vec<Mapping> {
         self.left_rings = None;
         if !self.has_ended() {

@@ -1,6 +1,6 @@
 //! Rings that outlive the threads that served them.
 //!
-//! Closing a ring has the driver take back a device's requests. Linux 6.12 goes on handing over those that were already on their way,
+//! Closing a ring has the driver take back a device's requests. Linux 6.12 continues handing over those that were already on their way,
 //! unless their thread is exiting. Such a request is never taken back, and its device hangs until the host is rebooted. So the ring of a
 //! device in use is closed only after its thread has ended, as in a crash.
 

@@ -1,5 +1,5 @@
 //! Which requests have no answer yet, in memory that QEMU keeps when this process dies. The layout is the protocol's, for queues
-//! that are no packed ones: a header for each queue, and an entry for each place of its table.
+//! that are not packed ones: a header for each queue, and an entry for each place of its table.
 
 use super::ring::Ring;
 use super::{VhostError, failed};

@@ -75,7 +75,7 @@ fn serial(image: &OpenImage, name: &str) -> Result<String, Error> {
     let failed = |why: String| Error::refused(format!("read the labels of '{name}'"), why);
     let request = MetaRequest::Range { prefix: layers::key_of(layers::OPTIONS, image.info.id), limit: 1 };
     let reply = image.meta(request).map_err(|error| failed(error.to_string()))?;
-    let MetaReply::Range { items, .. } = reply else { return Err(failed("the answer is no list".into())) };
+    let MetaReply::Range { items, .. } = reply else { return Err(failed("the answer is not a list".into())) };
     let options = items.first().and_then(|item| serde_json::from_str::<ImageOptions>(&item.value).ok());
     let label = options.and_then(|mut options| options.labels.remove(SERIAL_LABEL));
     let snapshot = name.find('@').and_then(|at| name.get(at..)).unwrap_or_default();

@@ -96,7 +96,7 @@ pub fn remove_if_stale(path: &Path) {
 }
 
 impl Claimed {
-    /// Goes on with a former service's socket, if that is still the one at the path.
+    /// Continues with a former service's socket, if that is still the one at the path.
     pub fn inherit(path: &Path, listener: UnixListener) -> Option<(UnixListener, Self)> {
         // Looking connects, and that connection has to arrive here.
         let is_there = listener.local_addr().ok()?.as_pathname() == Some(path)
@@ -130,7 +130,7 @@ impl Claimed {
                 ));
             }
             SocketState::Other => {
-                return Err(refused("there is a file that is no socket; remove it yourself"));
+                return Err(refused("there is a file that is not a socket; remove it yourself"));
             }
         }
         let before = umask(MASK);

@@ -153,7 +153,7 @@ impl Head {
         [coming, ending, self.current.map(|(_, until)| until)].into_iter().flatten().min()
     }
 
-    /// Goes on until `now`, and names an operation that has ended. Call it until it names none. What begins now takes
+    /// Continues until `now`, and names an operation that has ended. Call it until it names none. What begins now takes
     /// `slower` times as long as it should.
     pub fn ended(&mut self, now: Nanos, slower: u64) -> Option<u64> {
         if let Some((job, _)) = self.current.take_if(|(_, until)| *until <= now) {

@@ -6,7 +6,7 @@
 //! after a new connection's first frames, and before the old one's `Closed`. A link that is blocked holds
 //! what is sent; a timeout of unacknowledged bytes ends a connection on the sender's side only, so the
 //! other side stays half-open until it sends or its keep-alive asks (`keepalive`); a rebooted host answers old
-//! connections with a reset. A part of the connections goes on over RDMA (`rdma`), and paths may half work (`impairment`).
+//! connections with a reset. A part of the connections continues over RDMA (`rdma`), and paths may half work (`impairment`).
 
 mod avoidance;
 mod conn;
@@ -126,7 +126,7 @@ pub struct SimNet {
     conns: BTreeMap<usize, Box<Conn>>,
     next_conn: usize,
     rng: Stream,
-    /// What RDMA draws: where there is none, the other stream goes on as if this did not exist.
+    /// What RDMA draws: where there is none, the other stream continues as if this did not exist.
     rdma_rng: Stream,
     /// What happened so far.
     pub counters: NetCounters,

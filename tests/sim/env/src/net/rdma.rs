@@ -1,4 +1,4 @@
-//! Connections that go on over a queue pair, as `net-rdma` and the verbs specification have it, seen from above.
+//! Connections that continue over a queue pair, as `net-rdma` and the verbs specification have it, seen from above.
 //!
 //! A connection begins on TCP. At some moment its connecting end sends `Switch`, its last frame over TCP, and the other
 //! end does so when it sees that. From then on:

@@ -233,7 +233,7 @@ impl History {
             }
         }
 
-        ensure!(!self.superseded.contains(&change.key), "a replay is made after other hosts have gone on");
+        ensure!(!self.superseded.contains(&change.key), "a replay is made after other hosts have continued");
         if matches!(change.op, Op::Write { .. }) && !change.is_volatile {
             let older =
                 self.owed.values().filter(|owed| owed.host != change.host && owed.inode == change.inode);

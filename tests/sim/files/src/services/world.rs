@@ -132,7 +132,7 @@ fn deliver(env: &mut Environment<'_>, mut process: Option<&mut Process>) {
 }
 
 impl Process {
-    /// Returns whether it goes on running.
+    /// Returns whether it continues running.
     fn step(&mut self, env: &mut Environment<'_>) -> bool {
         let now = env.shared.now;
         let end = env.shared.metadata.log.len();

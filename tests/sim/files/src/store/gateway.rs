@@ -63,7 +63,7 @@ struct Job {
     /// It is sent again and again, until its answer arrives.
     call: Option<Call>,
     task: Task,
-    /// It goes on in one of this many steps.
+    /// It continues in one of this many steps.
     pace: u64,
 }
 
@@ -233,7 +233,7 @@ impl Gateway {
         Ok(Some(is_zero.then(|| reading.is_intact.clone())))
     }
 
-    /// Goes on with the jobs that wait for no answer.
+    /// Continues with the jobs that wait for no answer.
     pub fn work(&mut self, around: &mut Around<'_>) -> Checked {
         if around.at.mono_ms >= self.renew_at_ms && !around.is_calm {
             self.renew_at_ms = around.at.mono_ms + LEASE_MS / 10;

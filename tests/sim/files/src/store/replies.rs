@@ -216,7 +216,7 @@ impl Model {
         begun
     }
 
-    /// `None` if it is gone: readers may go on for a while.
+    /// `None` if it is gone: readers may continue for a while.
     fn parts(&self, upload: UploadId, from: PartsFrom, most: u32) -> Option<Vec<Part>> {
         let mut all = self.buckets.values().flat_map(|held| held.all_versions().chain(held.uploads.values()));
         let version = all.find(|it| it.entry.upload == Some(upload))?;

@@ -225,7 +225,7 @@ impl World {
         self.take_over()
     }
 
-    /// The leader that has paused goes on. It must tell nobody what it knows, and can change nothing even if it believes in its hold.
+    /// The leader that has paused continues. It must tell nobody what it knows, and can change nothing even if it believes in its hold.
     fn ask_former(&mut self) -> Checked {
         let Some((mut former, held_until)) = self.former.take() else { return Ok(()) };
         self.note("turns of a former leader");

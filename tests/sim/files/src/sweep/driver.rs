@@ -83,7 +83,7 @@ impl<F: Fixture> Driver<F> {
         }
     }
 
-    /// Goes on with a new leader and an empty log.
+    /// Continues with a new leader and an empty log.
     pub fn restart_log(&mut self, medium: &Medium) -> Checked {
         self.leader.commit()?;
         checkpoint::<F>(medium.device())?;

@@ -150,7 +150,7 @@ impl Layout {
         let last = ends.next().unwrap_or(LOG_AT / BLOCK);
         let last_commit = ends.next().unwrap_or(LOG_AT / BLOCK);
 
-        // The remains of the log have to show that no earlier release has gone on with it.
+        // The remains of the log have to show that no earlier release has continued with it.
         let has_header = !lost.contains(&(LOG_AT / BLOCK));
         let is_end_visible =
             !lost.contains(&last) || (has_header && lost.range(last..=last + 2).count() == 1);

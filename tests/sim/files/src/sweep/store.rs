@@ -74,7 +74,7 @@ impl Store {
 
         for (id, seen) in &found.buckets {
             let name = &seen.bucket.name;
-            ensure!(is_bucket_name(name), "{name} is no name for a bucket");
+            ensure!(is_bucket_name(name), "{name} is not a name for a bucket");
             if seen.is_sealed(found) || name.starts_with("added-") {
                 continue;
             }
@@ -208,7 +208,7 @@ impl Store {
         Ok(())
     }
 
-    /// Lifecycle goes on as its document says, and never takes the versions of a key whose latest is lost.
+    /// Lifecycle continues as its document says, and never takes the versions of a key whose latest is lost.
     fn judge_lifecycle(&self, driver: &mut Driver<Self>, found: &View) -> Checked {
         driver.advance_ms(u64::from(history::NONCURRENT_DAYS + 2) * DAY_MS);
         driver.pass(SETTLE_S)?;

@@ -194,7 +194,7 @@ impl Script {
         }
     }
 
-    /// What goes on while a part is away: the guest needs new blocks, and a new object in each PG, and the store's service moves to another host.
+    /// What continues while a part is away: the guest needs new blocks, and a new object in each PG, and the store's service moves to another host.
     pub(super) fn work_through_outage(&mut self) -> Result<(), Over> {
         self.rewrite(OUTAGE_STRIDE, OUTAGE_BLOCKS);
         let new_objects = self.unwritten.drain(..self.pool().pg_count as usize);

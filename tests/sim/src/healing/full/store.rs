@@ -143,7 +143,7 @@ impl Store {
         Ok(())
     }
 
-    /// A leader that fails is replaced. Without space that goes on until there is some, as the service's probes do.
+    /// A leader that fails is replaced. Without space that continues until there is some, as the service's probes do.
     pub(super) fn tend(&mut self, script: &mut Script) {
         if let Err(error) = self.lead(script) {
             self.last_error = Some(error);

@@ -80,7 +80,7 @@ impl Guest {
 
     fn wait_for_answers(&mut self, rig: &mut Rig, count: u64) -> Result<(), ChaosError> {
         let until = self.timeline.answered() + count;
-        rig.wait_until("the guest's operations to go on", |_| {
+        rig.wait_until("the guest's operations to continue", |_| {
             self.check()?;
             Ok(self.timeline.answered() >= until)
         })

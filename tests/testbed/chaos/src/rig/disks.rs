@@ -137,7 +137,7 @@ impl Rig {
     }
 
     /// Leaves a node's disks room for this many bytes more, or for some times as many: a file system is not made smaller
-    /// than what it holds, and the node goes on writing until the limit is there.
+    /// than what it holds, and the node continues writing until the limit is there.
     pub fn fill_disk(&self, index: usize, room: u64) -> Result<(), ChaosError> {
         let mut outcome = Ok(());
         for doublings in 0..FILL_TRIES {

@@ -26,14 +26,14 @@ fn small_disks(_: &Form) -> Setting {
 /// The pool is filled to the brim, and emptied again.
 pub const ENOSPC: Scenario = Scenario {
     name: "enospc",
-    about: "the pool is full: clients get NoSpace and nothing worse, and go on when there is space again",
+    about: "the pool is full: clients get NoSpace and nothing worse, and continue when there is space again",
     needs_links: false,
     setting: small_disks,
     run: enospc,
 };
 
 fn enospc(stage: &mut Stage) -> Result<(), ChaosError> {
-    // Overwriting needs no new space: fio, which tolerates nothing, must go on throughout.
+    // Overwriting needs no new space: fio, which tolerates nothing, must continue throughout.
     stage.fio_wrote_all()?;
     for round in 0..stage.form.rounds() {
         let name = format!("{FILLER}{round}");

@@ -1,5 +1,5 @@
 //! Disks that answer with errors, late, or never. Every node has two; the second one can be made to fail. Of what
-//! lies on it copies are made on its host's other disk, while the node goes on.
+//! lies on it copies are made on its host's other disk, while the node continues.
 
 use super::Scenario;
 use crate::error::ChaosError;
@@ -32,7 +32,7 @@ fn two_disks(_: &Form) -> Setting {
 /// Every operation fails.
 pub const EIO_ALL: Scenario = Scenario {
     name: "disk-eio-all",
-    about: "every operation of a disk fails: its slices go out, its node and the other disk go on",
+    about: "every operation of a disk fails: its slices go out, its node and the other disk continue",
     needs_links: true,
     setting: two_disks,
     run: |stage| rounds(stage, Fault::All),
@@ -41,7 +41,7 @@ pub const EIO_ALL: Scenario = Scenario {
 /// Writes fail, reads do not.
 pub const EIO_WRITES: Scenario = Scenario {
     name: "disk-eio-writes",
-    about: "every write of a disk fails, reads go on: its slices go out, its node and the other disk go on",
+    about: "every write of a disk fails, reads continue: its slices go out, its node and the other disk continue",
     needs_links: true,
     setting: two_disks,
     run: |stage| rounds(stage, Fault::Writes),

@@ -1,4 +1,4 @@
-//! One host of five half works. Clients must go on as if it were dead, `status` must name it and no other, and after the repair
+//! One host of five half works. Clients must continue as if it were dead, `status` must name it and no other, and after the repair
 //! the cluster must become clean by itself.
 
 use super::Scenario;

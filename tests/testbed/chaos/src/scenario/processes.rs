@@ -155,7 +155,7 @@ fn five_voters(_: &Form) -> Setting {
 /// Metadata voters die one after the other, the leader each time.
 pub const CONTROL_PLANE: Scenario = Scenario {
     name: "control_plane",
-    about: "the metadata group's leader is killed again and again; changes of metadata go on",
+    about: "the metadata group's leader is killed again and again; changes of metadata continue",
     needs_links: false,
     setting: five_voters,
     run: control_plane,

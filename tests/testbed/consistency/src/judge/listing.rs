@@ -1,6 +1,6 @@
 //! Names that come and go while they are listed. No name is used twice.
 //!
-//! A listing is no snapshot. It has each name once that existed all the while, and none that was absent all the while.
+//! A listing is not a snapshot. It has each name once that existed all the while, and none that was absent all the while.
 //! Of the clients that race to remove a name, exactly one succeeds.
 
 use crate::finding::{Anomaly, Checked};

@@ -9,7 +9,7 @@ use support_os::deadline::{Deadline, Stopwatch, poll_until};
 
 /// Most lie around the end of cache leases. Their number is a prime, so that each meets all other choices of a plan.
 const LENGTHS_S: [u64; 11] = [1, 6, 2, 120, 3, 10, 4, 30, 5, 75, 15];
-/// A partition of this length outlasts cache leases, and goes on until the survivor's work is done.
+/// A partition of this length outlasts cache leases, and continues until the survivor's work is done.
 const TAKEOVER_MIN: Duration = Duration::from_secs(6);
 /// A client's lease has at least 60 s left at the cut, and some of them pass while it reconnects.
 const EXPIRY_MIN: Duration = Duration::from_secs(45);

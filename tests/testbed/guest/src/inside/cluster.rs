@@ -268,7 +268,7 @@ impl Nodes {
         Ok(self.fleet.signal(index, Signal::STOP)?)
     }
 
-    /// Lets it go on.
+    /// Lets it continue.
     pub fn resume(&self, index: usize) -> Result<(), GuestError> {
         Ok(self.fleet.signal(index, Signal::CONT)?)
     }

@@ -22,7 +22,7 @@ const DEPTHS: [(u32, u32); 2] = [(1, 2000), (32, 8192)];
 const FEW: u32 = 32;
 /// How long nodes are watched while they have nothing to do.
 const IDLE: Duration = Duration::from_secs(2);
-/// What is measured, and the nodes that each operation is sent to: a write goes on to two members.
+/// What is measured, and the nodes that each operation is sent to: a write continues to two members.
 const OPERATIONS: [(&str, f64); 2] = [("randwrite", 3.0), ("randread", 1.0)];
 /// What data cores count.
 const COUNTED: [&str; 7] = [

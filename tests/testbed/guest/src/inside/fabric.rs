@@ -242,7 +242,7 @@ pub fn only_rdma_loses_its_packets(context: &Context) -> Result<(), GuestError> 
     fabric.end(&[])
 }
 
-/// The device is removed while nodes and a client have it open: they let go of it and go on over TCP.
+/// The device is removed while nodes and a client have it open: they let go of it and continue over TCP.
 pub fn a_device_is_removed_and_tcp_takes_over(context: &Context) -> Result<(), GuestError> {
     let device = rdma::make()?;
     let (fabric, mut load) = Fabric::with_load(context, "auto")?;

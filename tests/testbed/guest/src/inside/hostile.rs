@@ -29,7 +29,7 @@ const RECEIVES: u16 = 64;
 /// Packets of 256 and of 4096 bytes, as offers number them.
 const SMALL_PACKETS: u8 = 1;
 const LARGE_PACKETS: u8 = 5;
-/// For how long a peer that owes credits goes on talking, in seconds: several times what it is given.
+/// For how long a peer that owes credits continues talking, in seconds: several times what it is given.
 const TALK_S: u32 = 20;
 /// Of these messages it keeps this many for that.
 const KEPT: u16 = TALK_S as u16;
@@ -113,7 +113,7 @@ impl Attack {
 
     pub fn must_end(&mut self, what: &str) -> Result<(), GuestError> {
         let ended = self.tcp.ends_within(LIMIT)?;
-        demand(ended, || format!("the connection goes on after {what}"))
+        demand(ended, || format!("the connection continues after {what}"))
     }
 }
 
@@ -144,7 +144,7 @@ fn garbage(core: SocketAddr) -> Result<(), GuestError> {
 fn withheld_credits(core: SocketAddr) -> Result<(), GuestError> {
     let mut attack = Attack::switched(core)?;
     attack.greet(SessionId(0x0bad_0001))?;
-    // Probe and hello have used two receives of each side. Of ours the node keeps one for what is no answer. How many answers
+    // Probe and hello have used two receives of each side. Of ours the node keeps one for what is not an answer. How many answers
     // a message has is its own affair: it owes some when it may send no more and has been asked with what it granted last.
     let (mut granted, mut came) = (RECEIVES - 2, 2);
     let (request, _) = encoded(Header { blocks: 1, ..Header::new(FrameKind::Read, 2) }, &[]);
@@ -169,7 +169,7 @@ fn withheld_credits(core: SocketAddr) -> Result<(), GuestError> {
     Err(GuestError::Demand("a peer that returns no credits may stay".into()))
 }
 
-/// A path that carries small packets and loses large ones: the node finds out before it relies on it, and goes on over TCP.
+/// A path that carries small packets and loses large ones: the node finds out before it relies on it, and continues over TCP.
 fn small_packets_only(core: SocketAddr) -> Result<(), GuestError> {
     let mut attack = Attack::begin(core, SMALL_PACKETS)?;
     attack.say(PROBE, 0, &[])?;
@@ -181,7 +181,7 @@ fn small_packets_only(core: SocketAddr) -> Result<(), GuestError> {
     })?;
     attack.tcp.send(Header::hello(1), &hello(SessionId(0x0bad_0002)))?;
     let answer = attack.tcp.next()?.is_some_and(|answer| answer.header.kind == FrameKind::Hello);
-    demand(answer, || "the connection does not go on over TCP".into())
+    demand(answer, || "the connection does not continue over TCP".into())
 }
 
 /// Goes away at each step of the negotiation.

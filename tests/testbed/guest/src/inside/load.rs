@@ -1,4 +1,4 @@
-//! A client that writes, knows what was acknowledged, and goes on while something happens to the cluster.
+//! A client that writes, knows what was acknowledged, and continues while something happens to the cluster.
 
 use super::cluster::Nodes;
 use super::power_cut::Writer;
@@ -44,7 +44,7 @@ impl Load {
         )
     }
 
-    /// Does something in another thread while as many writes as ever are in flight, and goes on until it is done, and some
+    /// Does something in another thread while as many writes as ever are in flight, and continues until it is done, and some
     /// more. What is started there must not need that thread for longer: nodes die with the thread that started them.
     pub fn through<T: Send>(
         &mut self,

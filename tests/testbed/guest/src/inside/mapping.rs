@@ -50,7 +50,7 @@ impl Device {
     /// Waits until more requests have ended than can be in flight at once.
     pub fn goes_on(&self) -> Result<(), GuestError> {
         let enough = self.requests()? + REQUESTS;
-        wait_until("requests to go on", || Ok(self.requests()? >= enough))
+        wait_until("requests to continue", || Ok(self.requests()? >= enough))
     }
 }
 

@@ -190,7 +190,7 @@ pub const TESTS: &[Test] = &[
     },
     Test {
         name: "a_ublk_server_lets_go_of_the_devices_of_threads_that_have_ended",
-        about: "its clients are rejected by other metadata, and the process goes on",
+        about: "its clients are rejected by other metadata, and the process continues",
         phases: ORDINARY,
         run: ublk_handover::a_ublk_server_lets_go_of_the_devices_of_threads_that_have_ended,
     },
@@ -442,7 +442,7 @@ pub const TESTS: &[Test] = &[
     },
     Test {
         name: "a_drive_is_pulled_and_its_node_lives_on",
-        about: "hot removal: the disk goes out, clients go on, copies are made elsewhere",
+        about: "hot removal: the disk goes out, clients continue, copies are made elsewhere",
         phases: ORDINARY,
         run: serving::a_drive_is_pulled_and_its_node_lives_on,
     },
@@ -454,7 +454,7 @@ pub const TESTS: &[Test] = &[
     },
     Test {
         name: "an_ssd_is_pulled_and_takes_its_disks_out",
-        about: "hot removal of the SSD in front of two disks: it is named, and clients go on",
+        about: "hot removal of the SSD in front of two disks: it is named, and clients continue",
         phases: ORDINARY,
         run: serving::an_ssd_is_pulled_and_takes_its_disks_out,
     },
@@ -550,7 +550,7 @@ pub const TESTS: &[Test] = &[
     },
     Test {
         name: "a_device_is_removed_and_tcp_takes_over",
-        about: "rdma link delete under I/O: everybody lets go of the device and goes on over TCP",
+        about: "rdma link delete under I/O: everybody lets go of the device and continues over TCP",
         phases: ORDINARY,
         run: fabric::a_device_is_removed_and_tcp_takes_over,
     },

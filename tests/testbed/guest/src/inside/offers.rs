@@ -156,7 +156,7 @@ pub fn served_beside_one_from_nowhere(core: SocketAddr) -> Result<u64, GuestErro
     Ok(served)
 }
 
-/// Makes an offer from nowhere and goes on as if all were well.
+/// Makes an offer from nowhere and continues as if all were well.
 pub fn switch_without_probe(core: SocketAddr) -> Result<(), GuestError> {
     let mut unknown_peer = UnknownPeer::connect(core)?;
     unknown_peer.link(LINK_OFFER, &from_nowhere())?;

@@ -27,7 +27,7 @@ impl Year {
         self.demand_ok();
     }
 
-    /// The old site goes on meanwhile, as it would after a cut line.
+    /// The old site continues meanwhile, as it would after a cut line.
     pub(super) fn take_over_by_force(&mut self) {
         self.prepare_takeover();
 

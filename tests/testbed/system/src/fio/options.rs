@@ -156,7 +156,7 @@ fn judge(case: &Case, output: &Output) -> Result<(), String> {
         _ => panic!("unknown outcome: {}", case.outcome),
     };
 
-    // A signal or a timeout is no orderly failure.
+    // A signal or a timeout is not an orderly failure.
     let has_failed = output.status.code().is_some_and(|code| (1..128).contains(&code));
     if !has_failed || !messages.contains(&words) {
         return Err(format!("fio has ended with {}, and should have failed with {words:?}", output.status));

@@ -30,7 +30,7 @@ fn try_all_codes(hosts: usize) {
         let name = format!("{data}+{parity}");
         let told =
             said(&cluster.command(&["pool", "create", &name, "--ec", &name, "--pgs", "2"]).output().unwrap());
-        let served = number_before(&told.replace("hosts", "host"), "host may fail with writes going on");
+        let served = number_before(&told.replace("hosts", "host"), "host may fail with writes continuing");
         Promise { name, data, width: data + parity, served, survived: number_before(&told, "without loss") }
     };
     let pools: Vec<Promise> = codes.filter(|(data, parity)| data + parity <= hosts).map(create).collect();

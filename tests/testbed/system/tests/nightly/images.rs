@@ -55,7 +55,7 @@ fn users_are_seen_whichever_node_they_are_connected_to_and_forgotten_when_they_d
         rm.args(["image", "rm", "i", "--cluster", &control.to_string()]);
         assert!(failure(rm).contains("it is open"));
     }
-    // The node of one of them dies: the client goes on with another, and is seen there.
+    // The node of one of them dies: the client continues with another, and is seen there.
     cluster.fleet.kill(2).unwrap();
     images[2].write_at(0, &pattern(1, 4096)).unwrap();
     wait_until("the third to be seen elsewhere", || users(&cluster, "i").len() == 3);

@@ -84,7 +84,7 @@ fn confirming_without_a_host_records_the_loss() {
     assert_loss_is_known(rig);
 }
 
-/// Stops the thread of a node's control core for as long as the calling thread lives. Its data cores go on until their lease ends.
+/// Stops the thread of a node's control core for as long as the calling thread lives. Its data cores continue until their lease ends.
 fn freeze_control_core(cluster: &TestCluster, index: usize) {
     let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.fleet.pid(index).unwrap())).unwrap();
     let is_control = |thread: &PathBuf| {

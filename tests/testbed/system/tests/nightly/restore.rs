@@ -218,7 +218,7 @@ fn a_late_host_that_knows_more_is_kept_and_a_second_rebuild_takes_its_state() {
         run(&cluster, "meta get /restored").contains("begin_above")
     });
     (1..3).for_each(|index| cluster.start_node(index));
-    let late = "nodes 2 (host2), 3 (host3) came up after the cluster had gone on without them";
+    let late = "nodes 2 (host2), 3 (host3) came up after the cluster had continued without them";
     wait_until("the late nodes to be named", || run(&cluster, "status").contains(late));
     assert!(cluster.fails(&["meta", "confirm"]).contains(late));
 

@@ -162,7 +162,10 @@ fn the_last_of_32_nested_clones_is_flattened_under_writers_through_a_kill() {
     let written = clients.finish();
     becomes("the ancestors", &json!(["deep"]), || json!(cluster.names("snap ls")));
     let resumes = |line: &str| line.contains("done_bytes=") && !line.contains("done_bytes=0");
-    assert!((0..3).any(|index| log(&cluster, index).lines().any(resumes)), "nobody went on from the middle");
+    assert!(
+        (0..3).any(|index| log(&cluster, index).lines().any(resumes)),
+        "nobody continued from the middle"
+    );
     verify(&cluster, &written);
     cluster.assert_holds("i@deep", &bytes);
 }

@@ -1,5 +1,5 @@
 //! Programs that copy or unpack set a file's times, owner and mode between its last write and its `close`. With write-back those
-//! become one request behind the data, and the program goes on while that is written.
+//! become one request behind the data, and the program continues while that is written.
 
 use super::buffers::{BufferedAttr, FileBuffer};
 use super::client::MountClient;

@@ -147,7 +147,7 @@ impl<E: MountEnv> MountClient<E> {
 
             let share = self.share_of(handle);
             if share != Share::default() {
-                // If another host has come first, the open goes on without its reservation.
+                // If another host has come first, the open continues without its reservation.
                 let _ = self.env.call(&credentials, handle, Op::AddShare(share)).await;
             }
         }
@@ -511,7 +511,7 @@ impl<E: MountEnv> MountClient<E> {
         unlocked.await;
     }
 
-    /// Does work in a task of its own, which goes on when the caller stops waiting.
+    /// Does work in a task of its own, which continues when the caller stops waiting.
     pub async fn run_detached(self: &Rc<Self>, work: impl AsyncFnOnce(Rc<Self>) + 'static) {
         let client = self.clone();
         let (sender, done) = tokio::sync::oneshot::channel();

@@ -1,10 +1,10 @@
 //! Evictions. Every change names the mount's id, and the leader refuses an id for good once it has broken its locks, heard nothing
-//! of it for a whole lease, or found its buffers or replays overtaken by another host. The mount then goes on under a new id.
+//! of it for a whole lease, or found its buffers or replays overtaken by another host. The mount then continues under a new id.
 //!
 //! The invariants:
 //!
 //! - Nothing that was buffered, or is written through an open from before the eviction, is sent under a later id. The exception
-//!   is a mount that has merely expired, without locks or unsynced changes: its opens go on if their files are as it last saw them.
+//!   is a mount that has merely expired, without locks or unsynced changes: its opens continue if their files are as it last saw them.
 //! - No change that was under way is sent again if locks or answered changes were at stake. It may have built on those.
 //! - No open of a file that has lost its locks can be used.
 

@@ -217,7 +217,7 @@ impl<E: MountEnv> MountClient<E> {
         let _ = self.call_as_holder(Op::Return(inodes)).await;
     }
 
-    /// Hands over all that only the leases have protected. Other hosts go on at the next `Op::Subscribe`.
+    /// Hands over all that only the leases have protected. Other hosts continue at the next `Op::Subscribe`.
     async fn drop_caches(self: &Rc<Self>) {
         self.cache.borrow_mut().reset(None);
         let inodes = self.timeouts.borrow().inodes();

@@ -2,11 +2,11 @@
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
-    /// An evicted mount goes on writing under its next id.
+    /// An evicted mount continues writing under its next id.
     WriteAfterEviction,
     /// A program whose copy was lost can still remove the original.
     RemoveAfterLoss,
-    /// A program whose new name was lost goes on without an error.
+    /// A program whose new name was lost continues without an error.
     ChangeAfterLostName,
     /// A read of pages that meets a truncation is answered like any other.
     ShortReadAtOnce,

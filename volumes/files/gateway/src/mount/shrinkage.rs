@@ -162,7 +162,7 @@ impl Shrinkage {
         self.trusted_from.set(None);
     }
 
-    /// The same for attributes, which also let a reader go on.
+    /// The same for attributes, which also let a reader continue.
     pub async fn wait_until_clean(&self, env: &impl MountEnv) {
         self.wait_until_settled(env).await;
         while self.refusals.get() > 0 {

@@ -28,7 +28,7 @@ pub enum OpenStage {
     /// No program has the open yet.
     Opening,
     Usable,
-    /// The mount was evicted, and has yet to learn whether the open can go on. Its requests wait for the next id.
+    /// The mount was evicted, and has yet to learn whether the open can continue. Its requests wait for the next id.
     Suspended,
     /// Every use fails: see `eviction`.
     Fenced,

@@ -1,6 +1,6 @@
 //! What an evicted client had open for writing stays closed, so that its dirty pages do not land on a successor's data.
 //!
-//! Told that its state has expired, Linux opens the files again and goes on writing, unless the writer had a lock. Only if that
+//! Told that its state has expired, Linux opens the files again and continues writing, unless the writer had a lock. Only if that
 //! OPEN fails with a plain error does it give up the descriptors, which then return `EIO`. Later opens are not affected.
 
 use super::Compound;
@@ -64,7 +64,7 @@ impl LostOpens {
 }
 
 impl<H: Host> Compound<'_, H> {
-    /// Refuses to reclaim an open for writing if the leader has evicted the client. One that the leader has never seen may go on,
+    /// Refuses to reclaim an open for writing if the leader has evicted the client. One that the leader has never seen may continue,
     /// since a client behind a load balancer has another id at each gateway.
     pub(super) async fn check_not_evicted(&mut self, file: Handle) -> Result<(), Status> {
         let target = self.ensure_lease(file).await?;

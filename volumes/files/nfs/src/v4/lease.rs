@@ -292,7 +292,7 @@ impl<'a, H: Host> Compound<'a, H> {
         target.fs.credentials.idempotency_key = None;
         if is_non_idempotent(&op) {
             let kind = if matches!(op, Op::Create(_)) { ChangeKind::Create } else { ChangeKind::Modify };
-            // On a dead session only a change that was executed goes on, so that the leader merely repeats its reply.
+            // On a dead session only a change that was executed continues, so that the leader merely repeats its reply.
             if self.dead_session.is_some() && self.cancel(target, kind).await?.is_none() {
                 return Err(Status::DELAY);
             }

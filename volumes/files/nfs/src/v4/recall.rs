@@ -94,7 +94,7 @@ impl StateTable {
         }
     }
 
-    /// Goes on calling a client whose back channels have changed. A recall may have been `interrupted` by that.
+    /// Continues calling a client whose back channels have changed. A recall may have been `interrupted` by that.
     pub(super) fn resume_callbacks(&mut self, clientid: u64, interrupted: Option<GrantId>) {
         self.delegations.callable.insert(clientid);
         if let Some(id) = interrupted {
@@ -169,7 +169,7 @@ impl<H: Host> Server<H> {
         }
     }
 
-    /// Takes a client's reply to a callback. Returns false if the record is no reply, or its connection has no back channel.
+    /// Takes a client's reply to a callback. Returns false if the record is not a reply, or its connection has no back channel.
     pub fn accept_reply(&self, peer: &Rc<Peer>, record: &[u8]) -> bool {
         let Some(xid) = rpc::reply_xid(record).filter(|_| peer.has_back_channel.get()) else { return false };
 

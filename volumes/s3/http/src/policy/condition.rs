@@ -254,7 +254,7 @@ impl Condition {
         for value in &values {
             // A value is of the operator's type if it can be compared with itself.
             if operator.apply(value, value).is_none() {
-                return Err(malformed(format_args!("{value} is no value for {operator_name}")));
+                return Err(malformed(format_args!("{value} is not a value for {operator_name}")));
             }
         }
 

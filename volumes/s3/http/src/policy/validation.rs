@@ -1,6 +1,6 @@
 //! Finds mistakes that leave a policy without the protection that it was written for.
 //!
-//! They are refused when a policy is put, and not when it is read, so stored policies go on working. A mistake that only allows
+//! They are refused when a policy is put, and not when it is read, so stored policies continue working. A mistake that only allows
 //! less than was meant is accepted, since its author notices it at once.
 
 use super::action::versioned_name;

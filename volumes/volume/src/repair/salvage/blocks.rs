@@ -1,4 +1,4 @@
-//! Blocking I/O on a device, in which a block without a good copy is no error.
+//! Blocking I/O on a device, in which a block without a good copy is not an error.
 
 use crate::{Device, Error, Fault, Io, Result};
 use placement::losses::{LEDGER_AT, LEDGER_BYTES, Ledger};

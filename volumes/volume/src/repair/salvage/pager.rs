@@ -155,7 +155,7 @@ impl Pager {
         }
     }
 
-    /// Returns `None` if the page is lost, or is no page of a b-tree.
+    /// Returns `None` if the page is lost, or is not a page of a b-tree.
     pub(super) fn node(&mut self, number: u32) -> Result<Option<Node>> {
         let Some(bytes) = self.page(number)? else { return Ok(None) };
         let Some(BtreePage { has_rowids, cells, children }) = BtreePage::decode(number, &bytes) else {

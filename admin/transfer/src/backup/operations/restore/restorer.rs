@@ -107,7 +107,7 @@ impl<'a> Restorer<'a> {
     }
 
     fn send(&mut self, step: &Step, snapshot: &Snapshot) -> Result<SendReport, Error> {
-        // The job goes on meanwhile, and may have given the names of the copy and its snapshot to others.
+        // The job continues meanwhile, and may have given the names of the copy and its snapshot to others.
         let copy = self.cluster.image_by_id(step.image)?;
         let present = self.cluster.snapshot_at(step.image, snapshot.lineage.layer)?.filter(|it| !it.hidden);
         let present = present.ok_or_else(|| Error::not_found("snapshot", &snapshot.name))?;

@@ -68,7 +68,7 @@ fn a_tenants_quota_and_policies_raise_only_notes() {
         let mut world = provoked(kind);
         world.patch(key::image(image), json!({"name": name}));
         world.patch(placement::tenants::mark_of("anna"), json!(true));
-        // Its hypervisor's requests wait for space, which is no warning either.
+        // Its hypervisor's requests wait for space, which is not a warning either.
         if kind == KeyAtQuota {
             provoke(&mut world, RequestsPaused);
         }

@@ -208,7 +208,7 @@ impl Offered {
     }
 
     /// Takes the names that no image has out of the service's own file, and returns those that only a former service was asked
-    /// for. One that is in use stays: its machine goes on when the image gets the name back.
+    /// for. One that is in use stays: its machine continues when the image gets the name back.
     pub fn forget_missing(&mut self, is_used: impl Fn(&str) -> bool) -> Vec<String> {
         let is_missing =
             |entry: &Entry| entry.id.is_none() && entry.kept_until.is_none_or(|time| time.passed());

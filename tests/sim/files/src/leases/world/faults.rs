@@ -19,7 +19,7 @@ const SHORT_CUT_END_MS: u64 = LEASE_S * 1000 * 2 / 3;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Trouble {
     Hung,
-    /// Its programs go on, but no message gets through.
+    /// Its programs continue, but no message gets through.
     CutOff,
     /// Only its answers are delayed.
     Deaf,

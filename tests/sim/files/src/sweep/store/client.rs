@@ -119,7 +119,7 @@ impl Driver<Store> {
             limit: PAGE_MAX,
             ..ListQuery::default()
         }))?;
-        ensure!(page.as_ref().is_none_or(|page| page.next.is_none()), "a listing goes on");
+        ensure!(page.as_ref().is_none_or(|page| page.next.is_none()), "a listing continues");
         Ok(page.map(|page| page.entries))
     }
 

@@ -83,8 +83,12 @@ fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
     other.post(&format!("{route}/cancel"), json!({})).refuses(404, "not_found", "task");
     api.post(&format!("{route}/cancel"), json!({})).ok();
     let end = api.end_of(&first.json());
-    assert!(end["state"] == "cancelled" && end["error"]["hint"].to_string().contains("goes on"), "{end}");
-    assert_eq!(api.get("status").ok()["access"]["secret_change"]["down"], json!([3]), "the cluster goes on");
+    assert!(end["state"] == "cancelled" && end["error"]["hint"].to_string().contains("continues"), "{end}");
+    assert_eq!(
+        api.get("status").ok()["access"]["secret_change"]["down"],
+        json!([3]),
+        "the cluster continues"
+    );
 
     assert_eq!(change("e").status, 202);
     kill_process(Pid::from_child(&rig.service.process.child), Signal::TERM).unwrap();

@@ -175,7 +175,7 @@ fn a_destination_that_has_rebooted_admits_nobody() {
     let _destination = connect(&there.socket, "i").unwrap();
     wait_for_stage(&cluster, "i", "open");
 
-    // The first service goes on running, as another process may have its ID after a reboot.
+    // The first service continues running, as another process may have its ID after a reboot.
     let dir = temp_dir();
     let socket = dir.path().join("nbd.sock");
     let boot_id = dir.path().join("boot_id");

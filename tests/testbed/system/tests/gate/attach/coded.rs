@@ -101,7 +101,7 @@ fn a_full_coded_pool_refuses_new_data_by_nbd_and_takes_it_after_a_discard() {
     };
     let full_at = (1..880).step_by(16).find(is_refused).expect("the pool fills up");
 
-    // What has its place already goes on.
+    // What has its place already continues.
     let mut model = data.clone();
     model[512..1024].fill(7);
     disk.write(512, &model[512..1024]).unwrap();

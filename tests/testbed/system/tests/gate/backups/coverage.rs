@@ -37,7 +37,7 @@ fn an_image_without_its_point_is_named_until_a_run_brings_it() {
         sites.first.refuses(&format!("backup ls {name}"), "invalid", "at the site that keeps them");
     }
 
-    // An image that is newer than the run is counted, and is no problem.
+    // An image that is newer than the run is counted, and is not a problem.
     sites.first.run("image create new -p p -s 1M");
     let job = summary(&sites.first);
     assert!(job["state"] == "ok" && job["images"] == 3 && job["uncovered"] == 1, "{job}");

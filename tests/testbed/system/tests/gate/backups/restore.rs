@@ -185,7 +185,7 @@ fn a_new_cluster_and_a_promoted_one_get_all_data_and_settings() {
     second.run(&format!("backup restore j --yes --to {}", third.cluster.fleet.cluster_flag()));
     assert!(third.cluster.run("image info vm").contains("base@gold"));
 
-    // The job goes on from the new cluster with the same standbys.
+    // The job continues from the new cluster with the same standbys.
     create_job(&second, &third.cluster, "--keep 9 --replace --yes");
     assert!(second.data("backup run j")["data_bytes"].as_u64().unwrap() < MIB);
     assert_eq!(points(&second, "vm").len(), 2);

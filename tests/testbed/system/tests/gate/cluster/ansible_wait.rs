@@ -18,7 +18,7 @@ systemctl() {
 "#;
 const WAIT_SECONDS: &str = "3";
 
-/// Whether the role goes on, and after how many seconds it decides, if a node reports these percentages and then serves.
+/// Whether the role continues, and after how many seconds it decides, if a node reports these percentages and then serves.
 fn wait_through(percentages: &[u8]) -> (bool, usize) {
     let opening =
         percentages.iter().map(|&percent| format!("{}\n", Awaited::Slices { open: 0, all: 8, percent }));

@@ -1,5 +1,5 @@
 //! What must not be believed: strangers on every port, foreign and damaged disks, nodes that join twice.
-//! Each time: a clear error, no panic, nothing lost, and the others go on.
+//! Each time: a clear error, no panic, nothing lost, and the others continue.
 
 use drystone::OpenMode;
 use std::fs::OpenOptions;

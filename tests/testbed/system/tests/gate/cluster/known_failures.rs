@@ -78,7 +78,7 @@ fn pool_and_image_names_that_look_like_numbers_or_nothing_are_only_names() {
     assert!(!left.contains("-names/"), "{left}");
     for bad in ["", " x", "a/b", "a@b", "a\nb", &"x".repeat(481)] {
         let said = cluster.fails(&["pool", "create", "--", bad]);
-        assert!(said.contains("is no valid name"), "{said}");
+        assert!(said.contains("is not a valid name"), "{said}");
     }
 }
 

@@ -100,7 +100,7 @@ fn the_other_disks_serve_while_one_opens_and_it_joins_without_a_move() {
     write(&rig.cluster, "i", 0, &pattern(2, IMAGE_BYTES));
 
     rig.thaw();
-    assert_eq!(rig.live().session, live.session, "the other disks went on serving");
+    assert_eq!(rig.live().session, live.session, "the other disks continued serving");
     assert_eq!(rig.targets(), targets);
     assert!(!run(&rig.cluster, "node ls").contains("opening"));
     let processes = Vec::from_iter(rig.state().view.disks().map(|disk| disk.process));

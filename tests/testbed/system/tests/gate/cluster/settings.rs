@@ -27,7 +27,7 @@ fn norecover_leaves_a_returned_node_without_what_it_missed_until_it_is_unset() {
     image.write_at(0, &data).unwrap();
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
-    // Writes go on without the copy that is not up to date.
+    // Writes continue without the copy that is not up to date.
     let objects = IMAGE_BYTES >> 17;
     wait_until("all of it to be missing", || status(&cluster)["pgs"]["missing"] == objects);
     let newer = pattern(2, 1 << 20);

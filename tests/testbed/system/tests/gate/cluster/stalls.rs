@@ -43,7 +43,7 @@ fn systemd_hears_for_whom_a_node_waits_and_that_it_is_ready_when_it_serves() {
     let mut first = command.spawn().unwrap();
     let said = hear();
     assert!(said.starts_with("EXTEND_TIMEOUT_USEC=") && said.ends_with("disks: 0 of 2 are open"), "{said}");
-    // Alone it is no majority.
+    // Alone it is not a majority.
     let [second, third] = [1, 2].map(|index| cluster.fleet.nodes[index].control);
     wait_for(&format!(
         "EXTEND_TIMEOUT_USEC=120000000\nSTATUS=waiting for voters 2 at {second}, 3 at {third}"

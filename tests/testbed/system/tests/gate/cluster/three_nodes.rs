@@ -30,7 +30,7 @@ fn writes_survive(
             .collect();
         let more_writes = |count: u64| {
             let until = done.load(Ordering::Relaxed) + count;
-            wait_until("writes to go on", || done.load(Ordering::Relaxed) >= until);
+            wait_until("writes to continue", || done.load(Ordering::Relaxed) >= until);
         };
         let stopper = StopAtEnd(&stop);
         disturb(cluster, &more_writes);

@@ -7,7 +7,7 @@ use testbed_system::hints::{commands_in, mistake_in, unlisted_in};
 use testbed_system::{TestCluster, binary, failure, pattern, temp_dir, wait_until};
 
 const MIB: usize = 1 << 20;
-/// Words after the program's name that are no commands: a placeholder, "on HOST" in the audit trail, and labels in the handshake.
+/// Words after the program's name that are not commands: a placeholder, "on HOST" in the audit trail, and labels in the handshake.
 const NO_COMMANDS: [&str; 6] = ["X", "on", "id", "shared", "private", "session"];
 
 /// Sources that speak to people, without tests.

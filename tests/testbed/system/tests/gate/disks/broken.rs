@@ -1,4 +1,4 @@
-//! Disks that break under running nodes: their slices go, their nodes and all clients go on.
+//! Disks that break under running nodes: their slices go, their nodes and all clients continue.
 
 use reactor::backend::DiskFile;
 use std::fs::OpenOptions;

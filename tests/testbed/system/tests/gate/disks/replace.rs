@@ -259,7 +259,7 @@ fn a_copied_disk_started_beside_its_original_is_refused_and_the_original_goes_on
         assert!(said.contains("already running on host host4"), "{said}");
     }
     load.more(100);
-    assert_eq!(up(&cluster), 4, "the original goes on");
+    assert_eq!(up(&cluster), 4, "the original continues");
     load.finish(&cluster);
 }
 

@@ -365,7 +365,7 @@ fn a_dead_hosts_locks_are_listed_and_broken_and_a_restarted_mount_ends_its_own()
         row.split_whitespace().find(|word| word.len() == 16 && u64::from_str_radix(word, 16).is_ok());
     rig.cluster.ok(&["fs", "locks", "home", "--break", client.unwrap(), "--yes"]);
     assert!(takes(&there, libc::F_WRLCK, 0, 0) && takes(&there, libc::F_UNLCK, 0, 0));
-    // Whoever believes that it has the lock must not go on, in any file. New opens work.
+    // Whoever believes that it has the lock must not continue, in any file. New opens work.
     assert_eq!(errno(locked.write_at(b"late", 0)), Errno::IO);
     assert_eq!(errno(locked.sync_all()), Errno::IO);
     assert_eq!(errno(other.write_at(b"late", 0)), Errno::IO);

@@ -133,7 +133,7 @@ fn snapshots_stay_while_they_are_read_and_go_when_their_reader_is_killed() {
     assert_eq!(temporary().len(), 2);
     wait_until("the cluster to remove the killed export's snapshot", || temporary().len() == 1);
     assert_eq!(temporary(), held);
-    wait_until("the schedule to go on around the one that is read", || scheduled().len() == 4);
+    wait_until("the schedule to continue around the one that is read", || scheduled().len() == 4);
     assert_eq!((&scheduled()[0], machine.read(0, 4096)), (&read, Ok(pattern(1, 4096))));
     assert!(slow.finish().stdout == pattern(1, 8 << 20));
 }

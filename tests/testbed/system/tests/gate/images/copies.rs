@@ -233,7 +233,7 @@ fn a_backup_or_its_clone_is_restored_over_the_damaged_disk_only_on_request() {
     script(here, "image create stranger --pool p --size 1M");
     assert_says(&refusal(there, here, &format!("{last} --restore --as stranger")), "shares no snapshot");
 
-    // The nightly backup goes on.
+    // The nightly backup continues.
     assert_ne!(send(here, there, "i")["transfers"][0]["base"], Value::Null);
     assert_same(&pair, "i");
 }

@@ -88,7 +88,7 @@ fn a_raw_export_reads_only_the_objects_with_data() {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "the exported file is no disk of a node")]
+#[allow(clippy::disallowed_methods, reason = "the exported file is not a disk of a node")]
 fn a_raw_export_reads_everything_without_a_list_and_fails_if_its_image_was_made_smaller() {
     const SIZE: usize = 65 * MIB;
     let cluster = &TestCluster::with_image(1, SIZE as u64);
@@ -116,7 +116,7 @@ fn a_raw_export_reads_everything_without_a_list_and_fails_if_its_image_was_made_
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "the exported file is no disk of a node")]
+#[allow(clippy::disallowed_methods, reason = "the exported file is not a disk of a node")]
 fn a_raw_export_of_terabytes_finds_their_few_blocks_and_the_lost_one() {
     const TIB: usize = 1 << 40;
     let cluster = &TestCluster::with_image(1, 4 * TIB as u64 + 512);

@@ -235,7 +235,7 @@ fn a_full_ssd_share_is_a_warning_and_stops_nothing() {
     });
     reported(&cluster, ProblemKind::SsdShareFull, "slow");
 
-    // Writes go on, and neither they nor the warning are lost in a crash.
+    // Writes continue, and neither they nor the warning are lost in a crash.
     for offset in offsets().step_by(SAMPLE_STEP) {
         image.write_at(offset + BLOCK_BYTES as u64, &pattern(offset, BLOCK_BYTES)).unwrap();
     }

@@ -208,7 +208,7 @@ fn used_space_is_recorded_once_an_hour_outside_the_audit_trail() {
     assert_eq!(
         (pool.points[0].age_ms / 86_400_000, pool.full_in_days),
         (10, None),
-        "decades are no forecast"
+        "decades are not a forecast"
     );
 
     cluster.ok(&["meta", "put", CAPACITY_HISTORY, "\"nonsense\""]);

@@ -50,7 +50,7 @@ fn a_pool_is_created_as_people_type_it_or_refused_with_what_would_work() {
     let output = cluster.command(&["pool", "create", "p", "--ec", "2+1", "--pgs", "8"]).output().unwrap();
     let told = said(&output);
     for words in
-        ["67% of the disks", "1 host may fail with writes going on, and 1 without loss", "unprotected"]
+        ["67% of the disks", "1 host may fail with writes continuing, and 1 without loss", "unprotected"]
     {
         assert!(told.contains(words), "{told}");
     }

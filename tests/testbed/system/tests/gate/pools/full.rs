@@ -1,4 +1,4 @@
-//! Slices that fill up: new data is refused in time, everything else goes on, and space that returns is used.
+//! Slices that fill up: new data is refused in time, everything else continues, and space that returns is used.
 
 use drystone::{IoError, OnNoSpace, OpenMode, Options, blocking};
 use serde_json::Value;
@@ -72,7 +72,7 @@ fn a_full_cluster_refuses_new_data_goes_on_with_the_old_and_recovers_when_an_ima
             }
             done.send(()).unwrap();
         });
-        // It has had every chance to go on: somebody who does not wait is refused again and again.
+        // It has had every chance to continue: somebody who does not wait is refused again and again.
         for _ in 0..20 {
             assert!((1..64).any(|nth| write_mib(&b, nth).is_err()), "there is space");
         }
@@ -111,7 +111,7 @@ fn recovery_onto_a_full_node_stops_is_reported_and_goes_on_when_there_is_space()
     });
     let states = json(&cluster.ok(&["status", "--json"]))["pgs"]["by_state"].to_string();
     assert!(states.contains("active+recovering+toofull"), "{states}");
-    // Clients go on meanwhile; what they write to is recovered first.
+    // Clients continue meanwhile; what they write to is recovered first.
     (0..8).for_each(|nth| write_mib(&b, nth).unwrap());
     drop(a);
     cluster.ok(&["image", "rm", "a"]);

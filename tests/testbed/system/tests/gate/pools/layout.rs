@@ -82,7 +82,7 @@ fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
     cluster.import("i", &data);
     assert_says(
         &cluster.ok(&words("explain pool p")),
-        "1 rack may fail with I/O going on, and 2 without loss",
+        "1 rack may fail with I/O continuing, and 2 without loss",
     );
     refuses(
         &cluster,
@@ -140,16 +140,19 @@ fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
         [&json!("disk"), &json!("host"), &json!(4)]
     );
     cluster.settle();
-    assert_says(&cluster.ok(&words("explain pool")), "1 host may fail with I/O going on, and 1 without loss");
+    assert_says(
+        &cluster.ok(&words("explain pool")),
+        "1 host may fail with I/O continuing, and 1 without loss",
+    );
     refuses(
         &cluster,
         &[
             (&format!("disk set {one} --class ssd"), "naming all of its disks"),
             (&format!("disk drain {one}"), "pool wide would be left without room"),
             (&format!("disk set {one} --weight 0"), "drystone disk drain"),
-            (&format!("disk set {one} --weight -1"), "is no weight"),
-            (&format!("disk set {one} --weight NaN"), "is no weight"),
-            (&format!("disk set {one} --weight 1e300"), "is no weight"),
+            (&format!("disk set {one} --weight -1"), "is not a weight"),
+            (&format!("disk set {one} --weight NaN"), "is not a weight"),
+            (&format!("disk set {one} --weight 1e300"), "is not a weight"),
             (&format!("disk set {one} --class="), "no valid class"),
             (&format!("disk set {one} --class any"), "cannot be the class"),
             ("pool create p --class tape", "the classes are: hdd"),

@@ -50,7 +50,7 @@ fn an_accepted_older_copy_waits_for_the_newer_one_and_does_not_win_over_it() {
         keys.all(placement::key::PGS).unwrap().iter().any(is_alone)
     };
     cluster.fleet.stop(1).unwrap();
-    wait_until("the others to go on", || alone(&cluster));
+    wait_until("the others to continue", || alone(&cluster));
     cluster.fleet.stop(0).unwrap();
     put_back(&cluster, &backup);
     cluster.start_node(0);

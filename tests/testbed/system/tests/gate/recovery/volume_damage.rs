@@ -24,7 +24,7 @@ fn read(cluster: &TestCluster, image: &str, address: u64, len: usize) -> Vec<u8>
     bytes
 }
 
-/// Makes changes until the log has begun again. Earlier rows are then only in the database.
+/// Makes changes until the log has started over. Earlier rows are then only in the database.
 fn restart_log(cluster: &TestCluster, image: &str, mut change: impl FnMut(u64)) {
     let mut seeds = 0..;
     while read(cluster, image, LOG_AT, BLOCK)[CHECKPOINTS] == [0; 4] {
@@ -78,7 +78,7 @@ fn a_file_system_fails_only_what_needs_a_lost_page_and_ignores_the_spent_log() {
         user.put(&format!("after-{round}"), b"more").unwrap();
     }
     assert_eq!(user.get("bad").unwrap(), b"data");
-    assert!(get(zeroes) == Ok(Body::Bytes(vec![0; 30_000])), "written zeroes are no loss");
+    assert!(get(zeroes) == Ok(Body::Bytes(vec![0; 30_000])), "written zeroes are not a loss");
     assert_eq!(service_log(&rig, 2).matches("leading fs/home").count(), 1);
 }
 

@@ -26,7 +26,7 @@ const NAMES: usize = 100;
 /// The name whose page is lost.
 const VICTIM: usize = 50;
 const NAMES_PER_PAGE_MAX: usize = 20;
-/// So many rows of this size make the log begin again. All earlier names are then only in the database.
+/// So many rows of this size make the log start over. All earlier names are then only in the database.
 const FILLER_ROWS: u64 = 300;
 const FILLER_BYTES: usize = 30_000;
 

@@ -299,7 +299,7 @@ fn the_master_key_changes_without_new_data_and_a_gateway_without_it_says_so() {
     assert_eq!([s3.get("/box/old").ok().body, s3.get("/box/new").ok().body], [b"old", b"new"]);
     assert_eq!(address_of(&rig, "old"), address);
 
-    // The service goes on with what it has read, but could not start again.
+    // The service continues with what it has read, but could not start again.
     fs::remove_file(&master_key).unwrap();
     wait_until("the warning of the file", || warnings(&rig).contains("cannot load its master key"));
     assert!(serves());

@@ -419,7 +419,7 @@ fn a_removed_key_loses_its_open_connections_and_its_operations_fail() {
     }
     let refused = image.write_at(0, &[2; 4096]);
     assert!(matches!(refused, Err(blocking::Error::Io(IoError::DENIED))), "{refused:?}");
-    // A new key in its place lets the same program go on.
+    // A new key in its place lets the same program continue.
     std::fs::rename(closed.key("next", &["--image", "i"]), &file).unwrap();
     wait_until("the new key to be taken", || image.write_at(0, &[3; 4096]).is_ok());
     let none = drystone::Client::with_key(

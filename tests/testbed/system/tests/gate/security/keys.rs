@@ -202,7 +202,7 @@ fn a_token_brings_the_secret_and_a_node_that_was_left_out_gets_it_again() {
         let (first, invitation) = closed();
         let (mut second, third, stranger) = (Host::new(2), Host::new(3), Host::new(9));
         let once = token(&first, "--uses 1");
-        // Cut off before its configuration was written: the token is used up, and the same host goes on.
+        // Cut off before its configuration was written: the token is used up, and the same host continues.
         for _ in 0..2 {
             let _ = std::fs::remove_file(second.path("node.toml"));
             assert_eq!(second.json(&second.join(&once, "--disk a"))["node"], 2);

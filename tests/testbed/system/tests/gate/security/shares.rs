@@ -1,4 +1,4 @@
-//! A key without quotas takes all that it can get of something shared, and the others go on.
+//! A key without quotas takes all that it can get of something shared, and the others continue.
 
 use super::crowd::Crowd;
 use super::tenants::Tenants;

@@ -1,4 +1,4 @@
-//! A mount that is away while others go on. No program is started then, since it would wait to close our descriptors.
+//! A mount that is away while others continue. No program is started then, since it would wait to close our descriptors.
 
 #![allow(clippy::disallowed_methods, reason = "these tests are about files")]
 

@@ -64,7 +64,7 @@ fn endures(rounds: usize, harm: impl Fn(&mut Network, &Clients, usize)) {
             harm(&mut network, &clients, round);
             clients.go_on();
             let before = changed();
-            wait_until("fsx to go on", || {
+            wait_until("fsx to continue", || {
                 assert_eq!(fsx.try_wait().unwrap(), None, "fsx has ended in round {round}");
                 changed() != before
             });

@@ -60,7 +60,7 @@ impl Workload {
         self.clients.each_ref().map(Clients::rounds)
     }
 
-    /// Waits until each client goes on, and returns its longest operation since the last call.
+    /// Waits until each client continues, and returns its longest operation since the last call.
     pub fn longest_waits(&self) -> [Duration; CLIENT_NAMES.len()] {
         self.clients.each_ref().map(|client| {
             client.more(2);

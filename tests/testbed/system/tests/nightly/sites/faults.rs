@@ -41,7 +41,7 @@ enum Fault {
     KillCommand,
     /// The node dies together with the command.
     KillOwnSite,
-    /// The node dies and starts again, while the command goes on.
+    /// The node dies and starts again, while the command continues.
     KillOtherSite,
     CutLine,
     /// The pool of the command's site becomes full.
@@ -111,7 +111,7 @@ fn demotion_snapshot(site: &TestCluster, image: &str) -> String {
     format!("{image}@{}", name.expect("the snapshot of the demotion"))
 }
 
-/// For each member, whether it is no standby.
+/// For each member, whether it is not a standby.
 fn writable(site: &TestCluster) -> [bool; 2] {
     let mut admin = site.admin();
     GROUP.map(|image| !admin.image(image).unwrap().standby)
