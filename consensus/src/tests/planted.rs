@@ -31,13 +31,13 @@ fn under_changes(bug: Bug) {
 }
 
 #[test]
-#[ignore = "takes many seeds: make nightly PART=planted"]
+#[ignore = "takes many seeds: make nightly PARTS=seeds"]
 fn changing_voters_in_one_step_is_noticed() {
     under_changes(Bug::MembersNotJoint);
 }
 
 #[test]
-#[ignore = "takes many seeds: make nightly PART=planted"]
+#[ignore = "takes many seeds: make nightly PARTS=seeds"]
 fn acknowledging_before_the_log_is_durable_is_noticed() {
     under_faults(Bug::AckBeforeLogDurable);
 }

@@ -372,7 +372,7 @@ fn decaying_blocks_show_nothing_old_in_random_schedules() {
 /// a change sent again, or damage that a scrub is to repair.
 #[cfg(feature = "planted")]
 #[test]
-#[ignore = "takes many seeds: make nightly PART=planted"]
+#[ignore = "takes many seeds: make nightly PARTS=seeds"]
 fn planted_bugs_are_noticed() {
     use crate::planted::Bug;
     std::panic::set_hook(Box::new(|_| {}));
