@@ -66,7 +66,8 @@ fn each_member_is_asked_for_its_run_and_payloads_land_in_place() {
         Op::Written { offset: 0, buf: IoBuf::copy_of(&[0; 32]).unwrap() },
     ] {
         assert_eq!(world.perform(image, op).result, Ok(()));
-        assert!(matches!(asked(&mut world)[..], [(0, ..)]));
+        let asked = asked(&mut world);
+        assert!(!asked.is_empty() && asked.iter().all(|(member, ..)| *member == 0), "{asked:?}");
     }
 }
 

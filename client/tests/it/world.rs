@@ -387,7 +387,9 @@ impl World {
             return;
         }
         let to = pipe.to;
-        let choice = if control || greeting { 0 } else { self.env.rng.below(u64::MAX >> 33) as usize };
+        // While only probes are answered, it is one of them that has led here.
+        let is_in_order = control || greeting || !self.answering;
+        let choice = if is_in_order { 0 } else { self.env.rng.below(u64::MAX >> 33) as usize };
         let pipe = self.pipes.get_mut(&conn).unwrap();
         let bytes = pipe.inbox.remove(choice % pipe.inbox.len());
         if !self.cluster.listens(to) {

@@ -448,7 +448,7 @@ mod tests {
         }
         for bad in ["2031-04-05 18:00", "2031-02-30", "05-04-2031", "4/5/31", "5.4.2031", "2031-04-05T24:00Z"]
         {
-            assert!(Expiry::of_data(bad).unwrap_err().contains("no date"), "{bad}");
+            assert!(Expiry::of_data(bad).unwrap_err().contains("not a date"), "{bad}");
         }
         assert_eq!(Expiry::of_data("Never"), Ok(Expiry::Never));
     }

@@ -185,7 +185,7 @@ mod tests {
 
         std::fs::write(&path, "precious").unwrap();
         let refused = Claimed::new(&path).map(|_| ()).unwrap_err().to_string();
-        assert!(refused.contains("no socket"), "{refused}");
+        assert!(refused.contains("not a socket"), "{refused}");
         assert_eq!(std::fs::read(&path).unwrap(), b"precious");
     }
 }

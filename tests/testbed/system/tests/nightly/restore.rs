@@ -174,7 +174,7 @@ fn files_that_are_no_whole_backup_of_this_cluster_are_refused() {
     let before = std::fs::read(cluster.fleet.nodes[0].dir.join("meta")).unwrap();
     assert!(restore(&cluster, &theirs).contains(&format!("it is of cluster {}", other.fleet.cluster)));
     let text = std::fs::read_to_string(&own).unwrap();
-    for (part, why) in [(&text[..text.len() / 2], "cut off"), ("", "no backup")] {
+    for (part, why) in [(&text[..text.len() / 2], "cut off"), ("", "not a backup")] {
         std::fs::write(&own, part).unwrap();
         let said = restore(&cluster, &own);
         assert!(said.contains(why), "{said}");

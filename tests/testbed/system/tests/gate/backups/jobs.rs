@@ -263,7 +263,7 @@ fn mistakes_are_refused() {
     for (line, kind, words) in [
         (format!("backup create j --from {first}"), "exists", "j"),
         (format!("backup create k --from {second}"), "invalid", "this very cluster"),
-        (format!("backup create k/l --from {first}"), "invalid", "no name of a backup job"),
+        (format!("backup create k/l --from {first}"), "invalid", "not a name of a backup job"),
         (format!("backup create k --from {first} --keep 0"), "invalid", "keep 0 points"),
         (format!("backup create k --from {first} --hourly 100000"), "invalid", "at most"),
         (
@@ -275,12 +275,12 @@ fn mistakes_are_refused() {
         ("backup set j --keep 0".to_owned(), "invalid", "keep 0 points"),
         ("backup set j --daily none".to_owned(), "invalid", "without any rule"),
         ("backup set j --schedule s --keep 1".to_owned(), "invalid", "--every"),
-        ("backup set j --schedule s/t --every 1h --keep 1".to_owned(), "invalid", "no name of"),
+        ("backup set j --schedule s/t --every 1h --keep 1".to_owned(), "invalid", "not a name of"),
         ("backup set j --remove-schedule s".to_owned(), "not_found", "s"),
         (format!("backup set j --from {second}"), "invalid", "this very cluster"),
         (format!("backup create k --from {first} --pool q"), "not_found", "q"),
         ("backup run k".to_owned(), "not_found", "k"),
-        ("backup promote j --force --yes".to_owned(), "invalid", "no standby"),
+        ("backup promote j --force --yes".to_owned(), "invalid", "not a standby"),
         ("backup promote j --yes".to_owned(), "invalid", "can still write"),
         ("backup demote --image none --yes".to_owned(), "invalid", "fits none"),
     ] {

@@ -29,7 +29,7 @@ fn a_lost_voter_is_replaced_and_then_another_one_may_be_lost() {
     let load = Load::start(&cluster);
     load.more(50);
     for (args, says) in
-        [(["3", "3"], "votes already"), (["9", "4"], "no voter"), (["3", "9"], "does not know node 9")]
+        [(["3", "3"], "votes already"), (["9", "4"], "not a voter"), (["3", "9"], "does not know node 9")]
     {
         let said = cluster.fails(&["meta", "voters", "replace", args[0], args[1]]);
         assert!(said.contains(says) && said.contains("cannot replace voter"), "{said}");

@@ -69,7 +69,7 @@ fn a_file_system_is_made_limited_exported_and_removed() {
     assert_eq!(column(&json(cluster, "image ls"), "name"), ["i"]);
     refused(cluster, "fs create home", "exists", "file system \"home\" exists");
     for name in ["..", "a/b", "a@b", &"x".repeat(256)] {
-        refused(cluster, &format!("fs create {name}"), "invalid", "no valid name");
+        refused(cluster, &format!("fs create {name}"), "invalid", "not a valid name");
     }
     refused(cluster, "fs info i", "not_found", "drystone fs ls");
     refused(cluster, "fs locks home", "unreachable", "no service runs");

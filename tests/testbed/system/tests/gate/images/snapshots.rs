@@ -33,9 +33,9 @@ fn bad_input_is_refused_with_its_reason_and_changes_nothing() {
     let long = "x".repeat(9000);
     for (line, kind, words) in [
         ("snap create i", "invalid", "IMAGE@SNAPSHOT"),
-        ("snap create i@", "invalid", "no valid name"),
-        ("snap create i@a@b", "invalid", "no valid name"),
-        ("snap create i@a/b", "invalid", "no valid name"),
+        ("snap create i@", "invalid", "not a valid name"),
+        ("snap create i@a@b", "invalid", "not a valid name"),
+        ("snap create i@a/b", "invalid", "not a valid name"),
         (&format!("snap create i@{long}"), "invalid", "255 bytes"),
         ("snap create c@new i@s", "exists", "i@s"),
         ("snap create c@new none@s", "not_found", "none"),
@@ -50,15 +50,15 @@ fn bad_input_is_refused_with_its_reason_and_changes_nothing() {
         ("trash rm c", "not_found", "drystone trash ls"),
         ("image clone i@s i", "exists", "exists already"),
         ("image clone i d", "invalid", "IMAGE@SNAPSHOT"),
-        ("image clone i@s d@e", "invalid", "no valid name"),
+        ("image clone i@s d@e", "invalid", "not a valid name"),
         ("image clone i@s d --size 4Ki", "invalid", "at least as large"),
         ("image clone i@s d --pool none", "not_found", "drystone pool ls"),
         ("image clone i@s d --label =v", "invalid", "labels"),
         (&format!("image create d -p p -s 1G --label k={long}"), "invalid", "labels"),
         ("image cp c i", "exists", "exists already"),
-        (&format!("image mv c {long}"), "invalid", "no valid name"),
+        (&format!("image mv c {long}"), "invalid", "not a valid name"),
         ("image mv c i", "exists", "exists already"),
-        ("image mv c trash/9", "invalid", "no valid name"),
+        ("image mv c trash/9", "invalid", "not a valid name"),
         ("image resize c --size 4K", "invalid", "cuts data off"),
     ] {
         cluster.refuses(line, kind, words);

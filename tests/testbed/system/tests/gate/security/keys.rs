@@ -119,11 +119,11 @@ fn keys_are_made_changed_and_removed() {
         let many = "--image a ".repeat(65);
         for (line, why) in [
             ("create k", "exists already"),
-            ("create a/b", "no name of a key"),
+            ("create a/b", "not a name of a key"),
             (&format!("rm {all}"), "not the key itself"),
             ("create n --pool q", r#"there is "p""#),
             ("create n --also-read q/base", r#"no pool "q""#),
-            ("create n --image p/vm", "no pattern"),
+            ("create n --image p/vm", "not a pattern"),
             ("create n --role admin --pool p", "only the roles user and client"),
             ("create n --role monitor --read-only", "only the roles user and client"),
             (&format!("create n {many}"), "at most 64"),
