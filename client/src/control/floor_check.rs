@@ -5,7 +5,6 @@
 //!
 //! Drop in 0.16.0, where the hello alone decides.
 
-use super::CallId;
 use placement::{Live, key};
 use reactor::session::Greeting;
 use std::collections::VecDeque;
@@ -13,7 +12,7 @@ use wire::control::{MetaReply, MetaRequest, Role};
 use wire::{NodeId, SessionId};
 
 /// The ticket of the read. Calls count theirs from 1.
-pub(super) const TICKET: CallId = 0;
+pub(super) const TICKET: u64 = 0;
 
 /// How many older processes are remembered.
 const OLDER_MAX: usize = 64;

@@ -36,8 +36,11 @@ fn set(world: &mut World, image: ImageId, block: u64, tag: u64) {
 }
 
 fn asked(world: &mut World) -> Vec<Asked> {
+    // A change always goes to the primary, and carries its generation in place of a slice.
+    let slice_of = |header: &wire::Header| if header.kind == FrameKind::Write { 0 } else { header.slice.0 };
+
     let mut asked: Vec<_> =
-        world.cluster.performed.drain(..).map(|h| (h.slice.0, h.block, h.blocks)).collect();
+        world.cluster.performed.drain(..).map(|h| (slice_of(&h), h.block, h.blocks)).collect();
     asked.sort();
     asked
 }
@@ -66,8 +69,7 @@ fn each_member_is_asked_for_its_run_and_payloads_land_in_place() {
         Op::Written { offset: 0, buf: IoBuf::copy_of(&[0; 32]).unwrap() },
     ] {
         assert_eq!(world.perform(image, op).result, Ok(()));
-        let asked = asked(&mut world);
-        assert!(!asked.is_empty() && asked.iter().all(|(member, ..)| *member == 0), "{asked:?}");
+        assert!(matches!(asked(&mut world)[..], [(0, ..)]));
     }
 }
 

@@ -223,7 +223,7 @@ impl Operation for Import {
 #[serde(deny_unknown_fields)]
 pub struct Abort {
     /// The image.
-    #[arg(long = "abort")]
+    #[arg(long = "cancel")]
     pub name: String,
     /// Also while the import is still connected, as when its sender has died. It is fenced.
     #[arg(long)]
