@@ -57,10 +57,10 @@ fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
             ("pool create p --failure-domain rack", "has 2 in 2 racks"),
             ("pool create p --per-domain 3", "must be from 1 to 2"),
             ("node set 3 --rack null --room west", "rack null would stand in two rooms"),
-            ("node set 3 --rack a/b", "no valid label"),
-            ("node set 3 --rack a\tb", "no valid label"),
-            ("node set 3 --rack a\u{1b}b", "no valid label"),
-            (&long, "no valid label"),
+            ("node set 3 --rack a/b", "not a valid label"),
+            ("node set 3 --rack a\tb", "not a valid label"),
+            ("node set 3 --rack a\u{1b}b", "not a valid label"),
+            (&long, "not a valid label"),
             ("node set 3 9 --rack r", "no node \"9\""),
             ("node drain --rack r", "there is 04e278988710, null"),
         ],
@@ -153,7 +153,7 @@ fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
             (&format!("disk set {one} --weight -1"), "is not a weight"),
             (&format!("disk set {one} --weight NaN"), "is not a weight"),
             (&format!("disk set {one} --weight 1e300"), "is not a weight"),
-            (&format!("disk set {one} --class="), "no valid class"),
+            (&format!("disk set {one} --class="), "not a valid class"),
             (&format!("disk set {one} --class any"), "cannot be the class"),
             ("pool create p --class tape", "the classes are: hdd"),
         ],
@@ -238,7 +238,7 @@ fn half_a_rack_gets_no_other_room_and_is_named_while_it_has_none() {
 fn hosts_get_their_labels_when_they_are_set_up() {
     isolated(|| {
         let (mut first, second) = (Host::new(1), Host::new(2));
-        first.refuses(&first.setup("create --disk a --rack a/b"), "no valid label");
+        first.refuses(&first.setup("create --disk a --rack a/b"), "not a valid label");
         let token = first.create("--voters 1 --disk a --rack r1 --room east");
         first.start();
         let location = |at: usize| first.json("node ls")[at]["location"].clone();
