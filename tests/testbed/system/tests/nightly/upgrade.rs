@@ -124,12 +124,12 @@ impl Clients {
 /// The commands of both releases read the cluster, and change it.
 fn administer(cluster: &TestCluster, round: u64) {
     for (release, program) in [("old", last_release()), ("new", binary())] {
-        for line in ["status", "image ls", "fs ls", "s3 bucket ls main", "fs check home", "s3 check main"] {
+        for line in ["status", "image ls", "fs ls", "s3 bucket ls", "fs check home", "s3 check main"] {
             run_by(&program, cluster, line);
         }
 
-        run_by(&program, cluster, &format!("snapshot create i@{release}-{round} old@{release}-{round}"));
-        run_by(&program, cluster, &format!("fs snapshot create home@{release}-{round}"));
+        run_by(&program, cluster, &format!("snap create i@{release}-{round} old@{release}-{round}"));
+        run_by(&program, cluster, &format!("snap create fs/home@{release}-{round}"));
     }
 }
 

@@ -280,7 +280,7 @@ fn mistakes_are_refused() {
         (format!("backup set j --from {second}"), "invalid", "this very cluster"),
         (format!("backup create k --from {first} --pool q"), "not_found", "q"),
         ("backup run k".to_owned(), "not_found", "k"),
-        ("backup promote j --force --yes".to_owned(), "invalid", "not a standby"),
+        ("backup promote j --force --yes".to_owned(), "invalid", "no standby"),
         ("backup promote j --yes".to_owned(), "invalid", "can still write"),
         ("backup demote --image none --yes".to_owned(), "invalid", "fits none"),
     ] {
