@@ -130,10 +130,10 @@ fn keys_are_made_changed_and_removed() {
             (&format!("create n --output {file}"), "it exists"),
             ("create n --all-images --output missing/n", "cannot write"),
             ("create n --output var", "it exists"),
-            ("change k --output var/secret", "something else than a client's key"),
-            (&format!("change all --output {file}"), "it holds key k"),
-            ("change n", "`drystone key ls`"),
-            ("set n --read-only", "no client key"),
+            ("rotate k --output var/secret", "something else than a client's key"),
+            (&format!("rotate all --output {file}"), "it holds key k"),
+            ("rotate n", "`drystone key ls`"),
+            ("replace-rights n --read-only", "no client key"),
             ("rm n", "no client key"),
         ] {
             host.refuses(&format!("key {line}"), why);
