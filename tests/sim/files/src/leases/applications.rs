@@ -477,7 +477,14 @@ impl Application {
             self.process.mount.env.sleep(LONG_PAUSE_MS).await;
         }
 
-        self.process.change(home, Op::Remove { name: name.into(), mode: RemoveMode::File }).await?;
+        // Any change fails once after a loss. A script that tries again must still not remove the only copy.
+        let removal = Op::Remove { name: name.into(), mode: RemoveMode::File };
+        let first_try = self.process.change(home, removal.clone()).await;
+        if first_try.is_err() {
+            self.process.change(home, removal).await.ok();
+        }
+        first_try?;
+
         self.expose_to(Job::Archive);
         Ok(())
     }
