@@ -8,8 +8,8 @@ use placement::layout::DiskTraits;
 use wire::DiskUuid;
 
 fn start(rig: &mut Rig, id: u64, class: &str) -> usize {
-    let (config, mut traits) = (rig.config(id), DiskTraits::default());
-    traits.class = Some(class.into());
+    let config = rig.config(id);
+    let traits = DiskTraits { class: Some(class.into()), ..DiskTraits::default() };
     config.status.offer_traits(DiskUuid(id.into()), traits);
     rig.start(config, None)
 }

@@ -133,7 +133,8 @@ fn only_the_primary_gives_a_pg_away_and_it_stays_in_sync() {
     let mut world = World::new(3, 3, 3);
     world.live_on(1500);
     let entry = world.view.pgs()[&PG].clone();
-    let (old, pool) = (entry.record.clone(), world.view.pools()[&POOL].clone());
+    let old = entry.record.clone();
+    let pool = world.view.pools()[&POOL].clone();
     let own = old.primary_session.unwrap();
     let request = |slice, request| fulfil(&entry, &pool, own, old.epoch, slice, request);
     assert_eq!(request(old.acting[1], PgRequest::GivesAway), None);

@@ -24,7 +24,8 @@ pub(crate) fn per_node() -> u32 {
 impl TestCluster {
     /// Prepares a disk of this cluster, made with its full size if it is not there.
     pub fn prepare_disk(&self, path: &Path) {
-        let (path, id) = (path.to_str().unwrap(), self.fleet.cluster.to_string());
+        let path = path.to_str().unwrap();
+        let id = self.fleet.cluster.to_string();
         let bytes = DISK_BYTES.to_string();
         let slices = SLICES.to_string();
         self.ok(&["disk", "prepare", path, "--create", &bytes, "--slices", &slices, "--cluster-id", &id]);

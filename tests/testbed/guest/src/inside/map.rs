@@ -155,7 +155,8 @@ pub fn an_image_mapped_by_ublk_takes_little_memory_and_is_given_back(
 ) -> Result<(), GuestError> {
     let host = Host::new(context)?;
     let [server, _other] = host.services(UBLK)?;
-    let (device, pid) = (host.map(UBLK)?, server.child.id());
+    let device = host.map(UBLK)?;
+    let pid = server.child.id();
     let shell = |line: String| tool("sh", &["-ec", &line]);
     let load = "--name=full --ioengine=io_uring --direct=1 --rw=randread --iodepth=128 --io_size=4M";
     shell(format!("fio {load} --filename={}", device.path))?;

@@ -72,7 +72,9 @@ fn a_refused_join_names_the_cause_and_leaves_nothing() {
         let ([first], token) = Host::cluster([512]);
         let made =
             |flags: &str| first.json(&format!("cluster token {flags}"))["token"].as_str().unwrap().to_owned();
-        let (short, once, stranger) = (made("--expires 1s"), made("--uses 1"), Host::new(9));
+        let short = made("--expires 1s");
+        let once = made("--uses 1");
+        let stranger = Host::new(9);
         let (second, mut third) = (Host::new(2), Host::new(3));
         let foreign = stranger.create("--disk a");
         stranger.refuses(&stranger.join(&token, "--disk a --overwrite"), "node 1 of another cluster");

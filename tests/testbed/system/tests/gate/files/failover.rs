@@ -99,7 +99,8 @@ fn files_are_removed_in_a_full_pool_with_a_snapshot_and_their_space_comes_back()
     (0..count).for_each(|number| drop(user.remove(&number.to_string()).unwrap()));
     assert_eq!(user.get(".snapshots/full/0").unwrap(), bytes);
     // As backups do it: there is always a snapshot, and each takes the place of the one before.
-    let (mut last, mut night) = ("fs/home@full".to_owned(), 0);
+    let mut last = "fs/home@full".to_owned();
+    let mut night = 0;
     wait_until("the space", || {
         night += 1;
         let before = std::mem::replace(&mut last, format!("fs/home@night{night}"));

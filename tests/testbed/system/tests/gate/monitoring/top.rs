@@ -235,7 +235,8 @@ fn get(service: &ApiServer, key: &Path, route: &str) -> (u16, Value) {
 fn a_service_shows_each_key_its_part_of_the_rates_and_a_gap_for_a_lost_cluster() {
     use_short_leases();
     let Closed { mut cluster, secret, own, monitor, mut admin } = closed();
-    let (service, of_user) = (start_service(&cluster, &secret), start_service(&cluster, &own));
+    let service = start_service(&cluster, &secret);
+    let of_user = start_service(&cluster, &own);
     let vm = admin.open("vm", OpenMode::ReadOnly).unwrap();
     let mut names = |key: &Path, query: &str, count: usize| {
         let mut names = Vec::new();

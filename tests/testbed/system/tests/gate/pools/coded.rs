@@ -411,7 +411,8 @@ fn a_disk_that_has_lost_its_whole_index_gets_its_shards_back_from_the_others() {
     let mut cluster = coded(3, "2+1");
     let bytes = pattern(1, 8 * MIB);
     cluster.import("i", &bytes);
-    let (disk, path) = (disk_of(&cluster, 3), cluster.only_disk(2).to_owned());
+    let disk = disk_of(&cluster, 3);
+    let path = cluster.only_disk(2).to_owned();
     cluster.fleet.stop(2).unwrap();
     let mut content = std::fs::read(&path).unwrap();
     let is_index = |block: &&mut [u8]| matches!(&block[..4], b"DRYO" | b"DRYN" | b"DRYP");
