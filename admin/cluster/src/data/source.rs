@@ -284,16 +284,11 @@ impl ExportSource {
         }
 
         let hold = hold_number(cluster, image.id)?;
-        // The first snapshot rules out a downgrade, so it is avoided. A cluster with keys cannot be downgraded that far anyway.
-        let is_first_snapshot = !cluster.is_restricted()? && !cluster.has_keys_below(layers::LAYERS)?;
-        let by_choice = is_first_snapshot && WriterStatus::query(cluster, image.id)? < WriterStatus::Perhaps;
 
         // A leader frees the data of deleted files, so names that were read earlier would point at zeroes.
         let is_volume = placement::files::is_volume(name);
 
-        let why_not = if by_choice {
-            "nobody writes it, and the cluster's first snapshot rules out a downgrade below 0.3.0".to_owned()
-        } else if !is_volume && cluster.is_any_full(image.pools())? {
+        let why_not = if !is_volume && cluster.is_any_full(image.pools())? {
             "its pool is full, and after a snapshot overwrites need space".to_owned()
         } else {
             // After an ordinary snapshot, every overwrite would need space that the quota refuses.
@@ -302,11 +297,6 @@ impl ExportSource {
                 if is_at_quota { SnapshotPurpose::ExemptExport } else { SnapshotPurpose::Temporary };
             match take_snapshot_for(cluster, image.id, temporary_name("export")?, wall_ms(), purpose) {
                 Ok(snapshot) => {
-                    if is_first_snapshot {
-                        context.note(&format!(
-                            "note: image {name} is in use, so the export took the cluster's first snapshot, which rules out a downgrade below 0.3.0"
-                        ));
-                    }
                     let opened = Self::of_snapshot(cluster, image, &snapshot, base);
                     cluster.close(live.open);
                     return Ok(Self { owns_snapshot: true, ..opened? });
@@ -322,7 +312,7 @@ impl ExportSource {
         };
         context.note(&format!("note: image {name} is read without a snapshot: {why_not}"));
 
-        let initial = if by_choice { WriterStatus::No } else { WriterStatus::query(cluster, image.id)? };
+        let initial = WriterStatus::query(cluster, image.id)?;
         let watch = WriterWatch { hold, written: Arc::new(Mutex::new(initial)) };
         let watcher = watch.spawn(cluster.contact.clone(), image.id)?;
         Ok(Self { background: Some(watcher), watch: Some(watch), ..live })

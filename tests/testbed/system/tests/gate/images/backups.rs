@@ -72,31 +72,34 @@ fn assert_says(text: &str, part: &str) {
 }
 
 #[test]
-fn an_export_is_one_instant_and_takes_the_first_snapshot_only_for_a_writer() {
+fn an_export_is_one_instant_or_fails_where_it_can_have_no_snapshot() {
     let cluster = &TestCluster::with_image(1, 4096);
     let before = pattern(1, 8 << 20);
     cluster.import("a", &before);
-    let unused = Slow::export(cluster, "a").finish();
-    assert!(unused.status.success() && unused.stdout == before);
-    assert_says(&said(&unused), "read without a snapshot");
     import(cluster, &stream(cluster, "a --stream")[..100]).unwrap_err();
-    assert!(cluster.admin().range(placement::layers::LAYERS).unwrap().is_empty());
 
     let export = Slow::export(cluster, "a");
     let machine = cluster.client().open("a", OpenMode::Exclusive).unwrap();
-    let disturbed = export.finish();
-    assert_eq!(disturbed.status.code(), Some(1));
-    assert_says(&said(&disturbed), "open for writing during the export");
-
-    let export = Slow::export(cluster, "a");
     [0, 7 * MIB].into_iter().for_each(|at| machine.write_at(at, &[7; 4096]).unwrap());
     let written = export.finish();
     assert!(written.status.success() && written.stdout == before, "{}", said(&written));
-    assert_says(&said(&written), "rules out a downgrade");
     assert_eq!(snapshots(cluster, "a"), [""; 0]);
 
     import(cluster, &stream(cluster, "a --stream")).unwrap();
     assert!(cluster.export("b") == cluster.export("a"));
+
+    cluster.import("unused", &pattern(2, 32 << 20));
+    script(cluster, "set nearfull 1%; set backfillfull 1%; set full 1%");
+    wait_until("the pool to be full", || cluster.admin().is_full(wire::PoolId(1)).unwrap());
+    let undisturbed = Slow::export(cluster, "unused").finish();
+    assert!(undisturbed.status.success() && undisturbed.stdout == pattern(2, 32 << 20));
+    assert_says(&said(&undisturbed), "read without a snapshot");
+
+    let export = Slow::export(cluster, "unused");
+    let _machine = cluster.client().open("unused", OpenMode::Exclusive).unwrap();
+    let disturbed = export.finish();
+    assert_eq!(disturbed.status.code(), Some(1));
+    assert_says(&said(&disturbed), "open for writing during the export");
 }
 
 #[test]

@@ -26,18 +26,17 @@ fn await_object_in(cluster: &TestCluster, kind: &str, offset: usize) {
     });
 }
 
-#[test]
-fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_restart_and_a_restore() {
+/// A cluster whose image `i` has `old` at the offsets 0 and `MIB`. Only the third node, which has not started yet, has `forgotten` there.
+fn with_a_late_copy(old: &[u8], forgotten: &[u8]) -> TestCluster {
     use_short_leases();
     use_one_disk("a node forgets its writes when one file is put back");
     let mut cluster = TestCluster::with_image(3, 2 * MIB as u64);
-    let [old, forgotten, since] = [1, 2, 3].map(|seed| pattern(seed, BLOCK));
-    cluster.write("i", 0, &old);
-    cluster.write("i", MIB, &old);
+    cluster.write("i", 0, old);
+    cluster.write("i", MIB, old);
 
     let backups = [0, 1].map(|node| back_up(&cluster, node, Part::Disk));
     for offset in [0, MIB].repeat(REWRITES) {
-        cluster.write("i", offset, &forgotten);
+        cluster.write("i", offset, forgotten);
     }
     cut_power(&mut cluster);
     for backup in &backups {
@@ -46,10 +45,34 @@ fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_
 
     cluster.fleet.spawn(0).unwrap();
     cluster.fleet.spawn(1).unwrap();
-    wait_until("the image to be served", || {
-        cluster.command(&["image", "export", "i", "-"]).output().unwrap().status.success()
+    wait_until("the metadata to be served", || {
+        cluster.command(&["image", "ls"]).output().unwrap().status.success()
     });
-    assert!(read_block(&cluster, "i", 0) == Ok(old));
+    assert!(read_block(&cluster, "i", 0).unwrap() == old);
+    cluster
+}
+
+#[test]
+fn the_late_state_changes_a_snapshot_and_leaves_the_writes_since_that_snapshot() {
+    let [old, forgotten, since] = [1, 2, 3].map(|seed| pattern(seed, BLOCK));
+    let mut cluster = with_a_late_copy(&old, &forgotten);
+    cluster.run("snap create i@between");
+    cluster.write("i", MIB, &since);
+
+    cluster.start_node(2);
+    wait_until("the conflict to be named", || cluster.run("tasks").contains("pg resolve"));
+    cluster.run("pg resolve --keep late --yes");
+    await_health(&cluster, "ok");
+
+    assert!(read_block(&cluster, "i@between", MIB).unwrap() == forgotten);
+    assert!(read_block(&cluster, "i", 0).unwrap() == forgotten);
+    assert!(read_block(&cluster, "i", MIB).unwrap() == since);
+}
+
+#[test]
+fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_restart_and_a_restore() {
+    let [old, forgotten, since] = [1, 2, 3].map(|seed| pattern(seed, BLOCK));
+    let mut cluster = with_a_late_copy(&old, &forgotten);
     cluster.write("i", MIB, &since);
 
     let older_metadata = cluster.dir.path().join("meta.json");
