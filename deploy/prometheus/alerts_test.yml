@@ -1,7 +1,7 @@
 # `promtool test rules alerts_test.yml`: that alerts fire, and end, when they should. Run by tests/testbed/system/tests/gate/monitoring/alerts.rs.
 rule_files:
   - alerts.yml
-evaluation_interval: 15s
+evaluation_interval: 1m
 tests:
   # In a job of any name: a node that has been dead for two hours, one that never answered, and a target that is not a node.
   - interval: 5m
