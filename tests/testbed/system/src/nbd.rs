@@ -31,6 +31,16 @@ pub fn run(program: &str, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// Tries to connect to an image's socket until that succeeds. The file appears a moment before the service listens there.
+pub fn when_listening<T>(mut connect: impl FnMut() -> std::io::Result<T>) -> T {
+    let mut connection = None;
+    wait_until("the image's socket", || {
+        connection = connect().ok();
+        connection.is_some()
+    });
+    connection.unwrap()
+}
+
 /// Starts the service and waits until it serves.
 pub fn spawn(cluster: &TestCluster, socket: &Path, flags: &[&str]) -> Child {
     serving(cluster.command(&["attach", "--socket", socket.to_str().unwrap()]).args(flags))
@@ -128,12 +138,8 @@ impl Attached {
 
     /// The same for any image or snapshot.
     pub fn plug_into(&self, front: &mut Front, name: &str) -> Connection {
-        let mut connection = None;
-        wait_until("the image's socket", || {
-            connection = front.connect(&self.dir.path().join(format!("{name}.sock"))).ok();
-            connection.is_some()
-        });
-        connection.unwrap()
+        let socket = self.dir.path().join(format!("{name}.sock"));
+        when_listening(|| front.connect(&socket))
     }
 
     /// The value of `drystone_attached_{series}`.

@@ -3,7 +3,7 @@
 use collections::SortedSet;
 use rustix::process::Signal;
 use std::io::ErrorKind;
-use testbed_system::nbd::{Attached, answer};
+use testbed_system::nbd::{Attached, answer, when_listening};
 use testbed_system::{TestCluster, wait_until};
 use testbed_vhost_front::{Connection, Front};
 
@@ -21,8 +21,7 @@ fn served() -> (TestCluster, Attached, Front) {
 /// Connects, but neither starts nor enables the queue.
 fn introduce(served: &Attached, front: &mut Front) -> Connection {
     let socket = served.dir.path().join("i.sock");
-    wait_until("the image's socket", || socket.exists());
-    front.introduce(&socket).unwrap()
+    when_listening(|| front.introduce(&socket))
 }
 
 /// Returns when the disk has looked at its queue, which it does after each message.

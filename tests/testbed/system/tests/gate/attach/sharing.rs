@@ -102,7 +102,8 @@ fn machines_share_connections_but_no_holds_and_one_that_hangs_stops_no_other() {
     let mut machines = served.busy_machines(&cluster, 0..1);
     let connections = served.connections();
     machines.extend(served.busy_machines(&cluster, 1..6));
-    assert_eq!(served.connections(), connections);
+    // A request that waits has its path probed, on a connection of its own.
+    wait_until("the probes to end", || served.connections() <= connections);
 
     let second =
         Command::new("qemu-io").args(["-fraw", "-c", "write 0 4k", &served.uri("vm0")]).output().unwrap();
