@@ -16,6 +16,8 @@ use std::path::Path;
 pub const SEED_FILE_VARIABLE: &str = "DRYSTONE_TEST_SEED_FILE";
 /// The time to live of a node's lease, in milliseconds.
 pub const LEASE_VARIABLE: &str = "DRYSTONE_TEST_LEASE_MS";
+/// Any value says that a node competes with other tests for processors, so that its stalls say nothing about a host or a disk.
+pub const SHARED_PROCESSORS_VARIABLE: &str = "DRYSTONE_TEST_SHARED_PROCESSORS";
 /// Any value shrinks a node's thresholds, so that a small cluster works in steps and pages.
 pub const SMALL_THRESHOLDS_VARIABLE: &str = "DRYSTONE_TEST_SMALL_THRESHOLDS";
 /// Any value has a command stop itself before each of its steps, so that a test can inject a fault there.
@@ -61,6 +63,11 @@ pub fn lease_ttl_ms() -> Result<Option<u64>, Error> {
 /// Whether a test has set `MIXED_BACKENDS_VARIABLE`.
 pub fn mixes_backends() -> bool {
     variable(MIXED_BACKENDS_VARIABLE).is_some()
+}
+
+/// Whether a test has set `SHARED_PROCESSORS_VARIABLE`.
+pub fn shares_processors() -> bool {
+    variable(SHARED_PROCESSORS_VARIABLE).is_some()
 }
 
 /// Whether a test has set `SMALL_THRESHOLDS_VARIABLE`.

@@ -335,6 +335,7 @@ impl Cluster {
             session: None,
             lease_ttl_ms: LEASE_TTL_MS,
             lease_renew_ms: LEASE_RENEW_MS,
+            judges_slowness: true,
             thresholds: self.options.thresholds,
             registry: Default::default(),
             status: status.clone(),

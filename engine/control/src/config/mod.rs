@@ -165,6 +165,8 @@ pub struct ControlConfig {
     pub lease_ttl_ms: u64,
     /// Time between renewals, usually `LEASE_RENEW_MS`.
     pub lease_renew_ms: u64,
+    /// Whether hosts and disks that keep stalling become suspect. It is off only in tests whose nodes compete for processors.
+    pub judges_slowness: bool,
     /// The sizes of steps, keys and pages, usually `Thresholds::DEFAULT`.
     pub thresholds: Thresholds,
     /// What `/metrics` shows; the data cores' metrics are registered here by whoever assembles the node.

@@ -176,8 +176,8 @@ impl ControlCore {
 
     fn on_stalls(&mut self, slice: SliceId, report: StallReport) {
         // A disk that is being added is not among the node's own yet.
-        if let Some(disk) =
-            self.node.config.disks.iter().find(|disk| disk.slices.iter().any(|own| own.id == slice))
+        if let Some(disk) = self.node.config.disk_of(slice)
+            && self.node.config.judges_slowness
         {
             self.suspects.record_stalls(disk.uuid, report);
         }

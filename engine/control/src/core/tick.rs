@@ -77,6 +77,9 @@ impl ControlCore {
 
     fn tick_probes(&mut self, env: &mut dyn Env) {
         let node = &mut self.node;
+        if node.config.judges_slowness {
+            node.probes.judge_hosts(&node.view, env.now());
+        }
         if let Some(traffic) = node.probes.on_tick(env, &node.view, node.config.node) {
             node.feed.replace(|| ToData::Traffic(traffic));
         }

@@ -188,6 +188,7 @@ impl Rig {
             session: None,
             lease_ttl_ms: engine_control::LEASE_TTL_MS,
             lease_renew_ms: engine_control::LEASE_RENEW_MS,
+            judges_slowness: true,
             thresholds: engine_control::Thresholds::SMALL,
             registry: prometheus::Registry::new(),
             status: Arc::default(),

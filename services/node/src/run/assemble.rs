@@ -315,6 +315,7 @@ fn control_config(
         session: None,
         lease_ttl_ms: engine_control::LEASE_TTL_MS,
         lease_renew_ms: engine_control::LEASE_RENEW_MS,
+        judges_slowness: !support_os::overrides::shares_processors(),
         thresholds: Thresholds::DEFAULT,
         registry,
         status,

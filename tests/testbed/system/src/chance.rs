@@ -5,7 +5,9 @@ use std::ffi::OsString;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use support_os::overrides::{LEASE_VARIABLE, SEED_FILE_VARIABLE, SMALL_THRESHOLDS_VARIABLE};
+use support_os::overrides::{
+    LEASE_VARIABLE, SEED_FILE_VARIABLE, SHARED_PROCESSORS_VARIABLE, SMALL_THRESHOLDS_VARIABLE,
+};
 
 /// Any text here gives all tests other identifiers, and so other placements.
 const SEED_VARIABLE: &str = "DRYSTONE_TEST_SEED";
@@ -49,6 +51,9 @@ pub(crate) fn write_seed(dir: &Path) -> PathBuf {
 /// The variables for the nodes and commands that draw from this seed.
 pub(crate) fn variables(seed_file: PathBuf) -> Vec<(&'static str, OsString)> {
     let mut variables = vec![(SEED_FILE_VARIABLE, seed_file.into()), (SMALL_THRESHOLDS_VARIABLE, "1".into())];
+    if !is_night() {
+        variables.push((SHARED_PROCESSORS_VARIABLE, "1".into()));
+    }
     if HAS_SHORT_LEASES.get() {
         variables.push((LEASE_VARIABLE, engine_control::LEASE_TTL_MS.to_string().into()));
     }

@@ -107,6 +107,11 @@ impl Probes {
         self.port_bytes_per_second = bytes_per_second;
     }
 
+    /// Looks for slow hosts. The next tick reports them.
+    pub(crate) fn judge_hosts(&mut self, view: &View, now: Mono) {
+        self.slow_hosts.poll(|node| view.live().contains_key(&node), now);
+    }
+
     /// Returns the host's traffic, if that has changed.
     pub(crate) fn on_tick(&mut self, env: &mut dyn Env, view: &View, own: NodeId) -> Option<HostTraffic> {
         self.follow_view(env, view, own);
@@ -114,7 +119,6 @@ impl Probes {
         // What goes by RDMA is not counted on the interface.
         let own_bytes: u64 = self.cores.values().map(|core| core.traffic_bytes).sum();
         let new_load = self.load.update(env.now(), own_bytes.max(self.port_bytes_per_second));
-        self.slow_hosts.poll(|node| view.live().contains_key(&node), env.now());
 
         let peers = self.peers.len() as u32;
         let stretch = peers.div_ceil(PROBES_PER_ROUND).max(1);
