@@ -206,9 +206,10 @@ fn behind_a_former_end_is_zero_also_under_a_holder_and_after_a_shrink_that_was_c
 
 #[test]
 fn a_dry_run_changes_nothing_and_a_terminal_is_asked() {
+    use_one_disk("the disk that is retired must have copies, whatever the placement");
     let cluster = cluster(4, 3, 2);
     run(&cluster, "pool create empty");
-    let (disk, new) = (cluster.fleet.nodes[0].disks[0].display(), cluster.dir.path().join("new"));
+    let (disk, new) = (cluster.only_disk(0).display(), cluster.dir.path().join("new"));
     let state = || {
         ["/guard", "/drain/", "/images/", "/pools/", "/nodes/", "/meta/"]
             .map(|prefix| cluster.admin().range(prefix).unwrap())

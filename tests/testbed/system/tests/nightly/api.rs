@@ -34,7 +34,7 @@ fn schemathesis(rig: &ApiRig, flags: &[&str]) {
         .args(["--phases", "coverage,fuzzing", "--max-redirects", "0", "--request-timeout", "90"])
         .args(flags);
     let status = command.env("NO_PROXY", "*").current_dir(rig.cluster.dir.path()).status();
-    assert!(status.expect("schemathesis is not installed: `make tools-nightly-page`").success());
+    assert!(status.expect("schemathesis is not installed: `deploy/install-tools nightly-page`").success());
     assert_eq!(rig.json("status")["nodes"][0]["up"], true);
 }
 
@@ -78,7 +78,7 @@ fn a_generated_python_client_works_for_every_route() {
     let rigs = [ApiRig::closed(1), ApiRig::closed(3)];
     let path = std::env::var_os("PATH").unwrap();
     let tools = std::env::split_paths(&path).find(|folder| folder.join("openapi-python-client").exists());
-    let tools = tools.expect("openapi-python-client is not installed: `make tools-nightly-page`");
+    let tools = tools.expect("openapi-python-client is not installed: `deploy/install-tools nightly-page`");
 
     let mut command = Command::new(tools.join("python3"));
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/nightly/generated_client.py"));
