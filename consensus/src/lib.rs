@@ -15,7 +15,7 @@
 //! | `codec`, `check`, `guard`, `memlog` | messages, their validation, and the adapters to the crate `raft` |
 //! | `bounds` | every limit |
 //!
-//! `docs/internals/metadata.md` says what is guaranteed, and shows the bytes.
+//! `docs/internals/metadata.md` says what is guaranteed.
 
 #![forbid(unsafe_code)]
 

@@ -5,7 +5,7 @@
 //! Everything but the two superblock copies is copy-on-write. A mutation is durable when the *commit* that
 //! holds its record and its data is; a *checkpoint* moves what the log says into object pages.
 //!
-//! It may know `wire` and `reactor`'s traits. `docs/internals/disk-format.md` specifies the bytes.
+//! It may know `wire` and `reactor`'s traits. `docs/internals/disk-format.md` describes the format.
 //!
 //! The folder `slice` is that state machine. It builds on the other modules, which do not know it, apart from the offline tools.
 //!
