@@ -313,6 +313,10 @@ impl ExportSource {
         context.note(&format!("note: image {name} is read without a snapshot: {why_not}"));
 
         let initial = WriterStatus::query(cluster, image.id)?;
+        if initial == WriterStatus::Yes {
+            return Err(StreamError::Disturbed(name.clone()).into());
+        }
+
         let watch = WriterWatch { hold, written: Arc::new(Mutex::new(initial)) };
         let watcher = watch.spawn(cluster.contact.clone(), image.id)?;
         Ok(Self { background: Some(watcher), watch: Some(watch), ..live })
@@ -321,6 +325,12 @@ impl ExportSource {
     pub fn view(&self) -> ImageView<'_> {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.lineage.layer);
         ImageView { image: &self.image, snapshot, open: self.open }
+    }
+
+    /// Fails unless all that was read is of one instant. An export calls it after its last read and before it writes its last bytes,
+    /// because whoever reads a pipe takes complete output for a success.
+    pub fn check_one_instant(&self, cluster: &mut Cluster) -> Result<(), Error> {
+        self.watch.as_ref().map_or(Ok(()), |watch| watch.check_unwritten(cluster, &self.image))
     }
 
     /// Closes the source, and removes its temporary snapshot. `result` is what reading the source has led to.
@@ -341,10 +351,6 @@ impl ExportSource {
             }
         }
 
-        let value = result?;
-        if let Some(watch) = &self.watch {
-            watch.check_unwritten(cluster, &self.image)?;
-        }
-        Ok(value)
+        result
     }
 }

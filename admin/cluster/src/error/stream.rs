@@ -163,7 +163,8 @@ impl StreamError {
             Self::NoPool => "`drystone pool ls` shows what there is".into(),
             Self::SnapshotRemoved(_) => "`drystone snap ls` shows what there is".into(),
             Self::Disturbed(_) => {
-                "repeat it: an image that is being written is exported from a snapshot".into()
+                "close the image, or remove what keeps it from getting a snapshot, and repeat the export"
+                    .into()
             }
             Self::Unrelated(name) => {
                 format!(

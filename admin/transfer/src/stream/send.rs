@@ -259,6 +259,8 @@ impl<'a> OutgoingStream<'a> {
         if self.header.file_system && self.header.from <= LEDGER_AT {
             self.write_ledger(cluster, &mut encoder.writer, on_lost, pace)?;
         }
+
+        self.source.check_one_instant(cluster)?;
         encoder.writer.finish().map_err(write_failed)?;
         Ok(encoder.moved)
     }

@@ -129,10 +129,21 @@ impl RawExport<'_, '_> {
 
         // The last block is always read, and after all scans. That fails if the image was removed, rolled back or made smaller
         // meanwhile, so that nothing passes for a hole that has gone in such a way.
-        let listed_end = if size_bytes > UNSCANNED_BYTES_MAX { size_bytes - BLOCK_BYTES as u64 } else { 0 };
+        let last_block_at = size_bytes.saturating_sub(BLOCK_BYTES as u64);
+        let listed_end = if size_bytes > UNSCANNED_BYTES_MAX { last_block_at } else { 0 };
         self.copy_data_below(listed_end)?;
-        self.copy(chunks(listed_end..size_bytes))?;
+        self.copy(chunks(listed_end..last_block_at))?;
 
+        // It is held back, so that a torn export never has its full length.
+        let mut last_block = Vec::new();
+        self.pipeline.read_in_order(chunks(last_block_at..size_bytes), self.on_lost, |_, bytes| {
+            last_block.write_all(bytes)
+        })?;
+        self.source.check_one_instant(self.pipeline.cluster)?;
+
+        let written = self.writer.write(last_block_at, &last_block);
+        self.pipeline.pace.stop.check()?;
+        written.map_err(write_failed)?;
         self.writer.finish().map_err(write_failed)
     }
 

@@ -95,11 +95,22 @@ fn an_export_is_one_instant_or_fails_where_it_can_have_no_snapshot() {
     assert!(undisturbed.status.success() && undisturbed.stdout == pattern(2, 32 << 20));
     assert_says(&said(&undisturbed), "read without a snapshot");
 
-    let export = Slow::export(cluster, "unused");
+    let exports = ["unused", "unused --stream"].map(|how| Slow::export(cluster, how));
     let _machine = cluster.client().open("unused", OpenMode::Exclusive).unwrap();
-    let disturbed = export.finish();
-    assert_eq!(disturbed.status.code(), Some(1));
-    assert_says(&said(&disturbed), "open for writing during the export");
+    let [raw, torn] = exports.map(Slow::finish);
+    for disturbed in [&raw, &torn] {
+        assert_eq!(disturbed.status.code(), Some(1));
+        assert_says(&said(disturbed), "open for writing during the export");
+    }
+
+    // The reader of a pipe does not see the exit code.
+    assert!(raw.stdout.len() < undisturbed.stdout.len());
+    let verified = feed(cluster.command(&words("image verify -")), &torn.stdout).wait_with_output().unwrap();
+    assert_eq!(verified.status.code(), Some(1), "{}", said(&verified));
+
+    let refused = cluster.command(&words("image export unused -")).output().unwrap();
+    assert!(!refused.status.success() && refused.stdout.is_empty());
+    assert_says(&said(&refused), "close the image");
 }
 
 #[test]
