@@ -1,5 +1,6 @@
 //! `meta rebuild` and `meta restore` take the newest state, and report what is gone.
 
+use super::damage::read_block;
 use drystone::{IoError, OpenMode, blocking};
 use testbed_system::nbd::{Attached, Raw, spawn};
 use testbed_system::restoring::*;
@@ -173,6 +174,9 @@ fn a_copy_that_was_being_filled_before_a_rebuild_has_not_gone_back_in_time() {
     (0..3).for_each(|index| lose_metadata(&cluster, index));
     revive(&cluster, 0, &["rebuild"]);
     cluster.fleet.start_all().unwrap();
+
+    // I/O waits for every disk's report. Until then, a newer catalogue could bring the rate back.
+    read_block(&cluster, "i", 0).unwrap();
     cluster.run("unset recovery_rate");
     cluster.settle();
 
