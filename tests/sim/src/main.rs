@@ -61,7 +61,7 @@ struct Args {
     /// Run every planted bug until it is noticed, and some seeds without one.
     #[arg(long)]
     planted: bool,
-    /// Only planted bugs that a few seeds are enough for, as every change must pass.
+    /// Only planted bugs that a few seeds are enough for.
     #[arg(long, requires = "planted")]
     quick: bool,
     /// Continue until this many seeds have noticed each planted bug: how often seeds meet it.
